@@ -84,10 +84,10 @@ class LiveFront:
         session = self._front.open_session(1, "root", "localhost", "z4", {})
         with suppress(SqlError):
             prepared = await self._front.prepare(session, sql)
-            given = [values[at % len(values)] for at in range(prepared.parameter_count)] if values else []
+            provided = [values[at % len(values)] for at in range(prepared.parameter_count)] if values else []
             try:
                 for _ in range(2):
-                    await _drain(await self._front.execute_prepared(session, prepared, given))
+                    await _drain(await self._front.execute_prepared(session, prepared, provided))
             except SqlError as error:
                 return error
         return None

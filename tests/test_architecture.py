@@ -237,8 +237,8 @@ def test_raftcore_readme_mentions_every_module() -> None:
     text = (ROOT / "raftcore" / "README.md").read_text()
     named = {name.rpartition(".")[2] for name in re.findall(r"`([a-z0-9_.]+)`", text)}
     for path in MODULES:
-        place = path.relative_to(ROOT).parts
-        if place[0] == "raftcore" and place[1] != "kv" and not path.stem.startswith("__"):
+        parts = path.relative_to(ROOT).parts
+        if parts[0] == "raftcore" and parts[1] != "kv" and not path.stem.startswith("__"):
             assert path.stem in named, path
 
 

@@ -8,19 +8,19 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-PLACES = ("z4sql/proto", "z4sql/tasks/_pb")
+GENERATED_DIRECTORIES = ("z4sql/proto", "z4sql/tasks/_pb")
 
 
 def test_committed_protobuf_code_is_up_to_date(tmp_path: Path) -> None:
-    for place in PLACES:
-        (tmp_path / place).mkdir(parents=True)
+    for directory in GENERATED_DIRECTORIES:
+        (tmp_path / directory).mkdir(parents=True)
     subprocess.run(
         [ROOT / "proto" / "generate", tmp_path],
         check=True,
         env=os.environ | {"PYTHON": sys.executable},
         timeout=120,
     )
-    made = sorted(path.relative_to(tmp_path) for path in tmp_path.rglob("*_pb2.py*"))
-    assert len(made) == 6
-    for path in made:
+    created = sorted(path.relative_to(tmp_path) for path in tmp_path.rglob("*_pb2.py*"))
+    assert len(created) == 6
+    for path in created:
         assert (tmp_path / path).read_text() == (ROOT / path).read_text(), f"{path} is stale: run make proto"

@@ -89,8 +89,8 @@ def test_formatted_time_round_trips(at: datetime) -> None:
 def test_printed_durations_are_within_the_last_shown_unit(length: timedelta) -> None:
     text = format_duration(length)
     years = sum(int(word) for word, unit in pairwise(text.split()) if unit == "y")
-    shown = timedelta(days=365 * years) + parse_duration(text.split("y")[-1].strip() or "0")
-    assert abs(shown - length) <= max(length * 0.11, timedelta(milliseconds=51))
+    displayed = timedelta(days=365 * years) + parse_duration(text.split("y")[-1].strip() or "0")
+    assert abs(displayed - length) <= max(length * 0.11, timedelta(milliseconds=51))
 
 
 @pytest.mark.parametrize(

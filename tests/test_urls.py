@@ -99,9 +99,9 @@ def test_push_does_not_print_an_invalid_url(start: str, capsys: pytest.CaptureFi
 
 
 def test_push_prints_only_the_origin_of_an_unreachable_endpoint(capsys: pytest.CaptureFixture[str]) -> None:
-    with socket.socket() as refusing:
-        refusing.bind(("127.0.0.1", 0))
-        origin, now = f"http://127.0.0.1:{refusing.getsockname()[1]}", datetime.now(UTC)
+    with socket.socket() as failing:
+        failing.bind(("127.0.0.1", 0))
+        origin, now = f"http://127.0.0.1:{failing.getsockname()[1]}", datetime.now(UTC)
         with pytest.raises(Snooze) as raised:
             create_endpoint(f"{origin}/services/SECRET").post(
                 Task.from_message(pb.Task(id="a", deliver_at=now, created_at=now))

@@ -112,7 +112,7 @@ async def test_change_user_shares_the_throttle_of_logins(tmp_path: Path) -> None
             client = await stack.enter_async_context(raw(port))
             client.send(login(b"bob", answer=sha2_response(b"bob", (await client.greeting()).nonce)), 1)
             assert await client.payload() == b"\x01\x03" and (await client.payload())[0] == 0
-            switch = await client.ask(b"\x11ann\0\0\0\xff\0mysql_native_password\0")
+            switch = await client.round_trip(b"\x11ann\0\0\0\xff\0mysql_native_password\0")
             client.send(native_response(password, switch[-21:-1]), 2)
             return error_code(await client.payload())
 

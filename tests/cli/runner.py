@@ -13,11 +13,11 @@ from z4sql.cli import z4, z4t
 PROGRAMS = {"z4": z4.main, "z4t": z4t.main}
 
 
-def run_cli(program: str, *arguments: str | Path, given: bytes = b"") -> CompletedProcess[str]:
-    """Run `program` in this process with `given` as stdin, and return its exit code and output."""
+def run_cli(program: str, *arguments: str | Path, stdin_bytes: bytes = b"") -> CompletedProcess[str]:
+    """Run `program` in this process with `stdin_bytes` as stdin, and return its exit code and output."""
     stdin, stdout, stderr = (
         io.TextIOWrapper(io.BytesIO(content), encoding="utf-8", write_through=True)
-        for content in (given, b"", b"")
+        for content in (stdin_bytes, b"", b"")
     )
     words = [*map(str, arguments)]
     with patch.multiple(sys, stdin=stdin, stdout=stdout, stderr=stderr):

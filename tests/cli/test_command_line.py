@@ -176,17 +176,19 @@ def test_peer_ignores_sighup_during_startup(
 
 
 def test_peer_can_reload_its_settings(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    file, given = tmp_path / "z4.toml", []
+    file, arguments = tmp_path / "z4.toml", []
     file.write_text('peer_id = "peer1"')
-    monkeypatch.setattr("z4sql.server.main.run", lambda _, read_settings: given.append(read_settings) or 0)
+    monkeypatch.setattr(
+        "z4sql.server.main.run", lambda _, read_settings: arguments.append(read_settings) or 0
+    )
     former = signal.getsignal(signal.SIGHUP)
     try:
         assert z4.main(["server", "--config", str(file)]) == 0
     finally:
         signal.signal(signal.SIGHUP, former)
-    assert not given[0]().debug_logging_enabled
+    assert not arguments[0]().debug_logging_enabled
     file.write_text('peer_id = "peer1"\ndebug_logging_enabled = true')
-    assert given[0]().debug_logging_enabled
+    assert arguments[0]().debug_logging_enabled
 
 
 def test_produce_reports_lines_whose_tasks_would_expire_before_delivery(tmp_path: Path) -> None:

@@ -88,12 +88,12 @@ def test_priorities_groups_and_limits_are_set_shown_and_enforced(run: Run, clien
     low = client.create("lanes", payload=b"low")
     with client.consume("lanes", prefetch=9) as tasks:
         coming = iter(tasks)
-        came = [next(coming), next(coming)]
-        assert {one.task.id for one in came} == {first, low}
-        assert [one.task.group for one in came if one.task.id == first] == ["account"]
+        received = [next(coming), next(coming)]
+        assert {one.task.id for one in received} == {first, low}
+        assert [one.task.group for one in received if one.task.id == first] == ["account"]
         _, out, _ = run("task", "explain", "lanes", second)
         assert "another task in group 'account' is running" in out
-        for one in came:
+        for one in received:
             one.ack()
         last = next(coming)
         assert last.task.id == second
@@ -155,8 +155,12 @@ def test_key_limits_are_listed_shown_and_removed(run: Run, client: Client) -> No
     ]
     assert run("limit", "delete", "keyed", "acme")[0] == 0
     code, out, _ = run("limit", "get", "keyed", "acme", "-o", "json")
-    shown = json.loads(out)
-    assert (shown["max_concurrency"], shown["overrides_defaults"], "rate_limit" in shown) == (3, False, False)
+    displayed = json.loads(out)
+    assert (displayed["max_concurrency"], displayed["overrides_defaults"], "rate_limit" in displayed) == (
+        3,
+        False,
+        False,
+    )
     many = [NewTask("many-keys", limit_key=f"key {number}") for number in range(250)]
     client.create_many(many)
     found = [limit.limit_key for limit in client.namespaces.limits("many-keys")]
@@ -294,9 +298,9 @@ def test_schedule_is_created_shown_paused_and_deleted(run: Run, client: Client) 
     assert run("schedule", "get", "reports")[0] == 3
     interval = ("--every", "90m", "--jitter", "5m", "--catch-up", "all", "--catch-up-within", "1d")
     code, out, _ = run("schedule", "create", "reports", "feed", *interval)
-    shown = dict(re.split("  +", line, maxsplit=1) for line in out.splitlines() if line[0] != " ")
-    assert (shown["when"], shown["jitter"]) == ("every 1 h 30 min", "up to 5 min")
-    assert shown["catch up"] == "all within 1 d"
+    displayed = dict(re.split("  +", line, maxsplit=1) for line in out.splitlines() if line[0] != " ")
+    assert (displayed["when"], displayed["jitter"]) == ("every 1 h 30 min", "up to 5 min")
+    assert displayed["catch up"] == "all within 1 d"
     for wrong, message in (
         (("--cron", "0 9 * * MON", "--time-zone", "Berlin"), "did you mean Europe/Berlin"),
         (("--cron", "9 Uhr"), "five fields"),
@@ -351,10 +355,10 @@ def test_a_task_is_created_read_and_changed(run: Run, client: Client) -> None:
     assert (task.deliver_at - task.created_at).total_seconds() == 3 * 3600
 
     code, out, _ = run("task", "get", "made", task_id, "-o", "json")
-    shown = json.loads(out)
-    assert (shown["id"], shown["state"], shown["payload"]) == (task_id, "scheduled", "hello")
-    assert [event["kind"] for event in shown["events"]] == ["created"]
-    assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z", shown["deliver_at"])
+    displayed = json.loads(out)
+    assert (displayed["id"], displayed["state"], displayed["payload"]) == (task_id, "scheduled", "hello")
+    assert [event["kind"] for event in displayed["events"]] == ["created"]
+    assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z", displayed["deliver_at"])
 
     code, out, _ = run("-ns", "made", "task", "get", task_id)
     assert code == 0 and "metadata         a=b=c, user=42" in out and "created" in out
@@ -454,13 +458,13 @@ def test_namespaces_are_set_paused_and_shown(run: Run, client: Client) -> None:
         ),
         *("--min-backoff", "250ms", "--max-backoff", "1m", "--backoff-multiplier", "1.5", "-o", "json"),
     )
-    shown = json.loads(out)
-    assert (shown["max_attempts"], shown["ack_deadline_seconds"], shown["retention_seconds"]) == (
+    displayed = json.loads(out)
+    assert (displayed["max_attempts"], displayed["ack_deadline_seconds"], displayed["retention_seconds"]) == (
         7,
         90,
         604800,
     )
-    assert (shown["min_backoff_ms"], shown["max_backoff_ms"], shown["backoff_multiplier"]) == (
+    assert (displayed["min_backoff_ms"], displayed["max_backoff_ms"], displayed["backoff_multiplier"]) == (
         250,
         60000,
         1.5,
@@ -700,8 +704,8 @@ def test_consume_no_ack_pauses_before_showing_the_same_task_again(
 ) -> None:
     client.create("looked-long")
     started_s = time.monotonic()
-    looking = process(cluster, "consume", "looked-long", "--count", "3", "--no-ack", "-o", "json")
-    out, _ = looking.communicate(timeout=60)
+    polling = process(cluster, "consume", "looked-long", "--count", "3", "--no-ack", "-o", "json")
+    out, _ = polling.communicate(timeout=60)
     assert len(out.splitlines()) == 3 and len({json.loads(line)["id"] for line in out.splitlines()}) == 1
     assert time.monotonic() - started_s > 1.9
 
@@ -782,8 +786,8 @@ def test_bench_rejects_a_namespace_that_contains_tasks(run: Run, client: Client)
 
 
 def test_info_lists_members_and_invalid_usage_exits_2(run: Run, cluster: TestCluster) -> None:
-    shown = json.loads(run("info")[1])
-    assert [member["id"] for member in shown["members"]] == ["peer1"] and shown["leader_address"]
+    displayed = json.loads(run("info")[1])
+    assert [member["id"] for member in displayed["members"]] == ["peer1"] and displayed["leader_address"]
     assert run("health")[:2] == (0, "healthy\n")
     for wrong in (
         ["task"],
@@ -819,11 +823,11 @@ def test_unreachable_cluster_prints_one_line_and_exits_4(run: Run) -> None:
 
 
 def test_wrong_port_and_malformed_endpoint_are_reported(run: Run, cluster: TestCluster) -> None:
-    def listens() -> bool:
+    def is_listening() -> bool:
         with socket.socket() as connection:
             return connection.connect_ex(("127.0.0.1", cluster.sql_port)) == 0
 
-    wait_for(listens, 20, "the SQL port")
+    wait_for(is_listening, 20, "the SQL port")
     for command in (["info"], ["check"], ["health"]):
         code, out, err = run("-t", f"127.0.0.1:{cluster.sql_port}", *command)
         assert (code, out) == (4, "") and "check the port" in err and err.count("\n") == 1

@@ -40,14 +40,14 @@ def leader(cluster: LocalCluster) -> PeerProcess:
             time.sleep(0.05)
 
 
-@pytest.mark.parametrize("how", ["kill", pytest.param("stop", marks=pytest.mark.long)])
-def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, how: str) -> None:
+@pytest.mark.parametrize("mode", ["kill", pytest.param("stop", marks=pytest.mark.long)])
+def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, mode: str) -> None:
     """A worker handles each task exactly once when the leader fails.
 
     The worker finishes without waiting for the five-minute leases to expire. A schedule that runs every
     second neither skips nor duplicates an occurrence.
     """
-    namespace, count = f"failover-{how}", 3_000
+    namespace, count = f"failover-{mode}", 3_000
     calls: Counter[str] = Counter()
     worker = Worker(addresses(cluster), name="worker")
 
@@ -60,14 +60,14 @@ def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, 
     with Client(addresses(cluster), timeout_s=30) as client:
         ids = client.create_many([NewTask(namespace) for _ in range(count)])
         lost = leader(cluster)
-        ticks = client.schedule(f"ticks-{how}", every=timedelta(seconds=1), overlap="all")
+        ticks = client.schedule(f"ticks-{mode}", every=timedelta(seconds=1), overlap="all")
         thread.start()
         try:
             deadline = time.monotonic() + 120
             while len(calls) < count // 4:
                 assert time.monotonic() < deadline, f"only {len(calls)} handlers started"
                 time.sleep(0.001)
-            lost.kill() if how == "kill" else lost.stop()
+            lost.kill() if mode == "kill" else lost.stop()
             while unfinished := list(client.list(namespace, states=["scheduled", "leased"])):
                 assert time.monotonic() < deadline, (
                     f"{len(unfinished)} tasks are unfinished: {unfinished[:3]}"

@@ -18,9 +18,9 @@ def test_ports_are_free_distinct_and_not_ephemeral() -> None:
     assert len(set(found)) == 100
     with socket.socket() as ephemeral:
         ephemeral.bind(("127.0.0.1", 0))
-        given = ephemeral.getsockname()[1]
+        assigned = ephemeral.getsockname()[1]
     own = ports._read_ephemeral_range()
-    assert given in own
+    assert assigned in own
     assert not set(found) & set(own)
     for port in found:
         with socket.create_server(("127.0.0.1", port)):

@@ -134,8 +134,8 @@ def test_disk_is_low_when_inodes_run_out(tmp_path: Path, monkeypatch: pytest.Mon
         reported = {"f_frsize": 1, "f_blocks": 10**9, "f_bfree": 10**9, "f_bavail": 10**9}
         reported |= {"f_files": inodes, "f_favail": left}
         monkeypatch.setattr(os, "statvfs", lambda _, reported=reported: SimpleNamespace(**reported))
-        room = disks.tightest()
-        assert (room.is_low, room.lacks_inodes) == (is_low, lacks_inodes), (inodes, left)
+        free_space = disks.tightest()
+        assert (free_space.is_low, free_space.lacks_inodes) == (is_low, lacks_inodes), (inodes, left)
 
 
 async def test_low_disk_follower_resumes_writing_when_there_is_no_leader(

@@ -37,7 +37,7 @@ class Cluster:
         return SimpleNamespace(membership=SimpleNamespace(members=members))
 
     def channel_to(self, name: str) -> SimpleNamespace:
-        async def ask(_: bytes, timeout: float) -> bytes:
+        async def query_peer(_: bytes, timeout: float) -> bytes:
             reply = self.responses.get(name)
             if reply is None:
                 raise grpc.aio.AioRpcError(
@@ -45,13 +45,13 @@ class Cluster:
                 )
             return reply.SerializeToString()
 
-        return SimpleNamespace(unary_unary=lambda _: ask)
+        return SimpleNamespace(unary_unary=lambda _: query_peer)
 
     async def execute(self, make: Callable[[], bytes], _: float) -> bytes:
         self.version = command_pb2.Command.FromString(make()).version
         return b""
 
-    async def looked(self, rounds: int = 2) -> int:
+    async def wait_for_checks(self, rounds: int = 2) -> int:
         """Wait for ``rounds`` more polls or for an upgrade, and return the cluster version."""
         until = self.rounds + rounds
         async with asyncio.timeout(20):
@@ -81,10 +81,10 @@ async def test_upgrade_waits_for_unreachable_older_or_misidentified_member(
         reported("peer3", "0.2.0", OLDEST),
     ):
         cluster.responses = {"peer2": new, "peer3": third}
-        assert await cluster.looked() == OLDEST
+        assert await cluster.wait_for_checks() == OLDEST
     assert watched.releases == {"peer1": RELEASE, "peer2": RELEASE, "peer3": "0.2.0"}
     cluster.responses["peer3"] = reported("peer3", "9.9.9", NEWEST + 1)
-    assert await cluster.looked() == NEWEST
+    assert await cluster.wait_for_checks() == NEWEST
     running.cancel()
     with suppress(asyncio.CancelledError):
         await running
@@ -104,16 +104,18 @@ async def test_upgrade_waits_for_older_member_that_is_being_replaced(
     cluster.responses = {"peer2": reported("peer2"), "peer3": reported("peer3", "0.2.0", OLDEST)}
     cluster.members.remove("peer3")
     running = asyncio.create_task(watched.run())
-    assert await cluster.looked() == OLDEST, "a member may have been removed just before the election"
+    assert await cluster.wait_for_checks() == OLDEST, (
+        "a member may have been removed just before the election"
+    )
     cluster.members.append("peer3")
-    assert await cluster.looked() == OLDEST
+    assert await cluster.wait_for_checks() == OLDEST
     cluster.members.remove("peer3")
-    assert await cluster.looked() == OLDEST
+    assert await cluster.wait_for_checks() == OLDEST
     cluster.members.append("peer3")
-    assert await cluster.looked() == OLDEST
+    assert await cluster.wait_for_checks() == OLDEST
     monkeypatch.setattr(upgrade, "_REPLACED_S", 0.01)
     cluster.members.remove("peer3")
-    assert await cluster.looked(rounds=10_000) == NEWEST, "the member was removed permanently"
+    assert await cluster.wait_for_checks(rounds=10_000) == NEWEST, "the member was removed permanently"
     running.cancel()
     with suppress(asyncio.CancelledError):
         await running

@@ -60,24 +60,24 @@ def read(world: World, delivery: Delivery) -> Task:
     return world.reader.task_at(delivery.task_key, with_payload=False)
 
 
-async def take_away(world: World, delivery: Delivery, how: str) -> None:
-    if how == "timeout":
+async def revoke(world: World, delivery: Delivery, mode: str) -> None:
+    if mode == "timeout":
         await world.configure("n", SettingsChange(attempt_timeout_ms=100, max_attempts=1))
         await asyncio.sleep(0.5)
         await world.configure("n", SettingsChange(attempt_timeout_ms=0))
-    elif how.startswith("bulk"):
-        kind = RangeKind.PURGE if how == "bulk purge" else RangeKind.CANCEL
+    elif mode.startswith("bulk"):
+        kind = RangeKind.PURGE if mode == "bulk purge" else RangeKind.CANCEL
         change = RangeChange(*task_key_range("n", 0, MAX_DELIVER_AT_US), kind, frozenset({State.LEASED}))
-        await world.carry_out(world.commands.change_tasks(change))
+        await world.execute_command(world.commands.change_tasks(change))
     else:
-        await world.change("n", delivery.task_id, ChangeKind[how.upper()])
+        await world.change("n", delivery.task_id, ChangeKind[mode.upper()])
 
 
-@pytest.mark.parametrize("how", ["cancel", "remove", "bulk cancel", "bulk purge", "timeout"])
+@pytest.mark.parametrize("mode", ["cancel", "remove", "bulk cancel", "bulk purge", "timeout"])
 @pytest.mark.parametrize("limit", ["group", "limit_key", "namespace"])
 @pytest.mark.parametrize("end", ["settlement", "failover", "expiry", "disconnect"])
 def test_slot_is_freed_only_when_the_handler_has_stopped(
-    tmp_path: Path, how: str, limit: str, end: str
+    tmp_path: Path, mode: str, limit: str, end: str
 ) -> None:
     async def scenario(world: World) -> None:
         is_namespace = limit == "namespace"
@@ -87,7 +87,7 @@ def test_slot_is_freed_only_when_the_handler_has_stopped(
         stream = Stream(world, credit=1)
         await asyncio.sleep(1)
         (first,) = stream.deliveries
-        await take_away(world, first, how)
+        await revoke(world, first, mode)
         await asyncio.sleep(0.1)
         assert stream.revocations.keys() == {first.token}
         if end == "failover":

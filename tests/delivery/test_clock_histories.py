@@ -77,17 +77,17 @@ class Peer:
         self.name = name
         self.is_up = False
         self.error_us = 0
-        self.old_next_us = 0
+        self.suspended_us = 0
         """The total time for which the peer's monotonic clock was stopped by suspensions, in microseconds."""
         self.uncounted_us = 0
         """How long the peer's monotonic clock has been stopped since the peer last received the cluster time.
 
-        This is in microseconds, and is included in `old_next_us`.
+        This is in microseconds, and is included in `suspended_us`.
         """
         self.is_synchronized = False
         """Whether the peer has been the leader, or in contact with a leader, since the peer started."""
         self.clocks = HostClocks(
-            lambda: world.now_us - self.old_next_us, lambda: world.now_us + self.error_us
+            lambda: world.now_us - self.suspended_us, lambda: world.now_us + self.error_us
         )
         self.time = ClusterTime(self.clocks)
 
@@ -135,7 +135,7 @@ class History:
         self.machine.open()
         self.peers = [Peer(f"p{number}", self) for number in range(self.random.choice((1, 1, 2, 3, 3, 3, 5)))]
         self.leader: Peer | None = None
-        self.leads_since_us = 0
+        self.leader_since_us = 0
         self.changes = 0
         """The number of times that a peer started, stopped or had its clock set."""
         self.believed_ahead_us = self.believed_behind_us = 0
@@ -144,7 +144,7 @@ class History:
         The drift arises while all peers are down or suspended, because the cluster must then rely on wall
         clocks to learn how much time has passed.
         """
-        self.shown_error_us = 0
+        self.wall_error_us = 0
         self.wanted: dict[str, ExpectedDelivery] = {}
         self.bands: list[Band] = []
         self.always_few_wrong = len(self.peers) > 2
@@ -158,7 +158,7 @@ class History:
     # -- the cluster
 
     def elect(self, peer: Peer) -> None:
-        machine, self.leader, self.leads_since_us = self.machine, peer, self.now_us
+        machine, self.leader, self.leader_since_us = self.machine, peer, self.now_us
         self.leadership = SimpleNamespace(is_caught_up=True, is_ready_leader=False)
         self.leadership.begin = lambda: setattr(self.leadership, "is_ready_leader", True)
         self.builder = CommandBuilder(
@@ -247,7 +247,7 @@ class History:
         self.always_few_wrong &= not uncounted_us
         error_us = self.clock_us() - self.now_us
         if self.changes > 1 and not any(peer.is_synchronized for peer in up):
-            believed_us = error_us - self.shown_error_us
+            believed_us = error_us - self.wall_error_us
             self.believed_ahead_us += max(0, believed_us)
             self.believed_behind_us += max(0, -believed_us)
             self.always_few_wrong = False
@@ -299,13 +299,13 @@ class History:
         if wanted.at_time:
             bands = [band for band in self.bands if band.until_us >= self.now_us - COMPARED_US - SECOND]
             early_us = wanted.right_us - self.now_us - max(band.high_us for band in bands)
-            since_us = max(wanted.created_us, self.leads_since_us + COMPARED_US)
-            shown_us = self.now_us + min(band.low_us for band in bands)
-            late_us = min(shown_us - wanted.right_us, self.now_us - since_us)
+            since_us = max(wanted.created_us, self.leader_since_us + COMPARED_US)
+            wall_us = self.now_us + min(band.low_us for band in bands)
+            late_us = min(wall_us - wanted.right_us, self.now_us - since_us)
         else:
             early_us = wanted.right_us - self.now_us - (self.believed_ahead_us - wanted.believed_ahead_us)
             unknown_us = self.believed_behind_us - wanted.believed_behind_us
-            late_us = self.now_us - max(wanted.right_us + unknown_us, self.leads_since_us)
+            late_us = self.now_us - max(wanted.right_us + unknown_us, self.leader_since_us)
         slack_us = SLACK_US + SLACK_OF_STEP_US * (self.changes - wanted.changes + 1)
         kind = "time" if wanted.at_time else "delay"
         if delivered and early_us > slack_us:
@@ -329,13 +329,10 @@ class History:
             self.now_us += left_us if wait_us is None else min(left_us, wait_us)
             if not self.is_settled:
                 await self.compare()
-            self.shown_error_us = self.clock_us() - self.now_us
-            if (
-                self.always_few_wrong
-                and abs(self.shown_error_us) > SLACK_US + SLACK_OF_STEP_US * self.changes
-            ):
+            self.wall_error_us = self.clock_us() - self.now_us
+            if self.always_few_wrong and abs(self.wall_error_us) > SLACK_US + SLACK_OF_STEP_US * self.changes:
                 self.broken.append(
-                    f"a minority of wrong clocks moved the cluster's by {self.shown_error_us} us"
+                    f"a minority of wrong clocks moved the cluster's by {self.wall_error_us} us"
                 )
         await self.deliver()
         for task_id, wanted in self.wanted.items():
@@ -373,7 +370,7 @@ class History:
         for peer in asleep:
             peer.is_up = True
             if is_frozen:
-                peer.old_next_us += duration_us
+                peer.suspended_us += duration_us
                 peer.uncounted_us += duration_us
                 peer.error_us -= duration_us * (self.random.random() < 0.3)
         await self.changed()
@@ -408,9 +405,9 @@ class History:
 
 
 def seeds(count: int) -> Iterator[int]:
-    given = os.environ.get("Z4_CLOCK_SEED")
+    seed_text = os.environ.get("Z4_CLOCK_SEED")
     first = first_seed()
-    return iter([int(given)] if given else [SEED_OF_SLEEPERS, *range(first, first + count)])
+    return iter([int(seed_text)] if seed_text else [SEED_OF_SLEEPERS, *range(first, first + count)])
 
 
 async def play_all(directory: Path, count: int) -> None:
@@ -433,7 +430,7 @@ def test_wrong_clocks_make_no_task_early_or_late(tmp_path: Path) -> None:
     asyncio.run(play_all(tmp_path, HISTORIES))
 
 
-async def come_late(directory: Path) -> None:
+async def join_late(directory: Path) -> None:
     history = History(directory, seed=1)
     wrong, *right = (Peer(f"p{number}", history) for number in range(3))
     wrong.error_us, history.peers = 2 * HOUR, [wrong]
@@ -455,7 +452,7 @@ def test_clocks_of_new_voters_take_effect_immediately(tmp_path: Path) -> None:
 
     This matters at startup, because the first of three peers briefly forms a cluster on its own.
     """
-    asyncio.run(come_late(tmp_path))
+    asyncio.run(join_late(tmp_path))
 
 
 @pytest.mark.long

@@ -34,7 +34,7 @@ class SteadyConsumer:
             listener=Listener(on_ready=self._wake.set),
         )
 
-    def ask(self, count: int) -> None:
+    def request_tasks(self, count: int) -> None:
         self._consumer.add_credit(count)
 
     async def wait_for_tasks(self, count: int) -> list[str]:
@@ -144,7 +144,7 @@ def test_consumer_without_initial_credit_receives_tasks_of_new_namespaces(tmp_pa
         await world.create([NewTask("mail.a")])
         consumer = SteadyConsumer(world, ["mail.*"], 0)
         await world.create([NewTask("mail.b")])
-        consumer.ask(2)
+        consumer.request_tasks(2)
         assert {*await consumer.wait_for_tasks(2)} == {"mail.a", "mail.b"}
 
     run(play())
@@ -171,23 +171,23 @@ def test_registering_pattern_defers_reading_its_namespaces(
 
     Reading them in one event loop iteration would delay the leader's heartbeats.
     """
-    turn, looked = 0, Counter[int]()
+    iteration, scanned = 0, Counter[int]()
     has_levels = DueReader.has_levels
 
     def counting(due: DueReader, ns_prefix: bytes, count: int) -> bool:
-        looked[turn] += 1
+        scanned[iteration] += 1
         return has_levels(due, ns_prefix, count)
 
     monkeypatch.setattr(DueReader, "has_levels", counting)
 
     async def play() -> None:
-        nonlocal turn
+        nonlocal iteration
         world = World(tmp_path / "state", 4)
         await world.create([NewTask(f"mail.{number}") for number in range(100)])
-        turn = 1
+        iteration = 1
         consumer = SteadyConsumer(world, ["mail.*"], 10)
-        turn = 2
+        iteration = 2
         assert len({*await consumer.wait_for_tasks(100)}) == 100
 
     run(play())
-    assert not looked[1] and looked[2] >= 100
+    assert not scanned[1] and scanned[2] >= 100

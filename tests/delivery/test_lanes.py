@@ -104,7 +104,7 @@ def test_limits_hold_for_keys_and_for_the_namespace(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 2)
         await world.configure("n", SettingsChange(max_concurrency_per_key=2, max_concurrency=7))
-        await world.carry_out(world.builder.set_limit("n", "vip", max_concurrency=4))
+        await world.execute_command(world.builder.set_limit("n", "vip", max_concurrency=4))
         keys = ("a", "b", "vip")
         await world.create([task for key in keys for task in numbered(40, limit_key=key)] + numbered(40))
         hands = RecordingWorker(world, credit=100, work_s=0.1)
@@ -243,12 +243,12 @@ def test_lower_priority_gets_one_in_ten_starts_of_saturated_key(
 def test_blocked_key_delays_no_other_and_resumes_when_limit_is_raised(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 5)
-        await world.carry_out(world.builder.set_limit("n", "blocked", max_concurrency=0))
+        await world.execute_command(world.builder.set_limit("n", "blocked", max_concurrency=0))
         await world.create(numbered(500, limit_key="blocked"))
         await world.create(numbered(50, limit_key="free") + numbered(50))
         hands = RecordingWorker(world, credit=10)
         assert not any(record.lane == b"\3\7\0blocked" for record in await hands.wait_for_tasks(100))
-        await world.carry_out(world.builder.set_limit("n", "blocked", max_concurrency=-1))
+        await world.execute_command(world.builder.set_limit("n", "blocked", max_concurrency=-1))
         await hands.wait_for_tasks(300)
         await world.configure("n", SettingsChange(max_concurrency_per_key=0))
         await asyncio.sleep(5)

@@ -47,9 +47,9 @@ def test_retention_passes_many_dead_tasks_and_deletes_them_after_a_failover(tmp_
             await world.create([NewTask("n")] * 700)
             dues = DueReader(world.store()).due(b"n", after=None, until_us=world.stamp_us(), limit=700)
             command = world.commands.lease("w", world.stamp_us() + 60_000_000, dues)
-            leases = zip(dues, lease_outcome(await world.carry_out(command)), strict=True)
+            leases = zip(dues, lease_outcome(await world.execute_command(command)), strict=True)
             items = [Settlement(due.task_key, token, kind) for due, token in leases]
-            await world.carry_out(world.commands.settle(items))
+            await world.execute_command(world.commands.settle(items))
         await world.configure("n", SettingsChange(retention_seconds=1, dead_retention_seconds=60))
         await asyncio.sleep(30)
         assert {state: n for state, n in world.reader.counts("n").items() if n} == {State.DEAD: 1_400}

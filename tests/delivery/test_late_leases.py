@@ -296,8 +296,8 @@ def test_only_ack_can_be_repeated_after_task_is_done(tmp_path: Path, deposed: bo
             assert await hand.settle(delivery.token, SettleKind.ACK) is SettleOutcome.REPEATED
         for kind in (SettleKind.NACK, SettleKind.DEAD, SettleKind.EXTEND, SettleKind.RELEASE):
             assert await hand.settle(delivery.token, kind) is SettleOutcome.STALE
-        stranger = ManualConsumer(world, namespace="other")
-        assert await stranger.settle(delivery.token, SettleKind.ACK) is SettleOutcome.STALE
+        outsider = ManualConsumer(world, namespace="other")
+        assert await outsider.settle(delivery.token, SettleKind.ACK) is SettleOutcome.STALE
         assert stored(world, task_id) == before
 
     play(tmp_path, scene)
@@ -368,12 +368,12 @@ def test_task_released_during_clock_step_is_redelivered(tmp_path: Path, by_us: i
     async def scene(world: World) -> None:
         await one_task(world, deliver_at_us=world.clock_us() - 3_600_000_000)
         previous = await ManualConsumer(world, lease_ms=LONG_MS).next()
-        old_next_us = read_header(previous.record).next_attempt_at_us - world.clock().offset_us
+        suspended_us = read_header(previous.record).next_attempt_at_us - world.clock().offset_us
         await world.set_clock(by_us)
         hand = ManualConsumer(world)
         await asyncio.sleep(1)
-        back = Settlement(previous.task_key, previous.token, SettleKind.RELEASE, old_next_us)
-        await world.carry_out(world.commands.settle([back]))
+        back = Settlement(previous.task_key, previous.token, SettleKind.RELEASE, suspended_us)
+        await world.execute_command(world.commands.settle([back]))
         assert (await hand.next()).task_id == previous.task_id
 
     play(tmp_path, scene)
@@ -392,16 +392,18 @@ def test_state_machine_releases_lease_that_expired_before_commit(tmp_path: Path)
         until_us = world.stamp_us() + 1
         command = world.commands.lease("gone", until_us, [due])
         await asyncio.sleep(LEASE_S)
-        result = await world.carry_out(command)
+        result = await world.execute_command(command)
         assert isinstance(result, bytes)
         (token,) = lease_outcome(result)
         assert token and stored(world, task_id).lease_until_us == until_us < world.clock_us()
         (ended,) = DueReader(world.machine.store).due(b"n", after=None, until_us=world.stamp_us(), limit=1)
         assert (ended.lease_token, ended.next_attempt_at_us) == (token, until_us)
         # The task is indexed at the expiry time, but cannot be leased until a command ends the lease.
-        again = await world.carry_out(world.commands.lease("other", world.stamp_us() + 10**9, [ended, due]))
+        again = await world.execute_command(
+            world.commands.lease("other", world.stamp_us() + 10**9, [ended, due])
+        )
         assert isinstance(again, bytes) and lease_outcome(again) == [0, 0]
-        settled = await world.carry_out(
+        settled = await world.execute_command(
             world.commands.settle([Settlement(due.task_key, token, SettleKind.RELEASE)])
         )
         assert isinstance(settled, bytes) and settle_outcome(settled) == [SettleOutcome.DONE]

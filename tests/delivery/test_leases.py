@@ -229,11 +229,11 @@ def test_f17_ack_is_rejected_when_token_is_unknown_or_from_another_namespace(
     created = create(channel, namespace)
     with (
         ConsumeCall(channel, namespace, credit=1) as consumer,
-        ConsumeCall(channel, f"{namespace}-other", credit=1) as stranger,
+        ConsumeCall(channel, f"{namespace}-other", credit=1) as outsider,
     ):
         token = consumer.wait(1)[0].lease_token
         wrong = [token, 0, 1, token + 1, (1 << 64) - 1]
-        assert [item.status for item in stranger.ack(*wrong)] == [FAILED_PRECONDITION] * len(wrong)
+        assert [item.status for item in outsider.ack(*wrong)] == [FAILED_PRECONDITION] * len(wrong)
         assert get(channel, namespace, created.id).state == "leased"
         assert consumer.ack(token)[0].status == 0
 

@@ -61,7 +61,7 @@ class Heartbeats:
         """Return how often a follower has missed two leader heartbeats since this object was created."""
         return self._missed() - self._missed_before
 
-    def longest_silence_s(self) -> float:
+    def longest_contact_gap_s(self) -> float:
         """Wait for fresh metrics, and return the longest heartbeat gap on any peer in the last minute."""
         return max(
             self._fresh(peer)["z4_raft_leader_max_contact_gap_seconds"] for peer in self._cluster.peers
@@ -85,7 +85,7 @@ def test_burst_of_due_tasks_is_delivered_without_an_election(cluster: LocalClust
     namespace = f"flood-{number}"
     before = elections(cluster)
     heartbeats, idle = Heartbeats(cluster), IdleProcess()
-    former_silence_s = heartbeats.longest_silence_s()
+    former_contact_gap_s = heartbeats.longest_contact_gap_s()
     with grpc.insecure_channel(cluster.peers[0].service_address) as channel:
         request = pb.CreateTaskRequest(namespace=namespace, payload=b"x" * 100)
         due_ns = time.time_ns() + 1_000_000_000 + number * 100_000
@@ -100,12 +100,14 @@ def test_burst_of_due_tasks_is_delivered_without_an_election(cluster: LocalClust
         assert min(arrival for consumer in consumers for arrival in consumer.arrivals_s) >= due_ns / 1e9
         for consumer in consumers:
             consumer.cancel()
-    silence_s, missed = heartbeats.longest_silence_s(), heartbeats.missed()
+    contact_gap_s, missed = heartbeats.longest_contact_gap_s(), heartbeats.missed()
     # A heartbeat passes through three processes, and the OS may delay each of them.
     late_s = 3 * idle.latest_s()
-    reported = f"{missed} silences, the longest {silence_s} s; late by the machine's own fault: {late_s} s"
+    reported = (
+        f"{missed} silences, the longest {contact_gap_s} s; late by the machine's own fault: {late_s} s"
+    )
     # The metric is a one-minute maximum, so it may include the cluster's startup.
-    assert 0 < silence_s < max(ELECTION_TIMEOUT_S + late_s, 1.01 * former_silence_s), reported
+    assert 0 < contact_gap_s < max(ELECTION_TIMEOUT_S + late_s, 1.01 * former_contact_gap_s), reported
     assert elections(cluster) == before or late_s > ELECTION_TIMEOUT_S, reported
 
 

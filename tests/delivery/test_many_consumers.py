@@ -57,8 +57,8 @@ class Crowd:
             running = []
             for number, namespace in enumerate(self._namespaces):
                 if number % CONSUMERS_PER_CLIENT == 0:
-                    turn = number // CONSUMERS_PER_CLIENT % len(self._addresses)
-                    addresses = self._addresses[turn:] + self._addresses[:turn]
+                    index = number // CONSUMERS_PER_CLIENT % len(self._addresses)
+                    addresses = self._addresses[index:] + self._addresses[:index]
                     client = await stack.enter_async_context(AsyncClient(addresses, timeout_s=30))
                 running.append(asyncio.create_task(self._consume(client, number, namespace)))
             try:
@@ -85,10 +85,10 @@ class Crowd:
         return sum(self.received_tasks, Counter())
 
 
-async def until(found: Callable[[], bool], timeout_s: float, what: str) -> None:
+async def until(found: Callable[[], bool], timeout_s: float, description: str) -> None:
     deadline_s = time.monotonic() + timeout_s
     while not found():
-        assert time.monotonic() < deadline_s, f"within {timeout_s} s: {what}"
+        assert time.monotonic() < deadline_s, f"within {timeout_s} s: {description}"
         await asyncio.sleep(0.05)
 
 

@@ -45,14 +45,14 @@ class Index:
             return index_key(DUE, task_key, time_us)
         return index_key(AT_TIME, task_key, time_us + self._offset_us)
 
-    def change(self, come: set[int], gone: set[int]) -> None:
+    def change(self, added: set[int], gone: set[int]) -> None:
         batch = Batch()
         for time_us in gone:
             batch.delete(self._key(time_us))
-        for time_us in come:
+        for time_us in added:
             batch.put(self._key(time_us), b"")
         self.store.write(batch)
-        self.live = (self.live - gone) | come
+        self.live = (self.live - gone) | added
 
 
 @pytest.mark.parametrize("seed", sampled(range(30), 10))
@@ -70,10 +70,10 @@ def test_next_due_time_is_never_later_than_first_task(tmp_path: Path, seed: int)
     now_us = START_US
     for _ in range(120):
         count = generator.randrange(at_most)
-        come = {now_us + generator.randrange(-span_us // 10, span_us) for _ in range(count)}
+        added = {now_us + generator.randrange(-span_us // 10, span_us) for _ in range(count)}
         gone = {time_us for time_us in index.live if generator.random() < generator.choice([0.1, 0.9])}
-        index.change(come, gone)
-        next_due.note(map(time_bytes, come))
+        index.change(added, gone)
+        next_due.note(map(time_bytes, added))
         now_us += generator.randrange(max(span_us // 20, 2))
         index.change(set(), {time_us for time_us in index.live if time_us <= now_us})
         reported_us = next_due.next_us(now_us, cursor_before(NAME, now_us + 1))

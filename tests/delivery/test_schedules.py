@@ -32,7 +32,7 @@ IN_TIME_US = 200_000
 
 async def set_schedule(world: World, name: str, plan: pb.Schedule) -> None:
     commands = ScheduleCommands(world.builder)
-    await world.carry_out(commands.set("n", name, validate_plan(plan, None, world.clock_us())))
+    await world.execute_command(commands.set("n", name, validate_plan(plan, None, world.clock_us())))
 
 
 def created(world: World, name: str) -> list[Task]:
@@ -165,7 +165,7 @@ def test_unreadable_schedule_does_not_block_others(tmp_path: Path) -> None:
         command = pb.SetSchedule(
             namespace="n", name="lost", plan=plan.SerializeToString(), next_us=world.clock_us()
         )
-        await world.carry_out(
+        await world.execute_command(
             pb.Command(version=3, stamp_us=world.stamp_us(), set_schedule=command).SerializeToString()
         )
         await set_schedule(world, "ticks", pb.Schedule(every_ms=1_000, overlap="all"))
@@ -216,7 +216,7 @@ class Calls:
         """Stand in for forwarding a call to the leader. Nothing is sent, because this peer is the leader."""
 
     async def execute(self, make: Callable[[], bytes], _timeout_s: float) -> bytes:
-        result = await self._world.carry_out(make())
+        result = await self._world.execute_command(make())
         assert isinstance(result, bytes)
         return result
 
@@ -280,7 +280,7 @@ async def store_unchecked(world: World, namespace: str, name: str, plan: pb.Sche
     plan.anchor_us = next_us = world.clock_us() - late_s * 1_000_000
     command = pb.SetSchedule(namespace=namespace, name=name, plan=plan.SerializeToString(), next_us=next_us)
     version = world.cluster_version() if world.log else 3
-    await world.carry_out(
+    await world.execute_command(
         pb.Command(version=version, stamp_us=world.stamp_us(), set_schedule=command).SerializeToString()
     )
 
@@ -318,7 +318,7 @@ def test_many_schedules_of_one_namespace_do_not_delay_another_namespace(tmp_path
         commands = ScheduleCommands(world.builder)
         plan = validate_plan(pb.Schedule(every_ms=2_000, payload=bytes(4_000)), None, world.clock_us())
         sets = [commands.set("a", str(number), plan) for number in range(500)]
-        await asyncio.gather(*map(world.carry_out, [*sets, commands.set("n", "ticks", plan)]))
+        await asyncio.gather(*map(world.execute_command, [*sets, commands.set("n", "ticks", plan)]))
         world.log_delay_s = (0.1, 0.1)
         await asyncio.sleep(2.5)
         (task,) = created(world, "ticks")
@@ -352,8 +352,8 @@ def test_failing_or_late_schedule_is_reported_and_can_be_changed(
         assert [(line["event"], line["schedule"]) for line in logs] == [
             ("schedule_failed" if field else "schedule_late", "n")
         ]
-        shown = await calls.get()
-        assert shown.error.partition(":")[0] == field and shown.lateness_ms > 86_000_000
+        displayed = await calls.get()
+        assert displayed.error.partition(":")[0] == field and displayed.lateness_ms > 86_000_000
         assert world.observed.schedule_lateness_s > 86_000
         async with asyncio.timeout(5):
             await (calls.set() if change == "set" else calls.change(change))
@@ -372,7 +372,7 @@ def test_backlog_is_kept_when_a_schedule_is_set_again(tmp_path: Path, cluster_ve
     async def history() -> None:
         world = World(tmp_path / "state", 1)
         calls = Calls(world)
-        await world.carry_out(world.builder.raise_cluster_version(cluster_version))
+        await world.execute_command(world.builder.raise_cluster_version(cluster_version))
         plan = pb.Schedule(every_ms=1_000, overlap="all", catch_up="all")
         await store_unchecked(world, "n", "n", plan, 900)
         again = api_pb.Schedule(namespace="n", every_ms=1_000, overlap="all", catch_up="all")
@@ -392,11 +392,11 @@ def test_full_quota_is_an_outage_for_a_schedule(tmp_path: Path) -> None:
         world = World(tmp_path / "state", 1)
         calls = Calls(world)
         await calls.set()
-        await world.carry_out(world.builder.set_quota("n*", max_tasks=3))
+        await world.execute_command(world.builder.set_quota("n*", max_tasks=3))
         await asyncio.sleep(20)
         assert len(created(world, "n")) == 3 and "max_tasks" in (await calls.get()).error
         for max_tasks in (10, 17):
-            await world.carry_out(world.builder.set_quota("n*", max_tasks=max_tasks))
+            await world.execute_command(world.builder.set_quota("n*", max_tasks=max_tasks))
             await calls.set(b"%d" % max_tasks)
             await asyncio.sleep(3)
             times = [task.deliver_at_us for task in created(world, "n")]
@@ -413,7 +413,7 @@ def test_next_leader_finishes_measuring_a_quota(tmp_path: Path, monkeypatch: pyt
     async def history() -> None:
         world = World(tmp_path / "state", 1)
         await world.create([NewTask("n", payload=bytes(8))] * 100)
-        assert await world.carry_out(world.builder.set_quota("*", max_bytes=1)) == b"\1"
+        assert await world.execute_command(world.builder.set_quota("*", max_bytes=1)) == b"\1"
         world.depose()
         await asyncio.sleep(30)
         (quota,) = world.reader.quotas()

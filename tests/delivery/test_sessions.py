@@ -70,7 +70,7 @@ class Client:
             self.received.append(delivery.task_id)
 
 
-async def given(world: World, client: Client, *, count: int, received: int) -> list[str]:
+async def deliver(world: World, client: Client, *, count: int, received: int) -> list[str]:
     """Create ``count`` tasks, lease them to ``client``, and return the IDs of all of them.
 
     The client reads only ``received`` of the tasks, so the rest are still in flight.
@@ -90,7 +90,7 @@ def attempts(world: World, task_ids: Iterable[str]) -> set[int | None]:
 async def in_flight_tasks_are_redelivered_and_held_leases_remain(world: World) -> None:
     """Check that after a failover, tasks lost in flight are redelivered and received ones stay leased."""
     own, other = Client(world, b"m" * 16), Client(world, b"o" * 16)
-    ids = await given(world, own, count=40, received=25)
+    ids = await deliver(world, own, count=40, received=25)
     world.depose()
     await own.connect(0)
     await other.connect(100)
@@ -107,7 +107,7 @@ async def in_flight_tasks_are_redelivered_and_held_leases_remain(world: World) -
 async def leases_survive_failover_until_reconnect_timeout(world: World) -> None:
     """Check that a new leader reserves a consumer's leases for `FAILOVER_RECONNECT_TIMEOUT_S` seconds."""
     gone, other = Client(world, b"g" * 16), Client(world, b"o" * 16)
-    await given(world, gone, count=20, received=10)
+    await deliver(world, gone, count=20, received=10)
     world.depose()
     await other.connect(100)
     await asyncio.sleep(FAILOVER_RECONNECT_TIMEOUT_S - 1)
@@ -121,7 +121,7 @@ async def leases_survive_failover_until_reconnect_timeout(world: World) -> None:
 async def leases_survive_broken_stream_until_reconnect_timeout(world: World) -> None:
     """Check that a consumer keeps its leases if it reconnects within `RECONNECT_TIMEOUT_S` seconds."""
     own, other = Client(world, b"m" * 16), Client(world, b"o" * 16)
-    await given(world, own, count=20, received=10)
+    await deliver(world, own, count=20, received=10)
     await other.connect(100)
     for _ in range(3):
         own.consumer.leave(broken=True)
@@ -138,7 +138,7 @@ async def leases_survive_broken_stream_until_reconnect_timeout(world: World) -> 
 async def newer_stream_takes_over_and_older_is_rejected(world: World) -> None:
     """Check that a newer stream takes over its session and that an older stream is rejected."""
     own, other = Client(world, b"m" * 16), Client(world, b"o" * 16)
-    await given(world, own, count=20, received=10)
+    await deliver(world, own, count=20, received=10)
     previous = own.consumer
     await own.connect(0)
     assert previous.closed and own.closed == [CloseReason.TAKEN_OVER]
@@ -165,7 +165,7 @@ async def unary_leases_persist_and_lost_tasks_are_redelivered(world: World) -> N
     If the response to a call is lost, the next call of the same session must return its tasks again.
     """
     own, other = Client(world, b"m" * 16, is_unary=True), Client(world, b"o" * 16)
-    await given(world, own, count=20, received=20)
+    await deliver(world, own, count=20, received=20)
     own.consumer.leave()
     lost = own.received[15:]
     for task_id in lost:
@@ -189,7 +189,7 @@ async def unary_leases_persist_and_lost_tasks_are_redelivered(world: World) -> N
 async def unary_leases_persist_without_session(world: World) -> None:
     """Check that leases from a unary call without a session last until they expire."""
     own, other = Client(world, is_unary=True), Client(world)
-    await given(world, own, count=20, received=10)
+    await deliver(world, own, count=20, received=10)
     own.consumer.leave()
     await other.connect(100)
     await asyncio.sleep(LEASE_MS / 1000 - 5)
@@ -203,7 +203,7 @@ async def unary_leases_persist_without_session(world: World) -> None:
 async def leases_without_session_keep_their_deadlines(world: World) -> None:
     """Check that leases without a session last until they expire, even after a failover."""
     old, other = Client(world), Client(world)
-    await given(world, old, count=20, received=10)
+    await deliver(world, old, count=20, received=10)
     world.depose()
     await old.connect(0)
     await other.connect(100)
@@ -222,22 +222,22 @@ async def started_lease_is_renewed_while_connected(world: World) -> None:
     consumer may never have received those tasks.
     """
     own, other = Client(world, b"m" * 16, report_start=True), Client(world, b"o" * 16)
-    await given(world, own, count=20, received=20)
-    begun, left = set(own.received[:5]), set(own.received[5:])
-    own.consumer.begin([own.tokens[task_id] for task_id in begun])
+    await deliver(world, own, count=20, received=20)
+    started, left = set(own.received[:5]), set(own.received[5:])
+    own.consumer.begin([own.tokens[task_id] for task_id in started])
     await other.connect(100)
     await asyncio.sleep(LEASE_MS / 1000 + 5)
     other.take(100)
     assert set(other.received) == left
-    assert attempts(world, begun | left) == {1}
+    assert attempts(world, started | left) == {1}
     await asyncio.sleep(MAX_AUTO_RENEWAL_S - LEASE_MS / 1000 - 10)
     other.take(100)
     assert set(other.received) == left
     # From here on, the consumer is considered hung.
     await asyncio.sleep(LEASE_MS / 1000 + 10)
     other.take(100)
-    assert set(other.received) == left | begun
-    assert attempts(world, begun) == {2}
+    assert set(other.received) == left | started
+    assert attempts(world, started) == {2}
 
 
 async def started_lease_is_renewed_through_repeated_stalls(world: World) -> None:
@@ -246,7 +246,7 @@ async def started_lease_is_renewed_through_repeated_stalls(world: World) -> None
     Between the stalls, the consumer sends occasional messages but never extends its leases.
     """
     own, other = Client(world, b"m" * 16, report_start=True), Client(world, b"o" * 16)
-    await given(world, own, count=4, received=4)
+    await deliver(world, own, count=4, received=4)
     *tokens, last = own.tokens.values()
     await other.connect(100)
     for ns_prefix in (0.05, 0.4, 0.5):
@@ -262,7 +262,7 @@ async def started_lease_is_renewed_through_repeated_stalls(world: World) -> None
 async def stalled_consumer_is_served_last(world: World) -> None:
     """Check that a consumer that has not read its tasks gets no more while other consumers can take them."""
     own, other = Client(world, b"m" * 16, report_start=True), Client(world, b"o" * 16)
-    await given(world, own, count=5, received=5)
+    await deliver(world, own, count=5, received=5)
     own.consumer.add_credit(20)
     await asyncio.sleep(2)
     await other.connect(20)
@@ -280,21 +280,21 @@ async def stalled_consumer_is_served_last(world: World) -> None:
 async def unstarted_task_does_not_count_as_attempt(world: World) -> None:
     """Check that unstarted tasks do not use an attempt when their consumer leaves cleanly."""
     own, other = Client(world, b"m" * 16, report_start=True), Client(world, b"o" * 16)
-    await given(world, own, count=20, received=20)
-    begun, left = own.received[:5], own.received[5:]
-    own.consumer.begin([own.tokens[task_id] for task_id in begun])
+    await deliver(world, own, count=20, received=20)
+    started, left = own.received[:5], own.received[5:]
+    own.consumer.begin([own.tokens[task_id] for task_id in started])
     own.consumer.leave()
     await other.connect(100)
     await asyncio.sleep(0.5)
     other.take(100)
     assert len(other.received) == 20
-    assert (attempts(world, begun), attempts(world, left)) == ({2}, {1})
+    assert (attempts(world, started), attempts(world, left)) == ({2}, {1})
 
 
 async def started_task_is_redelivered_when_stream_breaks(world: World) -> None:
     """Check that both started and unstarted tasks are redelivered after the stream breaks."""
     own, other = Client(world, b"m" * 16, report_start=True), Client(world, b"o" * 16)
-    await given(world, own, count=20, received=20)
+    await deliver(world, own, count=20, received=20)
     own.consumer.begin([own.tokens[task_id] for task_id in own.received[:5]])
     own.consumer.leave(broken=True)
     await other.connect(100)
@@ -350,7 +350,7 @@ def test_session_is_unaffected_by_the_same_id_in_another_namespace(
         owner = Client(world, b"m" * 16, is_unary=is_unary, namespaces=namespaces)
         intruder, other = Client(world, b"m" * 16, namespaces=("x",)), Client(world)
         intruder.stream = 1_000
-        await given(world, owner, count=10, received=10)
+        await deliver(world, owner, count=10, received=10)
         await world.create([NewTask("x")])
         for is_deposed in (False, True, True):
             if is_deposed:
@@ -373,7 +373,7 @@ def test_session_keeps_its_leases_when_it_adds_a_namespace(tmp_path: Path) -> No
     async def check() -> None:
         world = World(tmp_path / "state", seed=1)
         owner = Client(world, b"m" * 16)
-        await given(world, owner, count=10, received=10)
+        await deliver(world, owner, count=10, received=10)
         owner.namespaces = ("m", "n*")
         await owner.connect(0)
         assert owner.closed == [CloseReason.TAKEN_OVER] and len(owner.consumer.held) == 10

@@ -30,7 +30,7 @@ def test_rejected_settlement_command_is_retried(rejection: NotAccepted, at_once:
     async def settle() -> None:
         loop = asyncio.get_running_loop()
         rejections = [rejection, rejection]
-        answered: list[int] = []
+        responded: list[int] = []
 
         def propose(command: bytes, done: Callable[[bytes | RaftError], None]) -> None:
             if rejections:
@@ -42,7 +42,7 @@ def test_rejected_settlement_command_is_retried(rejection: NotAccepted, at_once:
 
         def done(item: Settlement, outcome: SettleOutcome) -> None:
             assert outcome is SettleOutcome.DONE
-            answered.append(item.token)
+            responded.append(item.token)
 
         batcher = SettlementBatcher(
             propose,
@@ -53,6 +53,6 @@ def test_rejected_settlement_command_is_retried(rejection: NotAccepted, at_once:
             batcher.add(Settlement(b"\x01n" + bytes(16), token, SettleKind.ACK), done)
         async with asyncio.timeout(20):
             await batcher.drained()
-        assert answered == [1, 2, 3]
+        assert responded == [1, 2, 3]
 
     asyncio.run(settle())

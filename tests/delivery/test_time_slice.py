@@ -22,11 +22,11 @@ async def test_work_per_loop_iteration_is_bounded_by_time_slice(seed: int) -> No
     loop = asyncio.get_running_loop()
     chance = random.Random(seed)
     time_slice = TimeSlice(SLICE_S)
-    turn, done, by_iteration = 0, 0, {}
+    iteration, done, by_iteration = 0, 0, {}
 
     def next_iteration() -> None:
-        nonlocal turn
-        turn += 1
+        nonlocal iteration
+        iteration += 1
         if not over:
             loop.call_soon(next_iteration)
 
@@ -37,7 +37,7 @@ async def test_work_per_loop_iteration_is_bounded_by_time_slice(seed: int) -> No
                 until_s = time.perf_counter() + WORK_S
                 while time.perf_counter() < until_s:
                     pass
-                by_iteration[turn] = by_iteration.get(turn, 0) + 1
+                by_iteration[iteration] = by_iteration.get(iteration, 0) + 1
             await asyncio.sleep(0)
         done += 1
 

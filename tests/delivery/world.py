@@ -98,9 +98,9 @@ class RecordingObserver:
     def record_settled(self, kind: str, outcome: SettleOutcome, namespace: str, count: int) -> None:
         self.settlements[kind, outcome] += count
 
-    def record_removed(self, why: str, namespace: str, count: int) -> None:
+    def record_removed(self, reason: str, namespace: str, count: int) -> None:
         assert namespace and count >= 0
-        self.settlements[why, 0] += count
+        self.settlements[reason, 0] += count
 
     def record_task_counts(
         self, namespace: str, counts: Mapping[str, int], oldest_due_age_s: float, due_tasks: int
@@ -215,7 +215,7 @@ class World:
         return self.monotonic_us() + self.clock().offset_us
 
     async def set_clock(self, by_us: int) -> None:
-        await self.carry_out(self.builder.set_clock(self.clock().offset_us + by_us))
+        await self.execute_command(self.builder.set_clock(self.clock().offset_us + by_us))
 
     @property
     def waiting(self) -> int:
@@ -267,7 +267,7 @@ class World:
         self._pending.clear()
         self._elect()
 
-    async def carry_out(self, command: bytes) -> bytes | RaftError:
+    async def execute_command(self, command: bytes) -> bytes | RaftError:
         """Propose a command, retry while the log is busy, and return the result."""
         applied: asyncio.Future[bytes | RaftError] = self.loop.create_future()
         while True:
@@ -280,17 +280,17 @@ class World:
     async def create(self, tasks: list[NewTask]) -> list[str]:
         command = self.builder.create_tasks(tasks)
         assert command.data is not None and not command.invalid, command.invalid
-        result = await self.carry_out(command.data)
+        result = await self.execute_command(command.data)
         return command.outcome(result).ids if isinstance(result, bytes) else []
 
     async def change(self, namespace: str, task_id: str, kind: ChangeKind, deliver_at_us: int = 0) -> None:
         if kind is not ChangeKind.RESCHEDULE:
             self.hurried.add(task_id)
         change = TaskChange(id_key(namespace, task_id), kind, "", deliver_at_us)
-        await self.carry_out(self.commands.change_task(change))
+        await self.execute_command(self.commands.change_task(change))
 
     async def configure(self, namespace: str, change: SettingsChange) -> None:
-        await self.carry_out(self.builder.set_namespace(namespace, change))
+        await self.execute_command(self.builder.set_namespace(namespace, change))
 
 
 class Worker:
@@ -358,8 +358,8 @@ class Worker:
             listener=Listener(on_ready=self._wake.set, on_lost=self._lost, on_closed=self._closed),
         )
 
-    def _closed(self, why: CloseReason) -> None:
-        if why is CloseReason.TAKEN_OVER:
+    def _closed(self, reason: CloseReason) -> None:
+        if reason is CloseReason.TAKEN_OVER:
             return
         self._consumer = None
         self._gone = True
@@ -396,9 +396,9 @@ class Worker:
         sent = replace(task, last_attempt_at_us=header.last_attempt_at_us + steps.offset_us)
         assert pb.Task.FromString(encode_task(delivery)) == task_message(sent, with_events=False)
         now_us = world.stamp_us()
-        shown_us = max(world.latest_us, world.clock_us())
-        if task.deliver_at_us > shown_us and task.id not in world.hurried:
-            world.failures.append(f"{task.id} came {task.deliver_at_us - shown_us} us early")
+        wall_us = max(world.latest_us, world.clock_us())
+        if task.deliver_at_us > wall_us and task.id not in world.hurried:
+            world.failures.append(f"{task.id} came {task.deliver_at_us - wall_us} us early")
         started_us = task.last_attempt_at_us if header.flags & FLAG_BY_CLOCK else header.last_attempt_at_us
         assert started_us is not None
         if started_us < header.next_attempt_at_us:

@@ -74,9 +74,9 @@ def test_helm_chart_renders_valid_kubernetes_manifests(values: tuple[str, ...]) 
 
 
 def test_helm_chart_requires_a_secret_or_the_insecure_option() -> None:
-    refused = run("helm", "template", "z4", CHART)
-    assert refused.returncode != 0
-    assert "--set secret=NAME" in refused.stderr and "--set insecure=true" in refused.stderr
+    rejected = run("helm", "template", "z4", CHART)
+    assert rejected.returncode != 0
+    assert "--set secret=NAME" in rejected.stderr and "--set insecure=true" in rejected.stderr
 
 
 @pytest.mark.parametrize("values", [INSECURE, SECURED])
@@ -117,8 +117,10 @@ def test_helm_chart_gives_peers_read_only_access_to_the_archive() -> None:
 
 def test_helm_chart_renders_large_numbers_without_exponents() -> None:
     values = {"insecure": True, "settings": {"Z4_DISK_RESERVE": 2_000_000_000}, "image": {"tag": 20261224}}
-    given = [word for name, value in values.items() for word in ("--set-json", f"{name}={json.dumps(value)}")]
-    done = run("helm", "template", "z4", CHART, *given)
+    provided = [
+        word for name, value in values.items() for word in ("--set-json", f"{name}={json.dumps(value)}")
+    ]
+    done = run("helm", "template", "z4", CHART, *provided)
     assert '{name: Z4_DISK_RESERVE, value: "2000000000"}' in done.stdout, done.stderr
     assert "image: z4:20261224\n" in done.stdout
 
@@ -140,12 +142,12 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         yield two
 
 
-def told(cluster: LocalCluster) -> set[str]:
+def read_metric_names(cluster: LocalCluster) -> set[str]:
     """Return the names of all metrics that the cluster's peers export."""
     names: set[str] = set()
     for peer in cluster.peers:
-        with urllib.request.urlopen(f"http://127.0.0.1:{peer.ports.metrics}/metrics", timeout=60) as answer:
-            names.update(re.findall(r"^# TYPE (\S+) ", answer.read().decode(), re.MULTILINE))
+        with urllib.request.urlopen(f"http://127.0.0.1:{peer.ports.metrics}/metrics", timeout=60) as response:
+            names.update(re.findall(r"^# TYPE (\S+) ", response.read().decode(), re.MULTILINE))
     return names
 
 
@@ -158,7 +160,7 @@ def rules() -> list[dict[str, Any]]:
 def test_alerts_refer_to_existing_metrics_and_commands(cluster: LocalCluster) -> None:
     written = ALERTS.read_text()
     named = {name.removesuffix("_bucket") for name in re.findall(r"\bz4_\w+", written)}
-    wait_for(lambda: named <= told(cluster), 10, f"metrics {named - told(cluster)}")
+    wait_for(lambda: named <= read_metric_names(cluster), 10, f"metrics {named - read_metric_names(cluster)}")
     for rule in rules():
         assert rule["annotations"].keys() == {"summary", "action"}
     for command in re.findall(r"`z4t ([^`]+)`", written):
@@ -167,7 +169,7 @@ def test_alerts_refer_to_existing_metrics_and_commands(cluster: LocalCluster) ->
         assert ended.value.code == 0, command
 
 
-WELL = {
+HEALTHY = {
     'z4_is_leader{job="z4",instance="a"}': "1x60",
     'z4_raft_member_last_contact_seconds{job="z4",member="b"}': "0x60",
     'z4_raft_member_lag_entries{job="z4",member="b"}': "3x60",
@@ -224,7 +226,7 @@ def fires(name: str, otherwise: Mapping[str, str]) -> dict[str, object]:
     """Build a promtool test in which only alert `name` (none if empty) fires after 50 minutes."""
     series = {
         one: next((changed for start, changed in otherwise.items() if one.startswith(start)), values)
-        for one, values in WELL.items()
+        for one, values in HEALTHY.items()
     }
     series |= {
         # Add a bucket between the lowest one and infinity, which the quantile calculation needs.
@@ -262,8 +264,8 @@ def run_job(job: Manifest, paths: Mapping[str, Path], **environment: str) -> Man
     for mounted, path in paths.items():
         assert mounted in {mount["mountPath"] for mount in container["volumeMounts"]}
         script = script.replace(mounted, str(path))
-    given = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)}
-    subprocess.run([shell, flags, script], env=given | environment, timeout=60, check=True)
+    provided = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)}
+    subprocess.run([shell, flags, script], env=provided | environment, timeout=60, check=True)
     return container
 
 
@@ -287,8 +289,8 @@ def test_restore_job_restores_the_file_from_the_backup_job(cluster: LocalCluster
         for volume in job["template"]["spec"]["volumes"]
     }
     assert f"{claim['metadata']['name']}-z4-0" in claims
-    places = {"Z4_DB_DATA_DIR": str(data / "db"), "Z4_PEER_DATA_DIR": str(data / "peer")}
-    run_job(job, {"/backup": backups, "/var/lib/z4": data}, **places)
+    directories = {"Z4_DB_DATA_DIR": str(data / "db"), "Z4_PEER_DATA_DIR": str(data / "peer")}
+    run_job(job, {"/backup": backups, "/var/lib/z4": data}, **directories)
     assert [path.name for path in data.glob("before-*/db/*")] == ["former"]
     assert (data / "peer").is_dir() and list((data / "db").glob("state-*"))
 
@@ -301,14 +303,14 @@ def test_docker_image_removes_no_pyarrow_file_that_a_peer_loads(cluster: LocalCl
         {"content-type": "application/json"},
     )
 
-    def is_answered() -> bool:
+    def has_response() -> bool:
         try:
-            with urllib.request.urlopen(request, timeout=60) as answer:
-                return bool(answer.status == 200)
+            with urllib.request.urlopen(request, timeout=60) as response:
+                return bool(response.status == 200)
         except OSError:
             return False
 
-    wait_for(is_answered, 30, "SQL")
+    wait_for(has_response, 30, "SQL")
     loaded = set()
     for maps in Path("/proc").glob("[0-9]*/maps"):
         try:

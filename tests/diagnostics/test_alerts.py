@@ -78,12 +78,12 @@ def test_unreachable_or_at_risk_peers_raise_alerts() -> None:
         return [one.text for one in check_peers(peers, names, NOW)]
 
     healthy = [PeerHealth(name, None, 5 * 10**9, False, NOW + timedelta(days=90)) for name in "abc"]
-    silent = PeerHealth("c", NOW - MINUTE)
+    unresponsive = PeerHealth("c", NOW - MINUTE)
     assert message(*healthy) == []
-    assert message(healthy[0], healthy[1], silent) == [
+    assert message(healthy[0], healthy[1], unresponsive) == [
         "has been unreachable since 2026-03-12T14:31:00Z: one more failure would lose quorum"
     ]
-    assert "quorum is lost" in message(healthy[0], PeerHealth("b", NOW), silent)[0]
+    assert "quorum is lost" in message(healthy[0], PeerHealth("b", NOW), unresponsive)[0]
     assert message(PeerHealth("a", None, 9 * 10**7, disk_low=True)) == [
         "has only 90 MB of free disk space: free up space, or purge finished tasks"
     ]

@@ -15,15 +15,15 @@ A document may not cite this test as the only evidence for a specific guarantee.
 """
 
 
-def require_shown(shown: str) -> None:
-    """Validate the test names in the Markdown table cell `shown`.
+def validate_test_names(cell: str) -> None:
+    """Validate the test names in the Markdown table cell `cell`.
 
     Raises:
         AssertionError: If the cell is malformed, a named test does not exist, or the cell has no test other
             than `RANDOM_WORLDS` that `make test` runs.
     """
-    names = re.findall(r"`([^`]+)`", shown)
-    assert names and "<br>".join(f"`{name}`" for name in names) == shown, shown
+    names = re.findall(r"`([^`]+)`", cell)
+    assert names and "<br>".join(f"`{name}`" for name in names) == cell, cell
     for name in names:
         path, _, function = name.partition("::")
         assert (TESTS / path).is_file(), name

@@ -24,22 +24,24 @@ BLOCKS = [
 ]
 
 
-def differences(shown: object, found: object, where: str = "$") -> list[str]:
+def differences(documented: object, found: object, where: str = "$") -> list[str]:
     """Return the differences between documented and actual JSON. `found` may have additional keys."""
-    match shown, found:
+    match documented, found:
         case "...", _:
             return [] if found else [f"{where} is empty"]
         case dict(), dict():
             return [
                 difference
-                for name, value in shown.items()
+                for name, value in documented.items()
                 for difference in differences(value, found.get(name), f"{where}.{name}")
             ]
-        case list(), list() if len(shown) == len(found):
-            pairs = enumerate(zip(shown, found, strict=True))
+        case list(), list() if len(documented) == len(found):
+            pairs = enumerate(zip(documented, found, strict=True))
             return [one for n, (a, b) in pairs for one in differences(a, b, f"{where}[{n}]")]
         case _:
-            return [] if shown == found else [f"{where}: {shown!r} is shown, {found!r} was answered"]
+            return (
+                [] if documented == found else [f"{where}: {documented!r} is shown, {found!r} was answered"]
+            )
 
 
 def test_documented_examples_print_the_documented_output(tmp_path: Path) -> None:
@@ -70,13 +72,13 @@ def test_documented_examples_print_the_documented_output(tmp_path: Path) -> None
             check=False,
         )
     assert (done.returncode, done.stderr) == (0, ""), done.stdout[-1000:]
-    answers = iter(done.stdout.split("\0"))
-    answer = ""
+    responses = iter(done.stdout.split("\0"))
+    response = ""
     for kind, text in BLOCKS:
         match kind:
             case "sh" | "python":
-                answer = next(answers)
+                response = next(responses)
             case "json":
-                assert differences(json.loads(text), json.loads(answer)) == [], text
+                assert differences(json.loads(text), json.loads(response)) == [], text
             case _:
-                assert answer == text
+                assert response == text

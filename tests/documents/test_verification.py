@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.documents.named_tests import TESTS, is_run_every_time, names_of, require_shown
+from tests.documents.named_tests import TESTS, is_run_every_time, names_of, validate_test_names
 
 pytestmark = pytest.mark.fast
 
@@ -62,7 +62,7 @@ def test_every_check_has_one_row_with_tests(heading: str) -> None:
 def test_no_check_relies_only_on_long_tests_or_the_general_simulation(heading: str) -> None:
     for _, _, tests in read_rows(heading):
         if not tests.startswith("Left out: "):
-            require_shown(tests)
+            validate_test_names(tests)
 
 
 def test_rules_follow_the_thesis_order_and_cover_all_required_sections() -> None:
@@ -78,4 +78,4 @@ def test_long_tests_are_distinguished_from_regular_tests() -> None:
     assert is_run_every_time(f"{KILLS}::test_acknowledged_writes_survive_3_rounds_of_random_kills")
     assert is_run_every_time("raftcore/golden/read_index.txt")
     with pytest.raises(AssertionError, match="make test"):
-        require_shown("`raftcore/sim/test_seeds.py::test_every_seed_is_safe_and_converges`")
+        validate_test_names("`raftcore/sim/test_seeds.py::test_every_seed_is_safe_and_converges`")

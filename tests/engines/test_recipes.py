@@ -142,9 +142,10 @@ def test_spark_returns_each_task_once(
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]
     assert parse_rows(json.loads((tmp_path / "rows.json").read_text())) == deployment.get_rows()
-    shown = re.findall(r"^\| *(\w+)\| *(\w+)\| *(\d+)\|$", done.stdout, re.MULTILINE)
+    displayed = re.findall(r"^\| *(\w+)\| *(\w+)\| *(\d+)\|$", done.stdout, re.MULTILINE)
     assert (
-        sorted((cluster, state, int(count)) for cluster, state, count in shown) == deployment.count_by_state()
+        sorted((cluster, state, int(count)) for cluster, state, count in displayed)
+        == deployment.count_by_state()
     )
 
 

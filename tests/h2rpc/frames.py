@@ -98,13 +98,13 @@ async def response_to(port: int, data: bytes, timeout_s: float = 60.0) -> bytes:
         TimeoutError: If the server does not close the connection within ``timeout_s`` seconds.
     """
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
-    said = b""
+    received = b""
     try:
         async with asyncio.timeout(timeout_s):
             with suppress(ConnectionError):
                 writer.write(data)
                 while more := await reader.read(1 << 16):
-                    said += more
+                    received += more
     finally:
         writer.close()
-    return said
+    return received

@@ -19,14 +19,14 @@ SEEN: list[str] = []
 
 async def echo(data: bytes, context: Any) -> bytes:
     """Return the request, and echo its x-* metadata in both the headers and the trailers."""
-    given = tuple(pair for pair in context.invocation_metadata() if pair[0].startswith("x-"))
-    if given:
-        await context.send_initial_metadata(given)
-        context.set_trailing_metadata(given)
+    provided = tuple(pair for pair in context.invocation_metadata() if pair[0].startswith("x-"))
+    if provided:
+        await context.send_initial_metadata(provided)
+        context.set_trailing_metadata(provided)
     return data
 
 
-async def refuse(data: bytes, context: Any) -> bytes:
+async def reject(data: bytes, context: Any) -> bytes:
     await context.abort(grpc.StatusCode.NOT_FOUND, data.decode(errors="replace"), (("x-why-bin", b"\0\xff"),))
     raise AssertionError
 
@@ -82,7 +82,7 @@ HANDLERS = grpc.method_handlers_generic_handler(
     {
         **{
             each.__name__.capitalize(): grpc.unary_unary_rpc_method_handler(each)
-            for each in (echo, refuse, fail, wait, left)
+            for each in (echo, reject, fail, wait, left)
         },
         "Chat": grpc.stream_stream_rpc_method_handler(chat),
         "Ignore": grpc.stream_stream_rpc_method_handler(ignore),

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.fast
 
 GET = b"\x82\x86\x84\x01\x09localhost"
 """A header block for GET / that uses the HPACK static table (RFC 7541, appendix A)."""
-ANSWER = ((b":status", b"400"), (b"x", b"what is wrong"))
+RESPONSE = ((b":status", b"400"), (b"x", b"what is wrong"))
 
 
 class Requests:
@@ -34,11 +34,11 @@ class Requests:
     """
 
     def __init__(self) -> None:
-        self.begun = self.data_bytes = 0
+        self.started = self.data_bytes = 0
         self.malformed: list[int] = []
 
     def on_headers(self, stream: int, headers: Headers, ended: bool) -> None:
-        self.begun += 1
+        self.started += 1
 
     def on_data(self, stream: int, data: bytes, ended: bool) -> None:
         self.data_bytes += len(data)
@@ -80,11 +80,11 @@ def test_burst_of_requests_is_read_in_bounded_steps(block: bytes, body: bytes, a
     for at in range(0, len(data), arriving_bytes):
         unread += data[at : at + arriving_bytes]
         while unread:
-            before = requests.begun + len(requests.malformed)
+            before = requests.started + len(requests.malformed)
             unread = unread[engine.receive(unread) :]
             engine.take()
-            assert requests.begun + len(requests.malformed) - before <= 100
-    assert requests.begun + len(requests.malformed) == 3_000
+            assert requests.started + len(requests.malformed) - before <= 100
+    assert requests.started + len(requests.malformed) == 3_000
 
 
 def test_bodies_are_read_in_large_chunks() -> None:
@@ -94,12 +94,12 @@ def test_bodies_are_read_in_large_chunks() -> None:
     engine.take()  # Flush the SETTINGS frame that announces the larger windows.
     data = OPENING + frame(SETTINGS, ACK, 0) + frame(HEADERS, END_HEADERS, 1, request(b"/a"))
     data += frame(DATA, 0, 1, bytes(16_000)) * 60
-    turns = 0
+    iterations = 0
     while data:
         data = data[engine.receive(data) :]
-        turns += 1
+        iterations += 1
     assert requests.data_bytes == 960_000
-    assert turns <= 61
+    assert iterations <= 61
 
 
 def test_malformed_requests_get_their_responses_in_one_write() -> None:
@@ -111,9 +111,9 @@ def test_malformed_requests_get_their_responses_in_one_write() -> None:
     data = b"".join(frame(HEADERS, END_HEADERS | END_STREAM, one, b"\x82") for one in numbers)
     while data:
         data = data[engine.receive(data) :]
-    said = engine.replace_resets(engine.take(), requests.malformed, ANSWER)
-    block = b"".join(literal(*field) for field in ANSWER)
-    assert said == b"".join(frame(HEADERS, END_HEADERS | END_STREAM, one, block) for one in numbers)
+    received = engine.replace_resets(engine.take(), requests.malformed, RESPONSE)
+    block = b"".join(literal(*field) for field in RESPONSE)
+    assert received == b"".join(frame(HEADERS, END_HEADERS | END_STREAM, one, block) for one in numbers)
 
 
 def test_output_is_taken_in_bounded_chunks_when_windows_are_large() -> None:

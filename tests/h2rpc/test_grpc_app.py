@@ -26,7 +26,7 @@ def method(channel: grpc.aio.Channel, name: str) -> grpc.aio.UnaryUnaryMultiCall
     return channel.unary_unary(f"/test.Service/{name}")
 
 
-async def refusal(call: grpc.aio.Call) -> grpc.aio.AioRpcError:
+async def read_error(call: grpc.aio.Call) -> grpc.aio.AioRpcError:
     with pytest.raises(grpc.aio.AioRpcError) as rejected:
         await call
     return rejected.value
@@ -39,11 +39,11 @@ async def until(seen: str) -> None:
 
 
 async def test_metadata_is_sent_in_both_directions(channel: grpc.aio.Channel) -> None:
-    given = (("x-text", "a b"), ("x-bytes-bin", bytes(range(256))))
-    call = method(channel, "Echo")(b"", metadata=given, timeout=WAIT_S)
+    provided = (("x-text", "a b"), ("x-bytes-bin", bytes(range(256))))
+    call = method(channel, "Echo")(b"", metadata=provided, timeout=WAIT_S)
     assert await call == b""
-    assert [pair for pair in await call.initial_metadata() if pair[0].startswith("x-")] == list(given)
-    assert tuple(await call.trailing_metadata()) == given
+    assert [pair for pair in await call.initial_metadata() if pair[0].startswith("x-")] == list(provided)
+    assert tuple(await call.trailing_metadata()) == provided
 
 
 async def test_large_and_compressed_messages_arrive_intact(channel: grpc.aio.Channel) -> None:
@@ -57,7 +57,7 @@ async def test_large_and_compressed_messages_arrive_intact(channel: grpc.aio.Cha
 async def test_error_status_carries_details_and_trailing_metadata(
     channel: grpc.aio.Channel, details: str
 ) -> None:
-    rejected = await refusal(method(channel, "Refuse")(details.encode(), timeout=WAIT_S))
+    rejected = await read_error(method(channel, "Refuse")(details.encode(), timeout=WAIT_S))
     assert (rejected.code(), rejected.details()) == (StatusCode.NOT_FOUND, details)
     assert dict(rejected.trailing_metadata())["x-why-bin"] == b"\0\xff"
 
@@ -65,10 +65,10 @@ async def test_error_status_carries_details_and_trailing_metadata(
 async def test_unknown_failing_and_oversized_calls_get_distinct_status_codes(
     channel: grpc.aio.Channel,
 ) -> None:
-    assert (await refusal(method(channel, "Nothing")(b""))).code() is StatusCode.UNIMPLEMENTED
-    assert (await refusal(method(channel, "Fail")(b""))).code() is StatusCode.UNKNOWN
+    assert (await read_error(method(channel, "Nothing")(b""))).code() is StatusCode.UNIMPLEMENTED
+    assert (await read_error(method(channel, "Fail")(b""))).code() is StatusCode.UNKNOWN
     too_large = b"x" * ((16 << 20) + 1)
-    assert (await refusal(method(channel, "Echo")(too_large))).code() is StatusCode.RESOURCE_EXHAUSTED
+    assert (await read_error(method(channel, "Echo")(too_large))).code() is StatusCode.RESOURCE_EXHAUSTED
     assert await method(channel, "Echo")(b"and on") == b"and on"
 
 
@@ -76,7 +76,9 @@ async def test_deadline_is_visible_to_the_handler_and_cancels_it(channel: grpc.a
     assert await method(channel, "Left")(b"") == b"None"
     # The timeout is encoded with few digits and is rounded up.
     assert 0 < float(await method(channel, "Left")(b"", timeout=WAIT_S)) < 1.1 * WAIT_S
-    assert (await refusal(method(channel, "Wait")(b"", timeout=0.1))).code() is StatusCode.DEADLINE_EXCEEDED
+    assert (
+        await read_error(method(channel, "Wait")(b"", timeout=0.1))
+    ).code() is StatusCode.DEADLINE_EXCEEDED
     await until("Wait ends")
 
 

@@ -26,17 +26,17 @@ pytestmark = pytest.mark.fast
 
 
 async def test_responses_that_arrive_together_with_goaway_are_delivered() -> None:
-    def answer(stream: int) -> bytes:
+    def encode_response(stream: int) -> bytes:
         head = frame(HEADERS, END_HEADERS, stream, b"\x88" + literal(b"content-type", b"application/grpc"))
         status = frame(HEADERS, END_HEADERS | END_STREAM, stream, literal(b"grpc-status", b"0"))
         return head + frame(DATA, 0, stream, message(b"%d" % stream)) + status
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(frame(SETTINGS, 0, 0))
-        came = b""
-        while not all(part in came for part in (b"first", b"second", frame(SETTINGS, ACK, 0))):
-            came += await reader.read(1 << 16)
-        writer.write(answer(1) + answer(3) + frame(GOAWAY, 0, 0, b"\0\0\0\x03\0\0\0\0"))
+        received = b""
+        while not all(part in received for part in (b"first", b"second", frame(SETTINGS, ACK, 0))):
+            received += await reader.read(1 << 16)
+        writer.write(encode_response(1) + encode_response(3) + frame(GOAWAY, 0, 0, b"\0\0\0\x03\0\0\0\0"))
         await reader.read()
         writer.close()
 
@@ -63,12 +63,12 @@ def test_connect_canceled_just_as_it_succeeds_causes_no_later_errors(
 
     In that case, uvloop closes the connection and notifies only the task that was waiting for the connection.
     """
-    made: list[Http2Connection] = []
+    created: list[Http2Connection] = []
     connection_made = Http2Connection.connection_made
 
     def cancelled_while_connecting(self: Http2Connection, transport: asyncio.BaseTransport) -> None:
         connection_made(self, transport)
-        made.append(self)
+        created.append(self)
         self.loop.call_soon(dialing.cancel)
 
     async def dial() -> None:
@@ -81,7 +81,7 @@ def test_connect_canceled_just_as_it_succeeds_causes_no_later_errors(
             dialing = asyncio.create_task(channel.call("/test.Service/Ask"))
             await asyncio.wait([dialing])
             assert dialing.cancelled()
-            (connection,) = made
+            (connection,) = created
             connection.engine.ping()
             connection.flush_soon()
             await asyncio.sleep(0.01)

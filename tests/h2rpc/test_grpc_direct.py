@@ -26,7 +26,7 @@ from tests.h2rpc.frames import (
     message,
     request,
 )
-from tests.h2rpc.test_listener import told, windows
+from tests.h2rpc.test_listener import describe_request, windows
 
 pytestmark = pytest.mark.fast
 
@@ -59,14 +59,14 @@ def recorder() -> CallRecorder:
 @pytest.fixture
 async def listener(recorder: CallRecorder) -> AsyncIterator[Listener]:
     direct = {b"/test.Service/Ask": partial(UnaryCall, begin=recorder.begin, max_message_bytes=1 << 20)}
-    opened = Listener(told, "127.0.0.1", 0, direct=direct)
+    opened = Listener(describe_request, "127.0.0.1", 0, direct=direct)
     await opened.start()
     yield opened
     await opened.stop(0.1)
 
 
 @pytest.fixture
-async def ask(listener: Listener) -> AsyncIterator[grpc.aio.UnaryUnaryMultiCallable]:
+async def rpc(listener: Listener) -> AsyncIterator[grpc.aio.UnaryUnaryMultiCallable]:
     options = (("grpc.use_local_subchannel_pool", 1),)
     async with grpc.aio.insecure_channel(f"127.0.0.1:{listener.port}", options) as channel:
         yield channel.unary_unary("/test.Service/Ask")
@@ -79,33 +79,33 @@ async def wait_for_pending_call(recorder: CallRecorder) -> UnaryCall:
     return recorder.pending.pop()
 
 
-async def test_responses_and_errors_reach_the_client(ask: grpc.aio.UnaryUnaryMultiCallable) -> None:
-    assert await ask(b"") == b""
-    assert await ask(b"x" * 900_000, compression=grpc.Compression.Gzip, timeout=WAIT_S) == b"x" * 900_000
+async def test_responses_and_errors_reach_the_client(rpc: grpc.aio.UnaryUnaryMultiCallable) -> None:
+    assert await rpc(b"") == b""
+    assert await rpc(b"x" * 900_000, compression=grpc.Compression.Gzip, timeout=WAIT_S) == b"x" * 900_000
     with pytest.raises(grpc.aio.AioRpcError) as rejected:
-        await ask(b"refuse")
+        await rpc(b"refuse")
     assert (rejected.value.code(), rejected.value.details()) == (StatusCode.NOT_FOUND, "señor")
     assert dict(rejected.value.trailing_metadata())["x-why-bin"] == b"\0\xff"
     with pytest.raises(grpc.aio.AioRpcError) as rejected:
-        await ask(b"x" * (1 << 21))
+        await rpc(b"x" * (1 << 21))
     assert rejected.value.code() is StatusCode.RESOURCE_EXHAUSTED
 
 
 async def test_deferred_response_is_delivered_unless_the_deadline_has_passed(
-    ask: grpc.aio.UnaryUnaryMultiCallable, recorder: CallRecorder
+    rpc: grpc.aio.UnaryUnaryMultiCallable, recorder: CallRecorder
 ) -> None:
-    asking = asyncio.ensure_future(ask(b"keep"))
+    pending = asyncio.ensure_future(rpc(b"keep"))
     (await wait_for_pending_call(recorder)).respond(b"later")
-    assert await asking == b"later"
+    assert await pending == b"later"
     with pytest.raises(grpc.aio.AioRpcError) as late:
-        await ask(b"keep", timeout=0.1)
+        await rpc(b"keep", timeout=0.1)
     assert late.value.code() is StatusCode.DEADLINE_EXCEEDED
     call = await wait_for_pending_call(recorder)
     async with asyncio.timeout(WAIT_S):
         while not call.has_ended:
             await asyncio.sleep(0.005)
     call.respond(b"nobody hears this")
-    assert await ask(b"and on") == b"and on"
+    assert await rpc(b"and on") == b"and on"
 
 
 @pytest.mark.parametrize("body", [b"answered at once", b"refuse"])
@@ -127,13 +127,13 @@ async def test_call_reset_in_the_same_read_does_not_affect_other_calls(
 
 
 async def test_stopping_the_server_fails_pending_calls_with_unavailable(
-    ask: grpc.aio.UnaryUnaryMultiCallable, recorder: CallRecorder, listener: Listener
+    rpc: grpc.aio.UnaryUnaryMultiCallable, recorder: CallRecorder, listener: Listener
 ) -> None:
-    asking = asyncio.ensure_future(ask(b"keep"))
+    pending = asyncio.ensure_future(rpc(b"keep"))
     await wait_for_pending_call(recorder)
     await listener.stop(0.1)
     with pytest.raises(grpc.aio.AioRpcError) as ended:
-        await asking
+        await pending
     assert ended.value.code() is StatusCode.UNAVAILABLE
 
 

@@ -18,7 +18,7 @@ from h2rpc.grpc_messages import CallEnded, CompressedMessage, MessageParser
 
 pytestmark = pytest.mark.fast
 
-BYTES_MAX = 1 << 20
+MAX_BYTES = 1 << 20
 AT_ONCE_BYTES = 256 << 10
 
 
@@ -27,7 +27,7 @@ def ended(_status: CallEnded) -> None:
 
 
 def taken(packed: bytes) -> bytes:
-    messages = MessageParser(BYTES_MAX, b"gzip")
+    messages = MessageParser(MAX_BYTES, b"gzip")
     messages.take(b"\1" + len(packed).to_bytes(4, "big") + packed, ended)
     (message,) = messages.complete
     return message.unpack() if isinstance(message, CompressedMessage) else message
@@ -35,19 +35,19 @@ def taken(packed: bytes) -> bytes:
 
 @pytest.mark.parametrize("pack", [gzip.compress, zlib.compress])
 def test_compressed_messages_of_all_sizes_are_decompressed_intact(pack: Callable[[bytes], bytes]) -> None:
-    mixed = bytes(random.Random(7).choices(b"packs well", k=BYTES_MAX))
-    for limit in (0, AT_ONCE_BYTES, BYTES_MAX):
-        for size in range(max(0, limit - 2), min(limit + 3, BYTES_MAX + 1)):
+    mixed = bytes(random.Random(7).choices(b"packs well", k=MAX_BYTES))
+    for limit in (0, AT_ONCE_BYTES, MAX_BYTES):
+        for size in range(max(0, limit - 2), min(limit + 3, MAX_BYTES + 1)):
             for data in (bytes(size), mixed[:size]):
                 assert taken(pack(data)) == data, size
 
 
-@pytest.mark.parametrize("size", [0, 1_000, AT_ONCE_BYTES, BYTES_MAX, BYTES_MAX + 1, 20 * BYTES_MAX])
+@pytest.mark.parametrize("size", [0, 1_000, AT_ONCE_BYTES, MAX_BYTES, MAX_BYTES + 1, 20 * MAX_BYTES])
 def test_oversized_or_truncated_compressed_message_is_rejected(size: int) -> None:
     packed = gzip.compress(bytes(size))
     with pytest.raises(CallEnded) as rejected:
-        taken(packed[:-9] if size <= BYTES_MAX else packed)
-    code = StatusCode.INTERNAL if size <= BYTES_MAX else StatusCode.RESOURCE_EXHAUSTED
+        taken(packed[:-9] if size <= MAX_BYTES else packed)
+    code = StatusCode.INTERNAL if size <= MAX_BYTES else StatusCode.RESOURCE_EXHAUSTED
     assert rejected.value.code is code
 
 
@@ -67,15 +67,15 @@ async def test_message_is_rejected_when_the_decompression_queue_is_too_slow(
             go_on.wait(20)
             return super().unpack()
 
-    packed = gzip.compress(bytes(BYTES_MAX))
-    first = Slow(packed, BYTES_MAX).decompress_in_background()
-    second = CompressedMessage(packed, BYTES_MAX).decompress_in_background()
+    packed = gzip.compress(bytes(MAX_BYTES))
+    first = Slow(packed, MAX_BYTES).decompress_in_background()
+    second = CompressedMessage(packed, MAX_BYTES).decompress_in_background()
     await asyncio.sleep(0.6)
     with pytest.raises(CallEnded) as rejected:
-        CompressedMessage(packed, BYTES_MAX).decompress_in_background()
+        CompressedMessage(packed, MAX_BYTES).decompress_in_background()
     assert rejected.value.code is StatusCode.RESOURCE_EXHAUSTED
     go_on.set()
     # Block the loop until both jobs finish, so that the queue is empty when it resumes.
     time.sleep(0.3)
-    assert await first == await second == bytes(BYTES_MAX)
-    assert await CompressedMessage(packed, BYTES_MAX).decompress_in_background() == bytes(BYTES_MAX)
+    assert await first == await second == bytes(MAX_BYTES)
+    assert await CompressedMessage(packed, MAX_BYTES).decompress_in_background() == bytes(MAX_BYTES)

@@ -52,7 +52,7 @@ from z4sql.access.tls import TlsFiles, server_context
 
 ECHO = request(b"/test.Service/Echo")
 IGNORE = request(b"/test.Service/Ignore")
-MEMORY_BYTES_MAX = 64 << 20
+MAX_MEMORY_BYTES = 64 << 20
 LOCAL = (("grpc.use_local_subchannel_pool", 1),)
 
 
@@ -96,8 +96,8 @@ async def listener() -> AsyncIterator[Listener]:
 
 async def echoed(port: int, data: bytes = b"x") -> bytes:
     async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", LOCAL) as channel:
-        answer: bytes = await channel.unary_unary("/test.Service/Echo")(data, timeout=60)
-        return answer
+        response: bytes = await channel.unary_unary("/test.Service/Echo")(data, timeout=60)
+        return response
 
 
 @pytest.mark.parametrize("attack", ATTACKS.values(), ids=ATTACKS)
@@ -110,7 +110,7 @@ async def test_attack_closes_only_its_own_connection(listener: Listener, attack:
         while not attacking.done():
             assert await method(b"meanwhile", timeout=60) == b"meanwhile"
         await attacking
-    assert (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10) - before < MEMORY_BYTES_MAX
+    assert (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10) - before < MAX_MEMORY_BYTES
 
 
 async def test_thousand_open_connections_do_not_block_a_new_client(listener: Listener) -> None:
@@ -144,12 +144,14 @@ async def test_oldest_unauthenticated_connections_are_evicted_at_the_limit() -> 
         known.send(frame(DATA, END_STREAM, 1, message(b"known")))
         await known.until(DATA, b"known")
         async with AsyncExitStack() as opened:
-            strangers = [await opened.enter_async_context(conversation(listener.port)) for _ in range(60)]
+            unauthenticated = [
+                await opened.enter_async_context(conversation(listener.port)) for _ in range(60)
+            ]
             await asyncio.wait_for(
-                asyncio.gather(*(one.until_closed() for one in strangers[:40])), timeout=60
+                asyncio.gather(*(one.until_closed() for one in unauthenticated[:40])), timeout=60
             )
-            strangers[-1].send(calls(4, header))
-            assert await strangers[-1].until(RESET) == (7, b"\0\0\0\x07"), "refused, to be sent again"
+            unauthenticated[-1].send(calls(4, header))
+            assert await unauthenticated[-1].until(RESET) == (7, b"\0\0\0\x07"), "refused, to be sent again"
             known.send(calls(40, lambda stream: header(stream + 2)))
             known.send(header(99, ECHO) + frame(DATA, END_STREAM, 99, message(b"still here")))
             await known.until(DATA, b"still here")
@@ -163,8 +165,8 @@ async def test_connection_limit_leaves_file_descriptors_free(monkeypatch: pytest
     """
     async with serving() as listener:
         with tempfile.TemporaryFile() as file:
-            room = file.fileno() + 60
-        monkeypatch.setattr(http2_listener, "connection_file_limit", lambda: room)
+            descriptor_limit = file.fileno() + 60
+        monkeypatch.setattr(http2_listener, "connection_file_limit", lambda: descriptor_limit)
         async with AsyncExitStack() as opened:
             for _ in range(100):
                 await opened.enter_async_context(conversation(listener.port))
@@ -252,21 +254,21 @@ async def test_graceful_stop_serves_http1_requests_that_are_not_yet_read() -> No
 
     The server cannot reject these requests safely, because HTTP/1.1 has no way to tell a client to retry.
     """
-    listener = Listener(told, "127.0.0.1", 0)
+    listener = Listener(describe_request, "127.0.0.1", 0)
     await listener.start()
     clients = []
     for _ in range(40):
         client = socket.create_connection(("127.0.0.1", listener.port))
         client.sendall(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
         clients.append(client)
-    silent = socket.create_connection(("127.0.0.1", listener.port))
+    unresponsive = socket.create_connection(("127.0.0.1", listener.port))
     async with asyncio.timeout(60):
         await listener.stop(30)
     for client in clients:
         with client:
             client.settimeout(5)
             assert client.recv(100).startswith(b"HTTP/1.1 200 ")
-    silent.close()
+    unresponsive.close()
 
 
 async def test_calls_fail_with_unavailable_after_the_grace_period() -> None:
@@ -281,7 +283,7 @@ async def test_calls_fail_with_unavailable_after_the_grace_period() -> None:
         assert await chat.code() is grpc.StatusCode.UNAVAILABLE
 
 
-async def told(scope: Scope, receive: Receive, send: Send) -> None:
+async def describe_request(scope: Scope, receive: Receive, send: Send) -> None:
     """Respond with the request's properties and body, as the ASGI application sees them."""
     body = b""
     while (event := await receive())["type"] == "http.request":
@@ -290,13 +292,21 @@ async def told(scope: Scope, receive: Receive, send: Send) -> None:
             break
     hosts = [value for name, value in scope["headers"] if name == b"host"]
     tls = scope["extensions"].get("tls", {}).get("client_cert_name")
-    what = (scope["method"], scope["path"], scope["query_string"], hosts, body, scope["scheme"], tls)
+    request_fields = (
+        scope["method"],
+        scope["path"],
+        scope["query_string"],
+        hosts,
+        body,
+        scope["scheme"],
+        tls,
+    )
     await send({"type": "http.response.start", "status": 200, "headers": []})
-    await send({"type": "http.response.body", "body": repr(what).encode()})
+    await send({"type": "http.response.body", "body": repr(request_fields).encode()})
 
 
 async def test_asgi_scope_is_the_same_for_http1_and_http2() -> None:
-    listener = Listener(told, "127.0.0.1", 0)
+    listener = Listener(describe_request, "127.0.0.1", 0)
     await listener.start()
     body = b'{"a": 1}'
     lines = (
@@ -333,10 +343,10 @@ async def test_ambiguous_or_malformed_http1_request_is_rejected(request_text: by
 
     listener = Listener(application, "127.0.0.1", 0, config=ListenerConfig(client_timeout_s=0.3))
     await listener.start()
-    said = await response_to(listener.port, request_text)
+    received = await response_to(listener.port, request_text)
     await listener.stop(0)
     assert not reached
-    assert said[:12] in (b"", b"HTTP/1.1 400")
+    assert received[:12] in (b"", b"HTTP/1.1 400")
 
 
 async def dropped_after_s(port: int, beginning: bytes, more: bytes = b"") -> float:
@@ -374,7 +384,7 @@ async def test_every_phase_of_a_request_has_a_timeout() -> None:
             await send({"type": "http.response.start", "status": 404, "headers": []})
             await send({"type": "http.response.body"})
         else:
-            await told(scope, receive, send)
+            await describe_request(scope, receive, send)
 
     listener = Listener(application, "127.0.0.1", 0, config=ListenerConfig(client_timeout_s=2.0))
     await listener.start()
@@ -466,8 +476,8 @@ async def test_early_response_reaches_a_client_that_is_still_uploading() -> None
         body = bytes(32 << 20)
         head = b"POST / HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: %d\r\n\r\n" % len(body)
         await asyncio.to_thread(client.sendall, head + body)
-        said = await asyncio.to_thread(client.recv, 1_000)
-        assert said.startswith(b"HTTP/1.1 413") and said.endswith(b"no!")
+        received = await asyncio.to_thread(client.recv, 1_000)
+        assert received.startswith(b"HTTP/1.1 413") and received.endswith(b"no!")
     await listener.stop(0)
 
 
@@ -506,15 +516,15 @@ async def test_pipelined_requests_are_scheduled_one_at_a_time(monkeypatch: pytes
         return read_part(connection)
 
     monkeypatch.setattr(http1.Http1, "read_part", counted)
-    listener = Listener(told, "127.0.0.1", 0)
+    listener = Listener(describe_request, "127.0.0.1", 0)
     await listener.start()
-    asked = [b"GET /%d HTTP/1.1\r\nHost: a\r\n\r\n" % number for number in range(600)]
-    asked[7] = b"POST /7 HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nhello"
-    asked[-1] = b"GET /599 HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
-    said = await response_to(listener.port, b"".join(asked), 20)
+    requests = [b"GET /%d HTTP/1.1\r\nHost: a\r\n\r\n" % number for number in range(600)]
+    requests[7] = b"POST /7 HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nhello"
+    requests[-1] = b"GET /599 HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
+    received = await response_to(listener.port, b"".join(requests), 20)
     await listener.stop(0)
-    assert re.findall(rb"'/(\d+)'", said) == [b"%d" % number for number in range(600)]
-    assert len(parts) >= len(asked)
+    assert re.findall(rb"'/(\d+)'", received) == [b"%d" % number for number in range(600)]
+    assert len(parts) >= len(requests)
 
 
 class Pages:
@@ -686,7 +696,7 @@ async def test_authenticated_requests_take_priority_over_an_unauthenticated_floo
         if scope["http_version"] == "2":
             await grpc_app(scope, receive, send)
         else:
-            await told(scope, receive, send)
+            await describe_request(scope, receive, send)
         mark_responded.append(scope["path"])
 
     def is_authenticated(headers: Iterable[tuple[bytes, bytes]]) -> bool:
@@ -711,7 +721,7 @@ async def test_authenticated_requests_take_priority_over_an_unauthenticated_floo
 
 
 async def test_http1_header_size_is_limited() -> None:
-    listener = Listener(told, "127.0.0.1", 0)
+    listener = Listener(describe_request, "127.0.0.1", 0)
     await listener.start()
     for size, status in ((60_000, b"200"), (66_000, b"431"), (100_000, b"400")):
         field = b"x: " + b"y" * size
@@ -788,7 +798,10 @@ async def test_client_certificate_reaches_the_application(tmp_path: Path) -> Non
     files = TlsFiles(tmp_path / "server.crt", tmp_path / "server.key", tmp_path / "ca.crt")
     for mutual in (False, True):
         listener = Listener(
-            told, "127.0.0.1", 0, server_context(files, clients="required" if mutual else "none", alpn=ALPN)
+            describe_request,
+            "127.0.0.1",
+            0,
+            server_context(files, clients="required" if mutual else "none", alpn=ALPN),
         )
         await listener.start()
         for with_certificate in (False, True):
@@ -808,7 +821,7 @@ async def test_client_certificate_reaches_the_application(tmp_path: Path) -> Non
 async def test_stop_during_tls_handshakes_closes_all_connections(tmp_path: Path, wait_s: float) -> None:
     create_certificates(tmp_path, ["server"], ["localhost"])
     files = TlsFiles(tmp_path / "server.crt", tmp_path / "server.key", tmp_path / "ca.crt")
-    listener = Listener(told, "127.0.0.1", 0, server_context(files, alpn=ALPN))
+    listener = Listener(describe_request, "127.0.0.1", 0, server_context(files, alpn=ALPN))
     await listener.start()
     started = [await asyncio.open_connection("127.0.0.1", listener.port) for _ in range(20)]
     for _, writer in started:
@@ -830,16 +843,16 @@ async def certified_name(port: int, context: ssl.SSLContext) -> str:
     try:
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
         writer.write(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
-        said = await reader.read()
+        received = await reader.read()
         writer.close()
     except (ssl.SSLError, ConnectionError):
         return ""
-    return "client" if b"CN=client" in said else "None" if b"None)" in said else ""
+    return "client" if b"CN=client" in received else "None" if b"None)" in received else ""
 
 
 @pytest.mark.parametrize("everywhere", ["0.0.0.0", "localhost"])
 async def test_ipv4_and_ipv6_are_both_served(everywhere: str) -> None:
-    listener = Listener(told, everywhere, 0)
+    listener = Listener(describe_request, everywhere, 0)
     await listener.start()
     # IPv6 may be supported but disabled.
     has_ipv6 = socket.has_dualstack_ipv6() and " lo\n" in Path("/proc/net/if_inet6").read_text()
@@ -854,7 +867,7 @@ async def test_ipv4_and_ipv6_are_both_served(everywhere: str) -> None:
 
 
 async def test_expect_100_continue_gets_an_interim_response() -> None:
-    listener = Listener(told, "127.0.0.1", 0)
+    listener = Listener(describe_request, "127.0.0.1", 0)
     await listener.start()
     async with conversation(listener.port) as client:
         client.send(header(1, request(b"/held", (b"expect", b"100-continue"))))
@@ -877,13 +890,13 @@ async def test_malformed_header_gets_the_configured_error_response(value: bytes,
     empty.
     """
     words = b"what is wrong, at length: " + b"x" * 200
-    answer = ((b":status", b"401"), (b"content-type", b"application/grpc"), (b"grpc-message", words))
-    async with serving(ListenerConfig(malformed=answer)) as listener, conversation(listener.port) as client:
+    response = ((b":status", b"401"), (b"content-type", b"application/grpc"), (b"grpc-message", words))
+    async with serving(ListenerConfig(malformed=response)) as listener, conversation(listener.port) as client:
         client.send(frame(SETTINGS, 0, 0, b"\0\x01" + table_bytes.to_bytes(4, "big")))
         client.send(header(1, request(b"/test.Service/Chat", (b"authorization", value))))
         if table_bytes:
             stream, block = await client.until(HEADERS)
-            assert (stream, block) == (1, b"".join(literal(*one) for one in answer))
+            assert (stream, block) == (1, b"".join(literal(*one) for one in response))
             client.send(frame(DATA, END_STREAM, 1, message(b"what is left")))
         else:
             assert await client.until(RESET) == (1, b"\0\0\0\x01")

@@ -135,16 +135,16 @@ async def test_new_connections_are_accepted_fairly_by_address_during_a_request_f
 
 async def test_authenticated_clients_get_most_of_the_read_time(clock: Clock) -> None:
     shared = ReadScheduler()
-    strangers = [Caller(clock, 1_000, is_authenticated=False) for _ in range(100)]
+    unauthenticated = [Caller(clock, 1_000, is_authenticated=False) for _ in range(100)]
     known = [Caller(clock, 1_000, is_authenticated=True) for _ in range(10)]
-    for caller in (*strangers, *known):
+    for caller in (*unauthenticated, *known):
         shared.read(caller)
     for _ in range(100):
         await asyncio.sleep(0)
-    taken_by_strangers, taken_by_known = (
-        sum(1_000 - caller.parts for caller in callers) for callers in (strangers, known)
+    taken_by_unauthenticated, taken_by_known = (
+        sum(1_000 - caller.parts for caller in callers) for callers in (unauthenticated, known)
     )
-    assert taken_by_known > 2 * taken_by_strangers > 0
+    assert taken_by_known > 2 * taken_by_unauthenticated > 0
 
 
 async def test_slow_read_is_followed_by_iterations_without_reads(clock: Clock) -> None:
@@ -156,12 +156,12 @@ async def test_slow_read_is_followed_by_iterations_without_reads(clock: Clock) -
     shared = ReadScheduler()
     heavy = Caller(clock, 50, is_authenticated=True, part_s=0.1)
     shared.read(heavy)
-    turns_without = 0
+    starved_iterations = 0
     while heavy.parts:
         before = heavy.parts
         await asyncio.sleep(0)
-        turns_without += heavy.parts == before
-    assert turns_without > 400
+        starved_iterations += heavy.parts == before
+    assert starved_iterations > 400
 
 
 async def test_heavy_client_waits_behind_new_clients_but_does_not_starve(clock: Clock) -> None:
@@ -170,14 +170,14 @@ async def test_heavy_client_waits_behind_new_clients_but_does_not_starve(clock: 
     busy.share.used_s = 0.1
     shared.read(Caller(clock, 100, is_authenticated=True))
     assert not shared.read(busy)
-    turns = 0
+    iterations = 0
     while busy.parts:
         for _ in range(20):  # This is more than one iteration has time for.
             shared.read(Caller(clock, 1, is_authenticated=True))
         await asyncio.sleep(0)
-        turns += 1
-        assert turns < 1_000
-    assert turns > 50
+        iterations += 1
+        assert iterations < 1_000
+    assert iterations > 50
 
 
 async def test_slow_request_starts_do_not_block_short_reads(clock: Clock) -> None:
@@ -191,9 +191,9 @@ async def test_slow_request_starts_do_not_block_short_reads(clock: Clock) -> Non
     assert shared.read(creating)
 
 
-async def longest_turn_s(clock: Clock, answering: Iterable[Awaitable[None]]) -> float:
+async def longest_iteration_s(clock: Clock, responding: Iterable[Awaitable[None]]) -> float:
     """Run all the awaitables, and return the duration of the longest loop iteration in seconds."""
-    tasks = [asyncio.ensure_future(each) for each in answering]
+    tasks = [asyncio.ensure_future(each) for each in responding]
     longest_s = 0.0
     while not all(task.done() for task in tasks):
         before_s = clock.now_s
@@ -212,19 +212,19 @@ async def test_open_streams_are_subject_to_the_per_iteration_time_limit(
     """
     shared = ReadScheduler()
 
-    async def answer() -> None:
+    async def respond() -> None:
         for _ in range(10):
             clock.now_s += 2 * PART_S
             await asyncio.sleep(0)
 
     async def respond_in_parts() -> None:
-        await asyncio.gather(*(call_task(answer()) for _ in range(5)))
+        await asyncio.gather(*(call_task(respond()) for _ in range(5)))
 
-    crowd = [Metered(shared, Share(is_authenticated=is_authenticated), answer()) for _ in range(100)]
+    crowd = [Metered(shared, Share(is_authenticated=is_authenticated), respond()) for _ in range(100)]
     crowd += [
         Metered(shared, Share(is_authenticated=is_authenticated), respond_in_parts()) for _ in range(20)
     ]
-    assert await longest_turn_s(clock, crowd) < 0.015
+    assert await longest_iteration_s(clock, crowd) < 0.015
 
 
 async def test_unexpectedly_slow_steps_do_not_run_in_one_iteration(clock: Clock) -> None:
@@ -235,12 +235,12 @@ async def test_unexpectedly_slow_steps_do_not_run_in_one_iteration(clock: Clock)
     """
     shared, share = ReadScheduler(), Share(is_authenticated=True)
 
-    async def answer() -> None:
+    async def respond() -> None:
         for step in range(200):
             clock.now_s += PART_S / 100 if step % 100 else 10 * PART_S
             await asyncio.sleep(0)
 
-    assert await longest_turn_s(clock, [Metered(shared, share, answer()) for _ in range(100)]) < 0.025
+    assert await longest_iteration_s(clock, [Metered(shared, share, respond()) for _ in range(100)]) < 0.025
 
 
 async def test_many_subtasks_of_one_call_do_not_block_a_new_call(clock: Clock) -> None:
@@ -252,10 +252,10 @@ async def test_many_subtasks_of_one_call_do_not_block_a_new_call(clock: Clock) -
         clock.now_s += 20 * PART_S
         mark_responded += 1
 
-    async def answer() -> None:
+    async def respond() -> None:
         await asyncio.gather(*(call_task(part()) for _ in range(300)))
 
-    flooding = asyncio.ensure_future(Metered(shared, Share(is_authenticated=True), answer()))
+    flooding = asyncio.ensure_future(Metered(shared, Share(is_authenticated=True), respond()))
     while mark_responded < 100:
         await asyncio.sleep(0)
     await Metered(shared, Share(is_authenticated=True), part())
@@ -263,9 +263,9 @@ async def test_many_subtasks_of_one_call_do_not_block_a_new_call(clock: Clock) -
     flooding.cancel()
 
 
-@pytest.mark.parametrize(("is_stopping", "told"), [(False, 1), (True, 3)])
+@pytest.mark.parametrize(("is_stopping", "expected"), [(False, 1), (True, 3)])
 async def test_call_canceled_while_queued_does_not_start_unless_the_server_is_stopping(
-    clock: Clock, is_stopping: bool, told: int
+    clock: Clock, is_stopping: bool, expected: int
 ) -> None:
     """The handler of a call that is canceled while it is queued never starts, except during shutdown.
 
@@ -274,7 +274,7 @@ async def test_call_canceled_while_queued_does_not_start_unless_the_server_is_st
     shared, seen = ReadScheduler(), []
     shared.is_stopping = is_stopping
 
-    async def answer() -> None:
+    async def respond() -> None:
         clock.now_s += 1.0
         try:
             await asyncio.sleep(0)
@@ -282,14 +282,16 @@ async def test_call_canceled_while_queued_does_not_start_unless_the_server_is_st
             seen.append("cancelled")
             raise
 
-    calls = [asyncio.ensure_future(Metered(shared, Share(is_authenticated=True), answer())) for _ in range(3)]
+    calls = [
+        asyncio.ensure_future(Metered(shared, Share(is_authenticated=True), respond())) for _ in range(3)
+    ]
     for _ in range(3):
         await asyncio.sleep(0)
     for call in calls:
         call.cancel()
     ended = await asyncio.gather(*calls, return_exceptions=True)
     assert all(isinstance(each, asyncio.CancelledError) for each in ended)
-    assert seen == ["cancelled"] * told
+    assert seen == ["cancelled"] * expected
 
 
 async def test_open_stream_is_not_starved_by_clients_that_reconnect_for_each_request(clock: Clock) -> None:
@@ -310,7 +312,7 @@ async def test_open_stream_is_not_starved_by_clients_that_reconnect_for_each_req
     async def request() -> None:
         clock.now_s += PART_S
 
-    async def ask() -> None:
+    async def send_request() -> None:
         nonlocal requests
         while True:
             await Metered(shared, Share(is_authenticated=True), request())
@@ -320,7 +322,7 @@ async def test_open_stream_is_not_starved_by_clients_that_reconnect_for_each_req
     while steps < 500:
         await asyncio.sleep(0)
     steps = 0
-    crowd = [asyncio.create_task(ask()) for _ in range(20)]
+    crowd = [asyncio.create_task(send_request()) for _ in range(20)]
     while requests < 1_000:
         await asyncio.sleep(0)
     assert steps > 1_000 / 20 / 2
@@ -332,13 +334,13 @@ async def test_open_stream_is_not_starved_by_clients_that_reconnect_for_each_req
 async def test_subtask_canceled_before_it_starts_emits_no_warning(
     recwarn: pytest.WarningsRecorder,
 ) -> None:
-    async def never_begun() -> None:
+    async def never_started() -> None:
         raise AssertionError
 
-    cancelled = call_task(never_begun())
+    cancelled = call_task(never_started())
     cancelled.cancel()
     await asyncio.gather(cancelled, return_exceptions=True)
     del cancelled
     await asyncio.sleep(0)  # Let the loop release its reference to the task.
     gc.collect()
-    assert not [each for each in recwarn.list if "never_begun" in str(each.message)]
+    assert not [each for each in recwarn.list if "never_started" in str(each.message)]

@@ -14,8 +14,8 @@ from z4sql.rpc.limits import MAX_BATCH_TASKS
 def call(channel: grpc.Channel, method: str, request: Message | bytes) -> bytes:
     """Call ``method``, named without the ``/z4.`` prefix, and return the encoded response."""
     data = request if isinstance(request, bytes) else request.SerializeToString()
-    answer: bytes = channel.unary_unary(f"/z4.{method}")(data, timeout=60)
-    return answer
+    response: bytes = channel.unary_unary(f"/z4.{method}")(data, timeout=60)
+    return response
 
 
 def create(channel: grpc.Channel, namespace: str, **fields: object) -> pb.Task:

@@ -322,8 +322,8 @@ async def test_unauthenticated_call_is_rejected_before_body_is_received(file: Pa
     """
     methods = Methods(Guard(UserStore(file)))
 
-    def begin(data: bytes, _headers: CallHeaders, answer: ResponseCallback) -> None:
-        answer(data)
+    def begin(data: bytes, _headers: CallHeaders, response: ResponseCallback) -> None:
+        response(data)
 
     methods.unary_direct(_CREATE, begin)
     application = GrpcApp(admit=make_admission_check(methods))
@@ -353,7 +353,7 @@ async def test_unauthenticated_request_is_not_decompressed(
     A few compressed kilobytes could block the event loop while they expand to megabytes.
     """
     methods = Methods(Guard(UserStore(file)))
-    methods.unary_direct(_CREATE, lambda data, _headers, answer: answer(data))
+    methods.unary_direct(_CREATE, lambda data, _headers, response: response(data))
     services, application = Services(methods), GrpcApp(admit=make_admission_check(methods))
     services.add_to(application)
     listener = Listener(application, "127.0.0.1", 0, direct=direct_calls(methods) if is_direct else {})
@@ -368,9 +368,9 @@ async def test_unauthenticated_request_is_not_decompressed(
         for path in ("/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"):
             call = channel.unary_stream(path)(bytes(1 << 20), timeout=60)
             assert await call.code() is StatusCode.RESOURCE_EXHAUSTED, "only small public calls need no token"
-        asked = ServerReflectionRequest(list_services="").SerializeToString()
+        request = ServerReflectionRequest(list_services="").SerializeToString()
         call = channel.stream_stream("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo")()
-        await call.write(asked)
+        await call.write(request)
         assert b"z4.Collection" in await call.read()
         call.cancel()
     await listener.stop(0)

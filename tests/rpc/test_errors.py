@@ -32,9 +32,9 @@ def test_retry_delay_of_any_length_is_encoded_correctly(retry_ms: int) -> None:
 
 
 def test_removed_peer_error_is_rendered_as_json() -> None:
-    answer = error_response(removed("this peer was removed"))
-    status = json.loads(bytes(answer.body))
-    assert (answer.status_code, status["code"], status["reason"]) == (503, "unavailable", "REMOVED")
+    response = error_response(removed("this peer was removed"))
+    status = json.loads(bytes(response.body))
+    assert (response.status_code, status["code"], status["reason"]) == (503, "unavailable", "REMOVED")
     assert status["details"][1]["debug"] == {"retryDelay": "1s"}
 
 

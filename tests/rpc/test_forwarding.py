@@ -65,8 +65,8 @@ class Peers:
     def count_created(self, role: str) -> dict[tuple[str, str], int]:
         """Return the number of tasks created through a peer, by method and namespace."""
         url = f"http://127.0.0.1:{self.at(role).ports.metrics}/metrics"
-        with urllib.request.urlopen(url, timeout=60) as answer:  # noqa: S310 - our own peer
-            text = answer.read().decode()
+        with urllib.request.urlopen(url, timeout=60) as response:  # noqa: S310 - our own peer
+            text = response.read().decode()
         found = {}
         for line in text.splitlines():
             if line.startswith("z4_pushed_task_total{"):
@@ -144,14 +144,14 @@ def create_on_stream(
     """Create tasks on a stream and return the responses. Retry items that an election interrupted."""
     stream, since = channel.stream_stream("/z4.Collection/CreateTaskStream"), term(channel)
     sent = iter([request.SerializeToString() for request in requests])
-    responses_received = [pb.TaskStreamResponse.FromString(answer) for answer in stream(sent, timeout=60)]
+    responses_received = [pb.TaskStreamResponse.FromString(response) for response in stream(sent, timeout=60)]
     codes = [code.value[0] for code in ELECTING]
-    ended = [at for at, answer in enumerate(responses_received) if answer.status in codes]
+    ended = [at for at, response in enumerate(responses_received) if response.status in codes]
     if ended and tries > 1:
         wait_for_election(channel, since, responses_received[ended[0]].message)
         others = create_on_stream(channel, [requests[at] for at in ended], tries - 1)
-        for at, answer in zip(ended, others, strict=True):
-            responses_received[at] = answer
+        for at, response in zip(ended, others, strict=True):
+            responses_received[at] = response
     return responses_received
 
 
@@ -176,17 +176,17 @@ def parse_error(error: grpc.RpcError) -> tuple[StatusCode, str, str]:
 
 
 @pytest.mark.parametrize("role", [pytest.param("leader", marks=pytest.mark.long), "follower"])
-@pytest.mark.parametrize("how", ["calls", "stream", "client"])
+@pytest.mark.parametrize("mode", ["calls", "stream", "client"])
 @pytest.mark.long_after(1)
 def test_maximum_size_tasks_can_be_created_concurrently(
-    peers: Peers, namespace: str, role: str, how: str
+    peers: Peers, namespace: str, role: str, mode: str
 ) -> None:
     channel, number = peers.channel(role), 24
     payload = b"x" * LARGE
     requests = [task(namespace, request_id=f"{namespace}-{n}", payload=payload) for n in range(number)]
-    if how == "calls":
+    if mode == "calls":
         run_concurrently(number, lambda n: create(channel, requests[n]))
-    elif how == "stream":
+    elif mode == "stream":
         assert {(one.status, one.message) for one in create_on_stream(channel, requests)} == {(0, "")}
     else:
 
@@ -296,29 +296,29 @@ def test_retried_batch_returns_original_ids_after_task_expired(peers: Peers, nam
     single = pb.CreateTaskRequest()
     single.CopyFrom(soon)
     single.request_id = "single"
-    made = create(peers.channel("leader"), single)
+    created = create(peers.channel("leader"), single)
     while time.time_ns() < expires_ns + 50_000_000:
         time.sleep(0.05)
     for role in ("leader", "follower"):
         assert batch(peers.channel(role), request).results == first
-        assert create(peers.channel(role), single).id == made.id
+        assert create(peers.channel(role), single).id == created.id
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_create_returns_same_etag_as_read(peers: Peers, namespace: str, role: str) -> None:
     channel = peers.channel(role)
-    made = [
+    created = [
         create(channel, one)
         for one in (task(namespace), task(namespace, tts_seconds=600, request_id="r", metadata={"a": "b"}))
     ]
-    made += [
+    created += [
         one.task for one in create_on_stream(channel, [task(namespace), task(namespace, payload=bytes(5000))])
     ]
-    asked = pb.CreateTasksRequest(tasks=[task(namespace), task(namespace)], with_etags=True)
-    made += [pb.Task(id=one.task_id, etag=one.etag) for one in batch(channel, asked).results]
-    asked.with_etags = False
-    assert [one.etag for one in batch(channel, asked).results] == ["", ""]
-    for one in made:
+    requested = pb.CreateTasksRequest(tasks=[task(namespace), task(namespace)], with_etags=True)
+    created += [pb.Task(id=one.task_id, etag=one.etag) for one in batch(channel, requested).results]
+    requested.with_etags = False
+    assert [one.etag for one in batch(channel, requested).results] == ["", ""]
+    for one in created:
         request = pb.GetTaskRequest(namespace=namespace, task_id=one.id, linearizable=True)
         count_stored = pb.Task.FromString(call_with_retry(channel, "Collection/GetTask", request))
         assert one.etag and one.etag == count_stored.etag
@@ -326,10 +326,10 @@ def test_create_returns_same_etag_as_read(peers: Peers, namespace: str, role: st
 
 def test_new_task_is_immediately_readable_on_follower(peers: Peers, namespace: str) -> None:
     for _ in range(50):
-        made = create(peers.channel("leader"), task(namespace))
-        request = pb.GetTaskRequest(namespace=namespace, task_id=made.id)
+        created = create(peers.channel("leader"), task(namespace))
+        request = pb.GetTaskRequest(namespace=namespace, task_id=created.id)
         found = call_with_retry(peers.channel("follower"), "Collection/GetTask", request)
-        assert pb.Task.FromString(found).etag == made.etag
+        assert pb.Task.FromString(found).etag == created.etag
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])

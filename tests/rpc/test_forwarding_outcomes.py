@@ -112,8 +112,8 @@ def test_local_create_reports_unknown_outcome_only_if_it_may_have_applied(
 
 def test_create_fails_as_unavailable_when_leader_is_unreachable() -> None:
     assert asyncio.run(send(FakeLeadership(), hang)).code is StatusCode.UNAVAILABLE
-    nobody = FakeLeadership("127.0.0.1:1")
-    assert asyncio.run(send(nobody, hang)).code is StatusCode.UNAVAILABLE, "the connection is refused"
+    leaderless = FakeLeadership("127.0.0.1:1")
+    assert asyncio.run(send(leaderless, hang)).code is StatusCode.UNAVAILABLE, "the connection is refused"
 
 
 async def test_withdrawn_create_is_never_sent() -> None:
@@ -183,10 +183,10 @@ def test_forwarded_range_change_has_longer_timeout(
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("z4.Collection", handlers),))
         known = FakeLeadership(f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}")
         await server.start()
-        answer = await forwarding_to(known).unary(
+        response = await forwarding_to(known).unary(
             "/z4.Collection/ChangeTasks", b"", LocalCall((), None), RANGE_TIMEOUT_S
         )
-        assert answer is not None and answer.data == b"changed"
+        assert response is not None and response.data == b"changed"
         await known.channels[0].close()
         await server.stop(0)
 

@@ -94,12 +94,14 @@ async def measure_call_s(port: int) -> float:
             started_s = time.monotonic()
             try:
                 async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", options) as channel:
-                    answer = await health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest())
+                    response = await health_pb2_grpc.HealthStub(channel).Check(
+                        health_pb2.HealthCheckRequest()
+                    )
             except grpc.aio.AioRpcError as error:
                 assert error.code() is grpc.StatusCode.UNAVAILABLE
                 await asyncio.sleep(0.01)
                 continue
-            assert answer.status == health_pb2.HealthCheckResponse.SERVING
+            assert response.status == health_pb2.HealthCheckResponse.SERVING
             return time.monotonic() - started_s
 
 
@@ -114,14 +116,14 @@ async def test_stalled_connection_is_closed(port: int, prefix: bytes) -> None:
 
 async def test_idle_connections_delay_no_calls_and_are_all_closed(port: int) -> None:
     prefixes = list(PREFIXES.values())
-    silent = [open_connection(port, prefixes[at % len(prefixes)]) for at in range(MAX_CONNECTIONS // 2)]
+    unresponsive = [open_connection(port, prefixes[at % len(prefixes)]) for at in range(MAX_CONNECTIONS // 2)]
     try:
         times_s = [await measure_call_s(port) for _ in range(5)]
         assert min(times_s) < 1.0
-        dropped = await asyncio.gather(*(is_dropped(connection) for connection in silent))
+        dropped = await asyncio.gather(*(is_dropped(connection) for connection in unresponsive))
         assert all(dropped)
     finally:
-        for connection in silent:
+        for connection in unresponsive:
             connection.close()
 
 

@@ -22,8 +22,8 @@ class Watcher:
         self._is_stuck = is_stuck
         self.task = asyncio.create_task(service.Watch(HealthCheckRequest(service="a"), self))
 
-    async def write(self, answer: HealthCheckResponse) -> None:
-        self.statuses.append(answer.status)
+    async def write(self, response: HealthCheckResponse) -> None:
+        self.statuses.append(response.status)
         if self._is_stuck:
             await asyncio.Event().wait()
 

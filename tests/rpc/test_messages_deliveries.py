@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.tasks.records import INSTANTS, TOKENS, records
+from tests.tasks.records import TIMESTAMPS, TOKENS, records
 from z4sql.delivery.consumer import Delivery
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.messages import encode_deliveries, encode_settled, encode_task, task_message
@@ -20,7 +20,7 @@ SEQUENCES = st.integers(0, (1 << 64) - 1)
 @st.composite
 def deliveries(draw: st.DrawFn) -> Delivery:
     data, payload = draw(records())
-    where = namespace_prefix(draw(NAMESPACES).encode()) + encode_suffix(draw(INSTANTS), draw(SEQUENCES))
+    where = namespace_prefix(draw(NAMESPACES).encode()) + encode_suffix(draw(TIMESTAMPS), draw(SEQUENCES))
     return Delivery(decode_task_id(where, data), where, data, payload, draw(TOKENS))
 
 

@@ -147,8 +147,8 @@ class Batches:
 class StalledReader(Sender):
     """A client that sends requests but never reads a response."""
 
-    async def write(self, answer: bytes) -> None:
-        await super().write(answer)
+    async def write(self, response: bytes) -> None:
+        await super().write(response)
         await asyncio.Event().wait()
 
 

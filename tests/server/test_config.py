@@ -169,8 +169,8 @@ def test_kubernetes_service_link_variables_are_ignored(service: str) -> None:
     assert not unknown_variables(linked)
     # The pod's own variables override those of the links.
     for setting in ("service_port", "sql_port", "peer_port", "metrics_port"):
-        given = linked | {f"Z4_{setting.upper()}": "7000"}
-        assert getattr(load({}, given), setting) == 7000
+        provided = linked | {f"Z4_{setting.upper()}": "7000"}
+        assert getattr(load({}, provided), setting) == 7000
 
 
 def test_service_port_is_ignored_when_service_host_is_set() -> None:
@@ -179,8 +179,8 @@ def test_service_port_is_ignored_when_service_host_is_set() -> None:
 
 
 def test_unknown_variable_is_reported_with_closest_setting() -> None:
-    given = {"Z4_SQLPORT": "1", "Z4_QQQ": "1", "Z4_TOKEN": "t", "Z4_PEER_ID": "p", "PATH": "/"}
-    assert unknown_variables(given) == {"Z4_SQLPORT": "Z4_SQL_PORT", "Z4_QQQ": ""}
+    provided = {"Z4_SQLPORT": "1", "Z4_QQQ": "1", "Z4_TOKEN": "t", "Z4_PEER_ID": "p", "PATH": "/"}
+    assert unknown_variables(provided) == {"Z4_SQLPORT": "Z4_SQL_PORT", "Z4_QQQ": ""}
 
 
 JOIN = "peer1.z4:6356, host2:6356,10.1.1.1:6356,127.0.0.1:6356,127.0.0.1:6456"
@@ -196,13 +196,13 @@ JOIN = "peer1.z4:6356, host2:6356,10.1.1.1:6356,127.0.0.1:6356,127.0.0.1:6456"
     ],
 )
 def test_peer_finds_its_own_address_in_join_list(peer_id: str, port: str, own: str | None) -> None:
-    given = {"Z4_PEER_ID": peer_id, "Z4_PEER_PORT": port, "Z4_JOIN": JOIN, "Z4_INSECURE": "true"}
+    provided = {"Z4_PEER_ID": peer_id, "Z4_PEER_PORT": port, "Z4_JOIN": JOIN, "Z4_INSECURE": "true"}
     if own is None:
         with pytest.raises(ConfigError, match="Z4_PEER_ADVERTISE_ADDR is required"):
-            load({}, given)
+            load({}, provided)
         own = "elsewhere:1"
-        given["Z4_PEER_ADVERTISE_ADDR"] = own
-    settings = load({}, given)
+        provided["Z4_PEER_ADVERTISE_ADDR"] = own
+    settings = load({}, provided)
     assert settings.peer_advertise_addr == own
     assert settings.join == tuple(JOIN.replace(" ", "").split(","))
 

@@ -176,7 +176,7 @@ def test_namespace_with_many_limits_is_deleted_in_steps(tmp_path: Path) -> None:
     machine.apply(
         [log.add(*(log.builder.set_limit("a", str(key), max_concurrency=1) for key in range(2_500)))]
     )
-    results = [log.carry_out(machine, log.builder.delete_namespace("a")) for _ in range(3)]
+    results = [log.execute_command(machine, log.builder.delete_namespace("a")) for _ in range(3)]
     assert results == [b"\0", b"\0", b"\1"]
     assert not list(machine.store.keys(LANE, LANE + b"\xff"))
     assert replay.apply(log.entries)[1:] == [[result] for result in results]
@@ -226,8 +226,8 @@ def test_pattern_consumer_gets_tasks_of_a_recreated_namespace(tmp_path: Path) ->
         world = World(tmp_path / "state", 1)
         SteadyConsumer(world, ["other.*"], 1)
         await world.create([NewTask("a")])
-        await world.carry_out(purge(TaskLog()))
-        assert await world.carry_out(world.builder.delete_namespace("a")) == b"\1"
+        await world.execute_command(purge(TaskLog()))
+        assert await world.execute_command(world.builder.delete_namespace("a")) == b"\1"
         consumer = SteadyConsumer(world, ["a*"], 1)
         await world.create([NewTask("a")])
         assert await asyncio.wait_for(consumer.wait_for_tasks(1), 60) == ["a"]

@@ -31,7 +31,7 @@ def build_partial(kind: Any, **parts: object) -> Any:
 
 
 @pytest.mark.parametrize(
-    ("kind", "look"),
+    ("kind", "method_name"),
     [
         (MetricsPublisher, "_measure_host"),
         (Health, "check_ready"),
@@ -41,24 +41,24 @@ def build_partial(kind: Any, **parts: object) -> Any:
     ],
 )
 async def test_background_loops_continue_after_an_error(
-    kind: Any, look: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    kind: Any, method_name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A peer's background loops keep running after one iteration raises an error.
 
     Such errors are expected while a snapshot replaces the state, because the store is closed and its
     directory may be missing.
     """
-    loop, looked = asyncio.get_running_loop(), asyncio.Semaphore(0)
+    loop, scanned = asyncio.get_running_loop(), asyncio.Semaphore(0)
 
     def fail(*_: object) -> None:
-        loop.call_soon_threadsafe(looked.release)
+        loop.call_soon_threadsafe(scanned.release)
         raise StoreClosed("the store was closed")
 
     async def fail_later(*_: object) -> None:
         fail()
 
     is_plain = kind in (MemberReports, KvShard)
-    monkeypatch.setattr(kind, look, fail if is_plain else fail_later)
+    monkeypatch.setattr(kind, method_name, fail if is_plain else fail_later)
     monkeypatch.setattr(MetricsPublisher, "_measure_disk", lambda _: None)
     running: dict[Any, Any] = {
         MetricsPublisher: lambda: build_partial(MetricsPublisher, _state=PeerState(tmp_path)).run(),
@@ -76,11 +76,11 @@ async def test_background_loops_continue_after_an_error(
         "z4sql.web.cluster_history",
     ):
         monkeypatch.setattr(f"{module}._POLL_S", 0.001)
-    looking = asyncio.create_task(running[kind]())
+    polling = asyncio.create_task(running[kind]())
     async with asyncio.timeout(20):
         for _ in range(2):
-            await looked.acquire()
-    looking.cancel()
+            await scanned.acquire()
+    polling.cancel()
 
 
 def test_startup_is_rejected_when_log_is_missing_or_restore_is_incomplete(tmp_path: Path) -> None:
@@ -89,8 +89,8 @@ def test_startup_is_rejected_when_log_is_missing_or_restore_is_incomplete(tmp_pa
     Otherwise the peers could all form a new, empty cluster and delete the data of the old replicas.
     """
     state_dir, log_dir = tmp_path / "db", tmp_path / "log"
-    given = {"peer_id": "peer1", "db_data_dir": state_dir, "peer_data_dir": log_dir}
-    settings = load(given, {})
+    provided = {"peer_id": "peer1", "db_data_dir": state_dir, "peer_data_dir": log_dir}
+    settings = load(provided, {})
     _check_directories(settings)
     (state_dir / "state-1-4").mkdir(parents=True)
     for _ in range(2):

@@ -168,21 +168,21 @@ def test_create_response_has_etag_that_is_valid_for_first_change(
         pb.CreateTaskRequest(namespace=namespace, tts_seconds=600, request_id="r", metadata={"k": "v"}),
         pb.CreateTaskRequest(namespace=namespace, tts_ms=600_000, expire_at=Timestamp(seconds=soon * 2)),
     ]
-    made = []
+    created = []
     for request in requests:
-        made.append(pb.CreateTaskResponse.FromString(call(channel, "Collection/CreateTask", request)).task)
+        created.append(pb.CreateTaskResponse.FromString(call(channel, "Collection/CreateTask", request)).task)
     with Stream(channel, "/z4.Collection/CreateTaskStream") as stream:
         for request in requests:
             request.request_id = request.request_id and "s"
             stream.send(request)
         wait_for(lambda: len(stream.received) == len(requests), 10, "all responses")
-        made += [pb.TaskStreamResponse.FromString(data).task for _, data in stream.received]
+        created += [pb.TaskStreamResponse.FromString(data).task for _, data in stream.received]
     batch = pb.CreateTasksRequest(tasks=requests[:4], with_etags=True)
-    answer = pb.CreateTasksResponse.FromString(call(channel, "Collection/CreateTasks", batch))
-    made += [pb.Task(id=result.task_id, etag=result.etag) for result in answer.results]
-    for task in made:
+    response = pb.CreateTasksResponse.FromString(call(channel, "Collection/CreateTasks", batch))
+    created += [pb.Task(id=result.task_id, etag=result.etag) for result in response.results]
+    for task in created:
         assert task.etag and task.etag == get(channel, namespace, task.id).etag
-    first = made[0]
+    first = created[0]
     request = build_request(namespace, first.id, "cancel", etag=first.etag)
     assert change(channel, request).state == "canceled"
     assert call_for_error(channel, "Collection/ChangeTask", request)[2] == "WRONG_ETAG"
@@ -225,9 +225,9 @@ def test_invalid_change_reports_code_and_field(
     channel: grpc.Channel, namespace: str, fields: dict[str, str], code: StatusCode, field: str
 ) -> None:
     (task_id,) = create_many(channel, namespace, 1, tts_seconds=600)
-    given = {"namespace": namespace, "task_id": task_id} | fields
-    kind = given.pop("change", "cancel")
-    found = call_for_error(channel, "Collection/ChangeTask", build_request(kind=kind, **given))
+    values = {"namespace": namespace, "task_id": task_id} | fields
+    kind = values.pop("change", "cancel")
+    found = call_for_error(channel, "Collection/ChangeTask", build_request(kind=kind, **values))
     assert (found[0], found[3]) == (code, field), found
 
 
@@ -264,16 +264,16 @@ def test_f19_purge_under_load_completes_and_new_tasks_are_delivered(
     channel: grpc.Channel, namespace: str
 ) -> None:
     stopping = threading.Event()
-    made: list[str] = []
+    created: list[str] = []
 
     def write() -> None:
         while not stopping.is_set():
-            made.extend(create_many(channel, namespace, 50, tts_seconds=600))
+            created.extend(create_many(channel, namespace, 50, tts_seconds=600))
 
     writer = threading.Thread(target=write)
     writer.start()
     try:
-        wait_for(lambda: len(made) > 2_000, 20, "2,000 tasks")
+        wait_for(lambda: len(created) > 2_000, 20, "2,000 tasks")
         assert change_many(channel, namespace, "purge") >= 2_000
     finally:
         stopping.set()
@@ -313,9 +313,9 @@ def test_f20_reading_settings_does_not_create_namespace(channel: grpc.Channel, n
         wait_for(lambda: consumer.started, 20, "started")
         assert call_for_error(channel, "Admin/GetNamespace", request)[0] is StatusCode.NOT_FOUND
     update = pb.UpdateNamespaceRequest(namespace=namespace, ack_deadline_seconds=7)
-    made = pb.Namespace.FromString(call(channel, "Admin/UpdateNamespace", update))
-    assert (made.id, made.ack_deadline_seconds, made.max_attempts) == (namespace, 7, 20)
-    assert pb.Namespace.FromString(call(channel, "Admin/GetNamespace", request)) == made
+    created = pb.Namespace.FromString(call(channel, "Admin/UpdateNamespace", update))
+    assert (created.id, created.ack_deadline_seconds, created.max_attempts) == (namespace, 7, 20)
+    assert pb.Namespace.FromString(call(channel, "Admin/GetNamespace", request)) == created
 
 
 @pytest.mark.parametrize("name", ["a\x01b", "\n\x06legacy \x1e", "tab\t", "\x7f", "\x85"])

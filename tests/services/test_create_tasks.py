@@ -27,8 +27,8 @@ def channel(tmp_path_factory: pytest.TempPathFactory) -> Iterator[grpc.Channel]:
 
 
 def create(channel: grpc.Channel, **fields: object) -> pb.Task:
-    answer = call(channel, "Collection/CreateTask", Request(namespace="api", **fields))  # type: ignore[arg-type]
-    return pb.CreateTaskResponse.FromString(answer).task
+    response = call(channel, "Collection/CreateTask", Request(namespace="api", **fields))  # type: ignore[arg-type]
+    return pb.CreateTaskResponse.FromString(response).task
 
 
 def field(number: int, data: bytes) -> bytes:
@@ -134,8 +134,8 @@ def test_archive_with_invalid_position_or_oversized_field_is_rejected(channel: g
     after = pb.ReadFinishedResponse.FromString(read).after
     assert set_archive(after=after).after == after
     listed = pb.ListNamespacesResponse.FromString(call(channel, "Admin/ListNamespaces", b""))
-    (shown,) = (one for one in listed.namespaces if one.id == "api")
-    assert shown.archive == "/a" and shown.archived_until.ToDatetime().year > 2000
+    (displayed,) = (one for one in listed.namespaces if one.id == "api")
+    assert displayed.archive == "/a" and displayed.archived_until.ToDatetime().year > 2000
 
 
 @pytest.mark.parametrize("method", ["CreateTask", "CreateTasks", "GetTask"])
@@ -216,9 +216,10 @@ def test_get_task_fails_when_id_is_unknown_or_malformed(
 def test_health_and_reflection_services_respond(channel: grpc.Channel) -> None:
     for service in ("", "z4.Collection", "z4.Admin"):
         request = health_pb2.HealthCheckRequest(service=service).SerializeToString()
-        answer = channel.unary_unary("/grpc.health.v1.Health/Check")(request, timeout=60)
+        response = channel.unary_unary("/grpc.health.v1.Health/Check")(request, timeout=60)
         assert (
-            health_pb2.HealthCheckResponse.FromString(answer).status == health_pb2.HealthCheckResponse.SERVING
+            health_pb2.HealthCheckResponse.FromString(response).status
+            == health_pb2.HealthCheckResponse.SERVING
         )
     listing = channel.stream_stream("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo")
     assert b"z4.Collection" in next(listing(iter([field(7, b"")]), timeout=60))

@@ -21,7 +21,7 @@ from tests.api_errors import raises_api_error
 from tests.cli.runner import run_cli
 from tests.delivery.streams import wait_for
 from tests.services.contexts import build_context
-from tests.web.test_app_endpoints import HttpResponse, ask
+from tests.web.test_app_endpoints import HttpResponse, send_http
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, Client, InvalidArgument, PreconditionFailed
 from z4sql.cluster.kv_stores import KvStores
@@ -55,14 +55,14 @@ def client(peer: PeerProcess) -> Iterator[Client]:
 
 
 def put(port: int, key: str, content: object, headers: dict[str, str] | None = None) -> HttpResponse:
-    return ask(port, f"/v1/kv/{key}", content, headers, method="PUT")
+    return send_http(port, f"/v1/kv/{key}", content, headers, method="PUT")
 
 
 def test_key_written_through_one_api_is_readable_through_others(port: int, client: Client) -> None:
     assert put(port, "doors/http", {"value": "über"}).status == 200
     assert put(port, "doors/raw%20key", b"\xff\x00", RAW).status == 200
-    asked = {"key": "doors/json", "value_text": "1"}
-    assert ask(port, "/z4.KeyValue/SetKey", asked).content["changed"]
+    request = {"key": "doors/json", "value_text": "1"}
+    assert send_http(port, "/z4.KeyValue/SetKey", request).content["changed"]
     client.keys.set("doors/grpc", b"2")
     found = {key.key: key.value for key in client.keys.list("doors/")}
     assert found == {
@@ -71,14 +71,14 @@ def test_key_written_through_one_api_is_readable_through_others(port: int, clien
         "doors/json": b"1",
         "doors/raw key": b"\xff\x00",
     }
-    listed = ask(port, "/v1/kv?prefix=doors/&limit=3").content
+    listed = send_http(port, "/v1/kv?prefix=doors/&limit=3").content
     assert [key["key"] for key in listed["keys"]] == sorted(found)[:3]  # type: ignore[attr-defined]
     assert listed["more"]
-    assert ask(port, "/v1/kv/doors/raw%20key").content["value_base64"] == "/wA="
-    bare = ask(port, "/v1/kv/doors/http", headers={"accept": RAW["content-type"]})
-    version = ask(port, "/v1/kv/doors/http").content["version"]
+    assert send_http(port, "/v1/kv/doors/raw%20key").content["value_base64"] == "/wA="
+    bare = send_http(port, "/v1/kv/doors/http", headers={"accept": RAW["content-type"]})
+    version = send_http(port, "/v1/kv/doors/http").content["version"]
     assert (bare.text, bare.headers["etag"]) == ("über", f'"{version}"')
-    assert ask(port, "/z4.KeyValue/GetKey", {"key": "doors/http"}).content["valueText"] == "über"
+    assert send_http(port, "/z4.KeyValue/GetKey", {"key": "doors/http"}).content["valueText"] == "über"
 
 
 def test_conditional_write_requires_expected_version(port: int, client: Client) -> None:
@@ -89,9 +89,9 @@ def test_conditional_write_requires_expected_version(port: int, client: Client) 
         assert (rejection.status, rejection.content["field"]) == (400, query.partition("=")[0])
     late = put(port, "first", {"value": "b"}, {"if-match": "0"})
     assert (late.status, late.content["reason"]) == (412, "KEY_CHANGED")
-    tag = ask(port, "/v1/kv/first").headers["etag"]
+    tag = send_http(port, "/v1/kv/first").headers["etag"]
     assert put(port, "first", {"value": "c"}, {"if-match": tag}).status == 200
-    assert ask(port, "/v1/kv/first", headers={"if-match": tag}, method="DELETE").status == 412
+    assert send_http(port, "/v1/kv/first", headers={"if-match": tag}, method="DELETE").status == 412
     found = client.keys.get("first")
     assert found is not None
     with raises_api_error(
@@ -100,7 +100,7 @@ def test_conditional_write_requires_expected_version(port: int, client: Client) 
         client.keys.delete("first", expected_version=found.version - 1)
     assert client.keys.delete("first", expected_version=found.version)
     assert not client.keys.delete("first")
-    assert ask(port, "/v1/kv/first").status == 404
+    assert send_http(port, "/v1/kv/first").status == 404
 
 
 @pytest.mark.parametrize(
@@ -132,11 +132,11 @@ def test_conditional_write_requires_expected_version(port: int, client: Client) 
     ids=count(),
 )
 def test_invalid_put_reports_its_field(port: int, content, headers, field) -> None:
-    answer = put(port, "wrong", content, headers)
-    assert answer.status in (400, 415)
-    assert answer.content.get("field") == field
-    assert len(answer.text) < 1_000
-    assert ask(port, "/v1/kv/wrong").status == 404
+    response = put(port, "wrong", content, headers)
+    assert response.status in (400, 415)
+    assert response.content.get("field") == field
+    assert len(response.text) < 1_000
+    assert send_http(port, "/v1/kv/wrong").status == 404
 
 
 @pytest.mark.parametrize(
@@ -152,17 +152,17 @@ def test_invalid_put_reports_its_field(port: int, content, headers, field) -> No
 def test_invalid_query_parameter_or_header_reports_its_field(
     port: int, path: str, headers: dict[str, str], field: str
 ) -> None:
-    answer = ask(port, path, headers=headers)
-    assert (answer.status, answer.content.get("field")) == (400, field)
+    response = send_http(port, path, headers=headers)
+    assert (response.status, response.content.get("field")) == (400, field)
 
 
 def test_cross_origin_and_post_requests_do_not_change_keys(port: int) -> None:
     for headers in ({"origin": "https://evil.example"}, {"sec-fetch-site": "cross-site"}):
         for method in ("PUT", "DELETE"):
-            answer = ask(port, "/v1/kv/foreign", {"value": "1"}, headers, method=method)
-            assert (answer.status, answer.content["reason"]) == (403, "FOREIGN_PAGE")
-    assert ask(port, "/v1/kv/foreign", {"value": "1"}, method="POST").status == 405
-    assert ask(port, "/v1/kv/foreign").status == 404
+            response = send_http(port, "/v1/kv/foreign", {"value": "1"}, headers, method=method)
+            assert (response.status, response.content["reason"]) == (403, "FOREIGN_PAGE")
+    assert send_http(port, "/v1/kv/foreign", {"value": "1"}, method="POST").status == 405
+    assert send_http(port, "/v1/kv/foreign").status == 404
 
 
 class Events:
@@ -212,7 +212,7 @@ def test_event_stream_resumes_without_gaps_after_disconnect(port: int, client: C
             events = Events(port, "/v1/watch?prefix=events/", events.last_id)
     assert found == expected
     events.close()
-    assert ask(port, "/v1/watch", headers={"last-event-id": "x"}).content["field"] == "last-event-id"
+    assert send_http(port, "/v1/watch", headers={"last-event-id": "x"}).content["field"] == "last-event-id"
 
 
 def test_watcher_receives_full_state_when_store_was_recreated(port: int) -> None:
@@ -224,7 +224,7 @@ def test_watcher_receives_full_state_when_store_was_recreated(port: int) -> None
     watched = "/v1/watch?shard=anew"
     last_id, index = "", 0
     for _ in range(2):
-        assert ask(port, "/z4.Admin/CreateShard", {"name": "anew", "replicas": 1}).status == 200
+        assert send_http(port, "/z4.Admin/CreateShard", {"name": "anew", "replicas": 1}).status == 200
         while (written := put(port, "a?shard=anew", {"value": "1"})).content["index"] < index:  # type: ignore[operator]
             assert written.status == 200
         events = Events(port, watched, last_id)
@@ -233,7 +233,7 @@ def test_watcher_receives_full_state_when_store_was_recreated(port: int) -> None
         assert events.take()[1]["key"] == "b"
         last_id = events.last_id
         events.close()
-        assert ask(port, "/z4.Admin/DeleteShard", {"name": "anew"}).status == 200
+        assert send_http(port, "/z4.Admin/DeleteShard", {"name": "anew"}).status == 200
 
 
 def test_batch_write_is_atomic(port: int, client: Client) -> None:
@@ -264,8 +264,8 @@ def test_raw_proposal_with_non_utf8_name_is_rejected(port: int, client: Client, 
     If such a key were stored, every later attempt to list the keys would fail.
     """
     command.request_id = b"bus"
-    asked = {"shard": "keys", "data": b64encode(command.SerializeToString()).decode()}
-    rejection = ask(port, "/z4.Admin/ProposeToShard", asked)
+    request = {"shard": "keys", "data": b64encode(command.SerializeToString()).decode()}
+    rejection = send_http(port, "/z4.Admin/ProposeToShard", request)
     assert (rejection.status, rejection.content["field"]) == (400, "data")
     assert not [*client.keys.list("bus/")]
 
@@ -312,14 +312,14 @@ def test_mirror_applies_batch_atomically_for_other_threads(client: Client) -> No
 
 
 def test_kv_commands_return_expected_output_and_exit_codes(peer: PeerProcess) -> None:
-    def run(*words: str, given: bytes = b"") -> tuple[int, bytes]:
-        done = run_cli("z4t", "-t", peer.service_address, "kv", *words, given=given)
+    def run(*words: str, stdin: bytes = b"") -> tuple[int, bytes]:
+        done = run_cli("z4t", "-t", peer.service_address, "kv", *words, stdin_bytes=stdin)
         assert bool(done.stderr) is (done.returncode > 1), done.stderr
         return done.returncode, done.stdout.encode()
 
     assert run("set", "verbs/a", "1") == (0, b"")
     assert run("get", "verbs/a") == (0, b"1\n")
-    assert run("set", "verbs/b", "-", given=b"\xff") == (0, b"")
+    assert run("set", "verbs/b", "-", stdin=b"\xff") == (0, b"")
     assert run("list", "verbs/") == (0, b"verbs/a\nverbs/b\n")
     assert run("delete", "verbs/a") == (0, b"1\n")
     assert run("delete", "verbs/a") == (1, b"")

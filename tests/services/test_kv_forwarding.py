@@ -96,8 +96,8 @@ def _error(code: StatusCode, details: str) -> grpc.aio.AioRpcError:
 
 async def test_write_is_relayed_through_peer_that_reaches_leader() -> None:
     cluster = Cluster(contact_gap_us=10_000_000)
-    answer = await cluster.peers["cut off"].set(REQUEST, LocalCall((), 10))
-    assert pb.WriteKeysResponse.FromString(answer).version == 7
+    response = await cluster.peers["cut off"].set(REQUEST, LocalCall((), 10))
+    assert pb.WriteKeysResponse.FromString(response).version == 7
     assert cluster.written == [b"k"]
     assert cluster.calls[-2:] == [("cut off", "between"), ("between", "leader")]
 

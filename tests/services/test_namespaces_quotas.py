@@ -144,8 +144,8 @@ def test_schedule_at_the_quota_is_reported_and_catches_up(peer: PeerProcess) -> 
 
         wait_for(lambda: "a_ticks" in find_alerts("a"), 60, "the report in the overview")
         assert "a_ticks" not in find_alerts("b")
-        shown = json.loads(run_z4t(peer, "schedule", "get", "a_ticks", "-o", "json")[1])
-        assert "max_tasks" in shown["error"] and shown["lateness_seconds"] >= 10
+        displayed = json.loads(run_z4t(peer, "schedule", "get", "a_ticks", "-o", "json")[1])
+        assert "max_tasks" in displayed["error"] and displayed["lateness_seconds"] >= 10
         assert peer.log.read_text().count("schedule_failed") == 1
         metrics = dict(line.rsplit(" ", 1) for line in post(peer, "root", "metrics")[1].splitlines())
         assert float(metrics["z4_schedule_lateness_seconds"]) > 0

@@ -60,7 +60,7 @@ class CookbookRunner:
         self._fill()
         service, self._copy = create_service(self.machine)
         self._service = service
-        self._copy.told |= {
+        self._copy.live_rows |= {
             "members": [
                 {
                     "id": name,
@@ -98,7 +98,7 @@ class CookbookRunner:
         self._service.close()
         self.machine.close()
 
-    async def answer(self, sql: str) -> str:
+    async def run_query(self, sql: str) -> str:
         """Run one statement and format the result as `mysql --table` does in batch mode."""
         session = self._front.open_session(1, "root", "localhost", "z4", {})
         result = await self._front.execute(session, sql.strip().rstrip(";"))
@@ -138,7 +138,7 @@ class CookbookRunner:
         self, stamp_us: int, kind: SettleKind, taken: list[tuple[bytes, int]], **output: int | str
     ) -> None:
         self.now_us = stamp_us
-        items = [Settlement(place, token, kind, **output) for place, token in taken]  # type: ignore[arg-type]
+        items = [Settlement(task_key, token, kind, **output) for task_key, token in taken]  # type: ignore[arg-type]
         self._apply(self._life.settle(items))
 
     def _fill(self) -> None:

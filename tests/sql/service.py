@@ -32,7 +32,7 @@ class DirectCopy:
     readers: int = 0
     read_indexes: int = 0
     waited_for: int = 0
-    told: dict[str, list[dict[str, object]]] = field(default_factory=dict)
+    live_rows: dict[str, list[dict[str, object]]] = field(default_factory=dict)
     activity: QueryActivity = field(default_factory=QueryActivity)
 
     async def wake(self, timeout_s: float) -> None:
@@ -59,7 +59,7 @@ class DirectCopy:
         self.waited_for = index
 
     async def fetch_rows(self, table: str, timeout_s: float) -> list[dict[str, object]]:
-        return self.told.get(table, [])
+        return self.live_rows.get(table, [])
 
 
 @cache

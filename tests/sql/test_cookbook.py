@@ -22,15 +22,15 @@ async def test_every_recipe_returns_its_documented_result(tmp_path: Path) -> Non
     assert len(found) == PAGE.read_text().count("```sql"), "each statement is followed by its answer"
     kitchen = CookbookRunner(tmp_path / "state")
     try:
-        answers = [await kitchen.answer(recipe.sql) for recipe in found]
+        responses = [await kitchen.run_query(recipe.sql) for recipe in found]
     finally:
         kitchen.close()
     if os.environ.get("Z4_REWRITE_COOKBOOK"):
         page = PAGE.read_text()
-        for recipe, answer in zip(found, answers, strict=True):
+        for recipe, response in zip(found, responses, strict=True):
             page = page.replace(
-                f"{recipe.sql}```\n\n```\n{recipe.answer}```", f"{recipe.sql}```\n\n```\n{answer}```", 1
+                f"{recipe.sql}```\n\n```\n{recipe.answer}```", f"{recipe.sql}```\n\n```\n{response}```", 1
             )
         PAGE.write_text(page)
-    for recipe, answer in zip(found, answers, strict=True):
-        assert answer == recipe.answer, recipe.title
+    for recipe, response in zip(found, responses, strict=True):
+        assert response == recipe.answer, recipe.title

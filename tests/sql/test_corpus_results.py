@@ -9,7 +9,7 @@ import pytest
 from tests.sql.corpus import Corpus
 
 CORPUS = Path(__file__).resolve().parents[1] / "corpus"
-REFUSED = frozenset({"q211"})
+REJECTED = frozenset({"q211"})
 """Queries that z4 may reject. q211 would read all tasks, because the planner cannot yet prove that no ID
 has its prefix.
 """
@@ -20,4 +20,4 @@ def test_queries_match_recorded_mysql_results(name: str) -> None:
     verdicts = Corpus(CORPUS / name).run()
     assert verdicts
     wrong = {one.id: f"{one.outcome}: {one.sql}: {one.got}" for one in verdicts if one.outcome != "right"}
-    assert wrong.keys() <= REFUSED, wrong
+    assert wrong.keys() <= REJECTED, wrong

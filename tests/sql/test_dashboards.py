@@ -46,7 +46,7 @@ async def test_every_query_of_the_tasks_dashboard_succeeds(tmp_path: Path) -> No
         for query in queries:
             for macro, text in _MACROS:
                 query = re.sub(macro, text, query)
-            assert (await kitchen.answer(query)).count("\n") >= 3, query
+            assert (await kitchen.run_query(query)).count("\n") >= 3, query
     finally:
         kitchen.close()
 

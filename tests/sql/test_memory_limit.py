@@ -300,7 +300,7 @@ def test_result_beyond_max_allowed_packet_matches_mysql(
     ours: Z4Runner, theirs: MySqlRunner, expression: str
 ) -> None:
     sql = f"SELECT LENGTH({expression})"
-    found = ours.answer(sql)
-    expected = theirs.answer(sql)
+    found = ours.run_query(sql)
+    expected = theirs.run_query(sql)
     assert found == expected if ours.error is None else str(expected).startswith(f"error ({ours.error.code},")
     assert [one.code for one in ours.warnings.conditions] == ([1301] if found == [(None,)] else [])

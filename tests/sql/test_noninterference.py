@@ -99,20 +99,20 @@ class Server:
         )
         self.session = self._front.open_session(1, "ann", "localhost", "z4", {})
 
-    async def told(self, sql: str, user: str = "ann") -> object:
+    async def observe(self, sql: str, user: str = "ann") -> object:
         """Run ``sql`` and then SHOW WARNINGS, and return the columns and rows or the error of each."""
         session = self.session if user == "ann" else self._front.open_session(9, user, "localhost", "z4", {})
-        answers: list[object] = []
+        responses: list[object] = []
         for statement in (sql, "SHOW WARNINGS"):
             try:
                 result = await self._front.execute(session, statement)
             except SqlError as error:
-                answers.append((error.code, error.message))
+                responses.append((error.code, error.message))
                 continue
             if isinstance(result, ResultSet):
-                answers.append([(column.name, column.type) for column in result.columns])
-                answers.append(await rows_of(result))
-        return answers
+                responses.append([(column.name, column.type) for column in result.columns])
+                responses.append(await rows_of(result))
+        return responses
 
     def close(self) -> None:
         self.service.close()
@@ -133,7 +133,7 @@ def _set_live_rows(copy: DirectCopy, hidden: str, count: int) -> None:
 
     rows = [about("mail_a", 1), about(hidden, count), about("mail", count)]
     for table in ("leases", "consumers", "metrics"):
-        copy.told[table] = [dict(row) for row in rows]
+        copy.observe[table] = [dict(row) for row in rows]
 
 
 @pytest.fixture(scope="module")
@@ -215,7 +215,7 @@ async def _assert_same_results(servers: tuple[Server, Server], statements: list[
     one, other = servers
     wrong = []
     for sql in ("SET timestamp = 1700000000", *statements):
-        outcome = await one.told(sql), await other.told(sql)
+        outcome = await one.observe(sql), await other.observe(sql)
         if outcome[0] != outcome[1]:
             wrong.append(f"{sql}: {outcome[0]!r} but {outcome[1]!r}")
     assert wrong == []
@@ -233,9 +233,9 @@ async def test_hidden_data_does_not_affect_tool_statements(servers: tuple[Server
 async def test_servers_differ_for_root_and_user_sees_granted_data(servers: tuple[Server, Server]) -> None:
     one, other = servers
     for sql in ("SELECT * FROM namespaces", "SELECT * FROM leases", "SHOW PROCESSLIST"):
-        assert await one.told(sql, "root") != await other.told(sql, "root")
-        assert "mail_a" in repr(await one.told(sql)) or "PROCESSLIST" in sql
-    count = await one.told(f"SELECT COUNT(*) FROM tasks WHERE {MINE}")
+        assert await one.observe(sql, "root") != await other.observe(sql, "root")
+        assert "mail_a" in repr(await one.observe(sql)) or "PROCESSLIST" in sql
+    count = await one.observe(f"SELECT COUNT(*) FROM tasks WHERE {MINE}")
     assert "20" in repr(count)
 
 
@@ -253,5 +253,5 @@ async def test_caches_do_not_leak_results_between_users(servers: tuple[Server, S
             f"SELECT metadata->>'$.hidden', COUNT(*) FROM tasks WHERE {bound} GROUP BY 1",
         ):
             for _ in range(4):
-                assert "error" not in repr(await one.told(sql, "root"))
-                assert '(1142, "SELECT command denied' in repr(await one.told(sql)), sql
+                assert "error" not in repr(await one.observe(sql, "root"))
+                assert '(1142, "SELECT command denied' in repr(await one.observe(sql)), sql

@@ -34,17 +34,17 @@ class IdleProcess:
 
 
 @contextmanager
-def within(limit_s: float, what: str = "this") -> Iterator[None]:
+def within(limit_s: float, description: str = "this") -> Iterator[None]:
     """Assert that the body of the ``with`` statement finishes within `limit_s` seconds.
 
     To tolerate a busy machine, the limit is extended by ten times the longest scheduling delay that an idle
     process experiences meanwhile.
     """
-    idle, began_s = IdleProcess(), time.monotonic()
+    idle, started_s = IdleProcess(), time.monotonic()
     try:
         yield
-        took_s = time.monotonic() - began_s
+        took_s = time.monotonic() - started_s
     finally:
         late_s = idle.latest_s()
-    told = f"{what} took {took_s:.2f} s, while an idle process woke {late_s:.2f} s late"
-    assert took_s < limit_s + 10 * late_s, told
+    reported = f"{description} took {took_s:.2f} s, while an idle process woke {late_s:.2f} s late"
+    assert took_s < limit_s + 10 * late_s, reported

@@ -19,8 +19,8 @@ from tests.system.network import NetworkCluster
 from tests.system.peers import FaultyPeer, info_of, wait_for
 
 RESUME_S = 5.0
-REFUSAL_S = 2.0
-REFUSALS = {StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.RESOURCE_EXHAUSTED}
+REJECTION_S = 2.0
+REJECTION_CODES = {StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.RESOURCE_EXHAUSTED}
 
 
 def term_of(peer: FaultyPeer) -> int:
@@ -42,7 +42,7 @@ def symmetric(cluster: NetworkCluster, ledger: Ledger) -> None:
         with within(RESUME_S, "the first write of the majority"):
             writer.wait_acknowledged(1, 10)
         cluster.leader(majority)
-        refused_in_time(old, ledger)
+        assert_rejected_in_time(old, ledger)
         writer.wait_acknowledged(20)
         cluster.heal()
         new = cluster.leader(majority)
@@ -58,7 +58,7 @@ def follower_apart(cluster: NetworkCluster, ledger: Ledger) -> None:
     with Writer(ledger, cluster.others(apart), timeout_s=0.5) as writer:
         cluster.part(apart, cluster.others(apart))
         writer.wait_acknowledged(20)
-        refused_in_time(apart, ledger)
+        assert_rejected_in_time(apart, ledger)
         cluster.heal()
         writer.wait_acknowledged(20)
         wait_for(lambda: (info := info_of(apart)) and info.leader_id == leader.name, 20, "it follows again")
@@ -107,16 +107,16 @@ def bridge(cluster: NetworkCluster, ledger: Ledger) -> None:
         writer.wait_acknowledged(20)
 
 
-def refused_in_time(peer: FaultyPeer, ledger: Ledger) -> None:
+def assert_rejected_in_time(peer: FaultyPeer, ledger: Ledger) -> None:
     """Assert that a write to a peer without a quorum fails within its deadline."""
     request_id = ledger.new_request()
     # Use raw gRPC, because the client would follow the peer's redirect to the leader.
-    with within(REFUSAL_S + 1.0, "a refusal"), grpc.insecure_channel(peer.service_address) as channel:
+    with within(REJECTION_S + 1.0, "a refusal"), grpc.insecure_channel(peer.service_address) as channel:
         try:
             data = task_of(request_id).to_request().SerializeToString()
-            channel.unary_unary("/z4.Collection/CreateTask")(data, timeout=REFUSAL_S)
+            channel.unary_unary("/z4.Collection/CreateTask")(data, timeout=REJECTION_S)
         except grpc.RpcError as error:
-            assert error.code() in REFUSALS, error
+            assert error.code() in REJECTION_CODES, error
         else:
             raise AssertionError(f"{peer.name} acknowledged a write without a majority")
 

@@ -99,13 +99,13 @@ class FaultyCluster(LocalCluster):
 
     def leader(self, among: Sequence[FaultyPeer] | None = None, timeout_s: float = 10.0) -> FaultyPeer:
         """Wait until the peers in `among` (default: all) agree that one of them is the leader; return it."""
-        asked = list(among or self.members)
+        targets = list(among or self.members)
 
         def agreed() -> FaultyPeer | None:
-            named = {info.leader_id if (info := info_of(peer)) else "" for peer in asked}
-            return next((peer for peer in asked if named == {peer.name}), None)
+            named = {info.leader_id if (info := info_of(peer)) else "" for peer in targets}
+            return next((peer for peer in targets if named == {peer.name}), None)
 
-        return wait_for(agreed, timeout_s, f"a leader among {[peer.name for peer in asked]}")
+        return wait_for(agreed, timeout_s, f"a leader among {[peer.name for peer in targets]}")
 
     def revive(self) -> None:
         """Start all stopped peers, and wait until every peer knows a leader."""

@@ -20,11 +20,11 @@ COMMITS = {"0.2.0": "5cdcf85"}
 
 def source_of(release: str, directory: Path) -> Path:
     """Extract `release` under `directory` and return its path. Skip the test if Git lacks the commit."""
-    made = directory / f"z4 {release}"
-    if not made.exists():
+    created = directory / f"z4 {release}"
+    if not created.exists():
         with tarfile.open(fileobj=BytesIO(_archive(COMMITS[release]))) as archive:
-            archive.extractall(made, filter="data")
-    return made
+            archive.extractall(created, filter="data")
+    return created
 
 
 @cache

@@ -92,8 +92,8 @@ class Dying(Archiver):
 def finish_some(client: Client, number: int) -> Counter[str]:
     """Create and cancel tasks, some of them twice, and return how many times each one finished."""
     later = datetime.now(UTC) + timedelta(days=1 + number)
-    made = client.create_many([NewTask(NAMESPACE, later, payload=b"x" * 5000) for _ in range(6)])
-    ids = [one for one in made if isinstance(one, str)]
+    created = client.create_many([NewTask(NAMESPACE, later, payload=b"x" * 5000) for _ in range(6)])
+    ids = [one for one in created if isinstance(one, str)]
     for task_id in ids:
         client.cancel(NAMESPACE, task_id)
     for task_id in ids[::3]:
@@ -200,7 +200,7 @@ def test_archiving_resumes_after_the_stored_rows_when_it_is_enabled_again(
 def test_erased_rows_do_not_return_when_archiving_is_enabled_again(
     cluster: TestCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    kept = finish(cluster, "erased", metadata={"user": "ann"})
+    retained = finish(cluster, "erased", metadata={"user": "ann"})
     assert run_archiver(cluster, tmp_path, "--once", "--format", "delta", "erased") == 0
     finish(cluster, "erased", metadata={"user": "bob"})
     assert run_archiver(cluster, tmp_path, "--once", "erased") == 0
@@ -208,7 +208,7 @@ def test_erased_rows_do_not_return_when_archiving_is_enabled_again(
     for words in ((*erase, "--dry-run"), erase, ("--disable", "erased"), ("--once", "erased")):
         assert run_archiver(cluster, tmp_path, *words) == 0
     assert "would erase 1 row\nerased 1 row\n" in capsys.readouterr().out
-    assert select(tmp_path, "id") == [(kept,)]
+    assert select(tmp_path, "id") == [(retained,)]
 
 
 @pytest.mark.parametrize("kind", FORMATS)
@@ -296,8 +296,8 @@ def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -
         assert rows == [(payload, '{"k": "\u00fc"}', "scheduled") for payload in payloads]
         lines = (tmp_path / "tasks.jsonl").read_text().splitlines()
         assert [json.loads(line).get("payload") for line in lines] == ["text", None, 'a, "b"\n']
-        shown = list(csv.DictReader((tmp_path / "tasks.csv").open(newline="")))
-        assert [(row["payload"], row["payload_base64"]) for row in shown] == [
+        displayed = list(csv.DictReader((tmp_path / "tasks.csv").open(newline="")))
+        assert [(row["payload"], row["payload_base64"]) for row in displayed] == [
             ("text", ""),
             ("", "/w=="),
             ('a, "b"\n', ""),
@@ -326,8 +326,8 @@ def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -
             None,
         )
         assert mail.archived_until is not None and mail.archived_until > mail.created_at
-        shown = run("z4t", "namespace", "get", "mail").stdout
-        assert f"{mail.archived_until:%Y-%m-%dT%H:%M:%S}" in shown and f"in {mail.archive}" in shown
+        displayed = run("z4t", "namespace", "get", "mail").stdout
+        assert f"{mail.archived_until:%Y-%m-%dT%H:%M:%S}" in displayed and f"in {mail.archive}" in displayed
         with (
             pymysql.connect(host="127.0.0.1", port=cluster.sql_port, user="root", database="z4") as database,
             database.cursor() as cursor,
@@ -345,12 +345,12 @@ def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -
             assert "stopped archiving" in run("z4", *archive, "--disable", "mail").stdout
         # This also holds if the files were merged: first all but the newest, then all of them.
         mails = tmp_path / "archive" / "namespace=mail"
-        for kept in (1, 0):
+        for retained in (1, 0):
             files = sorted(mails.rglob("*.parquet"))
-            merged = files[: len(files) - kept]
+            merged = files[: len(files) - retained]
             duckdb.sql(
                 f"COPY (SELECT * EXCLUDE (namespace, day) FROM read_parquet({[*map(str, merged)]}))"
-                f" TO '{merged[0].parent}/merged{kept}.parquet'"
+                f" TO '{merged[0].parent}/merged{retained}.parquet'"
             )
             for file in merged:
                 file.unlink()
@@ -399,8 +399,8 @@ def test_restored_cluster_resumes_its_archive(tmp_path: Path, kind: str) -> None
     with LocalCluster(tmp_path / "copy", free_ports(1), sql=False) as copy:
         (peer,) = copy.peers
         peer.bootstrap = False
-        places = ("--db-data-dir", peer.directory / "db", "--peer-data-dir", peer.directory / "peer")
-        assert run_cli("z4", "restore", backup, *places).returncode == 0
+        directory_flags = ("--db-data-dir", peer.directory / "db", "--peer-data-dir", peer.directory / "peer")
+        assert run_cli("z4", "restore", backup, *directory_flags).returncode == 0
         copy.form()
         with Client(peer.service_address) as client:
             expected += finish_some(client, 3)

@@ -47,8 +47,8 @@ class CallLost(grpc.RpcError):
 
 
 def restored(file: Path, peer: PeerProcess, *flags: str) -> subprocess.CompletedProcess[str]:
-    places = ("--db-data-dir", peer.directory / "db", "--peer-data-dir", peer.directory / "peer")
-    return run_cli("z4", "restore", file, *places, *flags)
+    directories = ("--db-data-dir", peer.directory / "db", "--peer-data-dir", peer.directory / "peer")
+    return run_cli("z4", "restore", file, *directories, *flags)
 
 
 def rows(peer: PeerProcess, table: str) -> list[tuple[object, ...]]:
@@ -134,8 +134,8 @@ def test_restore_creates_a_new_cluster_with_identical_tasks(cluster: LocalCluste
             assert [delivery.task.id for delivery in tasks] == [held]
         # The restored cluster must not reuse IDs that the original has assigned since the backup.
         with Client(source.service_address) as original, Client(first.service_address) as client:
-            given = {original.create("bills", deliver_at=now + DAY) for _ in range(60)}
-            assert given.isdisjoint(client.create("bills", deliver_at=now + DAY) for _ in range(20))
+            provided = {original.create("bills", deliver_at=now + DAY) for _ in range(60)}
+            assert provided.isdisjoint(client.create("bills", deliver_at=now + DAY) for _ in range(20))
 
 
 @pytest.mark.long
@@ -172,16 +172,16 @@ def test_restore_rejects_an_invalid_backup_before_writing_anything(
     for broken in (data[:-100], data[: len(data) // 2], b"", *changed):
         file.write_bytes(broken)
         assert run_cli("z4t", "backup", "verify", file).returncode == 1
-        refused = restored(file, peer)
-        assert refused.returncode == 1
-        assert "nothing was written" in refused.stderr
+        rejected = restored(file, peer)
+        assert rejected.returncode == 1
+        assert "nothing was written" in rejected.stderr
         assert not peer.directory.exists()
     later = BackupInfo("0.9.0", "c", "peer1", 1, "2030-01-01", cluster_version=NEWEST + 1)
     with file.open("wb") as target:
         write_backup(target, later, ())
-    refused = restored(file, peer)
+    rejected = restored(file, peer)
     assert (
-        refused.returncode == 1 and "a release newer than" in refused.stderr and not peer.directory.exists()
+        rejected.returncode == 1 and "a release newer than" in rejected.stderr and not peer.directory.exists()
     )
     file.write_bytes(data)
     assert restored(file, peer).returncode == 0
@@ -213,9 +213,9 @@ def test_backup_writes_through_pipes_and_symlinks_without_replacing_them(
 def test_restore_from_a_pipe_is_atomic(cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "b"
     assert run_cli("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0
-    places = ("--db-data-dir", str(tmp_path / "db"), "--peer-data-dir", str(tmp_path / "peer"))
+    directories = ("--db-data-dir", str(tmp_path / "db"), "--peer-data-dir", str(tmp_path / "peer"))
     for sent, code in ((file.read_bytes()[:-100], 1), (file.read_bytes(), 0)):
-        for words in ((["-", *places]), (["/dev/stdin", *places])):
+        for words in ((["-", *directories]), (["/dev/stdin", *directories])):
             done = subprocess.run(
                 [sys.executable, "-m", "z4sql.cli.z4", "restore", *words],
                 input=sent,
@@ -253,36 +253,36 @@ def test_restore_can_be_retried_after_running_out_of_space(cluster: LocalCluster
     file = tmp_path / "b"
     assert run_cli("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0
     peer = LocalCluster(tmp_path / "new", free_ports(1)).peers[0]
-    places = ("--db-data-dir", peer.directory / "db", "--peer-data-dir", peer.directory / "peer")
-    words = [sys.executable, "-m", "z4sql.cli.z4", "restore", str(file), *map(str, places)]
+    directories = ("--db-data-dir", peer.directory / "db", "--peer-data-dir", peer.directory / "peer")
+    words = [sys.executable, "-m", "z4sql.cli.z4", "restore", str(file), *map(str, directories)]
     # Limit the file size to one kilobyte.
     bounded = ["bash", "-c", 'ulimit -f 1; exec "$@"', "bash", *words]
-    refused = subprocess.run(bounded, capture_output=True, text=True, timeout=60, check=False)
-    assert refused.returncode == 1
-    assert "File too large; nothing was restored" in refused.stderr
+    rejected = subprocess.run(bounded, capture_output=True, text=True, timeout=60, check=False)
+    assert rejected.returncode == 1
+    assert "File too large; nothing was restored" in rejected.stderr
     assert restored(file, peer).returncode == 0
 
 
 def test_restore_leaves_no_files_when_the_log_disk_is_full(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    file, places = tmp_path / "b", (tmp_path / "db", tmp_path / "peer")
+    file, directories = tmp_path / "b", (tmp_path / "db", tmp_path / "peer")
     assert run_cli("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0
 
-    def refuse(_store: RocksLogStore, _seed: Seed) -> None:
+    def reject(_store: RocksLogStore, _seed: Seed) -> None:
         raise DiskFull("no room")
 
     with monkeypatch.context() as patched:
-        patched.setattr(RocksLogStore, "set_seed", refuse)
+        patched.setattr(RocksLogStore, "set_seed", reject)
         with pytest.raises(RecoveryError, match="no room; nothing was restored"):
-            restore(file, *places, now_us=0, paused=False)
+            restore(file, *directories, now_us=0, paused=False)
         assert os.listdir(tmp_path) == ["b"]
-        for place in places:
-            place.mkdir()
+        for directory in directories:
+            directory.mkdir()
         with pytest.raises(RecoveryError):
-            restore(file, *places, now_us=0, paused=False)
-    assert not any(os.listdir(place) for place in places)
-    restore(file, *places, now_us=0, paused=False)
+            restore(file, *directories, now_us=0, paused=False)
+    assert not any(os.listdir(directory) for directory in directories)
+    restore(file, *directories, now_us=0, paused=False)
 
 
 def test_restore_needs_only_the_data_directory_settings(
@@ -312,7 +312,7 @@ def test_recovered_peer_runs_alone_and_rejects_its_former_members(tmp_path: Path
         lost = [peer for peer in cluster.peers if peer is not survivor]
         first, second = (peer.name for peer in lost)
         with Client(survivor.service_address) as client:
-            kept = client.create("mail", deliver_at=datetime.now(UTC) + DAY)
+            retained = client.create("mail", deliver_at=datetime.now(UTC) + DAY)
             client.keys.set("mode", "quiet")
             client.keys.in_shard("sessions").set("ada", "7")
         running = run_cli("z4", "recover", "--yes", *_directories(survivor))
@@ -324,16 +324,16 @@ def test_recovered_peer_runs_alone_and_rejects_its_former_members(tmp_path: Path
         assert f"still has a quorum: {first} and {second}" in alive.stderr
         for peer in lost:
             peer.kill()
-        asked = run_cli("z4", "recover", *_directories(survivor))
-        assert asked.returncode != 0
-        assert f"which only {first}, {second} had, will be lost" in asked.stdout
-        assert "It has no replica of sessions, which will be empty." in asked.stdout
+        result = run_cli("z4", "recover", *_directories(survivor))
+        assert result.returncode != 0
+        assert f"which only {first}, {second} had, will be lost" in result.stdout
+        assert "It has no replica of sessions, which will be empty." in result.stdout
         assert run_cli("z4", "recover", "--yes", *_directories(survivor)).returncode == 0
         assert "nothing to recover" in run_cli("z4", "recover", "--yes", *_directories(survivor)).stdout
         survivor.start()
         cluster.wait_healthy(survivor)
         with Client(survivor.service_address) as client:
-            assert client.get("mail", kept, linearizable=True).id == kept
+            assert client.get("mail", retained, linearizable=True).id == retained
             alone = client.create("mail", deliver_at=datetime.now(UTC) + DAY)
             for peer in lost:
                 # Together, these two peers formed a quorum of the old cluster.
@@ -383,18 +383,18 @@ def test_peer_removal_is_rejected_when_it_would_lose_quorum(tmp_path: Path) -> N
         leader, dead, alive = cluster.peers
         dead.kill()
 
-        def refused() -> str | None:
+        def rejected() -> str | None:
             done = run_cli("z4t", "-t", leader.service_address, "-id", alive.name, "remove-peer")
             return done.stderr if done.returncode else None
 
         # Wait until the leader detects that the peer is unreachable. An operator would take longer.
         time.sleep(4)
-        told = run_cli("z4t", "-t", leader.service_address, "status")
-        lines = {line.split()[0]: line for line in told.stdout.splitlines() if line}
-        assert told.returncode == 1
+        reported = run_cli("z4t", "-t", leader.service_address, "status")
+        lines = {line.split()[0]: line for line in reported.stdout.splitlines() if line}
+        assert reported.returncode == 1
         assert "unreachable for" in lines[dead.name] and "ready" in lines[alive.name]
         assert RELEASE in lines[alive.name]
-        assert "would lose quorum because peer2 is unreachable" in (refused() or "")
+        assert "would lose quorum because peer2 is unreachable" in (rejected() or "")
         assert run_cli("z4t", "-t", leader.service_address, "-id", dead.name, "remove-peer").returncode == 0
         assert run_cli("z4t", "-t", leader.service_address, "-id", alive.name, "remove-peer").returncode == 0
 

@@ -42,7 +42,7 @@ class JumpingClock:
 def jumps(directory: Path, offsets_s: list[float]) -> None:
     """Apply each offset to the leader's clock under load, fail over, and check the timestamps."""
     ledger = Ledger()
-    begun_ns = time.time_ns()
+    started_ns = time.time_ns()
     with FaultyCluster(directory) as cluster:
         clocks = {}
         for peer in cluster.members:
@@ -71,16 +71,18 @@ def jumps(directory: Path, offsets_s: list[float]) -> None:
     # There is one sequential writer, so the writes were acknowledged in log order.
     moments = [created_at[request_id] for request_id in ledger.acknowledged]
     assert moments == sorted(moments), "created_at ran backwards"
-    assert begun_ns - 1e9 < moments[0] and moments[-1] < time.time_ns() + 1e9, "the wrong clock was believed"
+    assert started_ns - 1e9 < moments[0] and moments[-1] < time.time_ns() + 1e9, (
+        "the wrong clock was believed"
+    )
 
 
 def differing(members: Sequence[PeerProcess]) -> set[str] | None:
     """Return the names of the peers reported as having clock skew, or None unless all reports agree."""
-    told = [info_of(peer) for peer in members]
+    reported = [info_of(peer) for peer in members]
     found = {
-        frozenset(member.id for member in info.members if member.clock_ahead_ms) for info in told if info
+        frozenset(member.id for member in info.members if member.clock_ahead_ms) for info in reported if info
     }
-    return set(found.pop()) if len(found) == 1 and None not in told else None
+    return set(found.pop()) if len(found) == 1 and None not in reported else None
 
 
 @pytest.mark.long

@@ -44,10 +44,10 @@ class Running:
     peers: dict[str, PeerProcess]
 
     def z4t(self, *arguments: str) -> str:
-        endpoints, told = ",".join(peer.service_address for peer in self.peers.values()), io.StringIO()
-        with redirect_stdout(told), redirect_stderr(told), suppress(SystemExit):
+        endpoints, printed = ",".join(peer.service_address for peer in self.peers.values()), io.StringIO()
+        with redirect_stdout(printed), redirect_stderr(printed), suppress(SystemExit):
             z4t.main(["-t", endpoints, *arguments])
-        return told.getvalue()
+        return printed.getvalue()
 
     def states(self, name: str) -> tuple[str, bool, str]:
         """Return three views of a peer's state: its readiness probe, its gRPC health check and the
@@ -55,10 +55,10 @@ class Running:
         """
         probed = readiness(self.peers[name]).strip()
         with grpc.insecure_channel(self.peers[name].service_address) as channel:
-            answer = health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=60)
+            response = health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=60)
         members = map(json.loads, self.z4t("-o", "json", "member", "list").splitlines())
         (reported,) = [member["state"] for member in members if member["id"] == name]
-        return probed.partition(":")[0], answer.status == health_pb2.HealthCheckResponse.SERVING, reported
+        return probed.partition(":")[0], response.status == health_pb2.HealthCheckResponse.SERVING, reported
 
     def pid(self, name: str) -> int:
         for pid in children_of(self.process.pid):
@@ -98,8 +98,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
     ) as process:
         assert process.stdout is not None
         try:
-            told = list(takewhile(lambda line: "is ready" not in line, iter(process.stdout.readline, "")))
-            assert [line.split()[0] for line in told[-len(peers) :]] == list(peers), told
+            printed = list(takewhile(lambda line: "is ready" not in line, iter(process.stdout.readline, "")))
+            assert [line.split()[0] for line in printed[-len(peers) :]] == list(peers), printed
             yield Running(process, peers)
             children = children_of(process.pid)
         finally:
@@ -112,10 +112,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
 
 def test_documented_fault_commands_print_the_documented_output(cluster: Running) -> None:
     page = (ROOT / "docs/how-to/test-your-application.md").read_text().partition("## Injecting faults")[2]
-    shown = re.findall(r"^\$ z4t (fault.*?)(?: +#.*)?\n(.*)$", page.partition("\n## ")[0], re.MULTILINE)
-    assert len(shown) > 3
-    for command, answer in shown:
-        assert cluster.z4t(*command.split()) == f"{answer}\n"
+    displayed = re.findall(r"^\$ z4t (fault.*?)(?: +#.*)?\n(.*)$", page.partition("\n## ")[0], re.MULTILINE)
+    assert len(displayed) > 3
+    for command, response in displayed:
+        assert cluster.z4t(*command.split()) == f"{response}\n"
     cluster.until_ready()
 
 
@@ -188,27 +188,27 @@ def test_isolated_leader_is_replaced_and_recovers_when_the_fault_is_cleared(
 
 def test_grpc_fault_rejects_clients_until_the_peer_restarts(cluster: Running) -> None:
     leader = cluster.leader()
-    sick = next(name for name in cluster.peers if name not in (leader, READER))
+    faulty = next(name for name in cluster.peers if name not in (leader, READER))
     is_over = threading.Event()
 
     def consumer() -> Iterator[bytes]:
         yield pb.ConsumeRequest(start=pb.ConsumeStart(namespaces=["refused"]), credit=1).SerializeToString()
         is_over.wait()
 
-    with grpc.insecure_channel(cluster.peers[sick].service_address) as channel:
+    with grpc.insecure_channel(cluster.peers[faulty].service_address) as channel:
         stream = channel.stream_stream("/z4.Queue/Consume")(consumer())
         next(stream)
-        cluster.z4t("fault", "grpc", "off", sick)
-        for refused in (
+        cluster.z4t("fault", "grpc", "off", faulty)
+        for rejected in (
             lambda: next(stream),
             lambda: channel.unary_unary("/z4.Collection/CreateTask")(b"", timeout=60),
         ):
             with raises_api_error(grpc.RpcError, "FAULT_INJECTED", match=r"peer\d"):
-                refused()
+                rejected()
         is_over.set()
-    os.kill(cluster.pid(sick), signal.SIGKILL)
-    wait_for(lambda: readiness(cluster.peers[sick]) == "ok\n", 30, "it was started again")
-    with Client(cluster.peers[sick].service_address) as client:
+    os.kill(cluster.pid(faulty), signal.SIGKILL)
+    wait_for(lambda: readiness(cluster.peers[faulty]) == "ok\n", 30, "it was started again")
+    with Client(cluster.peers[faulty].service_address) as client:
         client.create("refused")
 
 
@@ -231,9 +231,9 @@ def test_delay_fault_slows_peer_messages_in_both_directions(cluster: Running) ->
     )
     urllib.request.urlopen(request, timeout=60).close()
     with Client(cluster.peers[leader].service_address) as client:
-        begun_s = time.monotonic()
+        started_s = time.monotonic()
         client.create("late")
-        assert time.monotonic() - begun_s > 0.12
+        assert time.monotonic() - started_s > 0.12
     cluster.z4t("fault", "clear")
 
 

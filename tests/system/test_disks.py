@@ -179,7 +179,7 @@ def test_writes_continue_when_a_disk_stays_slow(cluster: FaultyCluster, leader: 
     slow_disk(cluster, leader=leader, slow_s=15)
 
 
-def stand_still(process: int) -> None:
+def freeze(process: int) -> None:
     """Suspend a process, and wait until all of its threads have left the kernel."""
     os.kill(process, signal.SIGSTOP)
     threads = Path(f"/proc/{process}/task")
@@ -206,7 +206,7 @@ def power_cuts(directory: Path, cuts: int, seed: int) -> None:
                 # the journal transaction is gone. A simple program that appends and syncs saw this in one of
                 # seven power cuts, but in none of 300 when it was suspended first.
                 for peer in cluster.members:
-                    stand_still(peer.server_pid)
+                    freeze(peer.server_pid)
                 disk.cut_power()
             for peer in cluster.members:
                 peer.kill()

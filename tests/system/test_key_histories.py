@@ -29,7 +29,7 @@ def use(endpoints: Sequence[str], number: int, history: list[Operation], is_over
         while not is_over.is_set():
             key, value = str(dice.randrange(KEYS)), f"{number}.{next(values)}"
             kind = dice.choice((CallKind.READ, CallKind.WRITE))
-            began_s, ended_s, result = time.monotonic(), None, None
+            started_s, ended_s, result = time.monotonic(), None, None
             try:
                 if kind is CallKind.WRITE:
                     client.keys.set(key, value)
@@ -39,7 +39,7 @@ def use(endpoints: Sequence[str], number: int, history: list[Operation], is_over
             except Z4Error:
                 if kind is CallKind.READ:
                     continue
-            history.append(Operation(number, kind, key, value, began_s, ended_s, result))
+            history.append(Operation(number, kind, key, value, started_s, ended_s, result))
 
 
 @pytest.mark.long
@@ -50,13 +50,13 @@ def test_keys_are_linearizable_while_all_peers_are_replaced(tmp_path: Path) -> N
     the leader.
     """
     with LocalCluster(tmp_path, free_ports(6), sql=False) as cluster:
-        everybody = cluster.peers
-        cluster.peers, newcomers = everybody[:3], everybody[3:]
+        all_members = cluster.peers
+        cluster.peers, newcomers = all_members[:3], all_members[3:]
         cluster.form()
-        former, cluster.peers = cluster.peers, everybody
-        endpoints = [peer.service_address for peer in everybody]
+        former, cluster.peers = cluster.peers, all_members
+        endpoints = [peer.service_address for peer in all_members]
 
-        def told(*words: str) -> None:
+        def run_z4t(*words: str) -> None:
             done = run_cli("z4t", "-t", ",".join(endpoints), *words)
             assert done.returncode == 0, done.stderr
 
@@ -67,15 +67,15 @@ def test_keys_are_linearizable_while_all_peers_are_replaced(tmp_path: Path) -> N
                 for number, (old, new) in enumerate(zip(former, newcomers, strict=True)):
                     new.start()
                     cluster.wait_healthy(new, leaderless=True)
-                    told("-p", new.peer_address, "-id", new.name, "add-peer")
+                    run_z4t("-p", new.peer_address, "-id", new.name, "add-peer")
                     if number == 1:
                         old.kill()
                     elif number == 2:
-                        told("leader", "move", old.name)
-                    told("-id", old.name, "remove-peer")
+                        run_z4t("leader", "move", old.name)
+                    run_z4t("-id", old.name, "remove-peer")
                     old.stop()
-                begun = len(history)
-                wait_for(lambda: len(history) > begun + 10 * KEYS, 30, "calls to the new peers")
+                started = len(history)
+                wait_for(lambda: len(history) > started + 10 * KEYS, 30, "calls to the new peers")
             finally:
                 is_over.set()
             for one in using:

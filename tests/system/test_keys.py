@@ -35,7 +35,7 @@ class Balancer:
                 env={"PYTHONPATH": str(ROOT)},
             )
 
-    def told(self) -> list[tuple[int, ...]]:
+    def read_reports(self) -> list[tuple[int, ...]]:
         """Return the statistics that the balancer has printed so far, as one tuple per second.
 
         A tuple has the numbers of all, own, lost and followed network flows, and the delay in milliseconds
@@ -47,13 +47,13 @@ class Balancer:
 
 
 @contextmanager
-def balancers(cluster: LocalCluster, place: Path) -> Iterator[list[Balancer]]:
+def balancers(cluster: LocalCluster, directory: Path) -> Iterator[list[Balancer]]:
     endpoints = ",".join(peer.service_address for peer in cluster.peers)
-    made = [Balancer(name, endpoints, place / name) for name in "ab"]
+    created = [Balancer(name, endpoints, directory / name) for name in "ab"]
     try:
-        yield made
+        yield created
     finally:
-        for one in made:
+        for one in created:
             one.process.kill()
             one.process.wait()
 
@@ -65,14 +65,16 @@ def test_balancers_share_flows_without_loss_when_a_peer_or_balancer_is_killed(tm
         with Client([peer.service_address for peer in cluster.peers], timeout_s=30) as client:
             client.keys.set("ready", "1")
             with balancers(cluster, tmp_path) as (first, second):
-                wait_for(lambda: len(first.told()) > 8 and len(second.told()) > 8, 60, "flows")
+                wait_for(
+                    lambda: len(first.read_reports()) > 8 and len(second.read_reports()) > 8, 60, "flows"
+                )
                 leader = client.cluster_info().leader_id
                 next(peer for peer in cluster.peers if peer.name == leader).kill()
-                before = len(first.told())
-                wait_for(lambda: len(first.told()) > before + 8, 60, "flows without the peer")
-                assert first.told()[-1][3] > 100, "it follows no more"
-                assert all(lost == 0 for one in (first, second) for _, _, lost, *_ in one.told())
+                before = len(first.read_reports())
+                wait_for(lambda: len(first.read_reports()) > before + 8, 60, "flows without the peer")
+                assert first.read_reports()[-1][3] > 100, "it follows no more"
+                assert all(lost == 0 for one in (first, second) for _, _, lost, *_ in one.read_reports())
                 second.process.kill()
                 wait_for(lambda: not any(client.keys.list("flows/b/")), 30, "the end of the dead one's")
-                flows, own, lost, *_ = first.told()[-1]
+                flows, own, lost, *_ = first.read_reports()[-1]
                 assert (lost, own > 2_000, abs(flows - own) < 2_600) == (0, True, True)

@@ -77,8 +77,8 @@ def scripted_run(
     arm()
     victim.start()
     cluster.wait_healthy(victim)
-    asked = [peer.service_address for peer in cluster.members]
-    with Client(asked, timeout_s=2) as client:
+    endpoints = [peer.service_address for peer in cluster.members]
+    with Client(endpoints, timeout_s=2) as client:
         while acknowledged_count < SCRIPT_WRITES:
             if not victim.is_running():
                 return

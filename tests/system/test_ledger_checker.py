@@ -158,7 +158,7 @@ def with_unique_key(create: Created, on_existing: str, task_id: str = "") -> Cre
     return replace(create, unique_key="k", on_existing=on_existing, task_id=task_id)
 
 
-def made(final: Final, at_s: float) -> Final:
+def with_creation_time(final: Final, at_s: float) -> Final:
     """Return a copy of the task record `final` that has a unique key and the creation time `at_s`."""
     return replace(final, unique_key="k", steps=[Step("created", at(at_s), 0, ""), *final.steps[1:]])
 
@@ -296,8 +296,8 @@ def good() -> Case:
         ),
         final("stopped", 30, "canceled", 0, ("canceled", 2.05, 0, "")),
         final("stale", 1, "expired", 0, ("expired", 3.0, 0, "")),
-        made(final("runs", 2, "done", 1, ("leased", 2.0, 1, "a"), ("acked", 2.61, 1, "")), 0),
-        made(
+        with_creation_time(final("runs", 2, "done", 1, ("leased", 2.0, 1, "a"), ("acked", 2.61, 1, "")), 0),
+        with_creation_time(
             replace(
                 final(
                     "newest",
@@ -314,7 +314,9 @@ def good() -> Case:
             ),
             2.15,
         ),
-        made(final("next", 5, "done", 1, ("leased", 5.0, 1, "a"), ("acked", 5.21, 1, "")), 4.05),
+        with_creation_time(
+            final("next", 5, "done", 1, ("leased", 5.0, 1, "a"), ("acked", 5.21, 1, "")), 4.05
+        ),
     ]
     counts = Counter(task.state for task in tasks)
     history.first_occurrence_us = at(1)
@@ -432,8 +434,8 @@ def stored_from_nowhere(case: Case) -> None:
 
 
 def two_responses_for_a_request(case: Case) -> None:
-    unanswered = next(one for one in case.history.creates if one.outcome is Outcome.UNKNOWN)
-    unanswered.outcome, unanswered.task_id = Outcome.OK, "plain-twin"
+    unconfirmed = next(one for one in case.history.creates if one.outcome is Outcome.UNKNOWN)
+    unconfirmed.outcome, unconfirmed.task_id = Outcome.OK, "plain-twin"
 
 
 def two_tasks_of_a_request(case: Case) -> None:
@@ -552,8 +554,8 @@ def delivered_but_released_as_unsent(case: Case) -> None:
 
 def unordered_in_a_command(case: Case) -> None:
     one(case, "beside").task_due_us -= 1
-    beside = next(create for create in case.history.creates if create.task_id == "beside")
-    beside.deliver_at_us = one(case, "beside").task_due_us
+    concurrent = next(create for create in case.history.creates if create.task_id == "beside")
+    concurrent.deliver_at_us = one(case, "beside").task_due_us
 
 
 def overtaken(case: Case) -> None:

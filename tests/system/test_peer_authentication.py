@@ -33,13 +33,13 @@ ADMIN = new_token()
 _TIMEOUT_S = 90.0
 
 
-def until(condition: Callable[[], object], what: str) -> None:
+def until(condition: Callable[[], object], description: str) -> None:
     deadline_s = time.monotonic() + _TIMEOUT_S
     while True:
         with suppress(grpc.RpcError):
             if condition():
                 return
-        assert time.monotonic() < deadline_s, what
+        assert time.monotonic() < deadline_s, description
         time.sleep(0.05)
 
 

@@ -36,11 +36,11 @@ class CuttingPeer(PeerProcess):
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    made = LocalCluster(tmp_path, free_ports(3))
-    made.peers = [
-        CuttingPeer(peer.name, peer.ports, peer.directory, bootstrap=peer.bootstrap) for peer in made.peers
+    created = LocalCluster(tmp_path, free_ports(3))
+    created.peers = [
+        CuttingPeer(peer.name, peer.ports, peer.directory, bootstrap=peer.bootstrap) for peer in created.peers
     ]
-    with made as formed:
+    with created as formed:
         formed.form()
         yield formed
 
@@ -51,10 +51,10 @@ def events(peer: PeerProcess, name: str) -> list[dict[str, object]]:
     return [event for event in found if event["event"] == name]
 
 
-def eventually(holds: Callable[[], object], what: str) -> None:
+def eventually(holds: Callable[[], object], description: str) -> None:
     deadline_s = time.monotonic() + WAIT_S
     while not holds():
-        assert time.monotonic() < deadline_s, what
+        assert time.monotonic() < deadline_s, description
         time.sleep(0.05)
 
 
@@ -69,17 +69,17 @@ def count(connection: pymysql.Connection) -> int:
 def write_until_cut(peers: list[PeerProcess]) -> int:
     """Create tasks until all `peers` have compacted their logs, and return the number of tasks."""
     cut = [len(events(peer, "log_compacted")) for peer in peers]
-    made = 0
+    created = 0
     deadline_s = time.monotonic() + WAIT_S
     with Client([peer.service_address for peer in peers], timeout_s=10) as client:
         # Write more data than the connections can buffer for a suspended peer.
-        while made < 40 or any(
+        while created < 40 or any(
             len(events(peer, "log_compacted")) < before + 3 for peer, before in zip(peers, cut, strict=True)
         ):
             assert time.monotonic() < deadline_s, "the log is not cut"
             client.create("n", payload=bytes(500_000))
-            made += 1
-    return made
+            created += 1
+    return created
 
 
 @pytest.mark.long
@@ -100,14 +100,14 @@ def test_suspended_peer_installs_a_snapshot_and_open_sql_connections_see_it(
         installed = len(events(still, "snapshot_installed"))
         still.send_signal(signal.SIGSTOP)
         try:
-            made = write_until_cut(others)
+            created = write_until_cut(others)
         finally:
             still.send_signal(signal.SIGCONT)
         eventually(lambda: len(events(still, "snapshot_installed")) > installed, "no snapshot was installed")
 
         def sees_all() -> bool:
             try:
-                return count(connection) == 10 + made
+                return count(connection) == 10 + created
             except pymysql.err.OperationalError as error:
                 # Queries may fail while the SQL process reloads its copy, and can be retried.
                 print("refused for now:", error)

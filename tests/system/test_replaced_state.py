@@ -139,7 +139,7 @@ async def test_sql_copy_follows_its_peer_across_compaction_and_snapshot_install(
         await asyncio.wait_for(copy.wait_ready(), WAIT_S)
         await copy.wait_for(await follower.host.barrier(WAIT_S), WAIT_S)
         await follower.stop()
-        stood_at = copy.applied_index
+        stalled_index = copy.applied_index
         former = follower.state
         for _ in range(5):
             await leader.create(20)
@@ -149,11 +149,11 @@ async def test_sql_copy_follows_its_peer_across_compaction_and_snapshot_install(
             before = TaskReader(view.store).state_hash(with_due_index=False)
             await follower.start()
             assert follower.state is not former
-            await eventually(lambda: follower.state.applied_index() > stood_at)
+            await eventually(lambda: follower.state.applied_index() > stalled_index)
             index = await follower.host.barrier(WAIT_S)
             await eventually(lambda: copy.applied_index >= index)
             assert TaskReader(view.store).state_hash(with_due_index=False) == before
-        assert (await follower.host.report()).first_index > stood_at + 1, "it was given a snapshot"
+        assert (await follower.host.report()).first_index > stalled_index + 1, "it was given a snapshot"
         assert follower.hash() == leader.hash()
         with copy.acquire() as view:
             reader = leader.state.reader()
@@ -173,18 +173,18 @@ async def test_sql_copy_follows_its_peer_across_compaction_and_snapshot_install(
 async def test_state_machine_retries_entries_when_its_store_stalls(
     leader: TaskPeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    write, refused = Store.write, []
+    write, rejected = Store.write, []
     store = leader.state.store()
 
-    def refusing(self: Store, batch: object) -> None:
-        if self is store and len(refused) < 20:
-            refused.append(batch)
+    def failing(self: Store, batch: object) -> None:
+        if self is store and len(rejected) < 20:
+            rejected.append(batch)
             raise Stalled("Write stall")
         write(self, batch)
 
-    monkeypatch.setattr(Store, "write", refusing)
+    monkeypatch.setattr(Store, "write", failing)
     await asyncio.gather(*(leader.create(3) for _ in range(10)))
-    assert len(refused) == 20
+    assert len(rejected) == 20
     assert not leader.host.fatal.done()
     assert not (await leader.host.report()).stalled
     reader = leader.state.reader()
@@ -206,15 +206,15 @@ async def test_writes_resume_before_the_election_timeout_when_leadership_is_tran
             handing = asyncio.create_task(leader.host.hand_over())
             while True:
                 try:
-                    await next((peer for peer in others if leads(peer)), leader).create(1)
+                    await next((peer for peer in others if is_leader(peer)), leader).create(1)
                     break
                 except NotAccepted:
                     await asyncio.sleep(0.005)
         await handing
-        assert any(leads(peer) for peer in others)
+        assert any(is_leader(peer) for peer in others)
 
 
-def leads(peer: TaskPeer) -> bool:
+def is_leader(peer: TaskPeer) -> bool:
     status = peer.host.status()
     return status is not None and status.role is Role.LEADER
 
@@ -226,8 +226,8 @@ async def test_leader_reports_time_since_last_contact_when_it_loses_quorum(
     assert source.since_contact_ms() == 0
     async with running(TaskPeer("peer2", tmp_path / "peer2")) as follower:
         await leader.host.add_member(follower.name, follower.address, WAIT_S)
-        heard = FeedSource(follower.host, follower.state, NoLive())
-        await eventually(lambda: heard.since_contact_ms() == 0)
+        follower_source = FeedSource(follower.host, follower.state, NoLive())
+        await eventually(lambda: follower_source.since_contact_ms() == 0)
         await eventually(lambda: source.since_contact_ms() == 0)
     # The leader steps down after the election timeout, but retains its time of last contact.
     await eventually(lambda: (status := leader.host.status()) and status.role is not Role.LEADER)

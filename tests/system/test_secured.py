@@ -46,8 +46,8 @@ class Secured:
     def call(self, peer: int, path: str, request: bytes, token: str | None) -> bytes:
         metadata = (("authorization", f"Bearer {token}"),) if token else ()
         with grpc.secure_channel(self.peers[peer].service_address, self._credentials) as channel:
-            answer: bytes = channel.unary_unary(path)(request, timeout=60, metadata=metadata)
-            return answer
+            response: bytes = channel.unary_unary(path)(request, timeout=60, metadata=metadata)
+            return response
 
     def json(self, peer: int, path: str, request: dict[str, object], token: str) -> None:
         """Call a method through the JSON gateway over HTTP/1.1, and assert that it succeeds."""
@@ -113,10 +113,10 @@ passwords = ["{format_password_hashes(password_hashes("all"))}"]
     os.replace(fresh, path)
 
 
-def _until(condition: Callable[[], bool], what: str) -> None:
+def _until(condition: Callable[[], bool], description: str) -> None:
     deadline = time.monotonic() + _WAIT_S
     while not condition():
-        assert time.monotonic() < deadline, what
+        assert time.monotonic() < deadline, description
         time.sleep(0.05)
 
 
@@ -158,9 +158,9 @@ def _create(namespace: str) -> bytes:
 def _refused(
     secured: Secured, path: str, request: bytes, token: str | None, peer: int = 0
 ) -> grpc.StatusCode:
-    with pytest.raises(grpc.RpcError) as refused:
+    with pytest.raises(grpc.RpcError) as rejected:
         secured.call(peer, path, request, token)
-    code: grpc.StatusCode = refused.value.code()  # type: ignore[attr-defined]  # grpc is untyped
+    code: grpc.StatusCode = rejected.value.code()  # type: ignore[attr-defined]  # grpc is untyped
     return code
 
 
@@ -171,14 +171,14 @@ def test_every_peer_authorizes_calls_by_token_role_and_namespace(secured: Secure
     """
     path = "/z4.Collection/CreateTask"
     for peer in range(3):
-        answer = pb.CreateTaskResponse.FromString(secured.call(peer, path, _create("mail_out"), MAILER))
-        assert answer.task.id
+        response = pb.CreateTaskResponse.FromString(secured.call(peer, path, _create("mail_out"), MAILER))
+        assert response.task.id
         assert _refused(secured, path, _create("mail_out"), None, peer) is grpc.StatusCode.UNAUTHENTICATED
         assert _refused(secured, path, _create("mail_out"), "guess", peer) is grpc.StatusCode.UNAUTHENTICATED
         assert _refused(secured, path, _create("other"), MAILER, peer) is grpc.StatusCode.PERMISSION_DENIED
     removal = pb.RemoveClusterMemberRequest(member_id="peer3").SerializeToString()
-    refused = _refused(secured, "/z4.Admin/RemoveClusterMember", removal, MAILER)
-    assert refused is grpc.StatusCode.PERMISSION_DENIED
+    rejected = _refused(secured, "/z4.Admin/RemoveClusterMember", removal, MAILER)
+    assert rejected is grpc.StatusCode.PERMISSION_DENIED
     secured.call(0, path, _create("other"), ADMIN)
 
 
@@ -204,8 +204,8 @@ def test_each_change_is_audited_once_on_every_request_path(secured: Secured) -> 
         assert _refused(secured, f"{collection}ChangeTask", cancel.SerializeToString(), MAILER, peer)
         for change in ("redrive", "purge"):
             for dry_run in (True, False):
-                asked = pb.ChangeTasksRequest(namespace=namespace, change=change, dry_run=dry_run)
-                secured.call(peer, f"{collection}ChangeTasks", asked.SerializeToString(), ADMIN)
+                request = pb.ChangeTasksRequest(namespace=namespace, change=change, dry_run=dry_run)
+                secured.call(peer, f"{collection}ChangeTasks", request.SerializeToString(), ADMIN)
         setting = pb.UpdateNamespaceRequest(namespace=namespace, max_attempts=7)
         secured.json(peer, "/z4.Admin/UpdateNamespace", MessageToDict(setting), ADMIN)
         expected += Counter(
@@ -218,20 +218,31 @@ def test_each_change_is_audited_once_on_every_request_path(secured: Secured) -> 
             ]
         )
 
-    def told(namespace: str = "mail_audit") -> list[dict[str, Any]]:
+    def read_audit_events(namespace: str = "mail_audit") -> list[dict[str, Any]]:
         lines = [line for peer in secured.peers for line in peer.log.read_text().splitlines()]
         events = [json.loads(line) for line in lines if '"audit"' in line]
         return [event for event in events if str(event["namespace"]).startswith(namespace)]
 
     def acts() -> Counter[tuple[object, ...]]:
-        return Counter((each["action"], each["user"], each["namespace"], each["count"]) for each in told())
+        return Counter(
+            (each["action"], each["user"], each["namespace"], each["count"]) for each in read_audit_events()
+        )
 
     _until(lambda: acts().total() >= expected.total(), "all is told")
     assert acts() == expected
-    _until(lambda: sum(event["count"] for event in told("mail_streamed")) == 3 * 7, "streams are told")
-    assert all(re.fullmatch(r"127\.0\.0\.1:\d+", str(event["address"])) for event in told()), told()
-    assert {event["outcome"] for event in told()} == {"done"} and "secret" not in str(told())
-    assert [event["settings"] for event in told() if event["action"] == "set"] == [{"max_attempts": 7}] * 3
+    _until(
+        lambda: sum(event["count"] for event in read_audit_events("mail_streamed")) == 3 * 7,
+        "streams are told",
+    )
+    assert all(re.fullmatch(r"127\.0\.0\.1:\d+", str(event["address"])) for event in read_audit_events()), (
+        read_audit_events()
+    )
+    assert {event["outcome"] for event in read_audit_events()} == {"done"} and "secret" not in str(
+        read_audit_events()
+    )
+    assert [event["settings"] for event in read_audit_events() if event["action"] == "set"] == [
+        {"max_attempts": 7}
+    ] * 3
 
 
 def test_every_peer_authorizes_streams_by_namespace(secured: Secured) -> None:
@@ -259,13 +270,17 @@ def test_every_peer_authorizes_streams_by_namespace(secured: Secured) -> None:
             assert stream.error is not None and stream.error.code() is grpc.StatusCode.PERMISSION_DENIED
         with secured.stream(peer, "/z4.Collection/GetTaskStream", EATER) as stream:
             path = "/z4.Collection/CreateTask"
-            made = pb.CreateTaskResponse.FromString(secured.call(peer, path, _create("mail_in"), ADMIN)).task
+            created = pb.CreateTaskResponse.FromString(
+                secured.call(peer, path, _create("mail_in"), ADMIN)
+            ).task
             stream.send(pb.PullRequest(start_req=pb.StreamTasksRequest(namespace="mail_in")))
             _until(lambda stream=stream: len(stream.received) == 1, "the task comes")  # type: ignore[misc]
-            stream.send(pb.PullRequest(ack=pb.AckReference(namespace="mail_in", task_id=made.id)))
-            request = pb.GetTaskRequest(namespace="mail_in", task_id=made.id, linearizable=True)
-            ask = partial(secured.call, peer, "/z4.Collection/GetTask", request.SerializeToString(), ADMIN)
-            _until(lambda ask=ask: pb.Task.FromString(ask()).state == "done", "it is done")  # type: ignore[misc]
+            stream.send(pb.PullRequest(ack=pb.AckReference(namespace="mail_in", task_id=created.id)))
+            request = pb.GetTaskRequest(namespace="mail_in", task_id=created.id, linearizable=True)
+            get_task = partial(
+                secured.call, peer, "/z4.Collection/GetTask", request.SerializeToString(), ADMIN
+            )
+            _until(lambda get_task=get_task: pb.Task.FromString(get_task()).state == "done", "it is done")  # type: ignore[misc]
             assert not stream.ended.is_set()
 
 
@@ -289,18 +304,18 @@ def test_open_streams_close_when_permissions_are_revoked(secured: Secured) -> No
                 stream = stack.enter_context(secured.stream(peer, path, LEAVER, queue="left"))
                 stream.send(first)
                 streams.append((f"{path} at peer {peer + 1}", stream))
-        for what, stream in streams:
-            if "Consume" in what or "Create" in what:
-                _until(lambda stream=stream: bool(stream.received), what)  # type: ignore[misc]
+        for description, stream in streams:
+            if "Consume" in description or "Create" in description:
+                _until(lambda stream=stream: bool(stream.received), description)  # type: ignore[misc]
         assert not any(stream.ended.is_set() for _, stream in streams)
         try:
             _access(secured.access, leaver="")
             with within(4, "the end of all streams"):
-                for what, stream in streams:
-                    assert stream.ended.wait(_WAIT_S), f"{what} goes on"
-            for what, stream in streams:
-                assert stream.error is not None, what
-                assert stream.error.code() is grpc.StatusCode.PERMISSION_DENIED, what
+                for description, stream in streams:
+                    assert stream.ended.wait(_WAIT_S), f"{description} goes on"
+            for description, stream in streams:
+                assert stream.error is not None, description
+                assert stream.error.code() is grpc.StatusCode.PERMISSION_DENIED, description
         finally:
             _access(secured.access)
 
@@ -311,8 +326,8 @@ def test_batches_accepted_before_a_denied_batch_receive_responses(secured: Secur
             for namespace in ("mail_out", "mail_out", "other", "mail_out"):
                 stream.send(_batch(namespace))
             assert stream.ended.wait(60), f"the stream at peer {peer + 1} was left open"
-            answers = [pb.CreateTasksResponse.FromString(data) for _, data in stream.received]
-            assert [[one.status for one in answer.results] for answer in answers] == [[0], [0]]
+            responses = [pb.CreateTasksResponse.FromString(data) for _, data in stream.received]
+            assert [[one.status for one in response.results] for response in responses] == [[0], [0]]
             assert stream.error is not None
             assert stream.error.code() is grpc.StatusCode.PERMISSION_DENIED
 
@@ -325,11 +340,11 @@ def test_namespace_list_contains_only_readable_namespaces(secured: Secured) -> N
             names, page = [], ""
             while True:
                 request = pb.ListNamespacesRequest(page_size=1, page_token=page).SerializeToString()
-                answer = pb.ListNamespacesResponse.FromString(
+                response = pb.ListNamespacesResponse.FromString(
                     secured.call(peer, "/z4.Admin/ListNamespaces", request, token)
                 )
-                names += [one.id for one in answer.namespaces]
-                page = answer.next_page_token
+                names += [one.id for one in response.namespaces]
+                page = response.next_page_token
                 if not page:
                     break
             assert {"mail_a", "mail_out"} <= set(names)
@@ -397,13 +412,13 @@ def test_metrics_port_listens_only_on_localhost(secured: Secured) -> None:
 
 
 def test_peer_port_requires_a_certificate_from_the_cluster_ca(secured: Secured, tmp_path: Path) -> None:
-    authority = (secured.certificates / "ca.crt").read_bytes()
+    ca = (secured.certificates / "ca.crt").read_bytes()
     create_certificates(tmp_path / "foreign", ["peer1"], ["127.0.0.1"])
     foreign = tmp_path / "foreign"
     for credentials in (
-        grpc.ssl_channel_credentials(authority),
+        grpc.ssl_channel_credentials(ca),
         grpc.ssl_channel_credentials(
-            authority, (foreign / "peer1.key").read_bytes(), (foreign / "peer1.crt").read_bytes()
+            ca, (foreign / "peer1.key").read_bytes(), (foreign / "peer1.crt").read_bytes()
         ),
     ):
         with (
@@ -429,9 +444,9 @@ def test_sql_denies_queries_on_namespaces_without_permission(secured: Secured) -
             "SELECT id FROM tasks WHERE namespace = 'mail_out' AND deliver_at >= '2020-01-01' "
             "UNION SELECT id FROM tasks WHERE namespace = %s AND deliver_at >= '2020-01-01'",
         ):
-            with pytest.raises(pymysql.err.OperationalError) as refused:
+            with pytest.raises(pymysql.err.OperationalError) as rejected:
                 cursor.execute(text, ("other",))
-            assert refused.value.args[0] == 1142, text
+            assert rejected.value.args[0] == 1142, text
 
 
 def test_sql_tables_hide_rows_of_namespaces_without_permission(secured: Secured) -> None:
@@ -485,9 +500,9 @@ def test_sql_login_requires_tls_and_valid_credentials(secured: Secured) -> None:
         ("mailer", "", True, 1045),
         ("root", "", True, 1045),
     ):
-        with pytest.raises(pymysql.err.OperationalError) as refused:
+        with pytest.raises(pymysql.err.OperationalError) as rejected:
             secured.sql(user, password, tls=tls)
-        assert refused.value.args[0] == code, (user, tls)
+        assert rejected.value.args[0] == code, (user, tls)
 
 
 def test_changed_password_is_reloaded_without_a_restart(secured: Secured) -> None:
@@ -511,14 +526,14 @@ def test_changed_password_is_reloaded_without_a_restart(secured: Secured) -> Non
 def test_new_certificate_is_served_without_a_restart(secured: Secured) -> None:
     files = [secured.certificates / f"peer2.{part}" for part in ("crt", "key")]
     former = [file.read_bytes() for file in files]
-    assert (_shown_by_grpc(secured, 1), _shown_by_sql(secured, 1)) == ("peer2", "peer2")
+    assert (_read_over_grpc(secured, 1), _read_over_sql(secured, 1)) == ("peer2", "peer2")
     try:
         for file in files:
             fresh = file.with_suffix(".new")
             fresh.write_bytes((secured.certificates / f"peer3{file.suffix}").read_bytes())
             os.replace(fresh, file)
-        _until(lambda: _shown_by_grpc(secured, 1) == "peer3", "gRPC shows the new certificate")
-        _until(lambda: _shown_by_sql(secured, 1) == "peer3", "SQL shows the new certificate")
+        _until(lambda: _read_over_grpc(secured, 1) == "peer3", "gRPC shows the new certificate")
+        _until(lambda: _read_over_sql(secured, 1) == "peer3", "SQL shows the new certificate")
     finally:
         for file, content in zip(files, former, strict=True):
             file.write_bytes(content)
@@ -528,11 +543,11 @@ def test_status_reports_disk_space_and_certificate_expiry_of_each_member(
     secured: Secured, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("Z4_TOKEN", ADMIN)
-    asked = ["-t", secured.peers[1].service_address, "--ca", str(secured.certificates / "ca.crt")]
+    request = ["-t", secured.peers[1].service_address, "--ca", str(secured.certificates / "ca.crt")]
 
     def members() -> list[dict[str, object]]:
         capsys.readouterr()
-        assert z4t.main([*asked, "status", "-o", "json"]) == 0
+        assert z4t.main([*request, "status", "-o", "json"]) == 0
         found: list[dict[str, object]] = json.loads(capsys.readouterr().out)["members"]
         return found
 
@@ -541,22 +556,22 @@ def test_status_reports_disk_space_and_certificate_expiry_of_each_member(
         datetime.fromisoformat(str(one["certificate_expires_at"])) - datetime.now(UTC) for one in members()
     }
     assert min(ends) > timedelta(days=800)
-    assert z4t.main([*asked, "status"]) == 0
+    assert z4t.main([*request, "status"]) == 0
     table = capsys.readouterr().out
     assert table.count(" free") == 3 and table.count("expires in 2 y") == 3, table
 
 
-def _shown_by_grpc(secured: Secured, peer: int) -> str:
+def _read_over_grpc(secured: Secured, peer: int) -> str:
     context = ssl.create_default_context(cafile=secured.certificates / "ca.crt")
     context.set_alpn_protocols(["h2"])
     with (
         socket.create_connection(("127.0.0.1", secured.peers[peer].ports.service), timeout=60) as bare,
-        context.wrap_socket(bare, server_hostname="127.0.0.1") as shown,
+        context.wrap_socket(bare, server_hostname="127.0.0.1") as tls_socket,
     ):
-        return _common_name(shown)
+        return _common_name(tls_socket)
 
 
-def _shown_by_sql(secured: Secured, peer: int) -> str:
+def _read_over_sql(secured: Secured, peer: int) -> str:
     with secured.sql("operator", "all", peer=peer) as connection:
         return _common_name(connection._sock)
 

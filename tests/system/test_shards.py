@@ -27,17 +27,17 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         yield formed
 
 
-def told(cluster: LocalCluster, *words: str) -> str:
+def run_z4t(cluster: LocalCluster, *words: str) -> str:
     endpoints = ",".join(peer.service_address for peer in cluster.peers)
     done = run_cli("z4t", "-t", endpoints, *words)
     return done.stdout + done.stderr
 
 
-def without_indexes(answer: str) -> str:
-    return re.sub(r'"(index|version)":\d+', "", answer)
+def without_indexes(response: str) -> str:
+    return re.sub(r'"(index|version)":\d+', "", response)
 
 
-def places(cluster: LocalCluster, name: str, among: int = 0) -> list[str]:
+def list_replicas(cluster: LocalCluster, name: str, among: int = 0) -> list[str]:
     """Return the voting members of shard `name`, as reported by the peer at index `among`."""
     known = info_of(cluster.peers[among])
     return [one for shard in known.shards if shard.name == name for one in shard.member_ids] if known else []
@@ -47,63 +47,75 @@ def places(cluster: LocalCluster, name: str, among: int = 0) -> list[str]:
 def test_documented_shard_commands_work_and_a_lost_replica_is_replaced(cluster: LocalCluster) -> None:
     page = (ROOT / "docs" / "how-to" / "create-a-dedicated-store.md").read_text()
     block = page.partition("```\n")[2].partition("```")[0]
-    shown = re.findall(r"^\$ z4t (.*?)(?: +#.*)?\n((?:(?!\$).*\n)*)", block, re.MULTILINE)
-    assert len(shown) > 5
-    wait_for(lambda: told(cluster, "info").count("zone=") == len(ZONES), 20, "every peer has said what it is")
-    for command, answer in shown:
-        assert without_indexes(told(cluster, *shlex.split(command))) == without_indexes(answer)
-    told(cluster, "replica", "delete", "sessions", "--on", "peer4")
-    told(cluster, "shard", "set", "sessions", "--replicas", "1")
-    wait_for(lambda: places(cluster, "sessions") == ["peer1"], 20, "one copy")
-    told(cluster, "shard", "set", "sessions", "--replicas", "3")
-    wait_for(lambda: places(cluster, "sessions") == ["peer1", "peer2", "peer3"], 20, "three again")
-    told(cluster, "voters", "all", "--replace-after", "3s")
+    displayed = re.findall(r"^\$ z4t (.*?)(?: +#.*)?\n((?:(?!\$).*\n)*)", block, re.MULTILINE)
+    assert len(displayed) > 5
+    wait_for(
+        lambda: run_z4t(cluster, "info").count("zone=") == len(ZONES), 20, "every peer has said what it is"
+    )
+    for command, response in displayed:
+        assert without_indexes(run_z4t(cluster, *shlex.split(command))) == without_indexes(response)
+    run_z4t(cluster, "replica", "delete", "sessions", "--on", "peer4")
+    run_z4t(cluster, "shard", "set", "sessions", "--replicas", "1")
+    wait_for(lambda: list_replicas(cluster, "sessions") == ["peer1"], 20, "one copy")
+    run_z4t(cluster, "shard", "set", "sessions", "--replicas", "3")
+    wait_for(lambda: list_replicas(cluster, "sessions") == ["peer1", "peer2", "peer3"], 20, "three again")
+    run_z4t(cluster, "voters", "all", "--replace-after", "3s")
     lost = cluster.peers[2]
     lost.kill()
     wait_for(
-        lambda: "peer3 is unreachable and will be replaced as a voter" in told(cluster, "plan"),
+        lambda: "peer3 is unreachable and will be replaced as a voter" in run_z4t(cluster, "plan"),
         10,
         "it is told",
     )
-    wait_for(lambda: places(cluster, "sessions") == ["peer1", "peer2", "peer4"], 30, "a third copy elsewhere")
-    assert told(cluster, "kv", "--shard", "sessions", "get", "ada") == "lovelace\n"
+    wait_for(
+        lambda: list_replicas(cluster, "sessions") == ["peer1", "peer2", "peer4"],
+        30,
+        "a third copy elsewhere",
+    )
+    assert run_z4t(cluster, "kv", "--shard", "sessions", "get", "ada") == "lovelace\n"
     lost.start()
     cluster.wait_healthy(lost)
     wait_for(lambda: not [*lost.directory.glob("db/state-4-*")], 30, "it gives its copy up")
-    told(cluster, "shard", "create", "second", "--replicas", "1")
-    told(cluster, "replica", "add", "second", "--on", "peer4")
-    told(cluster, "shard", "set", "second", "--replicas", "1")
-    told(cluster, "shard", "create", "third", "--replicas", "1", "--on", "zone=a")
-    told(cluster, "shard", "set", "third", "--replicas", "1", "--on", "zone=b")
-    wait_for(lambda: places(cluster, "third") == ["peer2"], 20, "it moves to a peer with the other tag")
-    told(cluster, "shard", "set", "third", "--replicas", "2", "--on", "any")
-    wait_for(lambda: len(places(cluster, "third")) == 2, 20, "a copy on a peer without that tag")
-    told(cluster, "-id", "peer4", "remove-peer")
-    wait_for(lambda: places(cluster, "sessions") == ["peer1", "peer2", "peer3"], 30, "another one takes over")
-    gives_up = told(cluster, "replica", "delete", "second", "--on", "peer4")
+    run_z4t(cluster, "shard", "create", "second", "--replicas", "1")
+    run_z4t(cluster, "replica", "add", "second", "--on", "peer4")
+    run_z4t(cluster, "shard", "set", "second", "--replicas", "1")
+    run_z4t(cluster, "shard", "create", "third", "--replicas", "1", "--on", "zone=a")
+    run_z4t(cluster, "shard", "set", "third", "--replicas", "1", "--on", "zone=b")
+    wait_for(
+        lambda: list_replicas(cluster, "third") == ["peer2"], 20, "it moves to a peer with the other tag"
+    )
+    run_z4t(cluster, "shard", "set", "third", "--replicas", "2", "--on", "any")
+    wait_for(lambda: len(list_replicas(cluster, "third")) == 2, 20, "a copy on a peer without that tag")
+    run_z4t(cluster, "-id", "peer4", "remove-peer")
+    wait_for(
+        lambda: list_replicas(cluster, "sessions") == ["peer1", "peer2", "peer3"],
+        30,
+        "another one takes over",
+    )
+    gives_up = run_z4t(cluster, "replica", "delete", "second", "--on", "peer4")
     assert gives_up == "deleting the replica of second on peer4\n"
     (second,) = (
-        line for line in told(cluster, "-o", "json", "shard", "list").splitlines() if '"second"' in line
+        line for line in run_z4t(cluster, "-o", "json", "shard", "list").splitlines() if '"second"' in line
     )
     assert json.loads(second)["replicas"] == 1
-    told(cluster, "shard", "create", "fourth", "--replicas", "2")
+    run_z4t(cluster, "shard", "create", "fourth", "--replicas", "2")
     wait_for(
-        lambda: told(cluster, "kv", "--shard", "fourth", "set", "ada", "lovelace") == "", 20, "it is there"
+        lambda: run_z4t(cluster, "kv", "--shard", "fourth", "set", "ada", "lovelace") == "", 20, "it is there"
     )
-    kept_name, lost_name = places(cluster, "fourth")
+    retained_name, lost_name = list_replicas(cluster, "fourth")
     next(peer for peer in cluster.peers if peer.name == lost_name).kill()
     scan = ("bus", "query", "fourth", '{"scan": {}}')
-    wait_for(lambda: '"lovelace"' in told(cluster, *scan), 20, "what the other copy has is read")
-    assert told(cluster, "shard", "delete", "fourth", "--yes") == "fourth is deleted\n"
+    wait_for(lambda: '"lovelace"' in run_z4t(cluster, *scan), 20, "what the other copy has is read")
+    assert run_z4t(cluster, "shard", "delete", "fourth", "--yes") == "fourth is deleted\n"
     # The killed peer may not be detected as down yet, so place the only replica on a live peer.
-    (zone,) = (zone for peer, zone in zip(cluster.peers, ZONES, strict=True) if peer.name == kept_name)
-    anew = ("shard", "create", "fourth", "--replicas", "1", "--on", f"zone={zone}")
-    wait_for(lambda: told(cluster, *anew).startswith("fourth is on"), 20, "anew")
+    (zone,) = (zone for peer, zone in zip(cluster.peers, ZONES, strict=True) if peer.name == retained_name)
+    recreate = ("shard", "create", "fourth", "--replicas", "1", "--on", f"zone={zone}")
+    wait_for(lambda: run_z4t(cluster, *recreate).startswith("fourth is on"), 20, "anew")
     for peer in cluster.peers[1:]:
         peer.stop()
     wait_for(
-        lambda: "so this list may be stale" in told(cluster, "shard", "list"),
+        lambda: "so this list may be stale" in run_z4t(cluster, "shard", "list"),
         20,
         "an old map",
     )
-    assert places(cluster, "sessions") == ["peer1", "peer2", "peer3"]
+    assert list_replicas(cluster, "sessions") == ["peer1", "peer2", "peer3"]

@@ -57,7 +57,7 @@ def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[SmallClu
                 print(peer.name, peer.log_text()[-6000:])
 
 
-def refusals(peer: FaultyPeer) -> dict[str, tuple[int, str, str]]:
+def collect_rejections(peer: FaultyPeer) -> dict[str, tuple[int, str, str]]:
     """Try to create a task on `peer` with each API method, and return the outcome of each call.
 
     An outcome is a (code, reason, message) tuple, in which code 0 means success.
@@ -71,23 +71,23 @@ def refusals(peer: FaultyPeer) -> dict[str, tuple[int, str, str]]:
                 channel.unary_unary(f"/z4.Collection/{method}")(request.SerializeToString(), timeout=20)
                 found[method] = (0, "", "")
             except grpc.RpcError as error:
-                said = CallError.from_rpc_error(error)
-                found[method] = (said.code.value[0], said.reason, said.message)
+                rejection = CallError.from_rpc_error(error)
+                found[method] = (rejection.code.value[0], rejection.reason, rejection.message)
         for method, request in (("CreateTaskStream", one), ("CreateTasksStream", many)):
-            answers = channel.stream_stream(f"/z4.Collection/{method}")(
+            responses = channel.stream_stream(f"/z4.Collection/{method}")(
                 iter([request.SerializeToString()]), timeout=20
             )
-            (answer,) = answers
-            said = (
-                pb.TaskStreamResponse.FromString(answer)
+            (response,) = responses
+            rejection = (
+                pb.TaskStreamResponse.FromString(response)
                 if request is one
-                else pb.CreateTasksResponse.FromString(answer).results[0]
+                else pb.CreateTasksResponse.FromString(response).results[0]
             )
-            found[method] = (said.status, said.reason, said.message)
-    status, answer = get(
+            found[method] = (rejection.status, rejection.reason, rejection.message)
+    status, response = get(
         peer, "/z4.Collection/CreateTask", json.dumps({"namespace": "refused", "ttsSeconds": 3600})
     )
-    found["JSON"] = (0, "", "") if status == 200 else (status, answer, answer)
+    found["JSON"] = (0, "", "") if status == 200 else (status, response, response)
     return found
 
 
@@ -113,7 +113,7 @@ def test_creates_are_rejected_until_a_purge_when_a_majority_is_low_on_disk(clust
                 NewTask("large", deliver_at=later, payload=os.urandom(20_000)) for _ in range(25)
             )
         due = client.create("due", payload=b"now")
-        kept = client.create("due", deliver_at=later)
+        retained = client.create("due", deliver_at=later)
         store = ("shard", "create", "sessions", "--replicas", "3")
         assert z4t.main(["-t", first.service_address, "--timeout", "60s", *store]) == 0
         sessions = client.keys.in_shard("sessions")
@@ -122,19 +122,19 @@ def test_creates_are_rejected_until_a_purge_when_a_majority_is_low_on_disk(clust
             for peer in (first, second):
                 low.enter_context(cluster.disks[peer.name].shared(left_bytes=RESERVE - MIB))
             wait_for(
-                lambda: cluster.leader() is third and "DISK_LOW" in refusals(third)["CreateTask"],
+                lambda: cluster.leader() is third and "DISK_LOW" in collect_rejections(third)["CreateTask"],
                 30,
                 "who has room leads, and refuses creates",
             )
             for peer in (first, third):
-                for way, (code, reason, text) in refusals(peer).items():
+                for way, (code, reason, text) in collect_rejections(peer).items():
                     assert code in (grpc.StatusCode.RESOURCE_EXHAUSTED.value[0], 429), f"{way}: {code} {text}"
                     assert "DISK_LOW" in reason, way
                     assert f"{first.name} has 1" in text and "MB" in text, text
             with raises_api_error(Overloaded, "DISK_LOW", match="Purge tasks"):
                 create(client, "refused")
             with raises_api_error(Overloaded, "DISK_LOW"):
-                client.update("due", kept, payload=b"more")
+                client.update("due", retained, payload=b"more")
             for peer in cluster.members:
                 # Followers learn about the low disk space later than the leader.
                 words = ["-t", peer.service_address, *_PROPOSED]
@@ -147,7 +147,7 @@ def test_creates_are_rejected_until_a_purge_when_a_majority_is_low_on_disk(clust
                 for delivery in consumer:
                     assert delivery.task.id == due
                     delivery.ack()
-            client.cancel("due", kept)
+            client.cancel("due", retained)
         patient = ["-t", first.service_address, "--timeout", "60s"]
         assert z4t.main([*patient, "namespace", "purge", "large", "--yes"]) == 0
 
@@ -190,7 +190,7 @@ def test_single_peer_restarts_and_can_purge_when_its_disk_is_full(cluster: Small
         peer.start()
         cluster.wait_healthy(peer)
         assert "ballast_released" in peer.log_text()
-        wait_for(lambda: "DISK_LOW" in refusals(peer)["CreateTask"], 10, "it refuses creates")
+        wait_for(lambda: "DISK_LOW" in collect_rejections(peer)["CreateTask"], 10, "it refuses creates")
         assert z4t.main(["-t", peer.service_address, "namespace", "purge", "large", "--yes"]) == 0
         wait_for(lambda: accepts(cluster, client), 30, "creates are accepted again")
     cluster.ledger.verify(cluster.members)
@@ -224,17 +224,17 @@ def test_only_creates_are_rejected_when_the_reserve_exceeds_the_disk_size(tmp_pa
         (peer,) = cluster.members
         cluster.form()
         with Client([peer.service_address]) as client:
-            kept = client.create("due", delay=timedelta(hours=1))
+            retained = client.create("due", delay=timedelta(hours=1))
             peer.stop()
             peer.environment["Z4_DISK_RESERVE"] = "1000TB"
             peer.start()
             cluster.wait_healthy(peer)
             wait_for(lambda: "creates_rejected" in peer.log_text(), 10, "creates are refused")
-            for way, (code, reason, _) in refusals(peer).items():
+            for way, (code, reason, _) in collect_rejections(peer).items():
                 assert code and "DISK_LOW" in reason, way
             assert get(peer, "/readyz")[0] == 200
-            assert client.run_now("due", kept).id == kept
+            assert client.run_now("due", retained).id == retained
             with client.consume("due", limit=1) as consumer:
                 for delivery in consumer:
                     delivery.ack()
-            assert client.get("due", kept).state == "done"
+            assert client.get("due", retained).state == "done"

@@ -40,45 +40,48 @@ PACKED = gzip.compress(bytes(16 << 20))
 """A gzip message that expands to 16 MiB but fits in one HTTP/2 frame."""
 
 
-def calls(turn: int, headers: bytes, body: bytes) -> bytes:
+def calls(batch_number: int, headers: bytes, body: bytes) -> bytes:
     """Return the HTTP/2 frames for one batch of `REQUESTS` unary calls.
 
-    `turn` is the number of batches that were already sent on the connection, and determines the stream IDs.
+    `batch_number` is the number of batches that were already sent on the connection, and determines the
+    stream IDs.
     """
-    numbers = range(2 * REQUESTS * turn + 1, 2 * REQUESTS * (turn + 1), 2)
+    numbers = range(2 * REQUESTS * batch_number + 1, 2 * REQUESTS * (batch_number + 1), 2)
     return b"".join(
         frame(HEADERS, END_HEADERS, one, headers) + frame(DATA, END_STREAM, one, body) for one in numbers
     )
 
 
-def questions(turn: int, path: bytes, asked: bytes) -> bytes:
-    """Return the HTTP/2 frames for batch number `turn` of a flood of stream messages.
+def questions(batch_number: int, path: bytes, requested: bytes) -> bytes:
+    """Return the HTTP/2 frames for batch number `batch_number` of a flood of stream messages.
 
     Batch 0 opens authenticated streams to the method `path`. Every later batch sends many copies of the
-    message `asked` on each stream.
+    message `requested` on each stream.
     """
     numbers = range(1, 2 * STREAMS, 2)
-    if not turn:
+    if not batch_number:
         headers = request(path, (b"authorization", b"Bearer " + TOKEN.encode()))
         return b"".join(frame(HEADERS, END_HEADERS, one, headers) for one in numbers)
-    return b"".join(frame(DATA, 0, one, message(asked) * (2_000 // len(asked))) for one in numbers)
+    return b"".join(frame(DATA, 0, one, message(requested) * (2_000 // len(requested))) for one in numbers)
 
 
 FLOODS: dict[str, Callable[[int], bytes]] = {
-    "refused calls": lambda turn: calls(turn, request(CREATE.encode()), message(b"")),
-    "health": lambda turn: calls(turn, request(b"/grpc.health.v1.Health/Check"), message(b"")),
-    "packed messages": lambda turn: calls(
-        turn,
+    "refused calls": lambda batch_number: calls(batch_number, request(CREATE.encode()), message(b"")),
+    "health": lambda batch_number: calls(
+        batch_number, request(b"/grpc.health.v1.Health/Check"), message(b"")
+    ),
+    "packed messages": lambda batch_number: calls(
+        batch_number,
         request(CREATE.encode(), (b"grpc-encoding", b"gzip")),
         b"\1" + struct.pack(">I", len(PACKED)) + PACKED,
     ),
-    "reflection": lambda turn: questions(
-        turn,
+    "reflection": lambda batch_number: questions(
+        batch_number,
         b"/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
         ServerReflectionRequest(file_containing_symbol="z4.Collection").SerializeToString(),
     ),
-    "refused batches": lambda turn: questions(
-        turn,
+    "refused batches": lambda batch_number: questions(
+        batch_number,
         b"/z4.Collection/CreateTasksStream",
         pb.CreateTasksRequest(tasks=[pb.CreateTaskRequest()] * 900).SerializeToString(),
     ),
@@ -126,8 +129,8 @@ def test_no_election_happens_while_many_connections_flood_the_leader(tmp_path: P
 
     def call(port: int, path: str, data: bytes) -> bytes:
         with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
-            answer: bytes = channel.unary_unary(path)(data, metadata=metadata, timeout=60)
-            return answer
+            response: bytes = channel.unary_unary(path)(data, metadata=metadata, timeout=60)
+            return response
 
     with LocalCluster(tmp_path, free_ports(3)) as cluster:
         for peer in cluster.peers:
@@ -137,8 +140,8 @@ def test_no_election_happens_while_many_connections_flood_the_leader(tmp_path: P
             cluster.wait_healthy(peer)
 
         def leadership() -> tuple[int, str]:
-            told = call(cluster.peers[0].ports.service, "/z4.Admin/GetClusterInfo", b"")
-            info = pb.ClusterInfo.FromString(told)
+            reported = call(cluster.peers[0].ports.service, "/z4.Admin/GetClusterInfo", b"")
+            info = pb.ClusterInfo.FromString(reported)
             return info.term, info.leader_service_address
 
         before = leadership()

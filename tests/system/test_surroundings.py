@@ -88,8 +88,8 @@ def test_connections_to_peers_ignore_proxy_variables(
 
     async def passed_on() -> bytes:
         async with Dialer(token=lambda: FORMER).dial(peer.service_address) as channel:
-            answer: bytes = await channel.unary_unary("/z4.Admin/GetClusterInfo")(b"", timeout=60)
-            return answer
+            response: bytes = await channel.unary_unary("/z4.Admin/GetClusterInfo")(b"", timeout=60)
+            return response
 
     assert pb.ClusterInfo.FromString(asyncio.run(passed_on())).server_id == peer.name
     assert z4t.main(["-t", peer.service_address, "health"]) == 0
@@ -128,8 +128,8 @@ def test_sql_process_does_not_depend_on_the_temporary_directory(peer: PeerProces
         b'{"query": "SELECT 5 AS five"}',
         {"content-type": "application/json", "authorization": f"Bearer {FORMER}"},
     )
-    with urllib.request.urlopen(request, timeout=60) as answer:  # noqa: S310
-        assert json.loads(answer.read())["rows"] == [[5]]
+    with urllib.request.urlopen(request, timeout=60) as response:  # noqa: S310
+        assert json.loads(response.read())["rows"] == [[5]]
 
 
 @pytest.mark.skipif(
@@ -160,5 +160,5 @@ def test_data_directory_is_accessible_only_to_its_owner(peer: PeerProcess) -> No
 
 def test_misspelled_environment_variable_is_logged(peer: PeerProcess) -> None:
     events = [json.loads(line) for line in peer.log.read_text().splitlines() if line.startswith("{")]
-    (told,) = (event for event in events if event["event"] == "unknown_environment_variable")
-    assert (told["variable"], told["suggestion"]) == ("Z4_SQLPORT", "Z4_SQL_PORT")
+    (reported,) = (event for event in events if event["event"] == "unknown_environment_variable")
+    assert (reported["variable"], reported["suggestion"]) == ("Z4_SQLPORT", "Z4_SQL_PORT")

@@ -71,9 +71,9 @@ def test_rolling_upgrade_under_load_loses_no_tasks_and_keeps_replicas_equal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     last, seed = source_of(LAST, tmp_path), chosen_seed()
-    there, back = ("peer2", "peer1"), ("peer1", "peer2")
-    steps = [(name, RELEASE) for name in there] + [(name, LAST) for name in back]
-    steps += [(name, RELEASE) for name in ("peer3", *there)]
+    forward, back = ("peer2", "peer1"), ("peer1", "peer2")
+    steps = [(name, RELEASE) for name in forward] + [(name, LAST) for name in back]
+    steps += [(name, RELEASE) for name in ("peer3", *forward)]
     faults = []
     for number, (name, release) in enumerate(steps, start=1):
         is_end = number == len(steps)

@@ -37,8 +37,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 def info(peer: PeerProcess) -> dict[str, object]:
     done = run_cli("z4t", "-t", peer.service_address, "info")
     assert done.returncode == 0, done.stderr
-    answer: dict[str, object] = json.loads(done.stdout)
-    return answer
+    response: dict[str, object] = json.loads(done.stdout)
+    return response
 
 
 def leader_of(cluster: LocalCluster, among: list[PeerProcess], timeout_s: float = 60.0) -> PeerProcess:
@@ -95,18 +95,18 @@ def test_every_peer_lists_the_tasks_and_keys_shards(cluster: LocalCluster) -> No
 
     for peer in cluster.peers:
         wait_for(lambda at=peer: are_alike(at), 10, "keys on all peers, led as the tasks are")
-    shown = run_cli("z4t", "-t", cluster.peers[0].service_address, "shard", "list")
-    assert shown.stdout.split()[:4] == ["SHARD", "LEADER", "APPLIED", "MEMBERS"]
+    displayed = run_cli("z4t", "-t", cluster.peers[0].service_address, "shard", "list")
+    assert displayed.stdout.split()[:4] == ["SHARD", "LEADER", "APPLIED", "MEMBERS"]
 
 
 def test_info_prints_the_members_in_order(cluster: LocalCluster) -> None:
 
-    def told() -> str:
+    def z4t_output() -> str:
         return run_cli("z4t", "-t", cluster.peers[1].service_address, "info").stdout
 
     # Members report their releases shortly after joining, and the cluster version then increases.
     newest = f'"cluster_version": {NEWEST}'
-    wait_for(lambda: newest in told() and told().count(RELEASE) > 3, 10, "all members' releases")
+    wait_for(lambda: newest in z4t_output() and z4t_output().count(RELEASE) > 3, 10, "all members' releases")
     expected = {
         "server_id": "peer2",
         "leader_address": leader_of(cluster, cluster.peers).peer_address,
@@ -116,7 +116,7 @@ def test_info_prints_the_members_in_order(cluster: LocalCluster) -> None:
         "version": RELEASE,
         "cluster_version": NEWEST,
     }
-    assert told() == json.dumps(expected, indent=2) + "\n"
+    assert z4t_output() == json.dumps(expected, indent=2) + "\n"
 
 
 def test_leader_reports_its_load_and_member_lag(cluster: LocalCluster) -> None:
@@ -128,21 +128,21 @@ def test_leader_reports_its_load_and_member_lag(cluster: LocalCluster) -> None:
     deadline = time.monotonic() + 60
     with grpc.insecure_channel(leader.service_address) as channel:
         while True:
-            answer = channel.unary_unary("/z4.Admin/GetClusterInfo")(b"", timeout=60)
-            told = pb.ClusterInfo.FromString(answer)
-            if told.host.log_last_index >= 20 and not told.host.queued_commands:
+            response = channel.unary_unary("/z4.Admin/GetClusterInfo")(b"", timeout=60)
+            z4t_output = pb.ClusterInfo.FromString(response)
+            if z4t_output.host.log_last_index >= 20 and not z4t_output.host.queued_commands:
                 break
-            assert time.monotonic() < deadline, told
+            assert time.monotonic() < deadline, z4t_output
             time.sleep(0.05)
-    host = told.host
+    host = z4t_output.host
     assert 0 <= host.raft_loop_ratio + host.applying_ratio <= 1.1 and 0 <= host.flushing_ratio <= 1.1
     assert host.max_queued_commands > 1000 and not host.state_stalled
     assert 1 <= host.log_first_index <= host.log_last_index and host.log_bytes > 0
-    for member in told.members:
+    for member in z4t_output.members:
         assert member.lag_entries <= host.log_last_index and not member.needs_snapshot
         assert member.last_contact_ms < 5000
-    with urllib.request.urlopen(f"http://127.0.0.1:{leader.ports.metrics}/metrics", timeout=60) as answered:
-        page = answered.read().decode()
+    with urllib.request.urlopen(f"http://127.0.0.1:{leader.ports.metrics}/metrics", timeout=60) as responded:
+        page = responded.read().decode()
     for worker in ("raft_loop", "applying", "flushing"):
         assert f'z4_host_busy_ratio{{worker="{worker}"}}' in page
     behind = {
@@ -185,8 +185,8 @@ def test_leadership_moves_on_request_without_losing_writes(cluster: LocalCluster
         assert shuffling.stdout is not None
         assert shuffling.stdout.read().count(" is the leader") == 3
     assert count(first, "shuffled") == created > 0
-    nobody = run_cli("z4t", "-t", first.service_address, "leader", "move", "nobody")
-    assert (nobody.returncode, "nobody" in nobody.stderr) == (3, True)
+    unknown_target = run_cli("z4t", "-t", first.service_address, "leader", "move", "nobody")
+    assert (unknown_target.returncode, "nobody" in unknown_target.stderr) == (3, True)
 
 
 def test_learner_replaces_a_drained_voter(cluster: LocalCluster) -> None:
@@ -196,7 +196,7 @@ def test_learner_replaces_a_drained_voter(cluster: LocalCluster) -> None:
     """
     names = {peer.name for peer in cluster.peers}
 
-    def told(*words: str) -> str:
+    def z4t_output(*words: str) -> str:
         done = run_cli("z4t", "-t", cluster.peers[0].service_address, *words)
         assert done.returncode == 0, done.stderr
         return done.stdout
@@ -207,15 +207,17 @@ def test_learner_replaces_a_drained_voter(cluster: LocalCluster) -> None:
         shards = [set(shard.member_ids) for shard in known.shards] if known else [set()]
         return shards[0] if all(voting == shards[0] for voting in shards) else set()
 
-    assert told("voters", "2") == "voters set to 2; a voter that is unreachable for 10 min is replaced\n"
+    assert (
+        z4t_output("voters", "2") == "voters set to 2; a voter that is unreachable for 10 min is replaced\n"
+    )
     wait_for(lambda: len(voters()) == 2, 20, "two peers that vote")
     emptied = leader_of(cluster, cluster.peers)
-    assert told("drain", emptied.name) == f"{emptied.name} is drained\n"
+    assert z4t_output("drain", emptied.name) == f"{emptied.name} is drained\n"
     wait_for(lambda: voters() == names - {emptied.name}, 20, "the vote of another peer")
     assert leader_of(cluster, cluster.peers) is not emptied
-    wait_for(lambda: told("plan") == "no pending changes\n", 10, "nothing left to be done")
-    refused_move = run_cli("z4t", "-t", emptied.service_address, "leader", "move", emptied.name)
-    assert (refused_move.returncode, "is draining" in refused_move.stderr) == (2, True)
+    wait_for(lambda: z4t_output("plan") == "no pending changes\n", 10, "nothing left to be done")
+    rejected_move = run_cli("z4t", "-t", emptied.service_address, "leader", "move", emptied.name)
+    assert (rejected_move.returncode, "is draining" in rejected_move.stderr) == (2, True)
     wait_for(
         lambda: (
             [member["id"] for member in info(emptied)["members"] if member.get("draining")]  # type: ignore[attr-defined]
@@ -224,16 +226,16 @@ def test_learner_replaces_a_drained_voter(cluster: LocalCluster) -> None:
         10,
         "it knows that it is emptied",
     )
-    with pytest.raises(urllib.error.HTTPError) as refused:
+    with pytest.raises(urllib.error.HTTPError) as rejected:
         urllib.request.urlopen(f"http://127.0.0.1:{emptied.ports.metrics}/readyz", timeout=60)
-    assert (refused.value.code, b"draining" in refused.value.read()) == (503, True)
+    assert (rejected.value.code, b"draining" in rejected.value.read()) == (503, True)
     with Client(emptied.service_address) as client:
         assert client.create("emptied")
-    told("drain", emptied.name, "--undo")
+    z4t_output("drain", emptied.name, "--undo")
     lines = [line for peer in cluster.peers for line in peer.log.read_text().splitlines()]
     audited = {json.loads(line)["action"] for line in lines if '"audit"' in line}
     assert audited >= {"set_placement", "drain_member", "use_member"}
-    assert told("voters", "all") == "all peers will be voters\n"
+    assert z4t_output("voters", "all") == "all peers will be voters\n"
     wait_for(lambda: voters() == names, 20, "three peers that vote")
 
 
@@ -243,12 +245,12 @@ def test_shard_on_a_subset_of_peers_is_reachable_through_every_peer(
 ) -> None:
     names = {peer.name for peer in cluster.peers}
 
-    def told(peer: PeerProcess, *words: str | Path, code: int = 0) -> str:
+    def z4t_output(peer: PeerProcess, *words: str | Path, code: int = 0) -> str:
         done = run_cli("z4t", "-t", peer.service_address, *words)
         assert done.returncode == code, done.stderr
         return done.stdout if code == 0 else done.stderr
 
-    def place(peer: PeerProcess) -> tuple[str, set[str], set[str]]:
+    def read_placement(peer: PeerProcess) -> tuple[str, set[str], set[str]]:
         """Return the leader, voters and learners of the "sessions" shard, as reported by `peer`."""
         known = info_of(peer)
         found = [shard for shard in known.shards if shard.name == "sessions"] if known else []
@@ -257,46 +259,50 @@ def test_shard_on_a_subset_of_peers_is_reachable_through_every_peer(
         )
 
     first = cluster.peers[0]
-    created = told(first, "shard", "create", "sessions", "--replicas", "2")
+    created = z4t_output(first, "shard", "create", "sessions", "--replicas", "2")
     having = set(created.removeprefix("sessions has replicas on ").split())
     assert len(having) == 2 and having < names
-    assert told(first, "shard", "create", "sessions", "--replicas", "2") == created
+    assert z4t_output(first, "shard", "create", "sessions", "--replicas", "2") == created
     (without,) = (peer for peer in cluster.peers if peer.name not in having)
-    wait_for(lambda: place(without)[1] == having, 10, "who has no copy knows who does")
-    told(without, "kv", "--shard", "sessions", "set", "ada", "7")
+    wait_for(lambda: read_placement(without)[1] == having, 10, "who has no copy knows who does")
+    z4t_output(without, "kv", "--shard", "sessions", "set", "ada", "7")
     for peer in cluster.peers:
-        assert told(peer, "kv", "--shard", "sessions", "get", "ada") == "7\n"
-        assert told(peer, "kv", "get", "ada", code=1) == ""
+        assert z4t_output(peer, "kv", "--shard", "sessions", "get", "ada") == "7\n"
+        assert z4t_output(peer, "kv", "get", "ada", code=1) == ""
     page = f"http://{without.service_address}/v1/kv/ada?shard=sessions"
-    with urllib.request.urlopen(page, timeout=10) as answered:
-        assert json.load(answered)["value"] == "7"
-    assert told(without, "kv", "watch", "--shard", "sessions", "--count", "1") == "set ada 7\n"
-    version = json.loads(told(without, "bus", "propose", "sessions", '{"set": {"key": "b", "value": "1"}}'))
+    with urllib.request.urlopen(page, timeout=10) as responded:
+        assert json.load(responded)["value"] == "7"
+    assert z4t_output(without, "kv", "watch", "--shard", "sessions", "--count", "1") == "set ada 7\n"
+    version = json.loads(
+        z4t_output(without, "bus", "propose", "sessions", '{"set": {"key": "b", "value": "1"}}')
+    )
     assert version["done"] is True
-    asked = told(without, "bus", "query", "sessions", '{"get": {"key": "b"}}', "--linearizable")
-    assert json.loads(asked)["items"][0]["value"] == "1"
-    refused = told(without, "bus", "propose", "sessions", '{"sweep": {}}', code=2)
-    assert "operation: unsupported operation" in refused
-    assert "unknown key-value store 'other'" in told(first, "kv", "get", "a", "--shard", "other", code=2)
-    assert "is valid" in told(without, "backup", tmp_path / "copy") + told(
+    queried = z4t_output(without, "bus", "query", "sessions", '{"get": {"key": "b"}}', "--linearizable")
+    assert json.loads(queried)["items"][0]["value"] == "1"
+    rejected = z4t_output(without, "bus", "propose", "sessions", '{"sweep": {}}', code=2)
+    assert "operation: unsupported operation" in rejected
+    assert "unknown key-value store 'other'" in z4t_output(
+        first, "kv", "get", "a", "--shard", "other", code=2
+    )
+    assert "is valid" in z4t_output(without, "backup", tmp_path / "copy") + z4t_output(
         without, "backup", "verify", tmp_path / "copy"
     )
     with (tmp_path / "copy").open("rb") as copied:
         read_backup(copied, tmp_path / "files")
     assert [*(tmp_path / "files").glob("shard-4.*")], "it came from a peer that has it"
-    assert "sessions" in told(first, "check")
+    assert "sessions" in z4t_output(first, "check")
     adding = ("replica", "add", "sessions", "--on", without.name, "--learner")
-    told(first, "drain", without.name)
-    assert f"{without.name} because it is draining" in told(first, *adding, code=2)
-    told(first, "drain", without.name, "--undo")
-    told(without, *adding)
-    wait_for(lambda: place(without)[2] == {without.name}, 20, "a copy to read")
-    assert told(without, "bus", "query", "sessions", '{"get": {"key": "ada"}}').count("7") == 1
-    assert "Pass --yes" in told(first, "shard", "delete", "sessions", code=2)
+    z4t_output(first, "drain", without.name)
+    assert f"{without.name} because it is draining" in z4t_output(first, *adding, code=2)
+    z4t_output(first, "drain", without.name, "--undo")
+    z4t_output(without, *adding)
+    wait_for(lambda: read_placement(without)[2] == {without.name}, 20, "a copy to read")
+    assert z4t_output(without, "bus", "query", "sessions", '{"get": {"key": "ada"}}').count("7") == 1
+    assert "Pass --yes" in z4t_output(first, "shard", "delete", "sessions", code=2)
     for _ in range(2):
-        assert told(first, "shard", "delete", "sessions", "--yes") == "sessions is deleted\n"
-    assert "unknown shard 'session'" in told(first, "shard", "delete", "session", "--yes", code=3)
-    wait_for(lambda: all(place(peer)[1] == set() for peer in cluster.peers), 10, "it is deleted")
+        assert z4t_output(first, "shard", "delete", "sessions", "--yes") == "sessions is deleted\n"
+    assert "unknown shard 'session'" in z4t_output(first, "shard", "delete", "session", "--yes", code=3)
+    wait_for(lambda: all(read_placement(peer)[1] == set() for peer in cluster.peers), 10, "it is deleted")
     wait_for(lambda: not [*cluster.peers[0].directory.glob("db/state-4-*")], 10, "and its files")
 
 
@@ -384,8 +390,8 @@ def test_removed_peer_can_rejoin_under_the_same_name(cluster: LocalCluster) -> N
     assert (added.returncode, added.stdout) == (0, "peer added\n"), added
     cluster.wait_healthy(peer)
     assert len(info(peer)["members"]) == 3  # type: ignore[arg-type]
-    told = [json.loads(line) for line in leader.log.read_text().splitlines() if '"audit"' in line]
-    assert [event["action"] for event in told if event.get("member") == peer.name][-2:] == [
+    z4t_output = [json.loads(line) for line in leader.log.read_text().splitlines() if '"audit"' in line]
+    assert [event["action"] for event in z4t_output if event.get("member") == peer.name][-2:] == [
         "remove_member",
         "add_member",
     ]

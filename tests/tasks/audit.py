@@ -307,14 +307,14 @@ def _audit_schedules(store: Store) -> Iterator[str]:
 def _audit_counters(store: Store, counts: Counter[tuple[bytes, int]]) -> Iterator[str]:
     names = {name for name, _ in counts} | {key[1:] for key in store.keys(COUNTER, _behind(COUNTER))}
     for name in sorted(names):
-        shown = name[1:].decode(errors="replace")
+        label = name[1:].decode(errors="replace")
         if store.get(NAMESPACE + name) is None:
-            yield f"{shown}: the namespace has tasks or counters but no settings"
+            yield f"{label}: the namespace has tasks or counters but no settings"
         counted = decoded_counts(store.get(COUNTER + name))
         for state in State:
             actual_count = counts[name, state]
             if counted[state] != actual_count:
-                yield f"{shown}: {actual_count} tasks are {state.name.lower()}, counted as {counted[state]}"
+                yield f"{label}: {actual_count} tasks are {state.name.lower()}, counted as {counted[state]}"
 
 
 def _check_quotas(store: Store, counts: Counter[tuple[bytes, int]]) -> Iterator[str]:

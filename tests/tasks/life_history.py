@@ -142,8 +142,8 @@ class History:
         first = self._token(len(requested))
         ids: list[str | None] = []
         for ordinal, task in enumerate(requested):
-            made = self._create_once(task, first + ordinal)
-            ids.append(made if isinstance(made, str) else None)
+            created = self._create_once(task, first + ordinal)
+            ids.append(created if isinstance(created, str) else None)
 
         def decode_result(result: bytes) -> list[str | None]:
             return [task_id or None for task_id in command.outcome(result).ids]
@@ -158,7 +158,7 @@ class History:
         due_us = task.due_us(self.log.now_us)
 
         def act() -> object:
-            made = ModelTask(
+            created = ModelTask(
                 task.namespace,
                 sequence,
                 due_us,
@@ -169,7 +169,7 @@ class History:
                 task.payload,
                 task.expire_at_us,
             )
-            self.model.add(made)
+            self.model.add(created)
             return format_id(due_us, sequence)
 
         requested = (dict(task.metadata), task.payload, due_us, task.expire_at_us)
@@ -247,8 +247,10 @@ class History:
             deliver_at_us if kind is ChangeKind.RESCHEDULE else None,
             (metadata, payload) if kind is ChangeKind.UPDATE else None,
         )
-        _, asked_before, _ = self.model.requests.get(request_id, (0, None, None))
-        is_retry_across_upgrade = asked_before == requested and self.model.is_remembered(request_id, now_us)
+        _, earlier_request, _ = self.model.requests.get(request_id, (0, None, None))
+        is_retry_across_upgrade = earlier_request == requested and self.model.is_remembered(
+            request_id, now_us
+        )
         if request_id and self.log.cluster_version >= 4:
             scoped_id = f"change in {task.namespace}|{request_id}"
             if self.model.is_remembered(scoped_id, now_us) or not is_retry_across_upgrade:

@@ -8,11 +8,11 @@ from z4sql.tasks.events import MAX_EVENTS, EventKind, append_event
 from z4sql.tasks.model import MAX_DELIVER_AT_US
 from z4sql.tasks.record import NONE, Extra, Record, State, metadata_json, new_record
 
-INSTANTS = st.one_of(
+TIMESTAMPS = st.one_of(
     st.integers(0, MAX_DELIVER_AT_US), st.sampled_from([0, 1, 999_999, 1_000_000, 1_700_000_000_000_000])
 )
 TOKENS = st.integers(1, (1 << 64) - 1) | st.integers(1, 1 << 22)
-_MAYBE = st.just(NONE) | INSTANTS
+_MAYBE = st.just(NONE) | TIMESTAMPS
 _NUMBERS = st.integers(0, 300) | st.just((1 << 32) - 1)
 _TEXTS = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)
 _LONG = st.integers(100, 300).map(lambda length: "ü" * length)
@@ -38,8 +38,8 @@ def records(draw: st.DrawFn, *states: State) -> tuple[bytes, bytes]:
     record = Record(new_record(created_at_us=0, due_us=0, metadata_text=b"", payload=b"", request_id=b""))
     record.state = int(draw(st.sampled_from(states or tuple(State))))
     record.attempts = draw(_NUMBERS)
-    record.created_at_us = draw(INSTANTS)
-    next_attempt_at_us = draw(INSTANTS if record.state == State.SCHEDULED else _MAYBE)
+    record.created_at_us = draw(TIMESTAMPS)
+    next_attempt_at_us = draw(TIMESTAMPS if record.state == State.SCHEDULED else _MAYBE)
     record.wait_until(next_attempt_at_us, by_clock=draw(st.booleans()))
     record.lease_until_us = draw(_MAYBE)
     record.finished_at_us = draw(_MAYBE)
@@ -60,6 +60,6 @@ def records(draw: st.DrawFn, *states: State) -> tuple[bytes, bytes]:
     for _ in range(draw(st.integers(0, MAX_EVENTS + 2))):
         kind = draw(st.sampled_from(EventKind))
         record.events = append_event(
-            record.events, kind, draw(INSTANTS), draw(_NUMBERS), draw(_TEXTS).encode()
+            record.events, kind, draw(TIMESTAMPS), draw(_NUMBERS), draw(_TEXTS).encode()
         )
     return record.encode(), payload

@@ -46,6 +46,6 @@ class TaskLog:
         ((result,),) = machine.apply([self.add(command.data)])
         return result
 
-    def carry_out(self, machine: TaskMachine, command: bytes) -> bytes:
+    def execute_command(self, machine: TaskMachine, command: bytes) -> bytes:
         ((result,),) = machine.apply([self.add(command)])
         return result

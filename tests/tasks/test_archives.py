@@ -53,8 +53,8 @@ def archive(history: History, machine: TaskMachine, namespace: str, limit: int) 
     # Give the following commands a later timestamp than every finished task.
     history.log.now_us += 1
     touched = history.log.builder.set_archive(namespace, known.revision, pb.Archive(after=known.after))
-    assert history.log.carry_out(machine, touched) == SET
-    assert history.log.carry_out(machine, touched) != SET, "a stale revision must be rejected"
+    assert history.log.execute_command(machine, touched) == SET
+    assert history.log.execute_command(machine, touched) != SET, "a stale revision must be rejected"
     found, end = reader.finishes(namespace, known.after, limit)
     for _, task_id, *stored in found:
         encoded = encode_task(Delivery(task_id, *stored, 0, reader.clock()))
@@ -64,7 +64,9 @@ def archive(history: History, machine: TaskMachine, namespace: str, limit: int) 
         now = reader.archive(namespace)
         assert now is not None
         moved = pb.Archive(after=end or found[-1].position)
-        assert history.log.carry_out(machine, history.log.builder.set_archive(namespace, now.revision, moved))
+        assert history.log.execute_command(
+            machine, history.log.builder.set_archive(namespace, now.revision, moved)
+        )
     return [(item.task_id, Record(item.record).finished_at_us) for item in found]
 
 
@@ -116,7 +118,10 @@ def test_copies_of_redriven_tasks_are_deleted_when_archive_is_removed(tmp_path: 
     history.log.now_us += 1
     state = TaskReader(machine.store).archive("a")
     assert state is not None
-    assert history.log.carry_out(machine, history.log.builder.set_archive("a", state.revision, None)) == SET
+    assert (
+        history.log.execute_command(machine, history.log.builder.set_archive("a", state.revision, None))
+        == SET
+    )
     assert TaskReader(machine.store).archive("a") is None
     assert not list(machine.store.keys(b"k", b"l"))
     machine.close()

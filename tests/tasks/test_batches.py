@@ -34,7 +34,7 @@ class Driver:
 
     def apply(self, command: bytes) -> bytes:
         self.log.now_us += 1_000
-        return self.log.carry_out(self.machine, command)
+        return self.log.execute_command(self.machine, command)
 
     def create(self, **fields: Any) -> str:
         self.log.now_us += 1_000

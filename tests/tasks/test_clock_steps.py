@@ -18,18 +18,20 @@ from z4sql.tasks.record import NONE
 pytestmark = pytest.mark.fast
 
 HOUR_US = 3_600_000_000
-INSTANTS = st.integers(-(1 << 60), 1 << 60)
+TIMESTAMPS = st.integers(-(1 << 60), 1 << 60)
 
 
-@given(st.lists(st.tuples(INSTANTS, INSTANTS), max_size=5), st.lists(INSTANTS | st.just(NONE), min_size=1))
+@given(
+    st.lists(st.tuples(TIMESTAMPS, TIMESTAMPS), max_size=5), st.lists(TIMESTAMPS | st.just(NONE), min_size=1)
+)
 def test_vectorized_time_conversion_matches_scalar_conversion(
-    steps: list[tuple[int, int]], instants: list[int]
+    steps: list[tuple[int, int]], timestamps: list[int]
 ) -> None:
     clock = ClockSteps()
     for monotonic_us, offset_us in sorted(steps):
         clock = clock.with_step(monotonic_us, offset_us)
-    assert clock.to_wall_clock_array(np.array(instants, np.int64)).tolist() == [
-        clock.to_wall_clock(item) for item in instants
+    assert clock.to_wall_clock_array(np.array(timestamps, np.int64)).tolist() == [
+        clock.to_wall_clock(item) for item in timestamps
     ]
 
 

@@ -36,11 +36,11 @@ def test_cluster_version_is_taken_from_first_command_and_survives_restart(tmp_pa
 
 def test_cluster_version_is_raised_by_command_and_never_decreases(tmp_path: Path) -> None:
     log, machines = TaskLog(OLDEST), [opened(tmp_path / "a"), opened(tmp_path / "b")]
-    made = [log.builder.create_tasks([NewTask("n")]).data or b"" for _ in range(3)]
+    created = [log.builder.create_tasks([NewTask("n")]).data or b"" for _ in range(3)]
     entries = [
-        log.add(made[0]),
-        log.add(made[1], log.builder.raise_cluster_version(NEWEST)),
-        log.add(made[2]),
+        log.add(created[0]),
+        log.add(created[1], log.builder.raise_cluster_version(NEWEST)),
+        log.add(created[2]),
     ]
     machines[0].apply(entries)
     for entry, version in zip(entries, (OLDEST, NEWEST, NEWEST), strict=True):

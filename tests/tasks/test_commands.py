@@ -141,7 +141,7 @@ def test_settings_are_merged_and_conflicting_values_are_rejected(tmp_path: Path)
     machine, log = opened(tmp_path / "state"), TaskLog()
 
     def change(**settings: object) -> bytes:
-        return log.carry_out(machine, log.builder.set_namespace("n", SettingsChange(**settings)))  # type: ignore[arg-type]
+        return log.execute_command(machine, log.builder.set_namespace("n", SettingsChange(**settings)))  # type: ignore[arg-type]
 
     first = settings_outcome(change(max_attempts=3, paused=True))
     assert (first.max_attempts, first.paused, first.ack_deadline_seconds) == (3, True, 300)
@@ -166,7 +166,7 @@ def test_pause_clears_paused_until_when_it_is_in_the_past(tmp_path: Path) -> Non
     def change(**settings: object) -> NamespaceSettings:
         log.now_us += 1
         command = log.builder.set_namespace("n", SettingsChange(**settings))  # type: ignore[arg-type]
-        return settings_outcome(log.carry_out(machine, command))
+        return settings_outcome(log.execute_command(machine, command))
 
     until_us = log.now_us + 1_000
     assert change(paused_until_us=until_us).paused
@@ -187,7 +187,7 @@ def test_settings_change_is_idempotent_with_request_id(tmp_path: Path) -> None:
     def change(request_id: str, **settings: object) -> NamespaceSettings:
         log.now_us += 1
         command = log.builder.set_namespace("n", SettingsChange(**settings), request_id)  # type: ignore[arg-type]
-        return settings_outcome(log.carry_out(machine, command))
+        return settings_outcome(log.execute_command(machine, command))
 
     first = change("r", max_attempts=5, paused=True)
     change("", max_attempts=7)

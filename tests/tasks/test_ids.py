@@ -13,9 +13,9 @@ from z4sql.tasks.model import MAX_DELIVER_AT_US
 
 pytestmark = pytest.mark.fast
 
-INSTANTS = (-(1 << 63), -1, 0, 1, 1_650_000_000_123_456, MAX_DELIVER_AT_US, (1 << 63) - 1)
+TIMESTAMPS = (-(1 << 63), -1, 0, 1, 1_650_000_000_123_456, MAX_DELIVER_AT_US, (1 << 63) - 1)
 SEQUENCES = (0, 1, 31, 32, 1 << 20, (1 << 63) - 1, 1 << 63, (1 << 64) - 1)
-ID_PARTS = [(instant, sequence) for instant in INSTANTS for sequence in SEQUENCES]
+ID_PARTS = [(instant, sequence) for instant in TIMESTAMPS for sequence in SEQUENCES]
 
 
 @pytest.mark.parametrize("where", ID_PARTS)

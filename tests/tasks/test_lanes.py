@@ -75,8 +75,8 @@ class Player:
         self.flight: deque[tuple[list[Due], bytes]] = deque()
         self.key_limits = self.whole_limits = Limits()
 
-    def carry_out(self, command: bytes) -> bytes:
-        return self.log.carry_out(self.machine, command)
+    def execute_command(self, command: bytes) -> bytes:
+        return self.log.execute_command(self.machine, command)
 
     def limit(
         self, max_concurrency: int, per_second: float, namespace_concurrency: int, whole_per_second: float
@@ -87,7 +87,7 @@ class Player:
             max_concurrency=namespace_concurrency,
             rate_limit=whole_per_second,
         )
-        self.carry_out(self.log.builder.set_namespace("n", change))
+        self.execute_command(self.log.builder.set_namespace("n", change))
         self.key_limits = Limits.of(None if max_concurrency < 0 else max_concurrency, per_second)
         self.whole_limits = Limits.of(
             None if namespace_concurrency < 0 else namespace_concurrency, whole_per_second
@@ -98,7 +98,7 @@ class Player:
     def refresh(self) -> None:
         names = [key[1:] for key in self.machine.store.keys(LANE, b"m")]
         for at in range(0, len(names), 2):
-            self.carry_out(self.life.refresh_lanes(names[at : at + 2]))
+            self.execute_command(self.life.refresh_lanes(names[at : at + 2]))
 
     def create(self) -> None:
         now_us, chance = self.log.now_us, self.random
@@ -142,7 +142,7 @@ class Player:
     def land(self) -> None:
         takes, command = self.flight.popleft()
         # Timestamps never decrease within a log.
-        tokens = lease_outcome(self.carry_out(command))
+        tokens = lease_outcome(self.execute_command(command))
         now_us = self.machine.clock_us
         for take, token in zip(takes, tokens, strict=True):
             if not token:
@@ -170,7 +170,7 @@ class Player:
         chance, now_us = self.random, self.log.now_us
         if self.revoked:
             stopped = Settlement(*self.revoked.pop(0)[1:], SettleKind.ACK)
-            assert all(settle_outcome(self.carry_out(self.life.settle([stopped]))))
+            assert all(settle_outcome(self.execute_command(self.life.settle([stopped]))))
         subset = chance.sample(sorted(self.held), min(len(self.held), chance.randint(1, 5)))
         ends = (*(SettleKind.ACK,) * 3, SettleKind.NACK, SettleKind.RELEASE, SettleKind.SNOOZE)
         kinds = [chance.choice(ends) for _ in subset]
@@ -181,7 +181,7 @@ class Player:
             Settlement(*self.held.pop(item), kind, now_us + wait_us)
             for item, kind in zip(subset, kinds, strict=True)
         ]
-        assert not any(settle_outcome(self.carry_out(self.life.settle(items))))
+        assert not any(settle_outcome(self.execute_command(self.life.settle(items))))
         for item, kind in zip(subset, kinds, strict=True):
             if kind is SettleKind.ACK:
                 del self.lanes[item]
@@ -194,7 +194,7 @@ class Player:
         kind = self.random.choice(
             (ChangeKind.CANCEL, ChangeKind.REMOVE, ChangeKind.RUN_NOW, ChangeKind.UPDATE)
         )
-        self.carry_out(self.life.change_task(TaskChange(id_key("n", item), kind, payload=b"new")))
+        self.execute_command(self.life.change_task(TaskChange(id_key("n", item), kind, payload=b"new")))
         if kind in (ChangeKind.CANCEL, ChangeKind.REMOVE):
             lane = self.lanes.pop(item)
             if item in self.held:
@@ -202,7 +202,7 @@ class Player:
 
     def set_clock(self) -> None:
         self.offset_us += self.random.choice((-2, 3)) * SECOND_US
-        self.carry_out(self.log.builder.set_clock(self.offset_us))
+        self.execute_command(self.log.builder.set_clock(self.offset_us))
         self.log.now_us += 1
 
     def step(self, kinds: Sequence[str]) -> None:
@@ -325,7 +325,7 @@ def test_task_that_expires_before_lease_unblocks_next_task(tmp_path: Path, field
         assert record is not None
         take = Due(task_key, Record(record).next_attempt_at_us, 0, None)
         # List the task twice, like a leader that read it at both its old and its new position.
-        player.carry_out(player.life.lease("w", over_us + SECOND_US, [take, take]))
+        player.execute_command(player.life.lease("w", over_us + SECOND_US, [take, take]))
         task = TaskReader(player.machine.store).task_at(task_key)
         assert task is not None and task.state is state
     assert audit(player.machine.store) == []
@@ -342,10 +342,10 @@ def test_task_stays_in_due_index_when_moved_to_another_queue_of_its_key(tmp_path
     player.limit(-1, 1, -1, 0)
     requested = [NewTask("n", deliver_at_us=player.log.now_us, limit_key="k") for _ in range(2)]
     first, second = [id_key("n", item) for item in player.log.create(player.machine, requested).ids]
-    player.carry_out(
+    player.execute_command(
         player.life.lease("w", player.log.now_us + 9 * SECOND_US, [Due(first, player.log.now_us, 0, None)])
     )
-    player.carry_out(player.life.change_task(TaskChange(second, ChangeKind.RUN_NOW)))
+    player.execute_command(player.life.change_task(TaskChange(second, ChangeKind.RUN_NOW)))
     assert audit(player.machine.store) == []
 
 

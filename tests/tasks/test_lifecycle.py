@@ -76,32 +76,32 @@ class Bench:
         """Lease all due tasks that are not already leased, and return the tokens."""
         takes = [due for due in self.due() if not due.lease_token]
         until_us = self.now_us + MINUTE_US if until_us is None else until_us
-        return lease_outcome(self.carry_out(self.life.lease("w", until_us, takes)))
+        return lease_outcome(self.execute_command(self.life.lease("w", until_us, takes)))
 
     def settle(self, task_id: str, token: int, kind: SettleKind, **fields: Any) -> SettleOutcome:
         item = Settlement(self.get(task_id).task_key, token, kind, **fields)
-        (outcome,) = settle_outcome(self.carry_out(self.life.settle([item])))
+        (outcome,) = settle_outcome(self.execute_command(self.life.settle([item])))
         return outcome
 
     def change(self, task_id: str, kind: ChangeKind, request_id: str = "", **fields: Any) -> ChangeResult:
         change = TaskChange(id_key("n", task_id), kind, **fields)
-        return change_outcome(self.carry_out(self.life.change_task(change, request_id)))
+        return change_outcome(self.execute_command(self.life.change_task(change, request_id)))
 
-    def carry_out(self, command: bytes) -> bytes:
-        return self.log.carry_out(self.machine, command)
+    def execute_command(self, command: bytes) -> bytes:
+        return self.log.execute_command(self.machine, command)
 
 
 @pytest.fixture
 def bench(tmp_path: Path) -> Iterator[Bench]:
-    made = Bench(tmp_path / "state")
-    yield made
-    assert audit(made.machine.store) == []
-    made.machine.close()
+    created = Bench(tmp_path / "state")
+    yield created
+    assert audit(created.machine.store) == []
+    created.machine.close()
 
 
 @pytest.mark.parametrize("payload", [b"", b"inline", b"p" * 5_000])
 def test_progress_and_large_result_are_stored_and_pass_the_audit(bench: Bench, payload: bytes) -> None:
-    bench.carry_out(bench.log.builder.set_quota("n", max_bytes=10_000))
+    bench.execute_command(bench.log.builder.set_quota("n", max_bytes=10_000))
     task_id, result = bench.create(payload=payload, unique_key="k"), b"r" * 65_536
     (token,) = bench.lease()
     for lease_token, progress in ((token, b"half"), (token + 1, b"stale"), (token, None)):
@@ -118,11 +118,11 @@ class TestLeases:
     def test_task_is_never_leased_early_or_twice(self, bench: Bench) -> None:
         task_id = bench.create(tts_seconds=1)
         early = Due(bench.get(task_id).task_key, bench.now_us + 1_000_000, 0, None)
-        assert lease_outcome(bench.carry_out(bench.life.lease("w", bench.now_us, [early]))) == [0]
+        assert lease_outcome(bench.execute_command(bench.life.lease("w", bench.now_us, [early]))) == [0]
         bench.log.now_us += 1_000_000
         (token,) = bench.lease()
         assert token
-        assert lease_outcome(bench.carry_out(bench.life.lease("w", bench.now_us, [early]))) == [0]
+        assert lease_outcome(bench.execute_command(bench.life.lease("w", bench.now_us, [early]))) == [0]
 
     def test_lease_extension_overrides_expiry_at_old_deadline(self, bench: Bench) -> None:
         task_id = bench.create()
@@ -142,7 +142,7 @@ class TestLeases:
         bench.settle(task_id, previous, SettleKind.NACK, at_us=bench.now_us)
         (token,) = bench.lease()
         item = Settlement(bench.get(task_id).task_key, token, SettleKind.ACK)
-        outcomes = settle_outcome(bench.carry_out(bench.life.settle([item, item])))
+        outcomes = settle_outcome(bench.execute_command(bench.life.settle([item, item])))
         assert outcomes == [SettleOutcome.DONE, SettleOutcome.REPEATED], "within one command too"
         done = bench.get(task_id)
         for _ in range(2):
@@ -155,7 +155,7 @@ class TestLeases:
             assert bench.settle(task_id, other, SettleKind.ACK) == SettleOutcome.STALE
         assert bench.get(task_id) == done and done.lease_token == token
         bench.change(task_id, ChangeKind.REMOVE)
-        assert settle_outcome(bench.carry_out(bench.life.settle([item]))) == [SettleOutcome.STALE]
+        assert settle_outcome(bench.execute_command(bench.life.settle([item]))) == [SettleOutcome.STALE]
 
     def test_release_restores_state_attempts_and_due_time(self, bench: Bench) -> None:
         task_id = bench.create()
@@ -176,7 +176,7 @@ class TestLeases:
         assert bench.due() == [Due(bench.get(task_id).task_key, START_US + 1, 0, START_US + 2, 0)]
         bench.log.now_us = START_US + 2
         assert bench.lease() == [0]
-        retired = retire_outcome(bench.carry_out(bench.life.retire([], [bench.get(task_id).task_key])))
+        retired = retire_outcome(bench.execute_command(bench.life.retire([], [bench.get(task_id).task_key])))
         assert (retired.expired, bench.get(task_id).state) == (1, State.EXPIRED)
         assert bench.due() == []
         bench.change(task_id, ChangeKind.REDRIVE)
@@ -187,7 +187,7 @@ class TestLeases:
         task_id = bench.create()
         long = "ü" * 5_000
         takes = bench.due()
-        (token,) = lease_outcome(bench.carry_out(bench.life.lease(long, bench.now_us + 1, takes)))
+        (token,) = lease_outcome(bench.execute_command(bench.life.lease(long, bench.now_us + 1, takes)))
         assert bench.get(task_id).lease_owner == "ü" * 127
         bench.settle(task_id, token, SettleKind.NACK, at_us=bench.now_us, error=long)
         assert bench.get(task_id).last_error == "ü" * 512
@@ -292,7 +292,7 @@ class TestChanges:
         steps: list[RangeChangeResult] = []
         while from_key:
             step = RangeChange(from_key, to_key, RangeKind.PURGE, limit=3)
-            steps.append(range_outcome(bench.carry_out(bench.life.change_tasks(step))))
+            steps.append(range_outcome(bench.execute_command(bench.life.change_tasks(step))))
             from_key = steps[-1].next_key or b""
         assert [(step.changed, step.examined) for step in steps] == [(3, 3), (3, 3), (1, 1)]
         retained = TaskReader(bench.machine.store).page("n", 0, 1 << 62, limit=100).tasks
@@ -359,7 +359,7 @@ def test_tasks_finished_at_same_timestamp_are_found_despite_earlier_reads(bench:
     bench.change(earlier, ChangeKind.CANCEL)
     assert reader.finished_before(b"n", START_US + 1, 9) == task_keys
     assert reader.finished_before(b"n", START_US, 9) == []
-    bench.carry_out(bench.life.retire(task_keys, []))
+    bench.execute_command(bench.life.retire(task_keys, []))
     assert reader.finished_before(b"n", START_US + 1, 9) == []
 
 
@@ -419,9 +419,9 @@ def test_pages_contain_only_requested_states(bench: Bench) -> None:
 
 
 class TestPauses:
-    def change(self, bench: Bench, **given: Any) -> tuple[bool, int | None]:
-        command = bench.log.builder.set_namespace("n", SettingsChange(**given))
-        settings = settings_outcome(bench.carry_out(command))
+    def change(self, bench: Bench, **provided: Any) -> tuple[bool, int | None]:
+        command = bench.log.builder.set_namespace("n", SettingsChange(**provided))
+        settings = settings_outcome(bench.execute_command(command))
         return settings.paused, settings.paused_until_us
 
     def test_a_pause_ends_at_its_time_or_when_resumed(self, bench: Bench) -> None:
@@ -436,9 +436,9 @@ class TestPauses:
         assert self.change(bench, paused=True) == (True, None)
 
     def test_invalid_paused_until_is_rejected(self, bench: Bench) -> None:
-        for given in ({"paused_until_us": -1}, {"paused_until_us": 5, "paused": False}):
+        for provided in ({"paused_until_us": -1}, {"paused_until_us": 5, "paused": False}):
             with pytest.raises(InvalidTask) as rejected:
-                self.change(bench, **given)
+                self.change(bench, **provided)
             assert rejected.value.field == "paused_until"
 
 

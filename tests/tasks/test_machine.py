@@ -272,7 +272,7 @@ def test_members_are_registered_and_replaced(machine: TaskMachine, log: TaskLog)
         return MemberAddresses(name, f"h:{port}", f"h:{port + 1}", f"h:{port + 2}", f"h:{port + 3}")
 
     for registered in (member("b", 10), member("a", 20), member("b", 30)):
-        assert log.carry_out(machine, log.builder.register_member(registered)) == b""
+        assert log.execute_command(machine, log.builder.register_member(registered)) == b""
     reader = TaskReader(machine.store)
     assert reader.members() == [member("a", 20), member("b", 30)]
     assert reader.member("b") == member("b", 30) and reader.member("c") is None

@@ -25,7 +25,7 @@ def test_pattern_settings_apply_to_all_matching_namespaces(tmp_path: Path) -> No
 
     def change(name: str, **settings: int) -> NamespaceSettings:
         command = log.builder.set_namespace(name, SettingsChange(**settings))
-        return settings_outcome(log.carry_out(machine, command))
+        return settings_outcome(log.execute_command(machine, command))
 
     def attempts(name: str) -> int:
         found = TaskReader(machine.store).settings(name)
@@ -78,17 +78,17 @@ def test_deleting_namespace_removes_all_its_keys(tmp_path: Path) -> None:
     before = dict(machine.store.scan(b"", b"\xff"))
     retained = [NewTask("n", unique_key=f"k{at}", unique_for_ms=10**9, limit_key="l") for at in range(1_500)]
     log.create(machine, retained)
-    log.carry_out(machine, build.set_limit("n", "other key", max_concurrency=4))
+    log.execute_command(machine, build.set_limit("n", "other key", max_concurrency=4))
     plan = validate_plan(pb.Schedule(every_ms=5_000), None, log.now_us)
-    log.carry_out(machine, ScheduleCommands(build).set("n", "s", plan))
-    assert log.carry_out(machine, build.delete_namespace("n")) == b"\0", "it has tasks"
+    log.execute_command(machine, ScheduleCommands(build).set("n", "s", plan))
+    assert log.execute_command(machine, build.delete_namespace("n")) == b"\0", "it has tasks"
     lo, hi = task_key_range("n", 0, 1 << 62)
     for _ in range(2):
         # Delete the tasks as retention does, so that their uniqueness periods remain in effect.
-        log.carry_out(machine, life.change_tasks(RangeChange(lo, hi, RangeKind.CANCEL)))
+        log.execute_command(machine, life.change_tasks(RangeChange(lo, hi, RangeKind.CANCEL)))
         lo_page = TaskReader(machine.store).page("n", 0, 1 << 62, limit=1_000).tasks
-        log.carry_out(machine, life.retire([task.task_key for task in lo_page], ()))
-    while log.carry_out(machine, build.delete_namespace("n")) == b"\0":
+        log.execute_command(machine, life.retire([task.task_key for task in lo_page], ()))
+    while log.execute_command(machine, build.delete_namespace("n")) == b"\0":
         assert len(log.entries) < 20
     after = dict(machine.store.scan(b"", b"\xff"))
     left = {key for key in after.keys() ^ before.keys() if key[:1] != b"x"}

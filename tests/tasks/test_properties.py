@@ -133,37 +133,39 @@ def test_machine_matches_model_for_any_batching_of_the_log(
     history: list[list[tuple[int, object]] | None], slices: list[int], restart_at: int
 ) -> None:
     log, model = TaskLog(), Model()
-    made: list[list[object]] = []
+    created: list[list[object]] = []
     expected: list[list[object]] = []
     for commands in history:
         index = len(log.entries) + 1
         if commands is None:
             log.add(kind=EntryKind.NOOP)
-            made.append([])
+            created.append([])
             expected.append([])
             continue
         data, outcomes, responses, count = [], [], [], 0
-        for pause_us, (what, how) in commands:  # type: ignore[misc]
+        for pause_us, (kind, arguments) in commands:  # type: ignore[misc]
             log.now_us += pause_us
-            if isinstance(how, SettingsChange):
-                name, request_id = what
-                data.append(log.builder.set_namespace(name, how, request_id))
+            if isinstance(arguments, SettingsChange):
+                name, request_id = kind
+                data.append(log.builder.set_namespace(name, arguments, request_id))
                 outcomes.append(None)
-                responses.append(model.change(name, how, request_id, log.now_us))
+                responses.append(model.change(name, arguments, request_id, log.now_us))
                 continue
-            command = log.builder.create_tasks(what, how)
+            command = log.builder.create_tasks(kind, arguments)
             assert command.data is not None
-            repeated = model.find(frozenset(task.namespace for task in what), how, log.now_us) is not None
+            repeated = (
+                model.find(frozenset(task.namespace for task in kind), arguments, log.now_us) is not None
+            )
             data.append(command.data)
             outcomes.append(command)
-            responses.append(model.create(what, how, log.now_us, make_sequence(index, count)))
-            count += 0 if repeated else len(what)
+            responses.append(model.create(kind, arguments, log.now_us, make_sequence(index, count)))
+            count += 0 if repeated else len(kind)
         log.add(*data)
-        made.append(outcomes)
+        created.append(outcomes)
         expected.append(responses)
     directory = Path(tempfile.mkdtemp())
     try:
-        _check(directory, log, model, made, expected, slices, restart_at)
+        _check(directory, log, model, created, expected, slices, restart_at)
     finally:
         shutil.rmtree(directory)
 
@@ -172,13 +174,13 @@ def _check(
     directory: Path,
     log: TaskLog,
     model: Model,
-    made: list[list[object]],
+    created: list[list[object]],
     expected: list[list[object]],
     slices: list[int],
     restart_at: int,
 ) -> None:
     one_by_one, sliced = opened(directory / "a"), opened(directory / "b")
-    for entry, commands, responses in zip(log.entries, made, expected, strict=True):
+    for entry, commands, responses in zip(log.entries, created, expected, strict=True):
         (results,) = one_by_one.apply([entry])
         assert [_decode_result(*pair) for pair in zip(commands, results, strict=True)] == [
             _comparable(response) for response in responses

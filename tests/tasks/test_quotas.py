@@ -33,9 +33,9 @@ EMPTY_TASK_BYTES = len("{}")
 
 @pytest.fixture
 def machine(tmp_path: Path) -> Iterator[TaskMachine]:
-    made = opened(tmp_path / "state")
-    yield made
-    made.close()
+    created = opened(tmp_path / "state")
+    yield created
+    created.close()
 
 
 def list_tasks(machine: TaskMachine) -> list[Task]:
@@ -155,8 +155,8 @@ def test_usage_is_exact_and_never_grows_above_a_limit(
 
 def test_batch_reports_the_figures_for_each_task_that_does_not_fit(machine: TaskMachine) -> None:
     log = TaskLog()
-    log.carry_out(machine, log.builder.set_quota("a*", max_tasks=2, max_bytes=100))
-    log.carry_out(machine, log.builder.set_quota("a.x", max_tasks=1_000))
+    log.execute_command(machine, log.builder.set_quota("a*", max_tasks=2, max_bytes=100))
+    log.execute_command(machine, log.builder.set_quota("a.x", max_tasks=1_000))
     tasks = [NewTask("a"), NewTask("a", payload=bytes(97)), NewTask("a.x"), NewTask("a.x"), NewTask("b")]
     created = log.create(machine, tasks)
     assert [bool(task_id) for task_id in created.ids] == [True, False, True, False, True]
@@ -175,7 +175,7 @@ def test_retries_succeed_at_the_quota_and_rejections_are_not_remembered(machine:
         ([NewTask("a", unique_key="k")], ""),
     ]
     ids = [log.create(machine, *request).ids for request in applied]
-    log.carry_out(machine, log.builder.set_quota("a", max_tasks=0, max_bytes=0))
+    log.execute_command(machine, log.builder.set_quota("a", max_tasks=0, max_bytes=0))
     assert [log.create(machine, *request).ids for request in applied] == ids
     assert log.create(machine, [NewTask("a", unique_key="k", on_existing="replace")]).ids == ids[2]
 
@@ -188,10 +188,10 @@ def test_retries_succeed_at_the_quota_and_rejections_are_not_remembered(machine:
     for request in rejected:
         assert isinstance(log.create(machine, *request).problems[0], QuotaExceeded)
     with pytest.raises(QuotaExceeded):
-        change_outcome(log.carry_out(machine, update))
-    log.carry_out(machine, log.builder.set_quota("a", NO_LIMIT, NO_LIMIT))
+        change_outcome(log.execute_command(machine, update))
+    log.execute_command(machine, log.builder.set_quota("a", NO_LIMIT, NO_LIMIT))
     assert not any(log.create(machine, *request).problems for request in rejected)
-    assert change_outcome(log.carry_out(machine, update)).problem is None
+    assert change_outcome(log.execute_command(machine, update)).problem is None
     assert TaskReader(machine.store).count("a") == 6
 
 
@@ -199,10 +199,10 @@ def test_occurrence_stays_due_when_the_quota_fills_after_its_command_was_built(m
     log, reader = TaskLog(), TaskReader(machine.store)
     commands = ScheduleCommands(log.builder)
     plan = validate_plan(pb.Schedule(every_ms=1_000, overlap="all"), None, log.now_us)
-    log.carry_out(machine, commands.set("a", "s", plan))
+    log.execute_command(machine, commands.set("a", "s", plan))
     log.now_us += 3_000_000
     (schedule,) = reader.schedules()
     command = commands.create_due_tasks(schedule)
-    log.carry_out(machine, log.builder.set_quota("a", max_tasks=2))
-    log.carry_out(machine, command)
+    log.execute_command(machine, log.builder.set_quota("a", max_tasks=2))
+    log.execute_command(machine, command)
     assert [*reader.schedules()] == [schedule] and not reader.count("a")

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.tasks.records import INSTANTS, TOKENS, records
+from tests.tasks.records import TIMESTAMPS, TOKENS, records
 from z4sql.tasks.events import EventKind
 from z4sql.tasks.lifecycle import finish
 from z4sql.tasks.record import (
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.fast
 OWNERS = st.binary(max_size=MAX_LEASE_OWNER_BYTES) | st.text(max_size=85).map(str.encode)
 
 
-@given(records(State.SCHEDULED), OWNERS, INSTANTS, INSTANTS, TOKENS, INSTANTS)
+@given(records(State.SCHEDULED), OWNERS, TIMESTAMPS, TIMESTAMPS, TOKENS, TIMESTAMPS)
 def test_fast_lease_matches_lease_through_record(
     stored: tuple[bytes, bytes], owner: bytes, until_us: int, stamp_us: int, token: int, clock_us: int
 ) -> None:
@@ -47,7 +47,7 @@ def test_fast_lease_matches_lease_through_record(
     assert found == record.encode()
 
 
-@given(records(State.LEASED), INSTANTS)
+@given(records(State.LEASED), TIMESTAMPS)
 def test_fast_ack_matches_ack_through_record(stored: tuple[bytes, bytes], stamp_us: int) -> None:
     record = Record(stored[0])
     token, until_us = record.lease_token, record.lease_until_us
@@ -58,7 +58,7 @@ def test_fast_ack_matches_ack_through_record(stored: tuple[bytes, bytes], stamp_
     assert found == (record.encode(), until_us)
 
 
-@given(records(), INSTANTS, TOKENS)
+@given(records(), TIMESTAMPS, TOKENS)
 def test_fast_transitions_require_matching_state_time_and_token(
     stored: tuple[bytes, bytes], at_us: int, token: int
 ) -> None:

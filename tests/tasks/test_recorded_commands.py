@@ -184,21 +184,23 @@ def apply_worker_features(history: History, witness: TaskMachine, number: int) -
         rate_limit_per_key=10,
         burst_per_key=number,
     )
-    log.carry_out(witness, log.builder.set_namespace(namespace, settings))
-    log.carry_out(
+    log.execute_command(witness, log.builder.set_namespace(namespace, settings))
+    log.execute_command(
         witness, log.builder.set_namespace("workers*", SettingsChange(max_snoozes=99), "", [namespace])
     )
-    log.carry_out(witness, log.builder.set_limit(namespace, "k", rate_limit=2, burst=number % 3))
+    log.execute_command(witness, log.builder.set_limit(namespace, "k", rate_limit=2, burst=number % 3))
 
     def lease(*tasks: NewTask) -> list[tuple[bytes, int]]:
         keys = [id_key(namespace, task_id) for task_id in log.create(witness, tasks).ids]
         due = [Due(key, log.now_us, 0, None) for key in keys]
-        tokens = lease_outcome(log.carry_out(witness, life.lease("worker", log.now_us + 5_000_000, due)))
+        tokens = lease_outcome(
+            log.execute_command(witness, life.lease("worker", log.now_us + 5_000_000, due))
+        )
         assert all(tokens)
         return list(zip(keys, tokens, strict=True))
 
     def settle(*items: Settlement) -> list[SettleOutcome]:
-        return settle_outcome(log.carry_out(witness, life.settle(items)))
+        return settle_outcome(log.execute_command(witness, life.settle(items)))
 
     done, dead, canceled, lost, timed_out = lease(
         *(NewTask(namespace, batch="b", unique_key=f"k{at}") for at in range(3)),
@@ -218,7 +220,7 @@ def apply_worker_features(history: History, witness: TaskMachine, number: int) -
     assert set(outcomes) == {SettleOutcome.DONE}
     for kind, key in ((ChangeKind.CANCEL, b"k2"), (ChangeKind.CANCEL, b"none"), (ChangeKind.REMOVE, b"k0")):
         change = TaskChange(done[0], kind, unique_key=key)
-        result = change_outcome(log.carry_out(witness, life.change_task(change, f"by {key!r}")))
+        result = change_outcome(log.execute_command(witness, life.change_task(change, f"by {key!r}")))
         assert (result.problem is None) == (key != b"none")
     if number % 2:
         assert settle(Settlement(*canceled, SettleKind.ACK)) == [SettleOutcome.STALE]
@@ -231,12 +233,12 @@ def apply_schedule_skips(history: History, witness: TaskMachine, number: int) ->
     log, namespace = history.log, f"skips{number}"
     commands, reader = ScheduleCommands(log.builder), TaskReader(witness.store)
     plan = pb.Schedule(every_ms=1000, overlap="skip", expire_after_ms=30_000)
-    log.carry_out(witness, commands.set(namespace, "s", validate_plan(plan, None, log.now_us)))
+    log.execute_command(witness, commands.set(namespace, "s", validate_plan(plan, None, log.now_us)))
     for step_us in (1_000_000, 2_000_000, 100_000_000):
         log.now_us += step_us
         schedule = reader.schedule(namespace, "s")
         assert schedule is not None and schedule.is_due(log.now_us)
-        log.carry_out(witness, commands.create_due_tasks(schedule))
+        log.execute_command(witness, commands.create_due_tasks(schedule))
 
 
 @pytest.mark.parametrize("release", [release.name for release in RELEASES])
@@ -256,5 +258,5 @@ def test_recorded_commands_produce_same_results_and_state(tmp_path: Path, releas
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as temporary:
-        made = [asdict(ns_prefix) for ns_prefix in recorded(Path(temporary))]
-    (RECORDED / f"{RELEASE}.json").write_text(json.dumps(made, indent=0) + "\n")
+        created = [asdict(ns_prefix) for ns_prefix in recorded(Path(temporary))]
+    (RECORDED / f"{RELEASE}.json").write_text(json.dumps(created, indent=0) + "\n")

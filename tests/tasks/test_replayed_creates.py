@@ -79,8 +79,8 @@ def test_retry_returns_original_result_after_clock_advances(
             stored = reader.get(task.namespace, task_id)
             assert stored is not None, "every returned ID must belong to a task"
             assert (stored.payload, stored.metadata) == (task.payload, task.metadata)
-        made = sum(1 for task_id in first.ids if task_id)
-        assert reader.count("a") + reader.count("b") == made
+        created = sum(1 for task_id in first.ids if task_id)
+        assert reader.count("a") + reader.count("b") == created
         machine.close()
 
 

@@ -41,7 +41,7 @@ def send(log: TaskLog, machine: TaskMachine, kind: str, namespace: str, content:
         tasks = [NewTask(name, payload=bytes(content)) for name in names]
         command = log.builder.create_tasks(tasks, "nightly").data or b""
     before = read()
-    result = log.carry_out(machine, command)
+    result = log.execute_command(machine, command)
     log.now_us += 1
     return result, read() != before
 

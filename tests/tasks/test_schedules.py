@@ -54,8 +54,8 @@ def times(plan: pb.Schedule, after: str, count: int) -> list[str]:
     found = []
     while len(found) < count and (next_us := calendar.after(at_us)) is not None:
         at_us = next_us
-        shown = datetime.fromtimestamp(at_us // 1_000_000, ZoneInfo(plan.time_zone or "UTC"))
-        found.append(shown.strftime("%m-%d %H:%M %z"))
+        displayed = datetime.fromtimestamp(at_us // 1_000_000, ZoneInfo(plan.time_zone or "UTC"))
+        found.append(displayed.strftime("%m-%d %H:%M %z"))
     return found
 
 
@@ -314,11 +314,11 @@ def test_every_occurrence_is_either_created_or_counted_by_cause(
     machine, log = opened(tmp_path / "state"), TaskLog()
     commands, reader = ScheduleCommands(log.builder), TaskReader(machine.store)
     plan = validate_plan(pb.Schedule(expire_after_ms=3_600_000, **kind), None, log.now_us)
-    log.carry_out(machine, commands.set("n", "s", plan))
+    log.execute_command(machine, commands.set("n", "s", plan))
 
     def advance(minutes: int = 1) -> Schedule:
         log.now_us = reader.schedule("n", "s").next_us + (minutes - 1) * MINUTE_US + 5
-        log.carry_out(machine, commands.create_due_tasks(reader.schedule("n", "s")))
+        log.execute_command(machine, commands.create_due_tasks(reader.schedule("n", "s")))
         return reader.schedule("n", "s")
 
     first = reader.get("n", advance().history.recent[0].task_id)
@@ -329,11 +329,11 @@ def test_every_occurrence_is_either_created_or_counted_by_cause(
     lease = LifecycleCommands(log.builder).lease(
         "worker", log.now_us + HOUR_US, [Due(task_key, first.deliver_at_us, 0, None)]
     )
-    log.carry_out(machine, lease)
+    log.execute_command(machine, lease)
     advance()
     token = Record(machine.store.get(TASK + task_key)).lease_token
     nack = Settlement(task_key, token, SettleKind.NACK, at_us=log.now_us + HOUR_US // 2)
-    log.carry_out(machine, LifecycleCommands(log.builder).settle([nack]))
+    log.execute_command(machine, LifecycleCommands(log.builder).settle([nack]))
     advance()
     assert reader.get("n", first.id).state is State.CANCELED
     found = advance(1_000)
@@ -342,10 +342,10 @@ def test_every_occurrence_is_either_created_or_counted_by_cause(
         *(("created", 1, False), ("missed", 999, False), ("created", 1, False), ("superseded", 1, True)),
         *(("running", 1, True), ("waiting", 2, True), ("created", 1, True)),
     ]
-    log.carry_out(machine, commands.pause(found))
+    log.execute_command(machine, commands.pause(found))
     assert reader.schedule("n", "s").history == found.history
     assert audit(machine.store) == []
-    log.carry_out(machine, commands.set("n", "s", None))
+    log.execute_command(machine, commands.set("n", "s", None))
     assert list(reader.schedule_histories()) == []
     machine.close()
 
@@ -361,13 +361,13 @@ def test_occurrence_creates_one_task_when_two_leaders_propose_it(tmp_path: Path)
         return found
 
     plan = validate_plan(pb.Schedule(every_ms=60_000, payload=b"p", overlap="all"), None, log.now_us)
-    log.carry_out(machine, commands.set("n", "s", plan))
+    log.execute_command(machine, commands.set("n", "s", plan))
     assert stored().next_us == log.now_us + MINUTE_US
     log.now_us += MINUTE_US + 5
     # Two leaders build a command for the same occurrence.
     first, second = commands.create_due_tasks(stored()), commands.create_due_tasks(stored())
     for command in (first, second, first):
-        log.carry_out(machine, command)
+        log.execute_command(machine, command)
     (task,) = TaskReader(machine.store).page("n", 0, 1 << 62, limit=9).tasks
     assert (task.payload, task.metadata) == (b"p", {"schedule": "s"})
     assert task.deliver_at_us == log.now_us - 5
@@ -382,13 +382,13 @@ def test_occurrence_creates_one_task_when_two_leaders_propose_it(tmp_path: Path)
     paused = pb.Schedule()
     paused.CopyFrom(stored().plan)
     paused.paused = True
-    log.carry_out(machine, commands.set("n", "s", paused))
+    log.execute_command(machine, commands.set("n", "s", paused))
     assert stored().next_us is None
     again = validate_plan(pb.Schedule(every_ms=60_000), stored().plan, log.now_us)
     assert again.paused and again.anchor_us == plan.anchor_us
-    log.carry_out(machine, commands.set("n", "s", None))
+    log.execute_command(machine, commands.set("n", "s", None))
     assert TaskReader(machine.store).schedule("n", "s") is None
-    log.carry_out(machine, second)
+    log.execute_command(machine, second)
     assert TaskReader(machine.store).count("n") == 1
     assert audit(machine.store) == []
     machine.close()
@@ -450,7 +450,7 @@ def test_deleting_a_namespace_deletes_its_schedules_in_bounded_steps(tmp_path: P
     assert results == [b"\2"] and len(list(TaskReader(machine.store).schedules())) == 500
     replica.apply(log.entries)
     assert TaskReader(replica.store).state_hash() == TaskReader(machine.store).state_hash()
-    assert log.carry_out(machine, log.builder.delete_namespace("n")) == b"\1"
+    assert log.execute_command(machine, log.builder.delete_namespace("n")) == b"\1"
     assert not list(TaskReader(machine.store).schedules()) and audit(machine.store) == []
     machine.close()
     replica.close()

@@ -44,11 +44,15 @@ def stored(path: Path) -> Iterator[str]:
         due = DueReader(machine.store).due(b"n", after=None, until_us=log.now_us, limit=100)
         command = life.lease("worker é", log.now_us + 5 * MINUTE_US, due)
         return list(
-            zip([task.task_key for task in due], lease_outcome(log.carry_out(machine, command)), strict=True)
+            zip(
+                [task.task_key for task in due],
+                lease_outcome(log.execute_command(machine, command)),
+                strict=True,
+            )
         )
 
     hour_us = log.now_us + 3600 * 1_000_000
-    made = [
+    built = [
         NewTask("n", {"customer": "4711", "ort": "Köln"}, b"payload", request_id=""),
         NewTask("n", {}, b"x" * 4097),
         NewTask("n", {"a": "1"}, expire_at_us=hour_us, request_id="r1"),
@@ -58,10 +62,14 @@ def stored(path: Path) -> Iterator[str]:
         NewTask("later", {}, b"over", tts_ms=1, expire_at_us=log.now_us + 2),
         NewTask("later", {}, b"early", tts_seconds=7),
     ]
-    created = [log.create(machine, [task]).ids[0] for task in made]
+    created = [log.create(machine, [task]).ids[0] for task in built]
     log.create(machine, [NewTask("batch"), NewTask("batch", {"b": "2"})], "whole batch")
-    log.carry_out(machine, log.builder.set_namespace("n", SettingsChange(max_attempts=3, paused=False), "s"))
-    log.carry_out(machine, log.builder.register_member(MemberAddresses("peer1", "a:1", "b:2", "c:3", "d:4")))
+    log.execute_command(
+        machine, log.builder.set_namespace("n", SettingsChange(max_attempts=3, paused=False), "s")
+    )
+    log.execute_command(
+        machine, log.builder.register_member(MemberAddresses("peer1", "a:1", "b:2", "c:3", "d:4"))
+    )
     log.now_us += MINUTE_US
     kinds = [*SettleKind]
     leases = lease_all()
@@ -69,10 +77,10 @@ def stored(path: Path) -> Iterator[str]:
         Settlement(*lease, kind, log.now_us + MINUTE_US, "" if kind else "with words")
         for lease, kind in zip(leases[:5], kinds[:5], strict=True)
     ]
-    log.carry_out(machine, life.settle([*settled, Settlement(*leases[7], SettleKind.ACK)]))
+    log.execute_command(machine, life.settle([*settled, Settlement(*leases[7], SettleKind.ACK)]))
     log.now_us += 10 * MINUTE_US
     for lease, kind in zip(leases[5:7], kinds[5:7], strict=True):
-        log.carry_out(machine, life.settle([Settlement(*lease, kind, log.now_us + MINUTE_US)]))
+        log.execute_command(machine, life.settle([Settlement(*lease, kind, log.now_us + MINUTE_US)]))
     moved, large, expired, early = (id_key("later", task_id) for task_id in created[8:])
     update = {"metadata": {"new": "1"}, "payload": b"z" * 4100}
     for change in (
@@ -82,9 +90,9 @@ def stored(path: Path) -> Iterator[str]:
         TaskChange(early, ChangeKind.RUN_NOW),
         TaskChange(early, ChangeKind.CANCEL),
     ):
-        log.carry_out(machine, life.change_task(change, f"change {change.kind}"))
-    log.carry_out(machine, life.retire([leases[7][0]], [expired]))
-    log.carry_out(
+        log.execute_command(machine, life.change_task(change, f"change {change.kind}"))
+    log.execute_command(machine, life.retire([leases[7][0]], [expired]))
+    log.execute_command(
         machine, life.change_tasks(RangeChange(*task_key_range("batch", 0, hour_us), RangeKind.CANCEL))
     )
     for entry in log.entries:

@@ -91,7 +91,7 @@ class World:
 
     def change(self, task_id: str, kind: ChangeKind) -> ChangeProblem | None:
         command = self.life.change_task(TaskChange(id_key("n", task_id), kind))
-        return change_outcome(self.log.carry_out(self.machine, command)).problem
+        return change_outcome(self.log.execute_command(self.machine, command)).problem
 
     def task(self, task_id: str) -> Task:
         found = TaskReader(self.machine.store).get("n", task_id)
@@ -103,7 +103,9 @@ class World:
         now_us, reader = self.log.now_us, TaskReader(self.machine.store)
         due = DueReader(self.machine.store).due(b"n", after=None, until_us=now_us, limit=3)
         due = [item for item in due if not item.lease_token]
-        tokens = lease_outcome(self.log.carry_out(self.machine, self.life.lease("w", now_us + 10**13, due)))
+        tokens = lease_outcome(
+            self.log.execute_command(self.machine, self.life.lease("w", now_us + 10**13, due))
+        )
         leased = []
         for item, token in zip(due, tokens, strict=True):
             task = reader.task_at(item.task_key)
@@ -117,9 +119,9 @@ class World:
 
     def settle(self, task_id: str, kind: SettleKind) -> None:
         reported = self.leases.pop(task_id)._replace(kind=kind, at_us=self.log.now_us + MINUTE_US)
-        assert not any(self.log.carry_out(self.machine, self.life.settle([reported])))
+        assert not any(self.log.execute_command(self.machine, self.life.settle([reported])))
 
-    def ask(self) -> None:
+    def request_create(self) -> None:
         """Create random tasks and compare the results with the model."""
         chance, now_us, model = self.random, self.log.now_us, self.model
         requested, expected = [], []
@@ -167,7 +169,7 @@ class World:
         self.log.now_us += chance.choice((0, 1, MINUTE_US, 3 * MINUTE_US, WINDOW_US))
         match chance.choice(("ask", "ask", "lease", "settle", "settle", "change", "retire")):
             case "ask":
-                self.ask()
+                self.request_create()
             case "lease":
                 for task_id in self.lease():
                     model.tasks[task_id].state = State.LEASED
@@ -227,7 +229,7 @@ class World:
             if task.state is State.SCHEDULED and task.expire_at_us is not None and task.expire_at_us <= now_us
         }
         task_keys = [[stored[task_id].task_key for task_id in sorted(subset)] for subset in (over, late)]
-        self.log.carry_out(self.machine, self.life.retire(*task_keys))
+        self.log.execute_command(self.machine, self.life.retire(*task_keys))
         assert not any(reader.get("n", task_id) for task_id in over)
         for task_id in late:
             self.model.tasks[task_id].state = State.EXPIRED
@@ -267,7 +269,7 @@ def test_unique_key_is_held_by_one_task_at_a_time(tmp_path: Path, seed: int) -> 
     for task_id in world.model.tasks:
         world.change(task_id, ChangeKind.CANCEL)
     task_keys = [world.task(task_id).task_key for task_id in world.model.tasks]
-    world.log.carry_out(world.machine, world.life.retire(task_keys, ()))
+    world.log.execute_command(world.machine, world.life.retire(task_keys, ()))
     assert audit(world.machine.store) == []
     for _ in range(3):
         world.log.now_us += 60 * MINUTE_US

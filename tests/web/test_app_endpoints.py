@@ -59,7 +59,7 @@ class HttpResponse:
         return found
 
 
-def ask(
+def send_http(
     port: int,
     path: str,
     body: object = None,
@@ -100,7 +100,7 @@ def port(peer: PeerProcess) -> int:
 
 def test_task_created_with_json_is_readable_with_grpc(peer: PeerProcess) -> None:
     request = {"namespace": "json", "payload_text": "größer", "metadata": {"k": "v"}, "ttsSeconds": "60"}
-    response = ask(peer.ports.service, CREATE, request)
+    response = send_http(peer.ports.service, CREATE, request)
     assert (response.status, response.headers["content-type"]) == (200, "application/json")
     created = response.content["task"]
     assert isinstance(created, dict)
@@ -112,17 +112,17 @@ def test_task_created_with_json_is_readable_with_grpc(peer: PeerProcess) -> None
 
 
 def test_change_with_empty_selection_is_rejected(port: int) -> None:
-    assert ask(port, CREATE, {"namespace": "selected"}).status == 200
+    assert send_http(port, CREATE, {"namespace": "selected"}).status == 200
     purge = {"namespace": "selected", "change": "purge"}
     empty: dict[str, object]
     for empty in ({"task_ids": []}, {"taskIds": None}, {"states": []}, {"to": None}):
-        response = ask(port, "/z4.Collection/ChangeTasks", purge | empty)
+        response = send_http(port, "/z4.Collection/ChangeTasks", purge | empty)
         assert (response.status, [response.content["field"]]) == (400, list(empty))
-    assert ask(port, "/z4.Collection/ChangeTasks", purge).content["changed"] == "1"
+    assert send_http(port, "/z4.Collection/ChangeTasks", purge).content["changed"] == "1"
 
 
 def test_json_error_includes_code_reason_field_and_grpc_details(port: int) -> None:
-    response = ask(port, CREATE, {"namespace": "x" * 256})
+    response = send_http(port, CREATE, {"namespace": "x" * 256})
     error = response.content
     assert (response.status, error["code"], error["reason"]) == (400, "invalid_argument", "INVALID_FIELD")
     assert error["field"] == "namespace"
@@ -150,7 +150,7 @@ def test_json_error_includes_code_reason_field_and_grpc_details(port: int) -> No
 )
 def test_http_status_matches_error_code(port: int, path: str, status: int, code: str) -> None:
     body = {"namespace": "json", "task_id": "0" * 26} if path.endswith("GetTask") else {}
-    response = ask(port, path, body)
+    response = send_http(port, path, body)
     assert (response.status, response.content["code"]) == (status, code)
 
 
@@ -165,10 +165,10 @@ def test_http_status_matches_error_code(port: int, path: str, status: int, code:
     ],
 )
 def test_non_json_content_type_is_rejected_to_prevent_csrf(port: int, content_type: str) -> None:
-    response = ask(port, CREATE, b'{"namespace": "json"}', {"content-type": content_type})
+    response = send_http(port, CREATE, b'{"namespace": "json"}', {"content-type": content_type})
     assert (response.status, response.headers["accept-post"]) == (415, "application/json, application/proto")
     assert (
-        ask(
+        send_http(
             port, CREATE, b'{"namespace": "json"}', {"content-type": "Application/JSON; charset=utf-8"}
         ).status
         == 200
@@ -180,8 +180,8 @@ def test_queue_header_must_be_ascii(port: int) -> None:
 
     These headers are forwarded to the leader as gRPC metadata, which allows only ASCII.
     """
-    assert ask(port, "/z4.Queue/Push", {}, {"queue": "plain"}).status == 200
-    response = ask(port, "/z4.Queue/Push", {}, {"queue": "gr\xf6\xdfer"})
+    assert send_http(port, "/z4.Queue/Push", {}, {"queue": "plain"}).status == 200
+    response = send_http(port, "/z4.Queue/Push", {}, {"queue": "gr\xf6\xdfer"})
     assert (response.status, response.content["field"]) == (400, "queue")
 
 
@@ -198,7 +198,7 @@ def test_queue_header_must_be_ascii(port: int) -> None:
 def test_errors_use_field_names_of_legacy_request(
     port: int, method: str, request_: dict[str, object], field: str
 ) -> None:
-    response = ask(port, f"/z4.Queue/{method}", request_)
+    response = send_http(port, f"/z4.Queue/{method}", request_)
     assert (response.status, response.content["field"]) == (400, field)
     assert field == "reference.task_id" or str(response.content["message"]).startswith(f"{field}: ")
 
@@ -207,27 +207,29 @@ def test_absolute_form_request_target_is_supported(port: int) -> None:
     """A request may have a full URL as its target, whose host then overrides the Host header (RFC 9112
     §3.2.2).
     """
-    assert ask(port, "http://localhost/livez").text == "ok\n"
-    assert ask(port, "HTTP://localhost:1/z4.Queue/Push?x=1", {"queue": "json"}).status == 200
-    assert ask(port, "http://elsewhere.example/v1/overview", headers={"host": "localhost"}).status == 421
-    assert ask(port, "ftp://localhost/livez").status == 400
+    assert send_http(port, "http://localhost/livez").text == "ok\n"
+    assert send_http(port, "HTTP://localhost:1/z4.Queue/Push?x=1", {"queue": "json"}).status == 200
+    assert (
+        send_http(port, "http://elsewhere.example/v1/overview", headers={"host": "localhost"}).status == 421
+    )
+    assert send_http(port, "ftp://localhost/livez").status == 400
 
 
 def test_grpc_over_http_1_is_rejected(port: int) -> None:
-    assert ask(port, CREATE, b"\0\0\0\0\0", {"content-type": "application/grpc"}).status == 415
+    assert send_http(port, CREATE, b"\0\0\0\0\0", {"content-type": "application/grpc"}).status == 415
 
 
 def test_request_size_limit_applies_to_plain_and_compressed_bodies(port: int) -> None:
     payload = "x" * (1 << 20)
-    assert ask(port, CREATE, {"namespace": "json", "payload_text": payload}).status == 200
+    assert send_http(port, CREATE, {"namespace": "json", "payload_text": payload}).status == 200
     packed = gzip.compress(json.dumps({"namespace": "json", "payload_text": payload}).encode())
-    assert ask(port, CREATE, packed, {"content-encoding": "gzip"}).status == 200
+    assert send_http(port, CREATE, packed, {"content-encoding": "gzip"}).status == 200
     chunks = iter([b'{"namespace":', b'"json"', b"}"])
-    assert ask(port, CREATE, chunks).status == 200
+    assert send_http(port, CREATE, chunks).status == 200
     rejected = [
-        ask(port, CREATE, gzip.compress(b" " * (17 << 20)), {"content-encoding": "gzip"}),
-        ask(port, CREATE, gzip.compress(b"{}")[:-4], {"content-encoding": "gzip"}),
-        ask(port, CREATE, b"{}", {"content-encoding": "br"}),
+        send_http(port, CREATE, gzip.compress(b" " * (17 << 20)), {"content-encoding": "gzip"}),
+        send_http(port, CREATE, gzip.compress(b"{}")[:-4], {"content-encoding": "gzip"}),
+        send_http(port, CREATE, b"{}", {"content-encoding": "br"}),
     ]
     assert [response.status for response in rejected] == [413, 400, 501]
     with socket.create_connection(("127.0.0.1", port), timeout=60) as connection:
@@ -259,13 +261,13 @@ def test_total_memory_of_request_bodies_is_bounded(port: int) -> None:
         for sender in senders:
             sender.sendall(f"{head}content-length: {16 << 20}\r\n\r\n".encode())
             pool.submit(sender.sendall, part)
-        answered, _, _ = select.select(senders, (), (), 20)
-        assert answered and answered[0].recv(100).startswith(b"HTTP/1.1 429 ")
-        assert ask(port, CREATE, {"namespace": "json"}).status == 200, (
+        responded, _, _ = select.select(senders, (), (), 20)
+        assert responded and responded[0].recv(100).startswith(b"HTTP/1.1 429 ")
+        assert send_http(port, CREATE, {"namespace": "json"}).status == 200, (
             "a small request must still be accepted"
         )
     wait_for(
-        lambda: ask(port, CREATE, {"namespace": "json", "payload_text": "x" * (1 << 20)}).status == 200,
+        lambda: send_http(port, CREATE, {"namespace": "json", "payload_text": "x" * (1 << 20)}).status == 200,
         20,
         "room again",
     )
@@ -274,7 +276,7 @@ def test_total_memory_of_request_bodies_is_bounded(port: int) -> None:
 def test_largest_batch_has_a_result_for_each_task(port: int) -> None:
     tasks = [{"namespace": "batch", "metadata": {"n": str(n)}, "tts_seconds": 3600} for n in range(1_000)]
     body = json.dumps({"tasks": tasks}).encode()
-    results = ask(port, "/z4.Collection/CreateTasks", body).content["results"]
+    results = send_http(port, "/z4.Collection/CreateTasks", body).content["results"]
     assert isinstance(results, list)
     assert len({item["taskId"] for item in results}) == 1_000
 
@@ -282,21 +284,21 @@ def test_largest_batch_has_a_result_for_each_task(port: int) -> None:
 def test_timeout_header_interrupts_waiting_call(port: int) -> None:
     late = {"connect-timeout-ms": "200"}
     with within(4):
-        response = ask(port, "/z4.Admin/CheckState", {"applied_index": "999999999"}, late)
+        response = send_http(port, "/z4.Admin/CheckState", {"applied_index": "999999999"}, late)
     assert response.status in (503, 504)
-    wrong = ask(port, CREATE, {"namespace": "json"}, {"connect-timeout-ms": "soon"})
+    wrong = send_http(port, CREATE, {"namespace": "json"}, {"connect-timeout-ms": "soon"})
     assert (wrong.status, wrong.content["field"]) == (400, "connect-timeout-ms")
 
 
 def test_only_known_paths_and_methods_are_served(port: int) -> None:
-    assert (ask(port, "/livez").status, ask(port, "/readyz").text) == (200, "ok\n")
-    assert "z4_is_leader 1.0" in ask(port, "/metrics").text
-    home = ask(port, "/")
+    assert (send_http(port, "/livez").status, send_http(port, "/readyz").text) == (200, "ok\n")
+    assert "z4_is_leader 1.0" in send_http(port, "/metrics").text
+    home = send_http(port, "/")
     assert home.headers["content-type"].startswith("text/html")
     assert "default-src 'none'" in home.headers["content-security-policy"]
     for path in re.findall(r'(?:src|href)="([^"]+)"', home.text):
-        assert ask(port, f"/{path}").status == 200, path
-    assert ask(port, "/v1/session").content["peer"] == "peer1"
+        assert send_http(port, f"/{path}").status == 200, path
+    assert send_http(port, "/v1/session").content["peer"] == "peer1"
     for path in (
         "/metrics/",
         "/index.html",
@@ -306,35 +308,35 @@ def test_only_known_paths_and_methods_are_served(port: int) -> None:
         "//",
         "/z4.Collection",
     ):
-        assert ask(port, path).status == 404, path
-    assert ask(port, "/readyz", method="HEAD").status == 200
-    assert ask(port, "/readyz", {}).status == 405
+        assert send_http(port, path).status == 404, path
+    assert send_http(port, "/readyz", method="HEAD").status == 200
+    assert send_http(port, "/readyz", {}).status == 405
     for method in ("GET", "PUT", "DELETE", "OPTIONS"):
         for path in (CREATE, "/v1/sql"):
-            rejected = ask(port, path, method=method)
+            rejected = send_http(port, path, method=method)
             assert (rejected.status, rejected.headers["allow"]) == (405, "POST")
 
 
 def test_foreign_origins_and_hosts_are_rejected(port: int) -> None:
     task = {"namespace": "foreign"}
-    assert ask(port, CREATE, task, {"host": f"attacker.example:{port}"}).status == 421
-    assert ask(port, "/metrics", headers={"host": "attacker.example"}).status == 421
-    rejected = ask(port, CREATE, task, {"origin": "http://attacker.example"})
+    assert send_http(port, CREATE, task, {"host": f"attacker.example:{port}"}).status == 421
+    assert send_http(port, "/metrics", headers={"host": "attacker.example"}).status == 421
+    rejected = send_http(port, CREATE, task, {"origin": "http://attacker.example"})
     assert (rejected.status, rejected.content["field"]) == (403, "origin")
-    found = ask(port, "/z4.Collection/ListTasks", {"namespace": "foreign"}).content
+    found = send_http(port, "/z4.Collection/ListTasks", {"namespace": "foreign"}).content
     assert found["tasks"] == []
-    named = ask(port, CREATE, task, {"origin": "https://tools.example", "sec-fetch-site": "cross-site"})
+    named = send_http(port, CREATE, task, {"origin": "https://tools.example", "sec-fetch-site": "cross-site"})
     assert (named.status, named.headers["access-control-allow-origin"]) == (200, "https://tools.example")
 
 
 def test_the_metrics_port_has_health_and_metrics_only(peer: PeerProcess) -> None:
     port = peer.ports.metrics
-    assert [ask(port, path).status for path in ("/livez", "/readyz", "/metrics")] == [200] * 3
-    assert ask(port, "/metrics", headers={"host": "attacker.example"}).status == 421
-    assert ask(port, "/metrics?name[]=z4_is_leader").text.count("\n") == 3
+    assert [send_http(port, path).status for path in ("/livez", "/readyz", "/metrics")] == [200] * 3
+    assert send_http(port, "/metrics", headers={"host": "attacker.example"}).status == 421
+    assert send_http(port, "/metrics?name[]=z4_is_leader").text.count("\n") == 3
     for path in ("/", CREATE):
-        assert ask(port, path).status == 404
-    assert ask(port, CREATE, {"namespace": "json"}).status == 404
+        assert send_http(port, path).status == 404
+    assert send_http(port, CREATE, {"namespace": "json"}).status == 404
     with grpc.insecure_channel(f"127.0.0.1:{port}") as channel, pytest.raises(grpc.RpcError):
         call(channel, "Admin/GetClusterInfo", b"")
 
@@ -380,27 +382,27 @@ def test_readiness_probe_reports_why_peer_is_not_ready(tmp_path: Path) -> None:
         first, second = cluster.peers
 
         def obstacle(peer: PeerProcess) -> str:
-            responses = [ask(port, "/readyz") for port in (peer.ports.service, peer.ports.metrics)]
+            responses = [send_http(port, "/readyz") for port in (peer.ports.service, peer.ports.metrics)]
             assert {response.status for response in responses} <= {200, 503}
             return responses[0].text if responses[0].status == responses[1].status == 503 else ""
 
         second.start()
         cluster.wait_healthy(second, leaderless=True)
-        health = ask(second.ports.service, "/z4.Admin/CheckHealth", {})
+        health = send_http(second.ports.service, "/z4.Admin/CheckHealth", {})
         assert (health.status, health.content["code"]) == (503, "unavailable")
         assert obstacle(second).startswith("joining: ")
         assert not passes_container_probe(second)
         second.stop()
         cluster.form()
-        assert ask(second.ports.service, "/readyz").status == 200
-        created = ask(second.ports.service, CREATE, {"namespace": "json"}).content
+        assert send_http(second.ports.service, "/readyz").status == 200
+        created = send_http(second.ports.service, CREATE, {"namespace": "json"}).content
         assert created["forwardedTo"] == first.service_address
         assert passes_container_probe(second)
         first.kill()
         wait_for(lambda: obstacle(second).startswith("leaderless: "), 10, "the loss of the leader")
-        assert ask(second.ports.service, "/livez").status == 200
+        assert send_http(second.ports.service, "/livez").status == 200
         first.start()
-        wait_for(lambda: ask(second.ports.service, "/readyz").status == 200, 20, "a leader again")
+        wait_for(lambda: send_http(second.ports.service, "/readyz").status == 200, 20, "a leader again")
 
 
 async def test_peer_is_not_ready_while_starting_joining_or_stopping(tmp_path: Path) -> None:
@@ -469,7 +471,7 @@ def test_http_uses_same_tokens_and_roles_as_grpc(tmp_path: Path) -> None:
 
         def status(path: str, token: str, body: object = None) -> int:
             headers = {"authorization": f"Bearer {token}"} if token else {}
-            return ask(peer.ports.service, path, body, headers).status
+            return send_http(peer.ports.service, path, body, headers).status
 
         mail, other = {"namespace": "mail_in"}, {"namespace": "other"}
         assert [status(CREATE, token, mail) for token in ("", "guess", READER, PRODUCER)] == [
@@ -491,7 +493,7 @@ def test_http_uses_same_tokens_and_roles_as_grpc(tmp_path: Path) -> None:
         rejected = get_error(peer, (("authorization", "Bearer "),))
         assert (rejected.code, rejected.reason) == (grpc.StatusCode.UNAUTHENTICATED, "TOKEN_REQUIRED")
         assert [status(path, "") for path in ("/livez", "/readyz", "/")] == [200] * 3
-        assert ask(peer.ports.metrics, "/metrics").status == 200
+        assert send_http(peer.ports.metrics, "/metrics").status == 200
 
 
 def get_error(peer: PeerProcess, metadata: tuple[tuple[str, str], ...]) -> CallError:
@@ -507,10 +509,10 @@ def test_invalid_http_2_header_is_reported_as_malformed(peer: PeerProcess) -> No
 
 def test_create_with_expired_deadline_times_out_without_affecting_peer(peer: PeerProcess) -> None:
     for _ in range(5):
-        late = ask(peer.ports.service, CREATE, {"namespace": "late"}, {"connect-timeout-ms": "0"})
+        late = send_http(peer.ports.service, CREATE, {"namespace": "late"}, {"connect-timeout-ms": "0"})
         assert late.status == 504
     time.sleep(0.5)
-    assert ask(peer.ports.service, CREATE, {"namespace": "late"}).status == 200
+    assert send_http(peer.ports.service, CREATE, {"namespace": "late"}).status == 200
     assert peer.is_running()
 
 
@@ -531,9 +533,9 @@ def test_floods_of_tiny_chunks_and_frames_do_not_block_other_clients(peer: PeerP
             sending = threading.Thread(target=_send, args=(connection, flood))
             sending.start()
             while sending.is_alive():
-                began_s = time.monotonic()
-                assert ask(port, "/livez").status == 200
-                slowest_s = max(slowest_s, time.monotonic() - began_s)
+                started_s = time.monotonic()
+                assert send_http(port, "/livez").status == 200
+                slowest_s = max(slowest_s, time.monotonic() - started_s)
             sending.join()
     assert slowest_s < 1.0
 

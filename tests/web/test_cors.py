@@ -15,7 +15,7 @@ pytestmark = pytest.mark.fast
 TOOLS = "https://tools.example"
 
 
-def ask(
+def send_request(
     method: str, headers: dict[str, str], *, guarded: bool = False, origins: tuple[str, ...] = (TOOLS,)
 ) -> tuple[int, dict[str, str]]:
     """Return the response's status and headers. The status is 200 if the application was reached."""
@@ -62,9 +62,9 @@ def ask(
     ],
 )
 def test_only_own_host_names_are_served_when_authentication_is_disabled(host: str, status: int) -> None:
-    assert ask("GET", {"host": host})[0] == status
-    assert ask("POST", {"host": host})[0] == status
-    assert ask("POST", {"host": host}, guarded=True)[0] == 200
+    assert send_request("GET", {"host": host})[0] == status
+    assert send_request("POST", {"host": host})[0] == status
+    assert send_request("POST", {"host": host}, guarded=True)[0] == 200
 
 
 @pytest.mark.parametrize(
@@ -85,16 +85,16 @@ def test_only_own_host_names_are_served_when_authentication_is_disabled(host: st
 )
 def test_post_is_allowed_only_from_same_or_configured_origin(headers: dict[str, str], status: int) -> None:
     for guarded in (False, True):
-        assert ask("POST", {"host": "localhost:6355", **headers}, guarded=guarded)[0] == status
+        assert send_request("POST", {"host": "localhost:6355", **headers}, guarded=guarded)[0] == status
 
 
 def test_cross_site_get_is_allowed() -> None:
-    assert ask("GET", {"host": "localhost:6355", "sec-fetch-site": "cross-site"})[0] == 200
+    assert send_request("GET", {"host": "localhost:6355", "sec-fetch-site": "cross-site"})[0] == 200
 
 
-@pytest.mark.parametrize("place", ["peer1.internal", "peer1.internal:443"])
-def test_https_origin_behind_tls_terminating_proxy_is_same_origin(place: str) -> None:
-    assert ask("POST", {"host": place, "origin": "https://peer1.internal"})[0] == 200
+@pytest.mark.parametrize("origin_host", ["peer1.internal", "peer1.internal:443"])
+def test_https_origin_behind_tls_terminating_proxy_is_same_origin(origin_host: str) -> None:
+    assert send_request("POST", {"host": origin_host, "origin": "https://peer1.internal"})[0] == 200
 
 
 def test_preflight_succeeds_only_for_configured_origins() -> None:
@@ -104,11 +104,11 @@ def test_preflight_succeeds_only_for_configured_origins() -> None:
         "access-control-request-headers": "authorization,connect-protocol-version,content-type,if-none-match",
         "access-control-request-private-network": "true",
     }
-    status, headers = ask("OPTIONS", {**request, "origin": TOOLS})
+    status, headers = send_request("OPTIONS", {**request, "origin": TOOLS})
     assert status == 200
     assert headers["access-control-allow-origin"] == TOOLS
     assert headers["access-control-allow-private-network"] == "true"
-    status, headers = ask("OPTIONS", {**request, "origin": "http://attacker.example"})
+    status, headers = send_request("OPTIONS", {**request, "origin": "http://attacker.example"})
     assert status == 403
     assert not any(name.startswith("access-control") for name in headers)
 
@@ -116,12 +116,12 @@ def test_preflight_succeeds_only_for_configured_origins() -> None:
 def test_no_cors_headers_are_sent_when_no_origin_is_configured() -> None:
     own = {"host": "localhost", "origin": "http://localhost", "access-control-request-method": "POST"}
     for method in ("GET", "POST", "OPTIONS"):
-        status, headers = ask(method, own, origins=())
+        status, headers = send_request(method, own, origins=())
         assert status == 200
         assert not any(name == "vary" or name.startswith("access-control") for name in headers)
 
 
 def test_allow_origin_header_is_sent_only_to_configured_origins() -> None:
-    headers = ask("POST", {"host": "localhost", "origin": TOOLS})[1]
+    headers = send_request("POST", {"host": "localhost", "origin": TOOLS})[1]
     assert headers["access-control-allow-origin"] == TOOLS
-    assert "access-control-allow-origin" not in ask("GET", {"host": "localhost"})[1]
+    assert "access-control-allow-origin" not in send_request("GET", {"host": "localhost"})[1]

@@ -56,7 +56,7 @@ class Client:
             "headers": [(b"content-type", b"application/json"), *headers],
             "client": (host, 1),
         }
-        self.answered = asyncio.ensure_future(calls(scope, self._events.get, self._take))
+        self.finished = asyncio.ensure_future(calls(scope, self._events.get, self._take))
 
     def send(self, data: bytes, *, more: bool = False) -> None:
         self._events.put_nowait({"type": "http.request", "body": data, "more_body": more})
@@ -69,7 +69,7 @@ class Client:
         self.body += event.get("body", b"")
 
 
-def answering(bodies: BodyReader) -> ASGIApp:
+def responder(bodies: BodyReader) -> ASGIApp:
     """Return an application with stub handlers for creating tasks and setting keys."""
 
     async def create(_data: bytes, _context: Context) -> bytes:
@@ -88,7 +88,7 @@ def answering(bodies: BodyReader) -> ASGIApp:
 
 @pytest.fixture
 def calls() -> ASGIApp:
-    return answering(BodyReader())
+    return responder(BodyReader())
 
 
 @pytest.mark.parametrize("path", [PATH, "/v1/kv/key"])
@@ -97,7 +97,7 @@ async def test_stalled_uploads_are_evicted_to_admit_others(path: str) -> None:
 
     Uploads to all endpoints share that limit.
     """
-    calls = answering(BodyReader(max_total_bytes=400_000))
+    calls = responder(BodyReader(max_total_bytes=400_000))
     stuck = [Client(calls, path) for _ in range(4)]
     for client in stuck:
         client.send(b" " * 100_000, more=True)
@@ -112,12 +112,12 @@ async def test_stalled_uploads_are_evicted_to_admit_others(path: str) -> None:
                 client.send(body[at : at + 10_000], more=True)
                 await asyncio.sleep(0)
             client.send(b"")
-            await client.answered
+            await client.finished
             assert client.status == 200
     assert sorted(client.status for client in stuck) == [0, 0, 429, 429]
     for client in stuck:
         client.leave()
-        await client.answered
+        await client.finished
 
 
 async def test_request_parsing_stops_when_client_disconnects(
@@ -134,7 +134,7 @@ async def test_request_parsing_stops_when_client_disconnects(
     waiting.send(b'{"namespace": "a"}' + b" " * 40_000)
     leaving.leave()
     async with asyncio.timeout(WAIT_S):
-        await asyncio.gather(leaving.answered, waiting.answered)
+        await asyncio.gather(leaving.finished, waiting.finished)
     assert (leaving.status, waiting.status) == (499, 200)
 
 
@@ -167,12 +167,12 @@ async def test_large_requests_of_one_client_do_not_delay_others(
         while not read:
             await asyncio.sleep(0.001)
         for size, packed in ((0, False), (0, True), (100_000, False), (100_000, True)):
-            await send("small", "b", size, packed=packed).answered
+            await send("small", "b", size, packed=packed).finished
         large = send("large", "b", 600_000)
         await asyncio.sleep(0.05)
         assert read == ["much", *["small"] * 4]
         free.set()
-        await asyncio.gather(large.answered, *(item.answered for item in flood))
+        await asyncio.gather(large.finished, *(item.finished for item in flood))
     assert read[5] == "large"
 
 
@@ -180,7 +180,7 @@ async def test_large_requests_of_one_client_do_not_delay_others(
 async def test_misspelled_path_gets_suggestion(calls: ASGIApp, path: str) -> None:
     client = Client(calls, path)
     client.send(b"{}")
-    await client.answered
+    await client.finished
     assert client.status == 404
     assert b"; did you mean /z4.Collection/CreateTask?" in client.body
 
@@ -206,9 +206,9 @@ async def test_call_interrupted_by_shutdown_reports_unknown_outcome(version: str
     else:
         lines = b"".join(b"%b: %b\r\n" % field for field in ((b"host", b"a"), *fields))
         sent = b"POST %b HTTP/1.1\r\n%b\r\n{}" % (PATH.encode(), lines)
-    answering = asyncio.ensure_future(response_to(listener.port, sent))
+    responder = asyncio.ensure_future(response_to(listener.port, sent))
     async with asyncio.timeout(WAIT_S):
         await started.wait()
         await listener.stop(0.1)
-        assert b'"code": "unavailable"' in (response := await answering)
+        assert b'"code": "unavailable"' in (response := await responder)
     assert b'"reason": "OUTCOME_UNKNOWN"' in response

@@ -19,7 +19,7 @@ import pytest
 from tests.delivery.streams import wait_for
 from tests.system.idle_process import within
 from tests.system.peers import children_of, info_of
-from tests.web.test_app_endpoints import ask
+from tests.web.test_app_endpoints import send_http
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask, Outcome
@@ -55,15 +55,17 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
         peer.environment["Z4_ACCESS_FILE"] = str(access)
         cluster.form()
         port = peer.ports.service
-        wait_for(lambda: ask(port, "/v1/sql", {"query": "DO 1"}, as_user(READER)).status == 200, 20, "SQL")
+        wait_for(
+            lambda: send_http(port, "/v1/sql", {"query": "DO 1"}, as_user(READER)).status == 200, 20, "SQL"
+        )
         for namespace in ("mail_a", "mail_a", "other"):
             task = {"namespace": namespace, "tts_seconds": 60, "payload_text": "é"}
-            assert ask(port, "/z4.Collection/CreateTask", task, as_user(PRODUCER)).status == 200
+            assert send_http(port, "/z4.Collection/CreateTask", task, as_user(PRODUCER)).status == 200
         yield port
 
 
 def test_rows_columns_and_warnings_are_returned_as_json(port: int) -> None:
-    response = ask(
+    response = send_http(
         port,
         "/v1/sql",
         {
@@ -85,17 +87,19 @@ def test_rows_columns_and_warnings_are_returned_as_json(port: int) -> None:
 
 def test_result_is_truncated_at_max_rows(port: int) -> None:
     query = {"query": f"SELECT id FROM tasks WHERE namespace = 'mail_a' AND {TODAY}", "max_rows": 1}
-    content = ask(port, "/v1/sql", query | {"consistency": "linearizable"}, as_user(READER)).content
+    content = send_http(port, "/v1/sql", query | {"consistency": "linearizable"}, as_user(READER)).content
     assert (len(content["rows"]), content["truncated"]) == (1, True)  # type: ignore[arg-type]
 
 
 def test_result_is_cached_per_user_within_max_age(port: int) -> None:
     query = {"query": "SELECT UUID(), USER()", "max_age_ms": 60_000}
-    first, again, other = (ask(port, "/v1/sql", query, as_user(user)) for user in (READER, READER, PARTIAL))
+    first, again, other = (
+        send_http(port, "/v1/sql", query, as_user(user)) for user in (READER, READER, PARTIAL)
+    )
     assert first.status == 200, first.text
     assert first.text == again.text != other.text
     repeated = {**query, "max_age_ms": 0}
-    assert ask(port, "/v1/sql", repeated, as_user(READER)).content["rows"] != first.content["rows"]
+    assert send_http(port, "/v1/sql", repeated, as_user(READER)).content["rows"] != first.content["rows"]
 
 
 def test_concurrent_identical_queries_run_once(port: int) -> None:
@@ -105,15 +109,17 @@ def test_concurrent_identical_queries_run_once(port: int) -> None:
     """
     query = {"query": "SELECT UUID(), SLEEP(1)", "max_age_ms": 30_000}
     with ThreadPoolExecutor(100) as many:
-        responses = list(many.map(lambda _: ask(port, "/v1/sql", query, as_user(READER)), range(100)))
+        responses = list(many.map(lambda _: send_http(port, "/v1/sql", query, as_user(READER)), range(100)))
     assert {response.status for response in responses} == {200}
     assert len({response.text for response in responses}) == 1
 
 
 def test_unbounded_query_error_includes_runnable_correction(port: int) -> None:
-    rejected = ask(port, "/v1/sql", {"query": "SELECT * FROM tasks WHERE namespace = 'x';"}, as_user(READER))
+    rejected = send_http(
+        port, "/v1/sql", {"query": "SELECT * FROM tasks WHERE namespace = 'x';"}, as_user(READER)
+    )
     assert (rejected.status, rejected.content["code"]) == (400, 1104)
-    corrected = ask(port, "/v1/sql", {"query": rejected.content["corrected"]}, as_user(READER))
+    corrected = send_http(port, "/v1/sql", {"query": rejected.content["corrected"]}, as_user(READER))
     assert corrected.status == 200, corrected.text
 
 
@@ -129,31 +135,32 @@ def test_unbounded_query_error_includes_runnable_correction(port: int) -> None:
     ],
 )
 def test_invalid_request_reports_its_field(port: int, body: dict[str, object], field: str) -> None:
-    response = ask(port, "/v1/sql", body, as_user(READER))
+    response = send_http(port, "/v1/sql", body, as_user(READER))
     assert response.status == 400
     assert str(response.content["message"]).startswith(f"{field}: ")
 
 
 def test_query_is_interrupted_at_its_timeout(port: int) -> None:
-    response = ask(port, "/v1/sql", {"query": "SELECT SLEEP(20)", "timeout_ms": 100}, as_user(READER))
+    response = send_http(port, "/v1/sql", {"query": "SELECT SLEEP(20)", "timeout_ms": 100}, as_user(READER))
     assert response.content.get("code") == 3024 or response.content.get("rows") == [[1]], response.text
 
 
 def test_query_appears_in_processlist_and_can_be_killed(port: int) -> None:
     def listed() -> list[Any]:
         running = {"query": "SELECT id, user, command FROM information_schema.processlist WHERE info = ?"}
-        return ask(port, "/v1/sql", running | {"params": [slow]}, as_user(READER)).content["rows"]  # type: ignore[return-value]
+        return send_http(port, "/v1/sql", running | {"params": [slow]}, as_user(READER)).content["rows"]  # type: ignore[return-value]
 
     slow = "SELECT SLEEP(20), 'listed'"
     with ThreadPoolExecutor(1) as pool:
-        request = pool.submit(ask, port, "/v1/sql", {"query": slow}, as_user(READER))
+        request = pool.submit(send_http, port, "/v1/sql", {"query": slow}, as_user(READER))
         wait_for(listed, 20, "the query is listed")
         ((number, user, command),) = listed()
         assert (user, command) == ("reader", "Query")
         assert (
-            ask(port, "/v1/sql", {"query": f"KILL QUERY {number}"}, as_user(PARTIAL)).content["code"] == 1095
+            send_http(port, "/v1/sql", {"query": f"KILL QUERY {number}"}, as_user(PARTIAL)).content["code"]
+            == 1095
         )
-        assert ask(port, "/v1/sql", {"query": f"KILL QUERY {number}"}, as_user(READER)).status == 200
+        assert send_http(port, "/v1/sql", {"query": f"KILL QUERY {number}"}, as_user(READER)).status == 200
         response = request.result(20)
     assert (response.status, response.content["code"]) == (400, 1317)
     assert listed() == []
@@ -175,23 +182,25 @@ def test_user_cannot_take_all_query_slots(port: int) -> None:
 
         wait_for(lambda: len(find_responded()) >= 16, 20, "16 rejected queries")
         assert {json.load(item.getresponse())["code"] for item in find_responded()} == {1040}
-        assert ask(port, "/v1/sql", {"query": "SELECT 1"}, as_user(READER)).content["rows"] == [[1]]
-    wait_for(lambda: ask(port, "/v1/sql", {"query": "DO 1"}, headers).status == 200, 20, "a free slot")
+        assert send_http(port, "/v1/sql", {"query": "SELECT 1"}, as_user(READER)).content["rows"] == [[1]]
+    wait_for(lambda: send_http(port, "/v1/sql", {"query": "DO 1"}, headers).status == 200, 20, "a free slot")
 
 
 def test_token_determines_permissions(port: int) -> None:
     count = {"query": f"SELECT COUNT(*) FROM tasks WHERE namespace IN ('mail_a', 'other') AND {TODAY}"}
     named = {"query": "SELECT name FROM namespaces ORDER BY name"}
-    assert ask(port, "/v1/sql", count).status == 401
-    assert ask(port, "/v1/sql", count, as_user(PRODUCER)).status == 403
-    assert ask(port, "/v1/sql", named, as_user(READER)).content["rows"] == [["mail_a"], ["other"]]
-    assert ask(port, "/v1/sql", named, as_user(PARTIAL)).content["rows"] == [["mail_a"]]
-    session = ask(port, "/v1/session", headers=as_user(PARTIAL)).content
+    assert send_http(port, "/v1/sql", count).status == 401
+    assert send_http(port, "/v1/sql", count, as_user(PRODUCER)).status == 403
+    assert send_http(port, "/v1/sql", named, as_user(READER)).content["rows"] == [["mail_a"], ["other"]]
+    assert send_http(port, "/v1/sql", named, as_user(PARTIAL)).content["rows"] == [["mail_a"]]
+    session = send_http(port, "/v1/session", headers=as_user(PARTIAL)).content
     assert (session["user"], session["roles"], session["namespaces"]) == ("partial", ["read"], ["mail_*"])
-    assert ask(port, "/v1/session").status == 401
-    assert ask(port, "/v1/overview").status == 401
-    assert ask(port, "/v1/overview", headers=as_user(PRODUCER)).status == 403
-    whole, part = (ask(port, "/v1/overview", headers=as_user(user)).content for user in (READER, PARTIAL))
+    assert send_http(port, "/v1/session").status == 401
+    assert send_http(port, "/v1/overview").status == 401
+    assert send_http(port, "/v1/overview", headers=as_user(PRODUCER)).status == 403
+    whole, part = (
+        send_http(port, "/v1/overview", headers=as_user(user)).content for user in (READER, PARTIAL)
+    )
     assert {item["name"] for item in whole["namespaces"]} == {"mail_a", "other"}  # type: ignore[attr-defined]
     assert [item["name"] for item in part["namespaces"]] == ["mail_a"] and "other" not in str(part)  # type: ignore[attr-defined]
 
@@ -203,30 +212,30 @@ def test_disconnected_clients_do_not_delay_login(port: int) -> None:
             connection.sendall(request)
     # Each wrong password costs a quarter of a second, so checking all 800 would take over three minutes.
     with within(30, "to sign in"):
-        assert ask(port, "/v1/session", headers={"authorization": "Basic eDp5"}).status == 401
+        assert send_http(port, "/v1/session", headers={"authorization": "Basic eDp5"}).status == 401
 
 
 def test_explain_requires_read_access_to_namespace(port: int) -> None:
     task = {"namespace": "other", "tts_seconds": 600}
-    created = ask(port, "/z4.Collection/CreateTask", task, as_user(PRODUCER)).content["task"]
+    created = send_http(port, "/z4.Collection/CreateTask", task, as_user(PRODUCER)).content["task"]
     path = f"/v1/explain?namespace=other&task_id={created['id']}"  # type: ignore[index]
-    content = ask(port, path, headers=as_user(READER)).content
+    content = send_http(port, path, headers=as_user(READER)).content
     assert (
         content["lines"][0].startswith("The task is not due yet: it will be due at 20")
         and content["error"] == ""
     )  # type: ignore[index]
     assert "No consumer of 'other' is connected" in content["lines"][1]  # type: ignore[index]
-    assert ask(port, path, headers=as_user(PARTIAL)).status == 403
-    assert ask(port, path.replace("other", "mail_a"), headers=as_user(READER)).status == 404
+    assert send_http(port, path, headers=as_user(PARTIAL)).status == 403
+    assert send_http(port, path.replace("other", "mail_a"), headers=as_user(READER)).status == 404
 
 
 def test_concurrent_overview_requests_share_sql_queries(port: int) -> None:
     def statements() -> int:
-        status = ask(port, "/v1/sql", {"query": "SHOW GLOBAL STATUS LIKE 'Questions'"}, as_user(READER))
+        status = send_http(port, "/v1/sql", {"query": "SHOW GLOBAL STATUS LIKE 'Questions'"}, as_user(READER))
         return int(status.content["rows"][0][1])  # type: ignore[index]
 
     def fetch_overview(_: int = 0) -> dict[str, object]:
-        return ask(port, "/v1/overview", headers=as_user(READER)).content
+        return send_http(port, "/v1/overview", headers=as_user(READER)).content
 
     wait_for(lambda: fetch_overview()["is_complete"], 30, "charts")
     before = statements()
@@ -244,7 +253,7 @@ def test_overview_agrees_with_sql_and_prometheus(port: int) -> None:
                 assert (delivery.dead("no route") if at < dead else delivery.ack()) is Outcome.DONE
 
     def fetch_overview() -> dict[str, Any] | None:
-        content: dict[str, Any] = ask(port, "/v1/overview", headers=as_user(READER)).content
+        content: dict[str, Any] = send_http(port, "/v1/overview", headers=as_user(READER)).content
         return content if content["done_last_hour"] >= number - dead else None
 
     content = wait_for(fetch_overview, 60, "the overview to count all done tasks")
@@ -252,13 +261,13 @@ def test_overview_agrees_with_sql_and_prometheus(port: int) -> None:
     assert (content["dead"], content["done_last_hour"]) == (dead, number - dead)
     assert [item["text"] for item in content["alerts"]] == [f"has {dead} new dead tasks in the last hour"]
     query = f"SELECT lateness_ms FROM tasks WHERE namespace = 'mail_done' AND {TODAY} ORDER BY lateness_ms"
-    rows = ask(port, "/v1/sql", {"query": query}, as_user(READER)).content["rows"]
+    rows = send_http(port, "/v1/sql", {"query": query}, as_user(READER)).content["rows"]
     exact_ms = rows[number * 99 // 100 - 1][0]  # type: ignore[index]
     (point,) = content["lateness"][-1:]
     assert exact_ms <= point["p99_ms"] <= 1.5 * (exact_ms + 1)
     buckets = re.findall(
         r'^z4_task_lateness_seconds_bucket\{le="([0-9.]+)"\} ([0-9.]+)$',
-        ask(port, "/metrics", headers=as_user(READER)).text,
+        send_http(port, "/metrics", headers=as_user(READER)).text,
         re.MULTILINE,
     )
     within_s = next(float(le) for le, count in buckets if float(count) >= 0.99 * number)
@@ -269,7 +278,7 @@ def test_overview_agrees_with_sql_and_prometheus(port: int) -> None:
 @pytest.mark.long
 def test_overview_reports_errors_when_many_namespaces_are_overdue(port: int) -> None:
     def fetch_overview() -> dict[str, Any]:
-        content: dict[str, Any] = ask(port, "/v1/overview", headers=as_user(PARTIAL)).content
+        content: dict[str, Any] = send_http(port, "/v1/overview", headers=as_user(PARTIAL)).content
         return content
 
     an_hour_ago = datetime.now(UTC) - timedelta(hours=1)
@@ -291,7 +300,7 @@ def test_query_is_rejected_when_sql_is_disabled(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(1), sql=False) as cluster:
         cluster.form()
         (peer,) = cluster.peers
-        rejected = ask(peer.ports.service, "/v1/sql", {"query": "SELECT 1"})
+        rejected = send_http(peer.ports.service, "/v1/sql", {"query": "SELECT 1"})
         assert rejected.status == 503 and "Z4_SQL_ENABLED" in rejected.text
         known = wait_for(
             lambda: (info := info_of(peer)) and info.members[0].service_address and info, 10, "its addresses"

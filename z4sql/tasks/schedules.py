@@ -287,8 +287,8 @@ class ScheduleTable:
         return self._unwritten[key] if key in self._unwritten else self._store.get(key)
 
     def _put(self, key: bytes, previous: bytes | None, value: bytes | None) -> None:
-        if previous is not None and (old_next_us := _STATE.unpack_from(previous)[0]) != _NEVER:
-            self._batch.delete(OCCURRENCE + time_bytes(old_next_us) + key[1:])
+        if previous is not None and (suspended_us := _STATE.unpack_from(previous)[0]) != _NEVER:
+            self._batch.delete(OCCURRENCE + time_bytes(suspended_us) + key[1:])
         if value is None:
             self._batch.delete(key)
             self._batch.delete(_history_key(key))

@@ -29,12 +29,12 @@ def ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> TlsFiles:
 
 
 async def test_peers_and_z4t_report_an_expired_certificate(ended: TlsFiles) -> None:
-    shown = server_context(ended, clients="required", alpn=ALPN[:1])
+    context = server_context(ended, clients="required", alpn=ALPN[:1])
     trusting = client_contexts(ended, alpn=ALPN[:1])
     whose = "the certificate of CN=peer2 expired at "
     async with (
         station("c", "peer1", client_tls=trusting) as (one, own, _),
-        station("c", "peer2", server_tls=shown) as (_, _, address),
+        station("c", "peer2", server_tls=context) as (_, _, address),
     ):
         with capture_logs() as logs:
             for attempts in range(1, 5):
@@ -44,11 +44,11 @@ async def test_peers_and_z4t_report_an_expired_certificate(ended: TlsFiles) -> N
         (reported,) = [each for each in logs if each["event"] == "certificate_rejected"]
         assert reported["address"] == address
         assert whose in reported["reason"]
-        refused = await asyncio.to_thread(run_cli, "z4t", "--ca", ended.ca, "-t", address, "info")
-    assert f"cannot verify the certificate of {address}: {whose}" in refused.stderr
+        rejected = await asyncio.to_thread(run_cli, "z4t", "--ca", ended.ca, "-t", address, "info")
+    assert f"cannot verify the certificate of {address}: {whose}" in rejected.stderr
     arguments = ("--ca", ended.ca, "--cert", ended.certificate, "--key", ended.key, "-t", address)
-    refused = await asyncio.to_thread(run_cli, "z4t", *arguments, "info")
-    assert refused.stderr.startswith(f"z4t: --cert {ended.certificate}: {whose}")
+    rejected = await asyncio.to_thread(run_cli, "z4t", *arguments, "info")
+    assert rejected.stderr.startswith(f"z4t: --cert {ended.certificate}: {whose}")
 
 
 def test_loop_exception_handler_suppresses_only_unretrieved_tls_errors() -> None:

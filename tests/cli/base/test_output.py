@@ -86,20 +86,20 @@ def test_explain_reports_a_due_task_without_consumers() -> None:
 def test_explain_describes_the_consumers_of_a_due_task() -> None:
     due = replace(TASK, next_attempt_at=NOW - timedelta(minutes=5))
 
-    def why(*consumers: ConnectedConsumer) -> str:
+    def explain_with(*consumers: ConnectedConsumer) -> str:
         (line,) = explain(due, NAMESPACE, NOW, consumers).lines
         return line.partition("but has not been delivered: ")[2]
 
     full = ConnectedConsumer("a", 8, 0, False)
     leaving = ConnectedConsumer("b", 1, 5, True)
     ready = ConnectedConsumer("c", 0, 9, False)
-    assert why() == "no consumer of 'emails' is connected."
-    assert why(full) == "1 consumer of 'emails' is connected but at the prefetch limit (8 leased)."
-    assert why(full, leaving) == (
+    assert explain_with() == "no consumer of 'emails' is connected."
+    assert explain_with(full) == "1 consumer of 'emails' is connected but at the prefetch limit (8 leased)."
+    assert explain_with(full, leaving) == (
         "2 consumers of 'emails' are connected but at the prefetch limit (9 leased)."
     )
-    assert why(leaving) == "1 consumer of 'emails' is connected but draining."
-    assert why(full, ready) == (
+    assert explain_with(leaving) == "1 consumer of 'emails' is connected but draining."
+    assert explain_with(full, ready) == (
         "2 consumers of 'emails' are connected (1 with free capacity), and earlier tasks are delivered first."
     )
 
@@ -230,11 +230,11 @@ def test_status_does_not_report_an_unconfirmed_member_as_alive(capsys: pytest.Ca
         pb.Server(id="well", voter=True, service_address="b:1", report=pb.MemberReport(state="leaderless")),
     ]
     print_status(pb.ClusterInfo(server_id="asked", members=members), [])
-    shown = {
+    displayed = {
         line.split()[0]: " ".join(line.split()[2:6]) for line in capsys.readouterr().out.splitlines() if line
     }
-    assert shown["asked"] == "alive ? ?" and shown["new"] == "unknown ? ?"
-    assert shown["dead"].startswith("unreachable ? ?") and shown["well"].startswith("leaderless ? ?")
+    assert displayed["asked"] == "alive ? ?" and displayed["new"] == "unknown ? ?"
+    assert displayed["dead"].startswith("unreachable ? ?") and displayed["well"].startswith("leaderless ? ?")
 
 
 @pytest.mark.parametrize("result", [b"text", b"\xff"])
@@ -245,8 +245,8 @@ def test_a_printed_task_can_be_produced_again(result: bytes) -> None:
     rest = {one.name: "text" for one in fields(TASK) if one.type == "str" and not getattr(TASK, one.name)}
     rest |= {one.name: NOW for one in fields(TASK) if one.type == "datetime | None"}
     filled = replace(TASK, **{**rest, "limit_key": "", "result": result, "priority": 3})  # type: ignore[arg-type]  # by name
-    shown = task_json(replace(filled, payload=b"\xff\x00"), with_events=True)
-    task = read_line(json.dumps(shown).encode(), None, NOW)
+    displayed = task_json(replace(filled, payload=b"\xff\x00"), with_events=True)
+    task = read_line(json.dumps(displayed).encode(), None, NOW)
     assert (task.group, task.unique_key, task.priority, task.expire_at) == ("text", "text", 3, NOW)
     assert (task.namespace, task.payload, task.metadata, task.deliver_at) == (
         "emails",
@@ -344,11 +344,11 @@ def completed(shell: str, tmp_path: Path, line: str) -> set[str]:
     words = line.split(" ")
     array = " ".join(f"'{word}'" for word in words)
     where = f"COMP_WORDS=({array}); COMP_CWORD={len(words) - 1}"
-    ask = f"{where}; _z4t; printf '%s\\n' ${{COMPREPLY[@]}}"
+    script = f"{where}; _z4t; printf '%s\\n' ${{COMPREPLY[@]}}"
     code = {
-        "bash": f"source {path}; {ask}",
+        "bash": f"source {path}; {script}",
         # Call the function in sh emulation, as bashcompinit does.
-        "zsh": f"source {path}; ask() {{ emulate -L sh; {ask}; }}; ask",
+        "zsh": f"source {path}; ask() {{ emulate -L sh; {script}; }}; ask",
         "fish": f"source {path}; complete -C '{line}' | cut -f 1",
     }[shell]
     flags = {"bash": ["--norc"], "zsh": ["-f"], "fish": ["--no-config"]}[shell]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from tests.cli.cluster.test_members import answering
+from tests.cli.cluster.test_members import responding
 from tests.system.idle_process import within
 from z4sql.cli.cluster import members
 from z4sql.cli.cluster.members import (
@@ -28,7 +28,7 @@ KEYS_OTHER, KEYS_LATE = MemberState("b", 4, "l", shard="keys"), MemberState("b",
 
 
 @pytest.mark.parametrize(
-    ("answers", "verdict"),
+    ("responses", "verdict"),
     [
         ([A9], EQUAL),
         ([A9, B9], EQUAL),
@@ -45,9 +45,9 @@ KEYS_OTHER, KEYS_LATE = MemberState("b", 4, "l", shard="keys"), MemberState("b",
     ],
 )
 def test_states_are_equal_only_when_all_members_match_at_the_same_index(
-    answers: list[MemberState], verdict: int
+    responses: list[MemberState], verdict: int
 ) -> None:
-    assert compare_states(answers) == verdict
+    assert compare_states(responses) == verdict
 
 
 def test_table_shows_the_state_or_error_of_each_member() -> None:
@@ -96,9 +96,9 @@ def test_check_does_not_wait_for_a_peer_that_lost_its_membership(capsys: pytest.
     This happens if the peer's data was moved away and the peer has not been added to the cluster again.
     """
     lost = pb.ClusterInfo(server_id="peer2", not_member_reason="waiting to be added to a cluster")
-    with answering({"GetClusterInfo": lost.SerializeToString()}) as emptied:
-        there = pb.ClusterInfo(server_id="peer1", cluster_id="ours")
-        there.members.add(id="peer2", service_address=emptied)
-        with answering({"GetClusterInfo": there.SerializeToString()}) as target, within(_TIMEOUT_S):
+    with responding({"GetClusterInfo": lost.SerializeToString()}) as emptied:
+        info = pb.ClusterInfo(server_id="peer1", cluster_id="ours")
+        info.members.add(id="peer2", service_address=emptied)
+        with responding({"GetClusterInfo": info.SerializeToString()}) as target, within(_TIMEOUT_S):
             assert check(target, 60) == NOT_COMPARED
     assert "peer2 is not a cluster member" in capsys.readouterr().err

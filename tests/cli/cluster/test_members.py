@@ -39,17 +39,17 @@ def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[PeerProcess
 
 
 @pytest.fixture
-def silent() -> Iterator[str]:
+def unresponsive() -> Iterator[str]:
     """Yield an address that accepts connections but never responds, like a suspended peer."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         yield f"127.0.0.1:{listener.getsockname()[1]}"
 
 
 def test_commands_succeed_when_any_endpoint_knows_the_leader(
-    peers: list[PeerProcess], silent: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    peers: list[PeerProcess], unresponsive: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     _, member, alone = peers
-    endpoints = ",".join((silent, "127.0.0.1:1", alone.service_address, member.service_address))
+    endpoints = ",".join((unresponsive, "127.0.0.1:1", alone.service_address, member.service_address))
     for command in (["info"], ["health"], ["backup", str(tmp_path / "backup")], ["check"]):
         with within(_TIMEOUT_S, command[0]):
             assert z4t.main(["-t", endpoints, *command]) == 0, capsys.readouterr().err
@@ -68,15 +68,17 @@ def test_fault_injection_is_rejected_unless_it_is_enabled(
         assert f"disabled on {peer.name}. To enable it on a test cluster" in capsys.readouterr().err
 
 
-def test_error_reports_the_problem_of_each_endpoint(silent: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_error_reports_the_problem_of_each_endpoint(
+    unresponsive: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     with within(_TIMEOUT_S):
-        assert z4t.main(["-t", f"127.0.0.1:1,{silent}", "health"]) == 4
+        assert z4t.main(["-t", f"127.0.0.1:1,{unresponsive}", "health"]) == 4
     message = capsys.readouterr().err
-    assert "cannot reach 127.0.0.1:1" in message and f"request to {silent} timed out" in message
+    assert "cannot reach 127.0.0.1:1" in message and f"request to {unresponsive} timed out" in message
 
 
 @contextmanager
-def answering(methods: Mapping[str, bytes]) -> Iterator[str]:
+def responding(methods: Mapping[str, bytes]) -> Iterator[str]:
     """Run a stub peer with canned responses and yield its address. Other calls fail as UNAVAILABLE."""
 
     def handler(name: str) -> grpc.RpcMethodHandler:
@@ -105,8 +107,8 @@ def test_drain_retries_on_another_peer_but_remove_reports_an_unknown_outcome(
 ) -> None:
     needs_leader = pb.ClusterInfo(server_id="peer1", leader_address="peer1:6356").SerializeToString()
     with (
-        answering({"GetClusterInfo": needs_leader}) as ending,
-        answering({"GetClusterInfo": needs_leader, "DrainMember": b"", "GetPlan": b""}) as other,
+        responding({"GetClusterInfo": needs_leader}) as ending,
+        responding({"GetClusterInfo": needs_leader, "DrainMember": b"", "GetPlan": b""}) as other,
     ):
         chosen = iter([ending, other, other])
         monkeypatch.setattr(members, "wait_for_leader", lambda _options: next(chosen))
@@ -169,7 +171,9 @@ def test_commands_fail_fast_and_name_the_unreachable_member_when_there_is_no_lea
         second.send_signal(signal.SIGCONT)
 
 
-def test_error_names_the_shard_without_a_leader(silent: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_error_names_the_shard_without_a_leader(
+    unresponsive: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     """If only one shard has no leader, the error message names that shard.
 
     A stub server acts as the only reachable peer, and reports that the tasks shard does have a leader.
@@ -182,7 +186,7 @@ def test_error_names_the_shard_without_a_leader(silent: str, capsys: pytest.Capt
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("z4.Admin", methods),))
         address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
         info.members.add(id="one", voter=True, service_address=address)
-        info.members.add(id="two", voter=True, service_address=silent)
+        info.members.add(id="two", voter=True, service_address=unresponsive)
         info.shards.add(name="tasks", leader_id="one", member_ids=["one"])
         info.shards.add(name="keys", member_ids=["one", "two"])
         server.start()
@@ -252,7 +256,7 @@ def test_members_fails_when_a_new_peer_knows_no_members_yet(capsys: pytest.Captu
 
     The peer has just joined, and there is no leader to send it the membership.
     """
-    with answering({"GetClusterInfo": pb.ClusterInfo(server_id="peer4").SerializeToString()}) as address:
+    with responding({"GetClusterInfo": pb.ClusterInfo(server_id="peer4").SerializeToString()}) as address:
         assert z4t.main(["-t", address, "member", "list"]) == 4
     message = capsys.readouterr()
     assert "peer4 has only just joined and does not know the other members yet" in message.err
@@ -265,6 +269,6 @@ def test_shards_fails_when_the_peer_has_no_shard_information(capsys: pytest.Capt
     During an upgrade, such a response can come from a peer that runs the previous release.
     """
     needs_leader = pb.ClusterInfo(server_id="peer1", leader_address="peer1:6356").SerializeToString()
-    with answering({"GetClusterInfo": needs_leader}) as address:
+    with responding({"GetClusterInfo": needs_leader}) as address:
         assert z4t.main(["-t", address, "shard", "list"]) == 4
     assert "peer1 has no shard information" in capsys.readouterr().err

@@ -76,10 +76,10 @@ def test_recover_reports_the_cause_of_a_failure_and_changes_nothing(
 ) -> None:
     prepare(tmp_path)
     before = sorted(tmp_path.glob("*/state-*"))
-    refused = recover(tmp_path)
-    assert refused.returncode == 1
-    assert reason in refused.stderr
-    assert "stop" not in refused.stderr
+    rejected = recover(tmp_path)
+    assert rejected.returncode == 1
+    assert reason in rejected.stderr
+    assert "stop" not in rejected.stderr
     assert sorted(tmp_path.glob("*/state-*")) == before
 
 
@@ -94,9 +94,9 @@ def test_recover_asks_to_stop_a_running_peer(tmp_path: Path) -> None:
     ) as running:
         assert running.stdout
         assert running.stdout.readline()
-        refused = recover(tmp_path)
+        rejected = recover(tmp_path)
         running.communicate()
-    assert "stop the peer that is using this directory" in refused.stderr
+    assert "stop the peer that is using this directory" in rejected.stderr
 
 
 def recover(directory: Path) -> subprocess.CompletedProcess[str]:

@@ -12,7 +12,7 @@ import pytest
 from raftcore.cluster.bus import Bus
 from raftcore.core.errors import NotAccepted, OutcomeUnknown
 from raftcore.core.types import ShardId
-from tests.raftcore.host.led_host import call_leader, leads, names, until
+from tests.raftcore.host.led_host import call_leader, is_leader, names, until
 from tests.raftcore.host.parent_shard import CHILD, Parent, cluster, create, hand_over, total
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -54,9 +54,9 @@ async def test_every_host_can_propose_to_and_query_every_shard(
         with pytest.raises(NotAccepted, match="unknown shard 'total' .known shards: totals"):
             await buses[0].propose("total", b"2", 20)
         # Each bus tries the last known leader first. Change the leader while the proposals are in flight.
-        asked = asyncio.gather(*(bus.propose(CHILD, b"1", 20) for bus in buses))
-        await hand_over(hosts, hosts[0] if leads(hosts[1], CHILD) else hosts[1], CHILD)
-        assert len(await asked) == 3
+        proposals = asyncio.gather(*(bus.propose(CHILD, b"1", 20) for bus in buses))
+        await hand_over(hosts, hosts[0] if is_leader(hosts[1], CHILD) else hosts[1], CHILD)
+        assert len(await proposals) == 3
         # If the deadline passes while another host is being asked, the bus cannot know the outcome.
         with pytest.raises((NotAccepted, OutcomeUnknown), match="timed out"):
             await buses[0].propose(ShardId(9), b"1", 0.3)

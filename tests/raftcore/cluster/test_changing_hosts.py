@@ -16,7 +16,7 @@ from raftcore.host.host import Host
 from raftcore.kv._pb import kv_pb2 as pb
 from raftcore.kv.shard import KvShard
 from raftcore.sim.linearizability import CallKind, Operation, check
-from tests.raftcore.host.led_host import FIRST, call_leader, leads, names, until
+from tests.raftcore.host.led_host import FIRST, call_leader, is_leader, names, until
 from tests.raftcore.host.parent_shard import CHILD, create_reconciler, host_at, join
 from z4sql.testing.ports import free_address
 
@@ -26,8 +26,8 @@ KEYS = 8
 class Replaced:
     """A cluster whose hosts can be added and removed, with clients that call a random current host."""
 
-    def __init__(self, place: Path) -> None:
-        self.place = place
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.hosts: list[Host] = []
         self.shards: dict[Host, Reconciler] = {}
         self.stores: dict[Host, KvShard] = {}
@@ -38,9 +38,11 @@ class Replaced:
 
     async def add(self, name: str) -> Host:
         def keys(shard: ShardId, node: int) -> object:
-            return first(shard, node) if shard == FIRST else KvShard.machine(self.place / name, shard, node)
+            return (
+                first(shard, node) if shard == FIRST else KvShard.machine(self.directory / name, shard, node)
+            )
 
-        host = host_at(self.place, name, free_address())
+        host = host_at(self.directory, name, free_address())
         first, host._replicas._machine_factory = host._replicas._machine_factory, keys
         self.stores[host], self.buses[host] = KvShard(host, CHILD), Bus(host)
         self.shards[host] = create_reconciler(host)
@@ -48,7 +50,7 @@ class Replaced:
         if self.hosts:
             await join(self.hosts, host)
         else:
-            await until(lambda: leads(host, FIRST))
+            await until(lambda: is_leader(host, FIRST))
         self.hosts.append(host)
         self.reconciling.append(asyncio.create_task(self.shards[host].run()))
         await until(lambda: self.votes(host))
@@ -101,8 +103,8 @@ async def test_keys_stay_linearizable_while_all_hosts_of_their_shard_are_replace
         for number, host in enumerate(former):
             await cluster.add(f"new{number}")
             await cluster.remove(host)
-        begun = len(cluster.operations)
-        await until(lambda: len(cluster.operations) > begun + 40)
+        started = len(cluster.operations)
+        await until(lambda: len(cluster.operations) > started + 40)
         cluster.is_over = True
         await asyncio.gather(*clients)
         assert {host.config.name for host in cluster.hosts} == {"new0", "new1", "new2"}

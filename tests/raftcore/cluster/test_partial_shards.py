@@ -21,8 +21,8 @@ SHARD = ShardId(4)
 
 
 def members(**ids: int) -> Membership:
-    all_of_them = tuple(Member(NodeId(id), name, f"{name}:1") for name, id in ids.items())
-    return Membership(frozenset(member.id for member in all_of_them), members=all_of_them)
+    all_items = tuple(Member(NodeId(id), name, f"{name}:1") for name, id in ids.items())
+    return Membership(frozenset(member.id for member in all_items), members=all_items)
 
 
 FIRST = members(a=1, b=2, c=3, d=4)
@@ -51,8 +51,8 @@ def test_gathered_uses_the_newest_leader_and_finds_stray_and_lost_replicas() -> 
     assert found.leaders == {SHARD: "b"}
     assert found.strays == {SHARD: {"a": NodeId(1)}}, "d was added behind what b knows"
     assert found.lost == {SHARD: {"d"}}, "c is about to create its replica"
-    away = merge_reports(reports, [CREATED], (), members(a=1, b=2, c=30, d=4))
-    assert away.lost == {SHARD: {"c", "d"}}, "c came back as another host, and was never to create one"
+    absent = merge_reports(reports, [CREATED], (), members(a=1, b=2, c=30, d=4))
+    assert absent.lost == {SHARD: {"c", "d"}}, "c came back as another host, and was never to create one"
     unsettled = {**reports, "b": HostReplicas({}, led(5, 20, members(b=2), committed=False))}
     assert merge_reports(unsettled, [CREATED], (), FIRST).strays == {SHARD: {}}
 
@@ -67,13 +67,13 @@ async def test_step_is_rejected_when_the_membership_has_changed_since_planning(t
     async with cluster(tmp_path, 3) as hosts:
         remote = {host: RemoteHosts(host) for host in hosts}
         leader = await create(hosts)
-        asking, other = (host for host in hosts if host is not leader)
+        requester, other = (host for host in hosts if host is not leader)
         status = leader.status(CHILD)
         members = {member.name: member for member in status.membership.members}
         step = RemoveReplica(CHILD, other.config.name)
         at = members[leader.config.name]
         with pytest.raises(PeerRejected, match="changed after the step was planned"):
-            await remote[asking].execute(step, at, status.membership_index - 1)
-        await remote[asking].execute(step, at, status.membership_index)
+            await remote[requester].execute(step, at, status.membership_index - 1)
+        await remote[requester].execute(step, at, status.membership_index)
         with pytest.raises(PeerRejected, match=f"{other.config.name} is not the leader"):
-            await remote[asking].execute(step, members[other.config.name], status.membership_index)
+            await remote[requester].execute(step, members[other.config.name], status.membership_index)

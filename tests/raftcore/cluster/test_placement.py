@@ -89,7 +89,7 @@ class Cluster:
     def names(self) -> list[str]:
         return [member.name for member in self.observed.first.members]
 
-    def look(self) -> None:
+    def observe(self) -> None:
         """Update the planner's input with the hosts that are reachable and the time of their last contact."""
         present = [name for name in self.names if name not in self.down]
         last_contact_us = {name: self.down.get(name, self.now) for name in self.names}
@@ -106,7 +106,7 @@ class Cluster:
     def settle(self) -> None:
         """Plan and apply placement changes until no more are needed. Each must preserve fault tolerance."""
         for _ in range(MAX_STEPS):
-            self.look()
+            self.observe()
             step = next_step(self.desired, self.observed, self.now)
             if step is None:
                 return
@@ -204,7 +204,7 @@ class Cluster:
         self.down.pop(name, None)
 
     def drain(self, name: str) -> None:
-        self.look()
+        self.observe()
         if has_other_leader_candidate(self.desired, self.observed, self.now, name):
             self._change_host(name, is_draining=True)
 
@@ -212,7 +212,7 @@ class Cluster:
         self._change_host(name, is_draining=False)
 
     def become_a_reader(self, name: str) -> None:
-        self.look()
+        self.observe()
         if has_other_leader_candidate(self.desired, self.observed, self.now, name):
             self._change_host(name, tags=frozenset({"reader"}))
 
@@ -367,7 +367,7 @@ def move_copies_for_the_least_gain(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(
-    ("plant", "what"),
+    ("plant", "description"),
     [
         (take_a_vote_before_another_host_has_one, "makes fewer failures bearable"),
         (remove_a_copy_before_another_host_has_one, "makes fewer failures bearable"),
@@ -376,12 +376,12 @@ def move_copies_for_the_least_gain(patch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_planted_placement_bug_is_detected(
-    plant: Callable[[pytest.MonkeyPatch], None], what: str, monkeypatch: pytest.MonkeyPatch
+    plant: Callable[[pytest.MonkeyPatch], None], description: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     history = [(Cluster.set_voter_count, "d"), (Cluster.set_replica_count, "d"), (Cluster.drain, "b")]
     live(history)
     plant(monkeypatch)
-    with pytest.raises(AssertionError, match=what):
+    with pytest.raises(AssertionError, match=description):
         live(history)
 
 
@@ -444,7 +444,7 @@ def test_departing_host_is_replaced_from_the_same_zone(
 def test_failed_step_does_not_block_other_steps() -> None:
     cluster = Cluster("abc", "de", voters=3)
     cluster.drain("a")
-    cluster.look()
+    cluster.observe()
     first = next_step(cluster.desired, cluster.observed, cluster.now)
     assert first == PromoteReplica(FIRST, "d")
     observed = replace(cluster.observed, failed={first})
@@ -536,8 +536,8 @@ def test_plan_reports_replicas_that_wait_for_an_unreachable_host() -> None:
         cluster.fail(host)
         want(host)
     cluster.settle()
-    told = tuple(f"{host} will receive a replica of sessions when it becomes reachable" for host in "de")
-    assert plan(cluster.desired, cluster.observed, cluster.now).obstacles == told
+    reported = tuple(f"{host} will receive a replica of sessions when it becomes reachable" for host in "de")
+    assert plan(cluster.desired, cluster.observed, cluster.now).obstacles == reported
 
 
 def test_plan_reports_when_there_are_fewer_voters_than_desired() -> None:

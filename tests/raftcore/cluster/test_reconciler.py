@@ -24,7 +24,7 @@ from raftcore.core.errors import MembershipError
 from raftcore.core.types import ShardId
 from raftcore.host.host import Host
 from raftcore.transport.faults import LinkFault
-from tests.raftcore.host.led_host import FIRST, call_leader, leads, names, until
+from tests.raftcore.host.led_host import FIRST, call_leader, is_leader, names, until
 from tests.raftcore.host.parent_shard import (
     CHILD,
     Policy,
@@ -72,8 +72,8 @@ async def leader_of(hosts: Sequence[Host]) -> Host:
 
     On a busy machine, the host may lose its leadership again at any time.
     """
-    await until(lambda: any(leads(host, FIRST) and leads(host, CHILD) for host in hosts))
-    return next(host for host in hosts if leads(host, FIRST) and leads(host, CHILD))
+    await until(lambda: any(is_leader(host, FIRST) and is_leader(host, CHILD) for host in hosts))
+    return next(host for host in hosts if is_leader(host, FIRST) and is_leader(host, CHILD))
 
 
 async def let_go(name: str, hosts: Sequence[Host], shards: Mapping[Host, Reconciler]) -> None:
@@ -114,17 +114,17 @@ async def test_removal_changes_no_shard_when_any_shard_would_lose_quorum(tmp_pat
         await until(lambda: all(host.status(CHILD) is not None for host in hosts))
         leader = await leader_of(hosts)
         gone, other = (host for host in hosts if host is not leader)
-        away, wanted = gone.config.name, other.config.name
+        absent, wanted = gone.config.name, other.config.name
         await gone.stop()
-        there = [leader, other]
+        live_hosts = [leader, other]
         # The stopped host responded a moment ago, but must not be counted as reachable.
-        reason = f"{wanted}: the cluster would lose quorum because {away} is unreachable"
+        reason = f"{wanted}: the cluster would lose quorum because {absent} is unreachable"
         with pytest.raises(MembershipError, match=reason):
-            await call_leader(there, lambda leader: shards[leader].remove_member(wanted, 10))
+            await call_leader(live_hosts, lambda leader: shards[leader].remove_member(wanted, 10))
         for shard in (FIRST, CHILD):
             assert voters(leader, shard) == {"peer1", "peer2", "peer3"}
-            await add_up_to(1, there, shard)
-        await let_go(away, there, shards)
+            await add_up_to(1, live_hosts, shard)
+        await let_go(absent, live_hosts, shards)
 
 
 async def test_leader_of_the_first_shard_also_leads_the_others(tmp_path: Path) -> None:
@@ -142,9 +142,9 @@ async def lead_all(hosts: Sequence[Host], heir: Host) -> None:
     Only the leadership of the first shard is transferred here, repeatedly if necessary. The reconciler moves
     the other.
     """
-    while not leads(heir, CHILD):
+    while not is_leader(heir, CHILD):
         await hand_over(hosts, heir)
-        await until(lambda: leads(heir, CHILD) or not leads(heir, FIRST))
+        await until(lambda: is_leader(heir, CHILD) or not is_leader(heir, FIRST))
 
 
 async def test_first_shard_leader_joins_and_leads_a_shard_it_has_no_replica_of(tmp_path: Path) -> None:
@@ -217,7 +217,7 @@ async def test_leader_obtains_a_replica_whose_invitation_was_lost(
                 is_done=lambda host: "peer3" in names(host, CHILD),
             )
         await call_leader(
-            hosts, lambda host: host.transfer_leadership("peer3", 30), is_done=lambda _: leads(wiped)
+            hosts, lambda host: host.transfer_leadership("peer3", 30), is_done=lambda _: is_leader(wiped)
         )
         async with reconciling(hosts):
             await until(lambda: "peer3" in voters(wiped, CHILD))
@@ -251,20 +251,20 @@ async def test_voters_and_leadership_follow_the_desired_state(tmp_path: Path) ->
 
     def vote(*numbers: int) -> bool:
         wanted = {f"peer{number}" for number in numbers}
-        leaders = [host for host in hosts if leads(host, FIRST) and leads(host, CHILD)]
+        leaders = [host for host in hosts if is_leader(host, FIRST) and is_leader(host, CHILD)]
         return any(voters(host, FIRST) == voters(host, CHILD) == wanted for host in leaders)
 
     async with cluster(tmp_path, 4) as hosts, reconciling(hosts, lambda: desired):
         await until(lambda: vote(1, 2, 3))
         desired = replace(desired, hosts={**desired.hosts, "peer1": DesiredHost(is_draining=True)})
-        await until(lambda: vote(2, 3, 4) and not leads(hosts[0], CHILD))
+        await until(lambda: vote(2, 3, 4) and not is_leader(hosts[0], CHILD))
         await total(hosts[0], CHILD)
         desired = replace(
             desired, hosts={**desired.hosts, "peer1": DesiredHost()}, replace_after_us=1_000_000
         )
-        silent = next(number for number in (2, 3, 4) if not leads(hosts[number - 1], FIRST))
-        await hosts[silent - 1].stop()
-        await until(lambda: vote(1, *{2, 3, 4} - {silent}))
+        unresponsive = next(number for number in (2, 3, 4) if not is_leader(hosts[number - 1], FIRST))
+        await hosts[unresponsive - 1].stop()
+        await until(lambda: vote(1, *{2, 3, 4} - {unresponsive}))
 
 
 @pytest.mark.long
@@ -281,7 +281,7 @@ async def test_partially_replicated_shard_follows_host_changes_and_keeps_its_dat
 
     stopped: list[Host] = []
 
-    def there() -> list[Host]:
+    def live_hosts() -> list[Host]:
         return [host for host in hosts if host not in stopped]
 
     def want(shard: DesiredShard, **hosts: DesiredHost) -> None:
@@ -294,43 +294,45 @@ async def test_partially_replicated_shard_follows_host_changes_and_keeps_its_dat
         The hosts in ``voting`` must be its voters, the hosts in ``listening`` must also have replicas, and no
         other host may have one.
         """
-        led = [host for host in there() if leads(host, sessions)]
-        having = {host.config.name for host in there() if host.status(sessions) is not None}
+        led = [host for host in live_hosts() if is_leader(host, sessions)]
+        having = {host.config.name for host in live_hosts() if host.status(sessions) is not None}
         return len(led) == 1 and voters(led[0], sessions) == voting and having == voting | listening
 
     async with cluster(tmp_path, 4) as hosts, reconciling(hosts, lambda: desired) as shards:
         buses = {host: Bus(host) for host in hosts}
-        everybody = {host.config.name for host in hosts}
-        await until(lambda: any(placed({*pair}) for pair in combinations(everybody, 2)))
+        all_members = {host.config.name for host in hosts}
+        await until(lambda: any(placed({*pair}) for pair in combinations(all_members, 2)))
         for number, bus in enumerate(buses.values(), 1):
             assert await bus.propose(sessions, b"1", 20) == b"%d" % number
         emptied, other = sorted(host.config.name for host in hosts if host.status(sessions) is not None)
-        reader, heir = sorted(everybody - {emptied, other})
+        reader, heir = sorted(all_members - {emptied, other})
         want(replace(wanted, readers=frozenset({reader})), **{emptied: DesiredHost(is_draining=True)})
         await until(lambda: placed({other, heir}, {reader}))
         want(replace(wanted, replica_count=3), **{emptied: DesiredHost()})
-        await until(lambda: any(placed(everybody - {one}) for one in everybody))
-        gone = next(host for host in hosts if not leads(host, FIRST) and host.status(sessions) is not None)
+        await until(lambda: any(placed(all_members - {one}) for one in all_members))
+        gone = next(
+            host for host in hosts if not is_leader(host, FIRST) and host.status(sessions) is not None
+        )
         desired = replace(desired, replace_after_us=1_000_000)
         stopped.append(gone)
         await gone.stop()
-        left = everybody - {gone.config.name}
+        left = all_members - {gone.config.name}
         await until(lambda: placed(left))
         desired = replace(desired, replace_after_us=600_000_000)
         want(replace(wanted, replica_count=1))
         await until(lambda: any(placed({name}) for name in left))
-        place = next(host for host in there() if leads(host, sessions))
-        if leads(place, FIRST):
-            await hand_over(there(), next(host for host in there() if host is not place))
-        await let_go(place.config.name, there(), shards)
-        await until(lambda: any(placed({name}) for name in left - {place.config.name}))
-        other = next(host for host in there() if host is not place)
+        location = next(host for host in live_hosts() if is_leader(host, sessions))
+        if is_leader(location, FIRST):
+            await hand_over(live_hosts(), next(host for host in live_hosts() if host is not location))
+        await let_go(location.config.name, live_hosts(), shards)
+        await until(lambda: any(placed({name}) for name in left - {location.config.name}))
+        other = next(host for host in live_hosts() if host is not location)
         assert await buses[other].propose(sessions, b"1", 20) == b"5"
         want(DesiredShard("sessions", is_deleted=True))
-        await until(lambda: all(host.status(sessions) is None for host in there()))
+        await until(lambda: all(host.status(sessions) is None for host in live_hosts()))
         # The files are deleted shortly afterward. A removed host may retain them until it is added again.
-        away = {gone.config.name, place.config.name}
-        await until(lambda: {each.parent.name for each in tmp_path.glob("*/state-4-*")} <= away)
+        absent = {gone.config.name, location.config.name}
+        await until(lambda: {each.parent.name for each in tmp_path.glob("*/state-4-*")} <= absent)
 
 
 @pytest.mark.long
@@ -346,7 +348,7 @@ async def test_new_leader_does_not_remove_a_host_that_a_leaderless_shard_needs(t
     recorded: Mapping[ShardId, ShardPlacement] = {}
 
     def having() -> set[str]:
-        return next((voters(host, sessions) for host in hosts if leads(host, sessions)), set())
+        return next((voters(host, sessions) for host in hosts if is_leader(host, sessions)), set())
 
     async with cluster(tmp_path, 4) as hosts, reconciling(hosts, lambda: desired, lambda: recorded) as shards:
         await until(lambda: len(having()) == 2)
@@ -354,14 +356,14 @@ async def test_new_leader_does_not_remove_a_host_that_a_leaderless_shard_needs(t
         emptied = sorted(founders)[1]
         desired = replace(desired, hosts={**calm, emptied: DesiredHost(is_draining=True)})
         await until(lambda: len(having()) == 2 and emptied not in having())
-        (heir,), (silent,) = having() - founders, having() & founders
+        (heir,), (unresponsive,) = having() - founders, having() & founders
         desired = replace(desired, hosts=calm)
-        last = next(host for host in hosts if host.config.name == silent)
+        last = next(host for host in hosts if host.config.name == unresponsive)
         others = [host for host in hosts if host is not last]
-        place = ShardPlacement(silent, tuple(sorted((heir, silent))))
-        recorded = {sessions: place}
+        location = ShardPlacement(unresponsive, tuple(sorted((heir, unresponsive))))
+        recorded = {sessions: location}
         # Wait until former leaders have discarded the placement that they observed.
-        while shards[last].placements().get(sessions) != place or any(
+        while shards[last].placements().get(sessions) != location or any(
             shards[host].placements() for host in others
         ):
             await hand_over(hosts, last)

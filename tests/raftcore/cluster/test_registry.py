@@ -45,10 +45,10 @@ async def test_registry_stores_desired_state_and_drops_non_members_and_restored_
         )
         wanted = DesiredShard("sessions", 2, "rack", frozenset({"ssd"}), frozenset({name}), frozenset({"b"}))
         sessions = await registry.create_shard(wanted, 5, shard=ShardId(7))
-        place = ShardPlacement(name, (name,), ("b",))
-        await registry.update_records(own, {sessions: place, ShardId(9): place})
+        placement = ShardPlacement(name, (name,), ("b",))
+        await registry.update_records(own, {sessions: placement, ShardId(9): placement})
         assert (registry.shards(), registry.shard("sessions")) == ({sessions: wanted}, sessions)
-        assert registry.placements() == {sessions: place}
+        assert registry.placements() == {sessions: placement}
         with pytest.raises(NotAccepted, match="created concurrently"):
             await registry.create_shard(wanted, 5, shard=ShardId(8))
         await registry.update_shard(sessions, wanted, replace(wanted, replica_count=3), 5)

@@ -261,13 +261,13 @@ class Cluster:
                 message = self.network.popleft()
                 inboxes.setdefault(message.dst, []).append(message)
             for id, node in self.nodes.items():
-                busy |= self.turn(node, inboxes.get(id, []))
+                busy |= self.run_iteration(node, inboxes.get(id, []))
             if not busy and not self.network:
                 self.check()
                 return
         raise AssertionError("the cluster does not settle")
 
-    def turn(self, node: Node, inbox: Iterable[Message] = ()) -> bool:
+    def run_iteration(self, node: Node, inbox: Iterable[Message] = ()) -> bool:
         core = node.core
         core.observe(Instant(self.now))
         for message in inbox:
@@ -276,10 +276,10 @@ class Cluster:
         ready = core.ready()
         if ready is None:
             return False
-        self.carry_out(node, ready)
+        self.process_ready(node, ready)
         return True
 
-    def carry_out(self, node: Node, ready: Ready) -> None:
+    def process_ready(self, node: Node, ready: Ready) -> None:
         """Perform the writes, sends and other actions that ``ready`` requests, in the order of a real
         host.
         """
@@ -303,8 +303,8 @@ class Cluster:
     def note(self, node: Node, text: str) -> None:
         """Do nothing. Subclasses override this hook to record node actions other than sends and writes."""
 
-    def sync(self, node: Node, writes_max: int = 1_000) -> None:
-        for _ in range(min(writes_max, len(node.unsynced))):
+    def sync(self, node: Node, max_writes: int = 1_000) -> None:
+        for _ in range(min(max_writes, len(node.unsynced))):
             token, messages = node.unsynced.popleft()
             node.store.sync_to(node.store.synced_count + 1)
             node.core.persisted(token)

@@ -59,20 +59,20 @@ class World(Cluster):
         random = self.random
         self.now += random.choice([1, 20, 60])
         inboxes: dict[int, list[Message]] = {}
-        kept = []
+        retained = []
         for message in self.in_flight:
             if random.random() < self.late:
-                kept.append(message)
+                retained.append(message)
             elif (message.src, message.dst) not in self.cuts:
                 inboxes.setdefault(message.dst, []).append(message)
-        self.in_flight = kept
+        self.in_flight = retained
         for id in list(self.nodes):
             inbox = inboxes.get(id, [])
             if self.late:
                 random.shuffle(inbox)
             self.act(self.nodes[id])
             node = self.nodes[id]
-            self.turn(node, inbox)
+            self.run_iteration(node, inbox)
             self.see(node)
             if random.random() < 0.3:
                 node.is_slow = random.random() < 0.5
@@ -123,9 +123,9 @@ class World(Cluster):
             if self.proposed.get(EntryId(entry.term, entry.index)) is not None:
                 self.acknowledged[index] = entry.data
         for id in list(node.reads):
-            asked = self.reads.pop((node.core.state.node, id), None)
+            request = self.reads.pop((node.core.state.node, id), None)
             index = node.reads.pop(id)
-            assert asked is None or index >= asked, "a read misses a write acknowledged before it"
+            assert request is None or index >= request, "a read misses a write acknowledged before it"
 
     def converge(self) -> None:
         self.loss = self.late = self.crashes = self.changes = self.compactions = 0.0
@@ -162,7 +162,7 @@ class World(Cluster):
         self.in_flight = []
         for id, node in list(self.nodes.items()):
             node.is_slow = False
-            self.turn(node, inboxes.get(id, []))
+            self.run_iteration(node, inboxes.get(id, []))
             self.sync(node)
         self.check()
 

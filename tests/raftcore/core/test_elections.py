@@ -83,8 +83,8 @@ def test_single_voter_becomes_leader_only_when_its_vote_is_durable() -> None:
 def test_vote_requests_wait_until_term_and_vote_are_durable() -> None:
     core = voter_of(1, 1, 2, 3)
     time_out(core)
-    asked = drain(core).messages
-    assert [(type(m), m.dst, m.term) for m in asked] == [(PreVote, 2, 2), (PreVote, 3, 2)]
+    requests = drain(core).messages
+    assert [(type(m), m.dst, m.term) for m in requests] == [(PreVote, 2, 2), (PreVote, 3, 2)]
     assert core.state.term == 1
     core.step(PreVoteReply(1, 2, 1, 2, True))
     ready = core.ready()
@@ -165,11 +165,11 @@ def test_granting_a_pre_vote_changes_no_state() -> None:
 def test_pre_vote_rejection_advances_the_candidate_term() -> None:
     voter = voter_of(2, 1, 2, 3, term=9)
     voter.step(PreVote(1, 1, 2, 2, 1, 1))
-    (refusal,) = drain(voter).messages
-    assert refusal == PreVoteReply(1, 2, 1, 9, False)
+    (rejection,) = drain(voter).messages
+    assert rejection == PreVoteReply(1, 2, 1, 9, False)
     candidate = voter_of(1, 1, 2, 3)
     time_out(candidate)
-    candidate.step(refusal)
+    candidate.step(rejection)
     assert (candidate.state.role, candidate.state.term) == (Role.FOLLOWER, 9)
 
 
@@ -261,10 +261,10 @@ def test_leader_steps_down_when_only_a_learner_responds() -> None:
 def test_stale_leader_steps_down_when_it_receives_a_higher_term() -> None:
     stuck = voter_of(3, 1, 2, 3, term=7)
     stuck.step(Heartbeat(1, 1, 3, 2, 0, 0))
-    (answer,) = drain(stuck).messages
+    (response,) = drain(stuck).messages
     leader = voter_of(1, 1, 2, 3)
     lead(leader, 2)
-    leader.step(answer)
+    leader.step(response)
     assert (leader.state.role, leader.state.term) == (Role.FOLLOWER, 7)
 
 
@@ -363,9 +363,9 @@ def test_removed_replica_stops_campaigning_when_notified_of_its_removal() -> Non
     removed = voter_of(1, 1, 2, 3)
     time_out(removed)
     voter.step(next(m for m in drain(removed).messages if m.dst == 2))
-    (answer,) = drain(voter).messages
-    assert answer == NotMember(1, 2, 1, 1, 2)
-    removed.step(answer)
+    (response,) = drain(voter).messages
+    assert response == NotMember(1, 2, 1, 1, 2)
+    removed.step(response)
     assert removed.state.role is Role.FOLLOWER and removed.state.is_removed
     time_out(removed)
     assert removed.state.role is Role.FOLLOWER
@@ -382,7 +382,7 @@ def test_uncommitted_membership_change_does_not_block_elections() -> None:
     leader = cluster.elect(1).core
     cluster.is_lost = lambda message: isinstance(message, Append) and message.dst == 3
     leader.change_membership(AddLearner("peer4", "127.0.0.1:1"), leader.state.membership_index)
-    cluster.turn(cluster.nodes[1])
+    cluster.run_iteration(cluster.nodes[1])
     cluster.isolate(1)
     cluster.is_lost = lambda _: False
     cluster.advance(8 * TIMEOUT)

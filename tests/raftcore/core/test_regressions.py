@@ -73,8 +73,8 @@ def test_newer_snapshot_is_offered_when_the_log_is_compacted_during_a_transfer()
     cluster.cut = set()
     for _ in range(30):
         cluster.pass_time(CONFIG.heartbeat_interval_us, 1)
-        asked, cluster.nodes[1].snapshots_wanted = cluster.nodes[1].snapshots_wanted, 0
-        for _ in range(asked):
+        requested, cluster.nodes[1].snapshots_wanted = cluster.nodes[1].snapshots_wanted, 0
+        for _ in range(requested):
             wanted += 1
             cluster[1].snapshot_ready(NodeId(3), old if wanted == 1 else meta("new"))
         follower = cluster.nodes[3]

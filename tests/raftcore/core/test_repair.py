@@ -79,7 +79,7 @@ def test_diverged_follower_stops_and_the_leader_continues(
         cluster.start(recovered_of(node, term=2, commit=1, entries=[FIRST]))
     entries = [FIRST, *entries_of(2, *[2] * own_count)]
     diverged = cluster.start(recovered_of(1, term=2, commit=len(entries), entries=entries))
-    cluster.turn(diverged)
+    cluster.run_iteration(diverged)
     if is_compacted:
         cluster.compact(1, len(entries) + 1)
     del cluster.nodes[1]

@@ -267,7 +267,7 @@ def test_unreachable_peers_are_probed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("leader_terms", "follower_terms", "probes_max"),
+    ("leader_terms", "follower_terms", "max_probes"),
     [
         ((1, 1, 1, 4, 4, 4, 4), (1, 1, 1, 2, 2, 2, 3, 3, 3, 3), 4),
         ((1, 1, 1, 1, 1, 1, 1, 5), (1, 1), 3),
@@ -277,7 +277,7 @@ def test_unreachable_peers_are_probed() -> None:
     ],
 )
 def test_diverged_logs_converge_with_at_most_one_probe_per_term(
-    leader_terms: tuple[int, ...], follower_terms: tuple[int, ...], probes_max: int
+    leader_terms: tuple[int, ...], follower_terms: tuple[int, ...], max_probes: int
 ) -> None:
     """The leader finds where a follower's log diverges with at most one `Append` per conflicting term.
 
@@ -291,13 +291,13 @@ def test_diverged_logs_converge_with_at_most_one_probe_per_term(
         count += 1
         for probe in probes:
             follower.step(probe)
-        for reply in answers(follower):
+        for reply in responses(follower):
             leader.step(reply)
         probes = appends(drain_all(leader), 2)
     for message in probes:
         follower.step(message)
-    assert count <= probes_max
-    for reply in answers(follower):
+    assert count <= max_probes
+    for reply in responses(follower):
         leader.step(reply)
     assert terms_of(follower) == terms_of(leader)
 
@@ -313,7 +313,7 @@ def drain_all(core: RaftCore) -> list[Message]:
     return ready.messages + ready.messages_after_persist
 
 
-def answers(core: RaftCore) -> list[Message]:
+def responses(core: RaftCore) -> list[Message]:
     return drain_all(core)
 
 

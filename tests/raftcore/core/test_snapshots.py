@@ -147,8 +147,8 @@ def test_installing_replica_replies_to_heartbeats_and_ignores_pre_votes() -> Non
     drain(core)
     core.observe(Instant(core.state.now + CONFIG.election_timeout_us // 2))
     heartbeat = Heartbeat(core.state.shard, NodeId(1), core.state.node, core.state.term, Index(99), 7)
-    answer = core.reply_while_installing(heartbeat)
-    assert answer == HeartbeatReply(core.state.shard, core.state.node, NodeId(1), core.state.term, 7)
+    response = core.reply_while_installing(heartbeat)
+    assert response == HeartbeatReply(core.state.shard, core.state.node, NodeId(1), core.state.term, 7)
     for other in (
         replace(heartbeat, src=NodeId(2)),
         replace(heartbeat, term=Term(core.state.term + 1)),

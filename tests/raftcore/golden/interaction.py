@@ -182,23 +182,23 @@ class Interaction(Cluster):
     def _fire(self, node: Node) -> None:
         node.core.observe(Instant(node.now))
         node.core.expire()
-        self._turn(node)
+        self._run_iteration(node)
 
     def _propose(self, plain: list[str], named: dict[str, str]) -> None:
         node = self._node(plain)
         for data in plain[1:]:
             node.core.propose(data.encode())
-        self._turn(node)
+        self._run_iteration(node)
 
     def _read(self, plain: list[str], named: dict[str, str]) -> None:
         node = self._node(plain)
         self._lines.append(f"read {node.core.read() & 0xFFFF}")
-        self._turn(node)
+        self._run_iteration(node)
 
     def _transfer(self, plain: list[str], named: dict[str, str]) -> None:
         node = self._node(plain)
         node.core.transfer_leadership(NodeId(int(named["to"])))
-        self._turn(node)
+        self._run_iteration(node)
 
     def _change_membership(self, plain: list[str], named: dict[str, str]) -> None:
         node = self._node(plain)
@@ -213,7 +213,7 @@ class Interaction(Cluster):
             change = Remove(NodeId(int(named["remove"])))
         based_on = Index(int(named.get("based-on", node.core.state.membership_index)))
         node.core.change_membership(change, based_on)
-        self._turn(node)
+        self._run_iteration(node)
 
     # Messages
 
@@ -230,7 +230,7 @@ class Interaction(Cluster):
         self._lines += [message_text(message) for message in self.network] or ["none"]
 
     def _ready(self, plain: list[str], named: dict[str, str]) -> None:
-        self._turn(self._node(plain))
+        self._run_iteration(self._node(plain))
 
     def _stabilize(self, plain: list[str], named: dict[str, str]) -> None:
         ids = [int(id) for id in plain] or [id for id, node in self.nodes.items() if node.is_up]
@@ -241,7 +241,7 @@ class Interaction(Cluster):
                 if inbox:
                     self.network = deque(message for message in self.network if message not in inbox)
                     self._deliver(id, inbox)
-                busy |= bool(inbox) or self._turn(self.nodes[id])
+                busy |= bool(inbox) or self._run_iteration(self.nodes[id])
             if not busy:
                 return
         raise AssertionError("the nodes do not settle")
@@ -264,17 +264,17 @@ class Interaction(Cluster):
         for message in messages:
             self._lines.append(message_text(message))
             node.core.step(message)
-        self._turn(node)
+        self._run_iteration(node)
 
     # Processing a node's output
 
-    def _turn(self, node: Node) -> bool:
+    def _run_iteration(self, node: Node) -> bool:
         """Process all pending output of the node's Raft core, and return True if there was any."""
         busy = False
         while node.is_up and (ready := node.core.ready()) is not None:
             busy = True
             self._lines += [f"  {node.core.state.node}: {line}" for line in ready_lines(ready)]
-            self.carry_out(node, ready)
+            self.process_ready(node, ready)
         return busy
 
     # Disks, crashes
@@ -285,7 +285,7 @@ class Interaction(Cluster):
     def _sync(self, plain: list[str], named: dict[str, str]) -> None:
         node = self._node(plain)
         self.sync(node, int(named.get("writes", 1_000)))
-        self._turn(node)
+        self._run_iteration(node)
 
     def _compact(self, plain: list[str], named: dict[str, str]) -> None:
         self.compact(int(plain[0]), int(named["first"]))
@@ -297,7 +297,7 @@ class Interaction(Cluster):
         node.unsynced.clear()
 
     def _restart(self, plain: list[str], named: dict[str, str]) -> None:
-        self._turn(self.restart(int(plain[0])))
+        self._run_iteration(self.restart(int(plain[0])))
 
     # Inspection
 

@@ -13,8 +13,8 @@ from tests.raftcore.host.peers import Peer
 @pytest.fixture
 async def peers(tmp_path: Path) -> AsyncIterator[list[Peer]]:
     """Yield three host processes that have not been started, and kill them after the test."""
-    made = [Peer(f"peer{number}", tmp_path / f"peer{number}") for number in (1, 2, 3)]
-    yield made
-    for peer in made:
+    created = [Peer(f"peer{number}", tmp_path / f"peer{number}") for number in (1, 2, 3)]
+    yield created
+    for peer in created:
         if hasattr(peer, "process"):
             await peer.kill()

@@ -32,12 +32,12 @@ class DictMachine:
         results = []
         for entry in entries:
             assert entry.index == self.applied + 1, (entry.index, self.applied)
-            answers = []
+            responses = []
             if entry.kind == EntryKind.COMMANDS:
-                answers = [
+                responses = [
                     json.dumps(self._do(*json.loads(bytes(c)))).encode() for c in decode_group(entry.data)
                 ]
-            results.append(answers)
+            results.append(responses)
             self.applied = entry.index
         return results
 

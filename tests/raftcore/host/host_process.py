@@ -188,10 +188,10 @@ async def main() -> None:
     while line := await reader.readline():
         method, *arguments = json.loads(line)
         try:
-            answer = {"ok": await driver.call(method, *arguments)}
+            response = {"ok": await driver.call(method, *arguments)}
         except RaftError as error:
-            answer = {"error": type(error).__name__, "text": str(error)}
-        print(json.dumps(answer), flush=True)
+            response = {"error": type(error).__name__, "text": str(error)}
+        print(json.dumps(response), flush=True)
         if method == "stop":
             return
 

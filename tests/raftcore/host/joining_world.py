@@ -26,9 +26,9 @@ from raftcore.host.config import DefaultPolicy, HostConfig
 from raftcore.host.joining import Joining
 from raftcore.transport.base import HostInfo, JoinRequest, MembershipClaim, PeerRejected, Unreachable
 
-TROUBLE_S = 25.0
+FAULT_PERIOD_S = 25.0
 CALM_S = 60.0
-_TOLD_MAX = 60
+_MAX_REPORTED_EVENTS = 60
 LIST_KINDS = ("all", "all", "all", "one", "some", "others")
 """The ways to assign join lists (the addresses that a host contacts at startup) to the hosts.
 
@@ -123,8 +123,8 @@ class SimHost:
         leader = self.world.leader(cluster)
         if leader is not None:
             self.view = cluster.membership()
-        leads = leader.replica[1] if leader is not None else NO_NODE
-        return SimpleNamespace(node=node, leader=leads, membership=self.view or Membership(frozenset()))
+        leader_node = leader.replica[1] if leader is not None else NO_NODE
+        return SimpleNamespace(node=node, leader=leader_node, membership=self.view or Membership(frozenset()))
 
     def info(self) -> HostInfo:
         leader = self.world.leader(self.replica[0]) if self.replica else None
@@ -296,13 +296,15 @@ class World:
         return next((host for host in self.hosts if host.runs and host.replica == (cluster, node)), None)
 
     def leader(self, cluster: Cluster) -> SimHost | None:
-        there = [host for node in sorted(cluster.voters) if (host := self.holder(cluster, node)) is not None]
-        return there[0] if 2 * len(there) > len(cluster.voters) else None
+        present = [
+            host for node in sorted(cluster.voters) if (host := self.holder(cluster, node)) is not None
+        ]
+        return present[0] if 2 * len(present) > len(cluster.voters) else None
 
     def can_lead(self, cluster: Cluster) -> bool:
         """Return True if a majority of the voters still have their data, even if they are not running."""
-        kept = [host for host in self.hosts if host.replica and host.replica[0] is cluster]
-        return 2 * sum(host.replica[1] in cluster.voters for host in kept) > len(cluster.voters)
+        retained = [host for host in self.hosts if host.replica and host.replica[0] is cluster]
+        return 2 * sum(host.replica[1] in cluster.voters for host in retained) > len(cluster.voters)
 
     def check(self) -> None:
         if self.has_old_data:
@@ -345,7 +347,7 @@ class World:
             self.bring_old_data()
         for host in self.hosts if rng.random() < 0.5 else ():
             host.start()
-        while loop.time() < TROUBLE_S:
+        while loop.time() < FAULT_PERIOD_S:
             host = rng.choice(self.hosts)
             match rng.random():
                 case chance if chance < self.wipes:
@@ -371,7 +373,7 @@ class World:
         for host in self.hosts:
             host.has_failed = False
         self.note(f"calm: of {sorted(known)} one can lead: {is_able}; one is expected: {expects_one}")
-        while loop.time() < TROUBLE_S + CALM_S:
+        while loop.time() < FAULT_PERIOD_S + CALM_S:
             for host in self.hosts:
                 if not host.has_failed:
                     host.start()
@@ -380,8 +382,8 @@ class World:
             self.check()
             if self.is_whole():
                 break
-        leading = [cluster.id for cluster in self.clusters if self.leader(cluster)]
-        assert len(leading) <= 1, f"two clusters: {leading}"
+        leaders = [cluster.id for cluster in self.clusters if self.leader(cluster)]
+        assert len(leaders) <= 1, f"two clusters: {leaders}"
         assert self.is_whole() or not expects_one, "the hosts did not come together"
         for host in self.hosts:
             host.crash()

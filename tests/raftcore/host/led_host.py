@@ -43,7 +43,7 @@ async def led(host: Host) -> Host:
     return host
 
 
-def leads(host: Host, shard: ShardId = FIRST) -> bool:
+def is_leader(host: Host, shard: ShardId = FIRST) -> bool:
     status = host.status(shard)
     return status is not None and status.role is Role.LEADER
 
@@ -69,7 +69,7 @@ async def call_leader(
     """
     async with asyncio.timeout(60):
         while True:
-            for leader in [host for host in hosts if leads(host, shard)]:
+            for leader in [host for host in hosts if is_leader(host, shard)]:
                 with suppress(NotAccepted, OutcomeUnknown, ReadFailed):
                     await leader.barrier(20, shard)
                     return None if is_done(leader) else await request(leader)

@@ -22,7 +22,7 @@ from raftcore.host.machine import TableMachine
 from raftcore.host.shard_creation import CreatedShard
 from raftcore.host.states import state_directory
 from raftcore.storage.tables import MemoryTable
-from tests.raftcore.host.led_host import FIRST, call_leader, caught_up, config_of, leads, names, until
+from tests.raftcore.host.led_host import FIRST, call_leader, caught_up, config_of, is_leader, names, until
 from z4sql.testing.ports import free_address
 
 CHILD = ShardId(2)
@@ -65,15 +65,19 @@ def create_child(membership: Membership, shard: ShardId = CHILD) -> bytes:
     return b"b" + bytes((shard,)) + encode_membership(membership)
 
 
-def host_at(place: Path, name: str, address: str, join: Sequence[str] = ()) -> Host:
-    config = replace(config_of(place / name), name=name, address=address, listen=address, core=CoreConfig())
+def host_at(directory: Path, name: str, address: str, join: Sequence[str] = ()) -> Host:
+    config = replace(
+        config_of(directory / name), name=name, address=address, listen=address, core=CoreConfig()
+    )
     config = replace(config, join=tuple(join))
-    return Host(config, lambda shard, node: Parent(MemoryTable(state_directory(place / name, shard, node))))
+    return Host(
+        config, lambda shard, node: Parent(MemoryTable(state_directory(directory / name, shard, node)))
+    )
 
 
-def applied(place: Path, shard: ShardId, node: NodeId) -> Index:
+def applied(directory: Path, shard: ShardId, node: NodeId) -> Index:
     """Return the applied index stored in the state directory of a stopped host."""
-    machine = Parent(MemoryTable(state_directory(place, shard, node)))
+    machine = Parent(MemoryTable(state_directory(directory, shard, node)))
     try:
         return machine.open()
     finally:
@@ -84,7 +88,7 @@ async def hand_over(hosts: Sequence[Host], heir: Host, shard: ShardId = FIRST) -
     """Transfer leadership of ``shard`` to ``heir``, retrying until it is the leader."""
     name = heir.config.name
     async with asyncio.timeout(60):
-        while not leads(heir, shard):
+        while not is_leader(heir, shard):
             with suppress(MembershipError):
                 await call_leader(hosts, lambda leader: leader.transfer_leadership(name, 5, shard), shard)
 
@@ -96,8 +100,8 @@ async def create(hosts: Sequence[Host]) -> Host:
         lambda leader: leader.create_shard(create_child),
         is_done=lambda leader: leader.created_shards(),
     )
-    await until(lambda: any(leads(host, CHILD) for host in hosts))
-    return next(host for host in hosts if leads(host, CHILD))
+    await until(lambda: any(is_leader(host, CHILD) for host in hosts))
+    return next(host for host in hosts if is_leader(host, CHILD))
 
 
 async def add_up_to(number: int, hosts: Sequence[Host], shard: ShardId) -> None:
@@ -118,12 +122,12 @@ async def total(host: Host, shard: ShardId) -> bytes | None:
 
 
 @asynccontextmanager
-async def cluster(place: Path, count: int) -> AsyncIterator[list[Host]]:
-    hosts = [host_at(place, f"peer{number}", free_address()) for number in range(1, count + 1)]
+async def cluster(directory: Path, count: int) -> AsyncIterator[list[Host]]:
+    hosts = [host_at(directory, f"peer{number}", free_address()) for number in range(1, count + 1)]
     try:
         for host in hosts:
             await host.start(bootstrap=host is hosts[0])
-        await until(lambda: leads(hosts[0], FIRST))
+        await until(lambda: is_leader(hosts[0], FIRST))
         for host in hosts[1:]:
             await join(hosts, host)
         await hand_over(hosts, hosts[0])

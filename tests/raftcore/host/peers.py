@@ -70,10 +70,10 @@ class Peer:
     async def call(self, method: str, *arguments):
         async with self._lock:
             self.process.stdin.write(json.dumps([method, *arguments]).encode() + b"\n")
-            answer = json.loads(await self._line())
-        if "error" in answer:
-            raise CallFailed(f"{answer['error']}: {answer['text']}")
-        return answer["ok"]
+            response = json.loads(await self._line())
+        if "error" in response:
+            raise CallFailed(f"{response['error']}: {response['text']}")
+        return response["ok"]
 
     async def kill(self) -> None:
         if self.process.returncode is None:

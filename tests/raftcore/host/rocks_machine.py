@@ -41,11 +41,11 @@ class RocksMachine:
         written: dict[bytes, bytes] = {}
         for entry in entries:
             assert entry.index == self.applied + 1, (entry.index, self.applied)
-            answers = []
+            responses = []
             if entry.kind == EntryKind.COMMANDS:
                 for command in decode_group(entry.data):
-                    answers.append(json.dumps(self._do(written, *json.loads(bytes(command)))).encode())
-            results.append(answers)
+                    responses.append(json.dumps(self._do(written, *json.loads(bytes(command)))).encode())
+            results.append(responses)
             self.applied = entry.index
         for key, value in written.items():
             batch.put(key, value)

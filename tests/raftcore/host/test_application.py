@@ -36,8 +36,8 @@ def adding(number: int) -> bytes:
 
 
 async def test_apply_returns_the_command_result(host: Host) -> None:
-    answers = await asyncio.gather(*(host.apply(adding(1), 10) for _ in range(20)))
-    assert sorted(map(json.loads, answers)) == list(range(1, 21))
+    responses = await asyncio.gather(*(host.apply(adding(1), 10) for _ in range(20)))
+    assert sorted(map(json.loads, responses)) == list(range(1, 21))
     with pytest.raises(PayloadTooLarge):
         await host.apply(b"x" * (host.config.limits.max_command_bytes + 1), 10)
 

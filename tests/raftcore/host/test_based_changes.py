@@ -19,7 +19,7 @@ from z4sql.testing.ports import free_address
 @pytest.fixture
 async def hosts(tmp_path: Path) -> AsyncIterator[list[Host]]:
     """Yield three hosts. The first leads a single-host cluster, and the others await an invitation."""
-    made = []
+    created = []
     for number in (1, 2, 3):
         address = free_address()
         directory = tmp_path / f"peer{number}"
@@ -31,14 +31,14 @@ async def hosts(tmp_path: Path) -> AsyncIterator[list[Host]]:
             core=CoreConfig(election_timeout_us=600_000, heartbeat_interval_us=50_000),
             formation_wait_s=0,
         )
-        made.append(Host(config, lambda shard, node, at=directory: DictMachine(at / f"state-{node}")))
-    for host in made:
-        await host.start(bootstrap=host is made[0])
+        created.append(Host(config, lambda shard, node, at=directory: DictMachine(at / f"state-{node}")))
+    for host in created:
+        await host.start(bootstrap=host is created[0])
     async with asyncio.timeout(60):
-        while (status := made[0].status()) is None or status.role is not Role.LEADER:
+        while (status := created[0].status()) is None or status.role is not Role.LEADER:
             await asyncio.sleep(0.01)
-    yield made
-    for host in made:
+    yield created
+    for host in created:
         await host.stop()
 
 

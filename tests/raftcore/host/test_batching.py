@@ -137,7 +137,7 @@ class Batches:
         self.sizes: list[int] = []
         self.batch = OpenBatch(self._propose, Always(86_400.0))
 
-    async def come(self, count: int) -> None:
+    async def arrive(self, count: int) -> None:
         """Add ``count`` commands, one per event loop iteration."""
         for _ in range(count):
             self.gathered += 1
@@ -158,9 +158,9 @@ async def test_batch_closes_immediately_when_all_callers_have_submitted() -> Non
     await asyncio.sleep(0)
     for _ in range(5):
         batches.batch.complete(64)
-        await batches.come(63)
+        await batches.arrive(63)
         assert batches.gathered == 63, "one is still to come"
-        await batches.come(1)
+        await batches.arrive(1)
     assert batches.sizes == [64] * 6
 
 
@@ -171,16 +171,16 @@ async def test_alternating_batches_do_not_fragment() -> None:
         batches.batch.add()
     await asyncio.sleep(0)
     batches.batch.complete(32)
-    await batches.come(32)
+    await batches.arrive(32)
     for _ in range(5):
         batches.batch.complete(32)
-        await batches.come(32)
+        await batches.arrive(32)
     assert batches.sizes == [64] + [32] * 6
     batches.batch.complete(10)
-    await batches.come(10)
+    await batches.arrive(10)
     assert batches.gathered == 10, "the others are under way, and will come too"
     batches.batch.complete(22)
-    await batches.come(22)
+    await batches.arrive(22)
     assert batches.sizes == [64] + [32] * 7
 
 

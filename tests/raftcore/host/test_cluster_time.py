@@ -27,8 +27,10 @@ def test_minority_of_wrong_clocks_is_ignored_when_any_majority_responds(
 ) -> None:
     wrong = (len(errors) - 1) // 2
     clocks = [ClockReading(0, offset_us + (error if at < wrong else 0)) for at, error in enumerate(errors)]
-    there = data.draw(st.permutations(clocks))[: data.draw(st.integers(len(clocks) // 2 + 1, len(clocks)))]
-    assert agree(there, len(clocks) - len(there), offset_us) == ClockCorrection(0, 0)
+    reachable = data.draw(st.permutations(clocks))[
+        : data.draw(st.integers(len(clocks) // 2 + 1, len(clocks)))
+    ]
+    assert agree(reachable, len(clocks) - len(reachable), offset_us) == ClockCorrection(0, 0)
 
 
 @given(st.integers(1, 5), ERRORS, OFFSETS)
@@ -41,7 +43,7 @@ def test_step_of_all_clocks_changes_the_offset_or_counts_as_elapsed_time(
     else:
         assert agree(set_by, 0, offset_us) == ClockCorrection(0, by_us)
     # No host has received the monotonic cluster time, as after a restart of the whole cluster.
-    untold = [answer._replace(is_synchronized=False) for answer in set_by]
+    untold = [response._replace(is_synchronized=False) for response in set_by]
     if by_us > 0:
         assert agree(untold, 0, offset_us) == ClockCorrection(by_us, 0)
 
@@ -59,8 +61,8 @@ def test_host_continues_from_the_cluster_time_it_received() -> None:
     ours.advance_to(8_000_000)
     ours.skewed_clocks = {"b": 77}
     sent_us = ours.monotonic_us()
-    answer = ours.decode_response(theirs.respond(ours.encode_request(send_time=False)), sent_us)
-    assert not theirs.is_synchronized and answer == ClockReading(
+    response = ours.decode_response(theirs.respond(ours.encode_request(send_time=False)), sent_us)
+    assert not theirs.is_synchronized and response == ClockReading(
         -8_000_000, -6_995_000, is_synchronized=False
     )
     theirs.respond(ours.encode_request(send_time=True))
@@ -77,12 +79,12 @@ def test_small_lag_is_corrected_gradually_and_a_pause_makes_time_uncertain() -> 
     assert count.is_uncertain, "nobody told it"
     count.confirm()
     count.slew(5_000)
-    shown = []
+    readings = []
     for _ in range(8):
-        shown.append(count.monotonic_us() - uptime_us[0])
+        readings.append(count.monotonic_us() - uptime_us[0])
         uptime_us[0] += 10_000_000
         wall_us[0] += 10_000_000
-    assert shown == [0, 1_000, 2_000, 3_000, 4_000, 5_000, 5_000, 5_000]
+    assert readings == [0, 1_000, 2_000, 3_000, 4_000, 5_000, 5_000, 5_000]
     assert not count.is_uncertain
     wall_us[0] += 60_000
     assert count.is_uncertain
@@ -104,16 +106,16 @@ async def test_new_leader_does_not_wait_for_the_clock_of_a_dead_host(
 ) -> None:
     members = tuple(Member(NodeId(node), f"peer{node}", "") for node in (1, 2, 3))
     status = SimpleNamespace(node=1, membership=Membership(frozenset({1, 2, 3}), members=members))
-    answer = ClockReading(0, 0)
+    response = ClockReading(0, 0)
 
-    async def ask(member: Member, timeout_s: float, _telling: bool) -> ClockReading | None:
+    async def read_clock(member: Member, timeout_s: float, _is_notifying: bool) -> ClockReading | None:
         if member.name == "peer2":
-            return answer
+            return response
         await asyncio.sleep(timeout_s)
         return None
 
     host = Host(config_of(tmp_path), lambda *_: None)  # type: ignore[arg-type,return-value]  # never asked
     monkeypatch.setattr(host, "status", lambda _shard: status)
-    monkeypatch.setattr(host, "_request_clock", ask)
+    monkeypatch.setattr(host, "_request_clock", read_clock)
     async with asyncio.timeout(60):
-        assert await host.request_clocks(60, send_time=False, urgent=True) == {"peer2": answer}
+        assert await host.request_clocks(60, send_time=False, urgent=True) == {"peer2": response}

@@ -62,8 +62,8 @@ def test_compaction_retains_entries_not_yet_durable_or_needed_by_reachable_peers
     policy = SimpleNamespace(readers=lambda: {f"peer{at}" for at, peer in enumerate(peers) if peer[3]})
     outgoing = SimpleNamespace(log_in_use=lambda shard, excluding: list(offered))
     progress = {
-        NodeId(2 + at): SimpleNamespace(match=match, state=state, contact=NOW - silent_us)
-        for at, (match, state, silent_us, _) in enumerate(peers)
+        NodeId(2 + at): SimpleNamespace(match=match, state=state, contact=NOW - since_contact_us)
+        for at, (match, state, since_contact_us, _) in enumerate(peers)
     }
     members = [SimpleNamespace(id=NodeId(2 + at), name=f"peer{at}") for at in range(len(peers))]
     raft = SimpleNamespace(
@@ -87,8 +87,10 @@ def test_compaction_retains_entries_not_yet_durable_or_needed_by_reachable_peers
         assert first <= max(1, durable - trailing_entries + 1)
     present = [
         match
-        for match, state, silent_us, is_reader in peers
-        if state is not ProgressState.SNAPSHOT and silent_us < 10 * ELECTION_TIMEOUT_US and not is_reader
+        for match, state, since_contact_us, is_reader in peers
+        if state is not ProgressState.SNAPSHOT
+        and since_contact_us < 10 * ELECTION_TIMEOUT_US
+        and not is_reader
     ]
     for match in present:
         if trailing_bytes + max_held_bytes >= (LAST - match) * entry_bytes:

@@ -20,7 +20,7 @@ from tests.raftcore.host.led_host import config_of, led
 from tests.raftcore.host.peers import Peer, assert_same_state, form, propose
 
 
-async def ask(peer: Peer, method: str, request: bytes) -> bytes:
+async def send_request(peer: Peer, method: str, request: bytes) -> bytes:
     async with grpc.aio.insecure_channel(peer.address) as channel:
         call = channel.unary_unary(f"/{SERVICE}/{method}")
         return await call(request, timeout=60)
@@ -31,16 +31,16 @@ async def invite(peer: Peer, node: int) -> None:
 
     An attacker could do the same, because a host reports its cluster ID to any caller.
     """
-    hello = json.loads(await ask(peer, "Hello", b"{}"))
+    hello = json.loads(await send_request(peer, "Hello", b"{}"))
     fields = {"cluster_id": hello["cluster_id"], "shard": 1, "node": node, "name": hello["name"]}
-    await ask(peer, "Join", json.dumps(fields).encode())
+    await send_request(peer, "Join", json.dumps(fields).encode())
 
 
 async def test_members_in_contact_with_each_other_reject_invitations(peers: list[Peer]) -> None:
     await form(peers)
     await propose(peers[0], 0, 300)
     before = [await peer.call("status") for peer in peers]
-    refusals = await asyncio.gather(
+    rejections = await asyncio.gather(
         *(
             invite(peer, node)
             for peer, status in zip(peers, before, strict=True)
@@ -48,13 +48,15 @@ async def test_members_in_contact_with_each_other_reject_invitations(peers: list
         ),
         return_exceptions=True,
     )
-    for refusal in refusals:
-        assert isinstance(refusal, grpc.aio.AioRpcError)
-        assert refusal.code() is grpc.StatusCode.FAILED_PRECONDITION
-        assert re.search("still|invalid replica ID", refusal.details())
+    for rejection in rejections:
+        assert isinstance(rejection, grpc.aio.AioRpcError)
+        assert rejection.code() is grpc.StatusCode.FAILED_PRECONDITION
+        assert re.search("still|invalid replica ID", rejection.details())
     after = [await peer.call("status") for peer in peers]
-    kept = ("node", "role", "term", "leader", "voters")
-    assert [[each[key] for key in kept] for each in after] == [[each[key] for key in kept] for each in before]
+    retained = ("node", "role", "term", "leader", "voters")
+    assert [[each[key] for key in retained] for each in after] == [
+        [each[key] for key in retained] for each in before
+    ]
     await propose(peers[0], 300, 500)
     await assert_same_state(peers)
 

@@ -17,7 +17,7 @@ from raftcore.host.host import Host, HostConfig
 from raftcore.host.replicas import force_new_cluster
 from raftcore.storage.log_store import RocksLogStore
 from tests.raftcore.host.dict_machine import DictMachine
-from tests.raftcore.host.led_host import call_leader, caught_up, leads, names, until
+from tests.raftcore.host.led_host import call_leader, caught_up, is_leader, names, until
 from tests.raftcore.host.parent_shard import Policy
 from z4sql.testing.ports import free_address
 
@@ -48,19 +48,19 @@ class Hosts:
             called: A name to configure instead of the host's usual one.
         """
         for name in names:
-            place = self._directory / name
+            directory = self._directory / name
             config = HostConfig(
                 name=called or name,
                 address=self.addresses[name],
                 listen=self.addresses[name],
-                data_dir=place / "log",
+                data_dir=directory / "log",
                 core=CoreConfig(election_timeout_us=600_000, heartbeat_interval_us=50_000),
                 join=tuple(self.addresses.values() if join is None else join),
                 is_reader=is_reader,
                 secrets=lambda: (secret,),
                 formation_wait_s=0.6,
             )
-            host = Host(config, lambda shard, node, at=place: DictMachine(at / f"state-{shard}-{node}"))
+            host = Host(config, lambda shard, node, at=directory: DictMachine(at / f"state-{shard}-{node}"))
             host.set_policy(Policy(has_enough_voters=has_enough_voters))
             self.running[name] = host
             await host.start()
@@ -73,16 +73,16 @@ class Hosts:
 
     def recover(self, name: str) -> None:
         """Recover a stopped host as a single-member cluster with its existing data."""
-        place = self._directory / name
-        store = RocksLogStore(place / "log")
-        (state,) = place.glob("state-*")
+        directory = self._directory / name
+        store = RocksLogStore(directory / "log")
+        (state,) = directory.glob("state-*")
         force_new_cluster(store, lambda _shard, _node: DictMachine(state).open(), self.addresses[name])
         store.close()
 
     async def until_all_vote(self, *names: str) -> None:
         """Wait until ``names`` (default: all running hosts) are exactly the voters of one cluster."""
         expected = set(names or self.running)
-        there = [self.running[name] for name in expected]
+        present = [self.running[name] for name in expected]
 
         def voters(host: Host) -> set[str]:
             status = host.status()
@@ -90,8 +90,8 @@ class Hosts:
                 return set()
             return {each.name for each in status.membership.members if is_voter(status.membership, each.id)}
 
-        await until(lambda: all(voters(host) == expected for host in there))
-        assert len({host.cluster_id for host in there}) == 1
+        await until(lambda: all(voters(host) == expected for host in present))
+        assert len({host.cluster_id for host in present}) == 1
 
     async def until_at_their_addresses(self) -> None:
         """Wait until the membership on every running host lists the current address of each host."""
@@ -104,10 +104,10 @@ class Hosts:
 
     async def leader(self) -> Host:
         """Wait for a leader and return it. Leadership may change afterward."""
-        await until(lambda: any(map(leads, self.running.values())))
-        return next(filter(leads, self.running.values()))
+        await until(lambda: any(map(is_leader, self.running.values())))
+        return next(filter(is_leader, self.running.values()))
 
-    async def ask(
+    async def call_on_leader(
         self, request: Callable[[Host], Awaitable[T]], is_done: Callable[[Host], object] = lambda _: False
     ) -> T | None:
         """Run ``request`` on the leader among the running hosts. See `call_leader`."""
@@ -115,12 +115,12 @@ class Hosts:
 
     async def add(self, name: str) -> None:
         address = self.addresses[name]
-        await self.ask(
+        await self.call_on_leader(
             lambda leader: leader.add_member(name, address, 20), is_done=lambda leader: name in names(leader)
         )
 
     async def remove(self, name: str) -> None:
-        await self.ask(
+        await self.call_on_leader(
             lambda leader: leader.remove_member(name, 20), is_done=lambda leader: name not in names(leader)
         )
 
@@ -129,9 +129,9 @@ class Hosts:
 async def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Hosts]:
     monkeypatch.setattr("raftcore.host.contacts._POLL_S", 0.1)
     monkeypatch.setattr("raftcore.host.joining._HELLO_TIMEOUT_S", 0.3)
-    made = Hosts(tmp_path, 3)
-    yield made
-    await made.stop(*made.running)
+    created = Hosts(tmp_path, 3)
+    yield created
+    await created.stop(*created.running)
 
 
 async def test_cluster_forms_once_all_hosts_are_up_and_readmits_a_wiped_host(
@@ -144,7 +144,7 @@ async def test_cluster_forms_once_all_hosts_are_up_and_readmits_a_wiped_host(
     await hosts.start("peer1")
     await hosts.until_all_vote()
     cluster_id = hosts.running["peer1"].cluster_id
-    await hosts.ask(lambda leader: leader.apply(b'["set", "kept", 7]', 20))
+    await hosts.call_on_leader(lambda leader: leader.apply(b'["set", "kept", 7]', 20))
 
     name = (await hosts.leader()).config.name
     await hosts.stop(name)
@@ -233,21 +233,21 @@ async def test_reader_is_not_promoted_until_restarted_as_a_regular_host(hosts: H
     await hosts.start(*voters)
     await hosts.until_all_vote(*voters)
 
-    async def listens(number: int) -> None:
-        await hosts.ask(lambda leader: leader.apply(b'["set", "kept", %d]' % number, 20))
+    async def join_as_learner(number: int) -> None:
+        await hosts.call_on_leader(lambda leader: leader.apply(b'["set", "kept", %d]' % number, 20))
         assert (await caught_up(hosts.running[reader])).values == {"kept": number}
         await hosts.until_all_vote(*voters)
 
-    await listens(1)
+    await join_as_learner(1)
     with pytest.raises(MembershipError, match="cannot promote peer1: it is a reader"):
-        await hosts.ask(lambda leader: leader.promote_member(reader, 20))
+        await hosts.call_on_leader(lambda leader: leader.promote_member(reader, 20))
     await hosts.remove(reader)
     await until(lambda: "was removed" in hosts.running[reader].not_member_reason)
     await hosts.add(reader)
-    await listens(2)
+    await join_as_learner(2)
 
     await hosts.stop(reader)
-    await hosts.ask(lambda leader: leader.apply(b'["set", "kept", 3]', 20))
+    await hosts.call_on_leader(lambda leader: leader.apply(b'["set", "kept", 3]', 20))
     await hosts.start(reader)
     await hosts.until_all_vote()
 

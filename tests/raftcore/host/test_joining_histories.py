@@ -23,13 +23,13 @@ def test_automatic_joining_never_forms_two_clusters() -> None:
     assert len(outcomes) > 1, "every history was alike"
 
 
-def without_unreachable_hosts(own: HostInfo, answers: Sequence[ProbeResult]) -> Step:
-    return next_step(own, [answer for answer in answers if answer.host is not None])
+def without_unreachable_hosts(own: HostInfo, responses: Sequence[ProbeResult]) -> Step:
+    return next_step(own, [response for response in responses if response.host is not None])
 
 
 @pytest.mark.parametrize(
     ("name", "wrong"),
-    [("next_step", without_unreachable_hosts), ("_find_misconfiguration", lambda own, answers: "")],
+    [("next_step", without_unreachable_hosts), ("_find_misconfiguration", lambda own, responses: "")],
     ids=["the silent are left out", "lists may differ"],
 )
 def test_simulation_finds_two_clusters_when_a_joining_rule_is_removed(

@@ -84,9 +84,9 @@ def test_host_with_restored_state_forms_the_cluster() -> None:
     ],
 )
 def test_hosts_wait_when_forming_could_create_two_clusters(hosts: tuple[HostInfo, ...], reason: str) -> None:
-    answers = [step(own, *hosts) for own in hosts if not own.cluster_id]
-    assert all(isinstance(answer, Wait) for answer in answers)
-    assert reason in answers[0].reason
+    responses = [step(own, *hosts) for own in hosts if not own.cluster_id]
+    assert all(isinstance(response, Wait) for response in responses)
+    assert reason in responses[0].reason
 
 
 def test_only_one_of_two_clusters_on_a_join_list_continues() -> None:
@@ -105,8 +105,8 @@ def test_only_one_of_two_clusters_on_a_join_list_continues() -> None:
 
 def test_host_with_restored_state_waits_instead_of_joining_a_cluster() -> None:
     restored = replace(A, has_seed=True)
-    answer = step(restored, restored, MEMBER)
-    assert isinstance(answer, Wait) and "peer1 has restored data" in answer.reason
+    response = step(restored, restored, MEMBER)
+    assert isinstance(response, Wait) and "peer1 has restored data" in response.reason
 
 
 def test_load_balancer_address_does_not_let_a_host_form_a_cluster() -> None:
@@ -128,8 +128,8 @@ def test_restored_copy_neither_stops_nor_replaces_the_original_cluster() -> None
     alone = replace(original, members=(1,), commit=3)
     for member in (original, alone):
         assert not conflict(member, copy) and not conflict(copy, member)
-    answer = step(A, A, original, copy)
-    assert isinstance(answer, Wait) and "more than one cluster" in answer.reason
+    response = step(A, A, original, copy)
+    assert isinstance(response, Wait) and "more than one cluster" in response.reason
 
 
 def test_restored_copy_yields_when_original_on_its_join_list_has_a_leader() -> None:

@@ -25,11 +25,11 @@ class GatedStore(RocksLogStore):
     def __init__(self, path: Path) -> None:
         super().__init__(path)
         self.gate = threading.Semaphore(0)
-        self.begun = 0
+        self.started = 0
         self.failure: Exception | None = None
 
     def sync(self) -> None:
-        self.begun += 1
+        self.started += 1
         assert self.gate.acquire(timeout=60)
         if self.failure is not None:
             raise self.failure
@@ -61,7 +61,7 @@ class Bench:
     def on_log_failed(self, error: BaseException) -> None:
         self.failures.append(error)
 
-    def turn(self, index: int | None, sent: str, *, must_sync: bool = True) -> None:
+    def run_iteration(self, index: int | None, sent: str, *, must_sync: bool = True) -> None:
         write = None
         if index is not None:
             write = write_of(entries_in(index, index + 1, 1))
@@ -89,45 +89,45 @@ async def bench(tmp_path: Path):
 
 
 async def test_messages_wait_for_sync_and_one_sync_covers_all_queued_writes(bench: Bench) -> None:
-    bench.turn(1, "a")
-    bench.turn(2, "b")
-    bench.turn(3, "c")
-    await bench.until(lambda: bench.store.begun == 1)
+    bench.run_iteration(1, "a")
+    bench.run_iteration(2, "b")
+    bench.run_iteration(3, "c")
+    await bench.until(lambda: bench.store.started == 1)
     assert bench.sent == []
     bench.store.gate.release()
     await bench.until(lambda: bench.sent == ["a"])
-    await bench.until(lambda: bench.store.begun == 2)
+    await bench.until(lambda: bench.store.started == 2)
     bench.store.gate.release()
     await bench.until(lambda: bench.sent == ["a", "b", "c"])
-    assert bench.store.begun == 2
+    assert bench.store.started == 2
 
 
 async def test_write_without_sync_waits_only_for_earlier_writes(bench: Bench) -> None:
-    bench.turn(1, "a", must_sync=False)
+    bench.run_iteration(1, "a", must_sync=False)
     assert bench.sent == ["a"]
-    bench.turn(2, "b")
-    bench.turn(3, "c", must_sync=False)
-    bench.turn(None, "d")
+    bench.run_iteration(2, "b")
+    bench.run_iteration(3, "c", must_sync=False)
+    bench.run_iteration(None, "d")
     assert bench.sent == ["a"]
     bench.store.gate.release()
     await bench.until(lambda: bench.sent == ["a", "b", "c", "d"])
-    assert bench.store.begun == 1
+    assert bench.store.started == 1
 
 
 async def test_failed_sync_stops_all_messages_and_further_syncs(bench: Bench) -> None:
     bench.store.failure = StorageError("IO error")
-    bench.turn(1, "a")
-    bench.turn(2, "b")
+    bench.run_iteration(1, "a")
+    bench.run_iteration(2, "b")
     bench.store.gate.release()
     await bench.until(lambda: bench.failures)
-    bench.turn(3, "c")
+    bench.run_iteration(3, "c")
     await asyncio.sleep(0.05)
     assert bench.sent == []
-    assert bench.store.begun == 1
+    assert bench.store.started == 1
 
 
 async def test_stopped_replica_is_not_notified(bench: Bench) -> None:
-    bench.turn(1, "a")
+    bench.run_iteration(1, "a")
     bench.runner.stopped = True
     bench.store.gate.release()
     await asyncio.sleep(0.05)
@@ -135,9 +135,9 @@ async def test_stopped_replica_is_not_notified(bench: Bench) -> None:
 
 
 async def test_durable_returns_once_all_earlier_writes_are_synced(bench: Bench) -> None:
-    bench.turn(1, "a")
+    bench.run_iteration(1, "a")
     waiting = asyncio.create_task(bench.writer.durable())
-    await bench.until(lambda: bench.store.begun == 1)
+    await bench.until(lambda: bench.store.started == 1)
     bench.store.gate.release()
     await bench.until(lambda: bench.sent == ["a"])
     assert not waiting.done(), "the first sync began before"
@@ -148,7 +148,7 @@ async def test_durable_returns_once_all_earlier_writes_are_synced(bench: Bench) 
 async def test_durable_raises_when_sync_fails(bench: Bench) -> None:
     bench.store.failure = StorageError("IO error")
     waiting = asyncio.create_task(bench.writer.durable())
-    await bench.until(lambda: bench.store.begun == 1)
+    await bench.until(lambda: bench.store.started == 1)
     bench.store.gate.release()
     with pytest.raises(StorageError):
         await asyncio.wait_for(waiting, 10)

@@ -45,16 +45,16 @@ async def test_proposed_command_returns_its_result(host: Host) -> None:
 
 
 async def test_applied_entries_are_reported_in_order_and_can_be_read_again(host: Host) -> None:
-    told: list[Entry] = []
-    host.on_apply(told.extend)
+    reported: list[Entry] = []
+    host.on_apply(reported.extend)
     lo = host.status().applied + 1
     for number in range(50):
         await command(host, "add", "a", number)
-    assert [entry.index for entry in told] == list(range(lo, lo + len(told)))
+    assert [entry.index for entry in reported] == list(range(lo, lo + len(reported)))
     again = host.entries(lo, 1 << 20)
-    assert again == told
+    assert again == reported
     assert len(host.entries(lo, 1)) == 1
-    assert host.entries(told[-1].index + 1, 1 << 20) == []
+    assert host.entries(reported[-1].index + 1, 1 << 20) == []
 
 
 async def test_checkpoint_contains_all_applied_entries(host: Host, tmp_path: Path) -> None:
@@ -147,12 +147,12 @@ async def test_command_is_not_acknowledged_before_the_log_is_synced(tmp_path: Pa
     await led(host)
     await command(host, "set", "a", 1)
     gate.clear()
-    answer = asyncio.create_task(command(host, "set", "a", 2))
-    done, _ = await asyncio.wait([answer], timeout=0.3)
+    response = asyncio.create_task(command(host, "set", "a", 2))
+    done, _ = await asyncio.wait([response], timeout=0.3)
     assert not done
     assert host.status().role is Role.LEADER
     gate.set()
-    assert await answer == 2
+    assert await response == 2
     await host.stop()
 
 
@@ -209,8 +209,8 @@ async def test_stalled_log_write_is_retried(tmp_path: Path, monkeypatch) -> None
     await host.start(bootstrap=True)
     await led(host)
     stalled = 5
-    answers = await asyncio.gather(*(command(host, "add", "a", 1) for _ in range(10)))
-    assert answers == list(range(1, 11))
+    responses = await asyncio.gather(*(command(host, "add", "a", 1) for _ in range(10)))
+    assert responses == list(range(1, 11))
     assert not stalled
     await host.stop()
 
@@ -253,8 +253,8 @@ async def test_stalled_state_machine_receives_unapplied_entries_again(tmp_path: 
     await host.start(bootstrap=True)
     await led(host)
     machine.stalls = 9
-    answers = await asyncio.gather(*(command(host, "add", "a", 1) for _ in range(50)))
-    assert answers == list(range(1, 51))
+    responses = await asyncio.gather(*(command(host, "add", "a", 1) for _ in range(50)))
+    assert responses == list(range(1, 51))
     for total in range(51, 61):
         assert await command(host, "add", "a", 1) == total
     assert not machine.stalls
@@ -266,13 +266,13 @@ async def test_stalled_state_machine_receives_unapplied_entries_again(tmp_path: 
 async def test_entries_are_applied_during_a_sync_only_if_the_machine_allows_it(
     tmp_path: Path, allows_it: bool
 ) -> None:
-    begun, gate = threading.Event(), threading.Event()
+    started, gate = threading.Event(), threading.Event()
 
     class SlowlySyncedMachine(DictMachine):
         syncs_while_applying = allows_it
 
         def sync(self):
-            begun.set()
+            started.set()
             assert gate.wait(60)
             return super().sync()
 
@@ -280,12 +280,12 @@ async def test_entries_are_applied_during_a_sync_only_if_the_machine_allows_it(
     host = Host(config, lambda shard, node: SlowlySyncedMachine(tmp_path / "state"))
     await host.start(bootstrap=True)
     await led(host)
-    await asyncio.to_thread(begun.wait, 10)
-    answer = asyncio.create_task(command(host, "add", "a", 1))
-    done, _ = await asyncio.wait([answer], timeout=60 if allows_it else 0.3)
+    await asyncio.to_thread(started.wait, 10)
+    response = asyncio.create_task(command(host, "add", "a", 1))
+    done, _ = await asyncio.wait([response], timeout=60 if allows_it else 0.3)
     assert bool(done) == allows_it
     gate.set()
-    assert await answer == 1
+    assert await response == 1
     await host.stop()
 
 

@@ -68,8 +68,8 @@ async def test_adding_an_unreachable_address_fails_and_leaves_membership_unchang
 async def test_add_member_validates_name_address_and_cluster(peers: list[Peer]) -> None:
     one, two, three = peers
     await asyncio.gather(one.start(bootstrap=True), two.start(), three.start(bootstrap=True))
-    for leading in (one, three):
-        await leading.until(lambda status: status["role"] == "LEADER")
+    for candidate in (one, three):
+        await candidate.until(lambda status: status["role"] == "LEADER")
     with pytest.raises(CallFailed, match="already a member"):
         await one.call("add", "peer1", two.address, 20)
     with pytest.raises(CallFailed, match="already a member"):
@@ -168,12 +168,12 @@ async def test_randomly_killed_peers_converge_and_keep_acknowledged_writes(
         await leader.call("barrier", 10)
         total = sum((await leader.call("values")).values())
         assert total >= acknowledged
-        answer = asyncio.create_task(leader.call("propose", [["add", "sum", 1]] * 300))
+        response = asyncio.create_task(leader.call("propose", [["add", "sum", 1]] * 300))
         await asyncio.sleep(0.02 * round_)
         victim = peers[round_ % 3]
         await victim.kill()
         try:
-            outcomes = await answer
+            outcomes = await response
             acknowledged += sum(isinstance(outcome, int) for outcome in outcomes)
         except (AssertionError, ConnectionError):
             pass

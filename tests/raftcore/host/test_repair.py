@@ -22,7 +22,7 @@ from raftcore.host.host import Host
 from raftcore.host.runner import ReplicaRunner
 from raftcore.host.states import state_directory
 from raftcore.storage.tables import RocksTable
-from tests.raftcore.host.led_host import FIRST, call_leader, caught_up, config_of, leads, until
+from tests.raftcore.host.led_host import FIRST, call_leader, caught_up, config_of, is_leader, until
 from tests.raftcore.host.parent_shard import Parent, add_up_to, hand_over, join, total
 from tests.system.disks import flip_byte, newest_wal, truncate
 from z4sql.testing.ports import free_address
@@ -58,10 +58,12 @@ class Cluster:
         self.hosts = [self._create(f"peer{number}", free_address()) for number in range(1, count + 1)]
 
     def _create(self, name: str, address: str) -> Host:
-        place = self._directory / name
-        config = config_of(place, **self._settings)
+        directory = self._directory / name
+        config = config_of(directory, **self._settings)
         config = replace(config, name=name, address=address, listen=address, core=CoreConfig())
-        return Host(config, lambda shard, node: RowMachine(RocksTable(state_directory(place, shard, node))))
+        return Host(
+            config, lambda shard, node: RowMachine(RocksTable(state_directory(directory, shard, node)))
+        )
 
     async def restart_host(self, number: int) -> Host:
         config = self.hosts[number].config
@@ -88,7 +90,7 @@ async def cluster_of(directory: Path, count: int, **settings: float) -> AsyncIte
     try:
         for host in hosts:
             await host.start(bootstrap=host is hosts[0])
-        await until(lambda: leads(hosts[0]))
+        await until(lambda: is_leader(hosts[0]))
         for host in hosts[1:]:
             await join(hosts, host)
         await call_leader(hosts, lambda leader: leader.apply(b"fill", 20))

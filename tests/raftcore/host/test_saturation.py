@@ -15,28 +15,28 @@ def test_gaps_in_leader_contact_are_measured_and_counted_once() -> None:
     saturation = Saturation()
     now_us = START
 
-    def turn(after_us: int, *, heard: bool) -> None:
+    def run_iteration(after_us: int, *, had_contact: bool) -> None:
         nonlocal now_us
         now_us += after_us
         core.observe(Instant(now_us))
         saturation.record_contact_gap(core.state)
-        if heard:
+        if had_contact:
             core.step(Heartbeat(ShardId(1), NodeId(1), NodeId(2), Term(1), Index(0), 0))
 
-    turn(5 * BEAT_US, heard=True)
+    run_iteration(5 * BEAT_US, had_contact=True)
     # No gap is measured until a leader is known.
     assert (saturation.contact_gaps, saturation.contact_gap_us) == (0, 0)
     for _ in range(5):
-        turn(BEAT_US, heard=True)
+        run_iteration(BEAT_US, had_contact=True)
     assert (saturation.contact_gaps, saturation.contact_gap_us) == (0, BEAT_US)
-    turn(2 * BEAT_US, heard=False)
+    run_iteration(2 * BEAT_US, had_contact=False)
     assert saturation.contact_gaps == 0
     for _ in range(3):
-        turn(1, heard=False)
-    turn(BEAT_US, heard=True)
+        run_iteration(1, had_contact=False)
+    run_iteration(BEAT_US, had_contact=True)
     shares = saturation.shares(())
     assert (shares.contact_gaps, shares.contact_gap_us) == (1, 3 * BEAT_US + 3)
-    turn(BEAT_US, heard=True)
+    run_iteration(BEAT_US, had_contact=True)
     assert (saturation.contact_gaps, saturation.contact_gap_us) == (0, BEAT_US)
-    turn(3 * BEAT_US, heard=True)
+    run_iteration(3 * BEAT_US, had_contact=True)
     assert (saturation.contact_gaps, saturation.contact_gap_us) == (1, 3 * BEAT_US)

@@ -21,7 +21,7 @@ from raftcore.host.shard_creation import CreatedShard
 from raftcore.replica import Actions, Replica
 from raftcore.storage.log_store import RocksLogStore
 from raftcore.storage.tables import RocksTable
-from tests.raftcore.host.led_host import FIRST, call_leader, caught_up, leads, names, until
+from tests.raftcore.host.led_host import FIRST, call_leader, caught_up, is_leader, names, until
 from tests.raftcore.host.parent_shard import (
     CHILD,
     add_up_to,
@@ -53,12 +53,12 @@ async def test_new_shard_survives_restart_and_creates_its_store_on_first_use(
 ) -> None:
     async with cluster(tmp_path, 1) as (host,):
         await host.create_shard(create_child)
-        await until(lambda: leads(host, CHILD))
+        await until(lambda: is_leader(host, CHILD))
     assert not list(tmp_path.glob("*/state-2-1/*"))
     for expected in (1, 2):
         again = host_at(tmp_path, "peer1", host.config.address)
         await again.start()
-        await until(lambda again=again: leads(again, CHILD))
+        await until(lambda again=again: is_leader(again, CHILD))
         assert int(await again.apply(b"1", 20, CHILD)) == expected
         await again.stop()
     assert list(tmp_path.glob("*/state-2-1/*"))
@@ -67,31 +67,31 @@ async def test_new_shard_survives_restart_and_creates_its_store_on_first_use(
 async def test_idle_shard_is_not_stepped_by_activity_in_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    turns: Counter[ShardId] = Counter()
+    iterations: Counter[ShardId] = Counter()
     original = Replica.take_actions
 
     def take_actions(self: Replica) -> Actions | None:
-        turns[self.state.shard] += 1
+        iterations[self.state.shard] += 1
         return original(self)
 
     async with cluster(tmp_path, 1) as (host,):
         await host.create_shard(create_child)
-        await until(lambda: leads(host, CHILD))
+        await until(lambda: is_leader(host, CHILD))
         loop = asyncio.get_running_loop()
         started_s = loop.time()
         monkeypatch.setattr(Replica, "take_actions", take_actions)
         for _ in range(300):
             await host.apply(b"1", 20)
         heartbeats = (loop.time() - started_s) * 1e6 / host.config.core.heartbeat_interval_us
-        assert turns[ShardId(1)] > 300
-        assert turns[CHILD] < 20 + 2 * heartbeats, turns
+        assert iterations[ShardId(1)] > 300
+        assert iterations[CHILD] < 20 + 2 * heartbeats, iterations
 
 
 @pytest.mark.parametrize("lacking", ["log", "state"])
 async def test_shard_creation_waits_for_disk_space_without_blocking_shutdown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lacking: str
 ) -> None:
-    def refuse(*_: object) -> None:
+    def reject(*_: object) -> None:
         raise DiskFull("no room")
 
     real_open = RocksTable.open
@@ -104,7 +104,7 @@ async def test_shard_creation_waits_for_disk_space_without_blocking_shutdown(
     async with cluster(tmp_path, 1) as hosts:
         with monkeypatch.context() as full:
             if lacking == "log":
-                full.setattr(RocksLogStore, "begin", refuse)
+                full.setattr(RocksLogStore, "begin", reject)
             else:
                 full.setattr(RocksTable, "open", open_table)
             await hosts[0].create_shard(create_child)
@@ -115,22 +115,22 @@ async def test_shard_creation_waits_for_disk_space_without_blocking_shutdown(
             hosts[0] = again = host_at(tmp_path, "peer1", hosts[0].config.address)
             await again.start()
             assert again.status(CHILD) is None
-        await until(lambda: leads(again, CHILD))
+        await until(lambda: is_leader(again, CHILD))
 
 
 async def test_host_creates_its_replica_when_a_snapshot_skips_the_creation_entry(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as hosts:
-        *there, away = hosts
-        await away.stop()
-        await create(there)
-        await add_up_to(7, there, CHILD)
-        for host in there:
+        *present, absent = hosts
+        await absent.stop()
+        await create(present)
+        await add_up_to(7, present, CHILD)
+        for host in present:
             await caught_up(host)
             runner = host._context.runner()
             await runner.sync()
             host._context.store.compact(runner.shard, runner.node, Index(runner.durable + 1))
             runner.replica.compacted(Index(runner.durable + 1))
-        hosts[2] = back = host_at(tmp_path, "peer3", away.config.address)
+        hosts[2] = back = host_at(tmp_path, "peer3", absent.config.address)
         installed: list[Index] = []
         back.on_install(installed.append)
         await back.start()
@@ -142,7 +142,7 @@ async def test_host_creates_its_replica_when_a_snapshot_skips_the_creation_entry
 async def test_new_member_joins_a_new_shard_without_a_snapshot(tmp_path: Path) -> None:
     async with cluster(tmp_path, 1) as hosts:
         await hosts[0].create_shard(create_child)
-        await until(lambda: leads(hosts[0], CHILD))
+        await until(lambda: is_leader(hosts[0], CHILD))
         await hosts[0].apply(b"7", 20, CHILD)
         hosts.append(new := host_at(tmp_path, "peer2", free_address()))
         await new.start()
@@ -165,7 +165,7 @@ async def test_founder_listed_only_by_node_id_starts_alone_and_admits_others(
         await call_leader(
             hosts, lambda leader: leader.create_shard(lambda _: command), is_done=Host.created_shards
         )
-        await until(lambda: leads(hosts[0], CHILD))
+        await until(lambda: is_leader(hosts[0], CHILD))
         assert {member.name for member in hosts[0].status(CHILD).membership.members} == {"peer1"}
         await hosts[0].apply(b"7", 20, CHILD)
         await hosts[0].add_member("peer2", hosts[1].config.address, 20, shard=CHILD)
@@ -180,7 +180,7 @@ async def test_recovered_host_without_a_replica_recreates_the_shard_and_admits_o
     monkeypatch.setattr(leader, "_MAX_ID_GAP", 0)
     async with cluster(tmp_path, 1) as hosts:
         await hosts[0].create_shard(create_child)
-        await until(lambda: leads(hosts[0], CHILD))
+        await until(lambda: is_leader(hosts[0], CHILD))
         for _ in range(5):
             await hosts[0].apply(b"1", 20)
         hosts.append(host_at(tmp_path, "peer2", free_address()))
@@ -196,7 +196,7 @@ async def test_recovered_host_without_a_replica_recreates_the_shard_and_admits_o
         store.close()
         for host in hosts:
             await host.start()
-        await until(lambda: leads(survivor, CHILD))
+        await until(lambda: is_leader(survivor, CHILD))
         await join(hosts[:1], new)
         await survivor.add_member("peer3", new.config.address, 20, shard=CHILD)
         await survivor.apply(b"7", 20, CHILD)
@@ -219,7 +219,7 @@ async def test_host_removed_from_a_shard_does_not_recreate_its_replica(tmp_path:
         await again.start()
         await total(again, ShardId(1))
         assert again.status(CHILD) is None
-        await until(lambda: leads(hosts[0], CHILD))
+        await until(lambda: is_leader(hosts[0], CHILD))
         await hosts[0].add_member("peer2", again.config.address, 20, shard=CHILD)
         assert again.status(CHILD).node > NodeId(2)
 

@@ -99,10 +99,10 @@ async def test_two_new_members_share_a_snapshot_that_is_then_deleted(peers: list
     for peer in peers[1:]:
         await leader.call("add", peer.name, peer.address, 30)
     await assert_same_digest(peers)
-    made = leader.directory / "log-snapshots" / "outgoing"
-    assert len(list(made.iterdir())) == 1
+    outgoing = leader.directory / "log-snapshots" / "outgoing"
+    assert len(list(outgoing.iterdir())) == 1
     async with asyncio.timeout(20):
-        while list(made.iterdir()):
+        while list(outgoing.iterdir()):
             await asyncio.sleep(0.1)
     for peer in peers[1:]:
         assert not [path for path in (peer.directory / "log-snapshots").rglob("*") if path.is_file()]

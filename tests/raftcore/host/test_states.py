@@ -11,8 +11,8 @@ from tests.raftcore.host.led_host import FIRST, until
 from tests.raftcore.host.parent_shard import add_up_to, cluster, host_at, join, total
 
 
-def states(place: Path) -> list[str]:
-    return sorted(path.relative_to(place).as_posix() for path in place.glob("*/state-*/**/*"))
+def states(directory: Path) -> list[str]:
+    return sorted(path.relative_to(directory).as_posix() for path in directory.glob("*/state-*/**/*"))
 
 
 def exchange(one: Path, other: Path) -> None:
@@ -26,20 +26,20 @@ def exchange(one: Path, other: Path) -> None:
 async def test_hosts_with_swapped_state_directories_fail_to_start_and_keep_the_data(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as hosts:
         await add_up_to(4, hosts, FIRST)
-    places = [tmp_path / host.config.name for host in hosts]
+    directories = [tmp_path / host.config.name for host in hosts]
     hosts = [host_at(tmp_path, host.config.name, host.config.address) for host in hosts]
-    exchange(*places)
+    exchange(*directories)
     found = states(tmp_path)
     assert len(found) > 2
     # Start each host twice, because a service manager restarts failed services.
     for host in (*hosts, *hosts):
         with pytest.raises(StorageError, match="log and state do not match") as rejected:
             await host.start()
-        place = tmp_path / host.config.name
-        assert f"{place / 'log'} contains the log of replica" in str(rejected.value)
-        assert f"{place} contains the state of another replica (state-1-" in str(rejected.value)
+        directory = tmp_path / host.config.name
+        assert f"{directory / 'log'} contains the log of replica" in str(rejected.value)
+        assert f"{directory} contains the state of another replica (state-1-" in str(rejected.value)
         assert states(tmp_path) == found
-    exchange(*places)
+    exchange(*directories)
     for host in hosts:
         await host.start()
     assert [await total(host, FIRST) for host in hosts] == [b"4", b"4"]

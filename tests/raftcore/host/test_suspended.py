@@ -53,12 +53,12 @@ async def hosts(tmp_path: Path) -> AsyncIterator[list[Host]]:
     """Yield three hosts. The first is the leader, and the second is blocked in installing a snapshot."""
     SlowMachine.go_on.set()
     addresses = [free_address() for _ in range(3)]
-    made = [make(f"peer{number}", address, tmp_path) for number, address in enumerate(addresses, start=1)]
-    for host in made:
-        await host.start(bootstrap=host is made[0])
-    leader, follower = made[:2]
+    created = [make(f"peer{number}", address, tmp_path) for number, address in enumerate(addresses, start=1)]
+    for host in created:
+        await host.start(bootstrap=host is created[0])
+    leader, follower = created[:2]
     await led(leader)
-    for host, address in zip(made[1:], addresses[1:], strict=True):
+    for host, address in zip(created[1:], addresses[1:], strict=True):
         await leader.add_member(host.config.name, address, 20)
     await follower.stop()
     SlowMachine.installing.clear()
@@ -67,12 +67,12 @@ async def hosts(tmp_path: Path) -> AsyncIterator[list[Host]]:
     async with asyncio.timeout(20):
         while leader._context.runner().replica.core.state.first_index <= last_index + 1:
             await write(leader, 300_000)
-    made[1] = make("peer2", addresses[1], tmp_path)
-    await made[1].start()
+    created[1] = make("peer2", addresses[1], tmp_path)
+    await created[1].start()
     await until(SlowMachine.installing.is_set)
-    yield made
+    yield created
     SlowMachine.go_on.set()
-    for host in made:
+    for host in created:
         await host.stop()
 
 
@@ -106,11 +106,11 @@ async def test_messages_deferred_during_installation_use_bounded_memory(hosts: l
     entries = [Entry(core.state.term, Index(1), EntryKind.COMMANDS, bytes(1 << 20))]
     dropped = follower.counts().messages_dropped
     for number in range(3 * MAX_DEFERRED_MESSAGES):
-        stranger = (runner.shard, 1000 + number, runner.node, core.state.term)
+        outsider = (runner.shard, 1000 + number, runner.node, core.state.term)
         follower._loop.receive(
-            [PreVote(*stranger, 1, 1), Heartbeat(*route, 0, 0), Append(*route, 0, 0, 0, 0, entries)], ""
+            [PreVote(*outsider, 1, 1), Heartbeat(*route, 0, 0), Append(*route, 0, 0, 0, 0, entries)], ""
         )
-        follower._loop.receive([Heartbeat(*stranger, 0, 0)], "")
+        follower._loop.receive([Heartbeat(*outsider, 0, 0)], "")
         await asyncio.sleep(0)
     assert len(runner.deferred) <= MAX_DEFERRED_MESSAGES
     assert not any(type(message) is Append for message in runner.deferred)

@@ -21,10 +21,10 @@ STATUS = SimpleNamespace(
 
 def members(next_leader: Member) -> Members:
     """Return the `Members` of a stub leader on which any transfer makes ``next_leader`` the leader."""
-    leading = [MEMBERS[0]]
-    replica = SimpleNamespace(transfer_leadership=lambda _: leading.append(next_leader))
+    leaders = [MEMBERS[0]]
+    replica = SimpleNamespace(transfer_leadership=lambda _: leaders.append(next_leader))
     context = SimpleNamespace(
-        status=lambda _shard: SimpleNamespace(**vars(STATUS), leader_member=leading[-1]),
+        status=lambda _shard: SimpleNamespace(**vars(STATUS), leader_member=leaders[-1]),
         runner=lambda _shard: SimpleNamespace(replica=replica),
     )
     return Members(context, SimpleNamespace(wake=lambda: None), None, FIRST_SHARD)

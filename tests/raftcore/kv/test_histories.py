@@ -24,7 +24,7 @@ CLIENTS = 5
 
 
 @pytest.fixture
-async def made(tmp_path: Path):
+async def kv_cluster(tmp_path: Path):
     """Yield a function that starts clusters, and stop them after the test."""
     ends = []
 
@@ -63,7 +63,9 @@ async def inject_faults(cluster: Cluster, seed: int, seconds: float, replay: str
         for _ in range(10):
             await asyncio.wait(running, timeout=seconds, return_when=asyncio.FIRST_EXCEPTION)
             # A loaded machine needs more time to complete enough operations.
-            has_enough = recorder.counts["ok"] > 10 * seconds and recorder.sessions_begun and nemesis.done[1:]
+            has_enough = (
+                recorder.counts["ok"] > 10 * seconds and recorder.sessions_started and nemesis.done[1:]
+            )
             if has_enough or any(one.done() for one in running):
                 break
         # Let the current fault finish, because canceling it would skip its cleanup.
@@ -128,15 +130,15 @@ def seeds_or(*defaults: int) -> list[int]:
 
 
 @pytest.mark.parametrize("seed", seeds_or(1))
-async def test_three_node_history_is_linearizable_under_crashes(made, request, seed: int) -> None:
-    await inject_faults(await made(3), seed, seconds_or(8), request.node.nodeid)
+async def test_three_node_history_is_linearizable_under_crashes(kv_cluster, request, seed: int) -> None:
+    await inject_faults(await kv_cluster(3), seed, seconds_or(8), request.node.nodeid)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize("seed", seeds_or(11, 12, 13))
-async def test_histories_are_linearizable_for_minutes(made, request, seed: int, size: int) -> None:
-    await inject_faults(await made(size), seed, seconds_or(60), request.node.nodeid)
+async def test_histories_are_linearizable_for_minutes(kv_cluster, request, seed: int, size: int) -> None:
+    await inject_faults(await kv_cluster(size), seed, seconds_or(60), request.node.nodeid)
 
 
 @pytest.mark.long
@@ -144,16 +146,16 @@ async def test_histories_are_linearizable_for_minutes(made, request, seed: int, 
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("ip") is None, reason="needs root and iproute2")
 @pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize("seed", seeds_or(21, 22))
-async def test_histories_are_linearizable_under_partitions(made, request, seed: int, size: int) -> None:
-    await inject_faults(await made(size, partitions=True), seed, seconds_or(60), request.node.nodeid)
+async def test_histories_are_linearizable_under_partitions(kv_cluster, request, seed: int, size: int) -> None:
+    await inject_faults(await kv_cluster(size, partitions=True), seed, seconds_or(60), request.node.nodeid)
 
 
-async def test_checker_flags_stale_follower_reads_but_not_linearizable_ones(made) -> None:
+async def test_checker_flags_stale_follower_reads_but_not_linearizable_ones(kv_cluster) -> None:
     """The linearizability checker reports stale reads from a follower, and accepts linearizable reads.
 
     This validates the checker itself. The follower is paused during a write and is read just as it resumes.
     """
-    cluster = await made(3)
+    cluster = await kv_cluster(3)
     leader = await cluster.leader()
     follower = next(node for node in cluster.nodes if node is not leader)
     assert check(await lagging_reads(leader, follower, stale=False, rounds=10)) is None

@@ -174,8 +174,8 @@ def effect(operation: Operation, value: object) -> tuple[object, object]:
 
 def fits(order: tuple[Operation, ...]) -> bool:
     value: object = None
-    for place, operation in enumerate(order):
-        for later in order[place + 1 :]:
+    for position, operation in enumerate(order):
+        for later in order[position + 1 :]:
             if later.returned_at is not None and later.returned_at < operation.invoked_at:
                 return False
         value, result = effect(operation, value)
@@ -192,8 +192,8 @@ def is_linearizable(history: list[Operation]) -> bool:
     unknown = [operation for operation in history if operation.returned_at is None]
     for mask in range(1 << len(unknown)):
         left_out = {id(operation) for bit, operation in enumerate(unknown) if mask >> bit & 1}
-        kept = [operation for operation in history if id(operation) not in left_out]
-        if any(fits(order) for order in permutations(kept)):
+        retained = [operation for operation in history if id(operation) not in left_out]
+        if any(fits(order) for order in permutations(retained)):
             return True
     return False
 

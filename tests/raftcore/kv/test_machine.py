@@ -44,8 +44,8 @@ def Delete(key: bytes, expected_version: int | None = None) -> pb.Delete:
 
 
 def Batch(*operations, conditions=()) -> pb.Batch:
-    made = [pb.Operation(**{type(each).__name__.lower(): each}) for each in operations]
-    return pb.Batch(operations=made, conditions=conditions)
+    created = [pb.Operation(**{type(each).__name__.lower(): each}) for each in operations]
+    return pb.Batch(operations=created, conditions=conditions)
 
 
 def Lease(name: bytes, ttl_ms: int) -> pb.Lease:
@@ -74,12 +74,12 @@ class Driver:
     def entry(self, *commands: Command) -> list[WriteResult]:
         index = Index(self.machine.applied + 1)
         data = encode_group([each.SerializeToString() for each in commands])
-        (answers,) = self.machine.apply([Entry(Term(1), index, EntryKind.COMMANDS, data)])
-        return [WriteResult.FromString(answer) for answer in answers]
+        (responses,) = self.machine.apply([Entry(Term(1), index, EntryKind.COMMANDS, data)])
+        return [WriteResult.FromString(response) for response in responses]
 
     def do(self, operation, stamp_us: int = 0, request_id: bytes = b"") -> WriteResult:
-        (made,) = self.entry(Command(stamp_us, request_id, operation))
-        return made
+        (created,) = self.entry(Command(stamp_us, request_id, operation))
+        return created
 
 
 @pytest.fixture(params=TABLES)
@@ -89,9 +89,9 @@ def table_kind(request):
 
 @pytest.fixture
 def driver(table_kind, tmp_path: Path):
-    made = Driver(table_kind(tmp_path / "state"), BOUNDS)
-    yield made
-    made.machine.close()
+    created = Driver(table_kind(tmp_path / "state"), BOUNDS)
+    yield created
+    created.machine.close()
 
 
 KEYS = st.sampled_from([b"a", b"ab", b"b", b"\xff", b"\xff\xff"])
@@ -134,7 +134,7 @@ class Model:
     """
 
     def __init__(self) -> None:
-        self.clock = self.version = self.index = self.leases_begun = 0
+        self.clock = self.version = self.index = self.leases_started = 0
         self.keys: dict[bytes, Item] = {}
         self.leases: dict[bytes, tuple[int, int]] = {}
         self.ended: list[int] = []
@@ -149,10 +149,10 @@ class Model:
         known = {request_id: rest for request_id, *rest in self.remembered}.get(command.request_id)
         if known is not None:
             return known[1] if known[0] == operation else result(False, 0, self.index, reused=True)
-        made = self.operate(operation)
+        created = self.operate(operation)
         if command.request_id:
-            self.remembered = [*self.remembered, (command.request_id, operation, made)][-BOUNDS.requests :]
-        return made
+            self.remembered = [*self.remembered, (command.request_id, operation, created)][-BOUNDS.requests :]
+        return created
 
     def operate(self, operation) -> WriteResult:
         match operation:
@@ -160,15 +160,15 @@ class Model:
                 self.sweep(operation.limit)
                 return result(True, 0, self.index)
             case pb.Lease():
-                number, _ = self.leases.get(operation.name, (self.leases_begun + 1, 0))
-                self.leases_begun = max(self.leases_begun, number)
+                number, _ = self.leases.get(operation.name, (self.leases_started + 1, 0))
+                self.leases_started = max(self.leases_started, number)
                 self.leases[operation.name] = number, self.clock + operation.ttl_ms * 1000
                 return result(True, number, self.index)
             case pb.EndLease():
-                was_there = operation.name in self.leases
+                existed = operation.name in self.leases
                 self.end(operation.name)
                 self.remove_ended(SWEEP_LIMIT)
-                return result(was_there, 0, self.index)
+                return result(existed, 0, self.index)
             case pb.Batch():
                 return self.batch(operation)
         if (version := self.differs(operation)) is not None:
@@ -216,9 +216,9 @@ class Model:
         return self.version
 
     def remove(self, key: bytes) -> bool:
-        was_there = self.keys.pop(key, None) is not None
-        self.version += was_there
-        return was_there
+        existed = self.keys.pop(key, None) is not None
+        self.version += existed
+        return existed
 
     def sweep(self, limit: int) -> None:
         over = sorted(
@@ -266,8 +266,8 @@ def test_machine_matches_the_model_for_every_table_and_log_batching(log, data, t
         at = machine.open()
         while at < len(entries):
             size = data.draw(st.integers(1, len(entries) - at), "slice")
-            answers = machine.apply(entries[at : at + size])
-            assert [[WriteResult.FromString(each) for each in some] for some in answers] == expected[
+            responses = machine.apply(entries[at : at + size])
+            assert [[WriteResult.FromString(each) for each in some] for some in responses] == expected[
                 at : at + size
             ]
             at += size

@@ -22,20 +22,20 @@ from z4sql.testing.ports import free_address
 
 @pytest.fixture
 async def cluster(tmp_path: Path):
-    made = Cluster(tmp_path, 3)
+    created = Cluster(tmp_path, 3)
     try:
-        await made.start()
-        yield made
+        await created.start()
+        yield created
     finally:
-        await made.stop()
+        await created.stop()
 
 
 @pytest.fixture
 async def nodes(tmp_path: Path):
     """Yield three nodes that have not been started."""
-    made = Cluster(tmp_path, 3)
-    yield made.nodes
-    await made.stop()
+    created = Cluster(tmp_path, 3)
+    yield created.nodes
+    await created.stop()
 
 
 @pytest.fixture
@@ -67,8 +67,8 @@ async def test_every_command_returns_its_documented_exit_code(cluster: Cluster, 
     assert not json.loads(await expect(ABSENT, "set", "k", "two", "--if-version", "0"))["done"]
     await expect(DONE, "set", "k", "two", "--if-value", "one")
     index = json.loads(await expect(DONE, "set", "k\udcff", "raw"))["index"]
-    shown = [json.loads(line) for line in (await expect(DONE, "scan", "k")).splitlines()]
-    assert [(item["key"], item["value"]) for item in shown] == [("k", "two"), ("k\udcff", "raw")]
+    displayed = [json.loads(line) for line in (await expect(DONE, "scan", "k")).splitlines()]
+    assert [(item["key"], item["value"]) for item in displayed] == [("k", "two"), ("k\udcff", "raw")]
     await expect(DONE, "delete", "k")
     await expect(ABSENT, "delete", "k")
     watched = await expect(DONE, "watch", "--from-index", str(index), "--count", "2")
@@ -115,14 +115,14 @@ async def test_client_can_run_many_concurrent_calls_on_one_connection(tmp_path: 
     node = KvNode(HostConfig(name="n1", address=address, listen=address, data_dir=tmp_path / "log"))
     await node.start(bootstrap=True)
     try:
-        asked = Request(info=AskInfo()).SerializeToString()
+        request = Request(info=AskInfo()).SerializeToString()
         # Avoid grpcio's client, which would transparently retry rejected calls.
         channel = Channel(address, None, ConnectionLimits(), 1 << 20)
-        await channel.call_unary(CALL, asked)
+        await channel.call_unary(CALL, request)
         async with asyncio.timeout(20):
-            answers = await asyncio.gather(*(channel.call_unary(CALL, asked) for _ in range(300)))
+            responses = await asyncio.gather(*(channel.call_unary(CALL, request) for _ in range(300)))
         channel.close()
-        assert {Response.FromString(answer).info.name for answer in answers} == {"n1"}
+        assert {Response.FromString(response).info.name for response in responses} == {"n1"}
     finally:
         await node.stop()
 

@@ -56,16 +56,16 @@ class Follower:
     def __init__(self, prefix: bytes) -> None:
         self.prefix = prefix
         self.keys: dict[bytes, bytes] = {}
-        self.begun = 0
+        self.started = 0
         self.index = 0
         self.states: list[tuple[int, dict[bytes, bytes]]] = []
         self.versions: list[int] = []
 
-    def take(self, told: pb.Changes) -> None:
-        for change in told.changes:
+    def take(self, received: pb.Changes) -> None:
+        for change in received.changes:
             match change.kind:
                 case "begin":
-                    self.begun += 1
+                    self.started += 1
                     self.keys.clear()
                     self.index = 0
                 case "ready":
@@ -77,9 +77,9 @@ class Follower:
                     assert change.key in self.keys, "a key ended that it never told of"
                     del self.keys[change.key]
                     self.versions.append(change.version)
-        if told.index:
-            self.index = told.index
-            self.states.append((told.index, dict(self.keys)))
+        if received.index:
+            self.index = received.index
+            self.states.append((received.index, dict(self.keys)))
 
     def check(self, written: list[tuple[int, int, bytes, bytes | None]]) -> None:
         """Assert that every observed state matches the writes up to its index.
@@ -140,9 +140,9 @@ async def followed(store: KvShard, written: list[tuple], seed: int) -> list[Foll
         while True:
             left = dice.randrange(5, 40)
             watching = store.watch(follower.prefix, follower.index + 1 if follower.index else 0, 10)
-            async for told in watching:
-                follower.take(told)
-                if not told.index:
+            async for received in watching:
+                follower.take(received)
+                if not received.index:
                     # Change a late key before the next page of the initial state is read.
                     await put(store, b"last", b"%d" % len(written))
                 await asyncio.sleep(dice.choice((0, 0, pause_s)))
@@ -166,7 +166,7 @@ async def followed(store: KvShard, written: list[tuple], seed: int) -> list[Foll
     try:
         async with asyncio.timeout(60):
             rounds = 0
-            while rounds < 40 or all(one.begun < 2 for one in followers):
+            while rounds < 40 or all(one.started < 2 for one in followers):
                 check_all_follow()
                 await asyncio.gather(*(write() for _ in range(dice.randrange(1, 12))))
                 rounds += 1
@@ -212,23 +212,23 @@ async def test_watch_check_detects_an_inconsistent_initial_state(written, tmp_pa
 
 async def test_write_wakes_only_watchers_of_its_key(tmp_path: Path) -> None:
     async with serving(tmp_path) as store:
-        told: list[pb.Changes] = []
+        received: list[pb.Changes] = []
 
         async def watch() -> None:
             async for changes in store.watch(b"mine/", 0, 10):
-                told.append(changes)
+                received.append(changes)
 
         await put(store, b"mine/a", b"1")
         watching = asyncio.create_task(watch())
-        while not (told and told[-1].index):
+        while not (received and received[-1].index):
             await asyncio.sleep(0.01)
-        before = len(told)
+        before = len(received)
         for number in range(20):
             await put(store, b"others/%d" % number, b"1")
         await put(store, b"mine/b", b"2")
-        while len(told) == before:
+        while len(received) == before:
             await asyncio.sleep(0.01)
-        assert [[change.key for change in each.changes] for each in told[before:]] == [[b"mine/b"]]
+        assert [[change.key for change in each.changes] for each in received[before:]] == [[b"mine/b"]]
         watching.cancel()
         await asyncio.gather(watching, return_exceptions=True)
 
@@ -249,10 +249,10 @@ async def test_slow_watcher_has_a_bounded_buffer_and_misses_no_changes(tmp_path:
             await put(store, key, bytes(400))
         (inbox,) = store._watches._inboxes[b""]
         assert sum(portion.size_bytes for portion in inbox.batches) <= 1_000
-        told: list[bytes] = []
-        while len(told) < len(keys):
-            told += [change.key for change in (await anext(watching)).changes]
-        assert told == keys
+        received: list[bytes] = []
+        while len(received) < len(keys):
+            received += [change.key for change in (await anext(watching)).changes]
+        assert received == keys
         await watching.aclose()
 
 
@@ -260,8 +260,8 @@ async def test_watch_restarts_when_its_index_is_ahead_of_the_store(tmp_path: Pat
     async with serving(tmp_path) as store:
         await put(store, b"k", b"v")
         async with asyncio.timeout(60):
-            told = await anext(store.watch(b"", 10_000, 10))
-        assert [change.kind for change in told.changes] == ["begin"]
+            received = await anext(store.watch(b"", 10_000, 10))
+        assert [change.kind for change in received.changes] == ["begin"]
 
 
 # -- batches
@@ -277,25 +277,27 @@ async def exchanged(store: KvShard, seed: int) -> list[Operation]:
 
     async def call(process: int) -> None:
         for number in range(25):
-            began, new = time.monotonic(), (process, number)
+            started, new = time.monotonic(), (process, number)
             if dice.random() < 0.5:
                 items = (await store.scan(b"pair/", 10, b"", 10)).items
                 pair = tuple(item.value for item in items)
                 seen = (pair[0] if len(set(pair)) == 1 and len(pair) == 2 else pair) if pair else None
-                history.append(Operation(process, CallKind.READ, "pair", None, began, time.monotonic(), seen))
+                history.append(
+                    Operation(process, CallKind.READ, "pair", None, started, time.monotonic(), seen)
+                )
                 continue
             value = b"%d/%d" % new
             conditions, kind, wanted = [], CallKind.WRITE, value
             items = (await store.scan(b"pair/", 10, b"", 10)).items
             if items and dice.random() < 0.7:
-                began = time.monotonic()
+                started = time.monotonic()
                 conditions = [pb.Condition(key=b"pair/b", expected_value=items[-1].value)]
                 kind, wanted = CallKind.SWAP, (items[-1].value, value)
             batch = pb.Batch(conditions=conditions)
             for key in (b"pair/a", b"pair/b"):
                 batch.operations.add(set=pb.Set(key=key, value=value))
             done = (await store.write(command(batch=batch), 10)).done
-            history.append(Operation(process, kind, "pair", wanted, began, time.monotonic(), done))
+            history.append(Operation(process, kind, "pair", wanted, started, time.monotonic(), done))
             await asyncio.sleep(0)
 
     await asyncio.gather(*(call(process) for process in range(6)))

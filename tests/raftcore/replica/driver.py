@@ -79,7 +79,7 @@ class Cluster:
             for driven in self.nodes.values():
                 while (actions := driven.replica.take_actions()) is not None:
                     busy = True
-                    self._carry_out(driven, actions)
+                    self._execute_actions(driven, actions)
                 if driven.applies and driven.to_apply:
                     busy = True
                     driven.apply()
@@ -101,7 +101,7 @@ class Cluster:
                 return
         raise AssertionError(f"{node} was not elected")
 
-    def _carry_out(self, driven: DrivenReplica, actions: Actions) -> None:
+    def _execute_actions(self, driven: DrivenReplica, actions: Actions) -> None:
         self._send(driven, actions.messages)
         if actions.write is not None:
             driven.store.write([(SHARD, driven.node, actions.write)])

@@ -14,32 +14,32 @@ pytestmark = pytest.mark.fast
 
 
 def commands(cluster: Cluster, calls: Calls, count: int) -> list[bytes]:
-    made = [b"command %03d" % n for n in range(count)]
-    for command in made:
+    created = [b"command %03d" % n for n in range(count)]
+    for command in created:
         cluster[1].propose(command, calls.done(command))
         cluster.settle()
-    return made
+    return created
 
 
 def test_every_replica_applies_all_commands_in_order() -> None:
     cluster, calls = Cluster(3), Calls()
     cluster.elect(1)
-    made = commands(cluster, calls, 30)
+    created = commands(cluster, calls, 30)
     cluster.pass_time(200_000, 1)
     for driven in cluster.nodes.values():
-        assert driven.applied_commands == made
+        assert driven.applied_commands == created
 
 
 def test_entries_handed_to_the_state_machine_are_bounded_in_bytes() -> None:
     cluster, calls = Cluster(1, ReplicaLimits(max_apply_bytes=40)), Calls()
     cluster.elect(1)
     cluster.nodes[1].applies = False
-    made = commands(cluster, calls, 20)
+    created = commands(cluster, calls, 20)
     with_machine = [entry for entry in cluster.nodes[1].to_apply if entry.data]
     assert 1 <= len(with_machine) <= 3
     cluster.nodes[1].applies = True
     cluster.settle()
-    assert cluster.nodes[1].applied_commands == made
+    assert cluster.nodes[1].applied_commands == created
     assert len(calls.outcomes) == 20
 
 
@@ -59,14 +59,14 @@ def test_entries_evicted_from_memory_are_loaded_from_the_log() -> None:
     cluster.elect(1)
     for driven in cluster.nodes.values():
         driven.applies = False
-    made = commands(cluster, calls, 10)
+    created = commands(cluster, calls, 10)
     cluster.pass_time(200_000, 1)
     for driven in cluster.nodes.values():
         driven.applies = True
     cluster.settle()
     cluster.pass_time(200_000, 1)
     for driven in cluster.nodes.values():
-        assert driven.applied_commands == made
+        assert driven.applied_commands == created
 
 
 def test_result_count_must_match_the_command_count() -> None:

@@ -131,9 +131,9 @@ def test_slow_state_machine_applies_backpressure() -> None:
 def test_follower_rejects_proposals_and_names_the_leader() -> None:
     cluster, calls = Cluster(3), Calls()
     cluster.elect(1)
-    with pytest.raises(NotLeader) as refusal:
+    with pytest.raises(NotLeader) as rejection:
         cluster[2].propose(b"a", calls.done("a"))
-    assert refusal.value.leader == 1
+    assert rejection.value.leader == 1
 
 
 def test_callback_can_propose_another_command() -> None:

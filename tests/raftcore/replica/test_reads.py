@@ -40,13 +40,13 @@ def test_follower_reads_through_its_leader() -> None:
 def test_concurrent_reads_share_one_confirmation() -> None:
     cluster, calls = Cluster(3), Calls()
     cluster.elect(1)
-    asked = []
+    requests = []
     original = cluster[1].core.read
-    cluster[1].core.read = lambda **_: asked.append(1) or original()  # type: ignore[method-assign,func-returns-value]
+    cluster[1].core.read = lambda **_: requests.append(1) or original()  # type: ignore[method-assign,func-returns-value]
     for n in range(50):
         cluster[1].read(calls.done(n))
     cluster.settle()
-    assert len(asked) == 1 and len(calls.outcomes) == 50
+    assert len(requests) == 1 and len(calls.outcomes) == 50
 
 
 def test_read_fails_when_there_is_no_leader() -> None:

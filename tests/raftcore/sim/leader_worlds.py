@@ -36,12 +36,12 @@ class LeadersArePaused(World):
         return replace(chosen, voter_count=3, faults=faults, command_interval_us=2_000)
 
     def _pause(self) -> None:
-        leading = [host for host in self._all_hosts() if host.is_leader and not host.paused]
-        if len(leading) == 1:
-            leading[0].pause()
+        leaders = [host for host in self._all_hosts() if host.is_leader and not host.paused]
+        if len(leaders) == 1:
+            leaders[0].pause()
             self.schedule(
                 self.rng.randint(ELECTION_TIMEOUT_US, 4 * ELECTION_TIMEOUT_US),
-                partial(self._wake_and_read, leading[0]),
+                partial(self._wake_and_read, leaders[0]),
             )
 
     def _partition(self) -> None:
@@ -78,7 +78,7 @@ class LeadersChangeMembers(World):
 
     def __init__(self, seed: int, *, duration_us: int, host: type[SimHost] = SimHost) -> None:
         super().__init__(seed, duration_us=duration_us, host=host)
-        self._asked: set[tuple[NodeId, Term]] = set()
+        self._queried: set[tuple[NodeId, Term]] = set()
 
     def choose(self, duration_us: int) -> Swarm:
         """Return simulation settings with four voters, in which voters are frequently removed and
@@ -92,24 +92,24 @@ class LeadersChangeMembers(World):
 
     def _schedule_faults(self) -> None:
         super()._schedule_faults()
-        self._repeat(_POLL_US, self._ask_new_leaders)
+        self._repeat(_POLL_US, self._query_new_leaders)
 
     def _partition(self) -> None:
         self.network.heal()
 
-    def _ask_new_leaders(self) -> None:
+    def _query_new_leaders(self) -> None:
         for host in self._all_hosts():
             replica = host.replica
-            if replica is None or not host.is_leader or (host.node, replica.core.state.term) in self._asked:
+            if replica is None or not host.is_leader or (host.node, replica.core.state.term) in self._queried:
                 continue
             core = replica.core
-            self._asked.add((host.node, core.state.term))
+            self._queried.add((host.node, core.state.term))
             others = sorted(core.state.membership.voters - {host.node})
             if len(others) < 2:
                 continue
-            kept = self.rng.choice(others) if self.rng.random() < 0.6 else None
-            self.network.separate({host.node, *([kept] if kept else [])}, self.hosts)
-            removed = self.rng.choice([node for node in others if node != kept])
+            retained = self.rng.choice(others) if self.rng.random() < 0.6 else None
+            self.network.separate({host.node, *([retained] if retained else [])}, self.hosts)
+            removed = self.rng.choice([node for node in others if node != retained])
             change_membership(host, self.oracle, Remove(removed), core.state.membership_index)
             host.schedule_iteration()
 

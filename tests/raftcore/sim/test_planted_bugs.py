@@ -255,8 +255,8 @@ def count_learners(patch: pytest.MonkeyPatch) -> None:
     """Inject a bug that counts learners toward the commit quorum."""
 
     def quorum_reached(membership: Membership, match: Mapping[NodeId, int]) -> int:
-        everybody = membership.voters | membership.learners
-        reached = sorted((match.get(node, 0) for node in everybody), reverse=True)
+        all_members = membership.voters | membership.learners
+        reached = sorted((match.get(node, 0) for node in all_members), reverse=True)
         return reached[len(membership.voters) // 2]
 
     patch.setattr(leader, "committed_index", quorum_reached)

@@ -98,7 +98,7 @@ def test_isolated_host_creates_its_replica_from_a_snapshot() -> None:
 
 
 @pytest.mark.parametrize(
-    ("host", "world", "first", "what"),
+    ("host", "world", "first", "description"),
     [
         (IgnoresCreationInSnapshot, MemberIsDown, 1, "every member must have a replica"),
         (VotesBeforeItsReplicaIsDurable, ParentWorld, 1, "considers durable must be on disk"),
@@ -106,14 +106,14 @@ def test_isolated_host_creates_its_replica_from_a_snapshot() -> None:
     ],
 )
 def test_simulation_detects_planted_shard_creation_bugs(
-    host: type[ParentHost], world: type[ParentWorld], first: int, what: str
+    host: type[ParentHost], world: type[ParentWorld], first: int, description: str
 ) -> None:
     for seed in range(first, first + 40):
         try:
             world(seed, duration_us=DURATION_US, host=host).run()
         except SimulationFailed as failure:
             print(f"seed {seed}: {str(failure).splitlines()[0]}")
-            assert what in str(failure).splitlines()[0]
+            assert description in str(failure).splitlines()[0]
             world(seed, duration_us=DURATION_US).run()
             return
     pytest.fail("no seed noticed")

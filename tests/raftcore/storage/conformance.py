@@ -124,7 +124,7 @@ def bootstrap_without_membership_leaves_an_empty_log(reopen: Reopen) -> None:
     store.close()
 
 
-def what_was_synced_is_recovered(reopen: Reopen) -> None:
+def synced_writes_are_recovered(reopen: Reopen) -> None:
     store = reopen(None)
     store.bootstrap(SHARD, NODE, None)
     state = HardState(Term(3), NodeId(2), Index(4))
@@ -156,7 +156,7 @@ def truncation_drops_entries_and_their_configurations(reopen: Reopen) -> None:
     store.close()
 
 
-def several_writes_of_one_replica_are_made_in_order(reopen: Reopen) -> None:
+def writes_of_one_replica_are_applied_in_order(reopen: Reopen) -> None:
     store = reopen(None)
     store.bootstrap(SHARD, NODE, None)
     store.write(
@@ -233,20 +233,20 @@ def the_tail_is_bounded_and_holds_the_newest(reopen: Reopen) -> None:
 
 def shards_and_replicas_are_isolated(reopen: Reopen) -> None:
     store = reopen(None)
-    places = [(ShardId(1), NodeId(1)), (ShardId(1), NodeId(256)), (ShardId(2), NodeId(1))]
-    for shard, node in places:
+    replicas = [(ShardId(1), NodeId(1)), (ShardId(1), NodeId(256)), (ShardId(2), NodeId(1))]
+    for shard, node in replicas:
         store.bootstrap(shard, node, None)
-    states = [HardState(Term(9 + at), node, Index(0)) for at, (_, node) in enumerate(places)]
+    states = [HardState(Term(9 + at), node, Index(0)) for at, (_, node) in enumerate(replicas)]
     store.write(
         [
             (shard, node, write_of(entries_in(1, 3 + at, 1), hard_state=states[at]))
-            for at, (shard, node) in enumerate(places)
+            for at, (shard, node) in enumerate(replicas)
         ]
     )
-    store.compact(*places[0], Index(2))
+    store.compact(*replicas[0], Index(2))
     store.sync()
     store = reopen(store)
-    for at, (shard, node) in enumerate(places):
+    for at, (shard, node) in enumerate(replicas):
         recovered = store.recover(shard, node, Index(1), _TAIL)
         _same((recovered.first_index, recovered.last_index), (2 if at == 0 else 1, 2 + at))
         _same(recovered.hard_state, states[at])
@@ -274,7 +274,7 @@ def a_snapshot_replaces_a_log_that_does_not_reach_it(reopen: Reopen) -> None:
     store.close()
 
 
-def a_snapshot_that_the_log_holds_leaves_what_follows(reopen: Reopen) -> None:
+def snapshot_within_the_log_retains_later_entries(reopen: Reopen) -> None:
     store = reopen(None)
     store.bootstrap(SHARD, NODE, None)
     state = HardState(Term(2), NodeId(2), Index(4))
@@ -320,16 +320,16 @@ CHECKS: tuple[Check, ...] = (
     a_log_can_start_after_a_snapshot,
     bootstrap_writes_the_first_configuration_once,
     bootstrap_without_membership_leaves_an_empty_log,
-    what_was_synced_is_recovered,
+    synced_writes_are_recovered,
     truncation_drops_entries_and_their_configurations,
-    several_writes_of_one_replica_are_made_in_order,
+    writes_of_one_replica_are_applied_in_order,
     entries_are_read_within_bounds,
     compaction_keeps_the_term_and_configuration_before_the_log,
     a_log_can_be_compacted_entirely,
     the_tail_is_bounded_and_holds_the_newest,
     shards_and_replicas_are_isolated,
     a_snapshot_replaces_a_log_that_does_not_reach_it,
-    a_snapshot_that_the_log_holds_leaves_what_follows,
+    snapshot_within_the_log_retains_later_entries,
     an_installation_is_pending_until_it_ends,
 )
 

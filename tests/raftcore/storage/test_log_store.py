@@ -256,12 +256,12 @@ def test_store_keeps_all_writes_and_resumes_after_a_full_disk(tmp_path: Path) ->
 def test_compaction_can_be_the_first_write_after_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(*_: object) -> None:
+    def reject(*_: object) -> None:
         raise DiskFull("no room")
 
     store = filled(tmp_path)
     with monkeypatch.context() as full:
-        full.setattr(Store, "write", refuse)
+        full.setattr(Store, "write", reject)
         with pytest.raises(DiskFull):
             store.compact(SHARD, NODE, Index(5))
     store.compact(SHARD, NODE, Index(15))
@@ -326,7 +326,7 @@ def test_store_recovers_after_reopening_fails_on_a_full_disk(
     moment.
     """
     store = filled(tmp_path / "log")
-    kept = store.entries(SHARD, NODE, Index(2), Index(20), 1 << 20)
+    retained = store.entries(SHARD, NODE, Index(2), Index(20), 1 << 20)
     rejected = [(SHARD, NODE, write_of(entries_in(20, 22, 2)))]
 
     def open_store(*_: object, **__: object) -> Store:
@@ -347,6 +347,6 @@ def test_store_recovers_after_reopening_fails_on_a_full_disk(
             with pytest.raises(DiskFull):
                 use()
     store.resume_writes()
-    assert store.entries(SHARD, NODE, Index(2), Index(20), 1 << 20) == kept
+    assert store.entries(SHARD, NODE, Index(2), Index(20), 1 << 20) == retained
     store.write(rejected)
     store.close()

@@ -21,15 +21,15 @@ def store_with_batches(count: int) -> MemoryLogStore:
     return store
 
 
-@pytest.mark.parametrize("kept", range(6))
-def test_crash_keeps_the_given_number_of_batches(kept: int) -> None:
+@pytest.mark.parametrize("retained", range(6))
+def test_crash_keeps_the_given_number_of_batches(retained: int) -> None:
     store = store_with_batches(5)
-    store.crash(kept)
-    assert store.recover(SHARD, NODE, Index(0), 1 << 20).last_index == 1 + kept
-    store.write([(SHARD, NODE, write_of(entries_in(2 + kept, 3 + kept, 2)))])
+    store.crash(retained)
+    assert store.recover(SHARD, NODE, Index(0), 1 << 20).last_index == 1 + retained
+    store.write([(SHARD, NODE, write_of(entries_in(2 + retained, 3 + retained, 2)))])
     store.sync()
     store.crash(store.written_count)
-    assert store.image(SHARD, NODE).term_at(2 + kept) == 2
+    assert store.image(SHARD, NODE).term_at(2 + retained) == 2
 
 
 def test_synced_batches_survive_any_crash() -> None:
@@ -41,9 +41,9 @@ def test_synced_batches_survive_any_crash() -> None:
 
 def test_sync_covers_only_batches_written_before_it_started() -> None:
     store = store_with_batches(2)
-    began = store.written_count
+    started = store.written_count
     store.write([(SHARD, NODE, write_of(entries_in(4, 5, 1)))])
-    store.sync_to(began)
+    store.sync_to(started)
     assert store.durable_image(SHARD, NODE).last_index == 3
     assert store.image(SHARD, NODE).last_index == 4
 

@@ -86,7 +86,7 @@ def test_checkpoint_is_portable_between_table_types(
     target.close()
 
 
-def refuse(*_: object) -> None:
+def reject(*_: object) -> None:
     raise Stalled("not now")
 
 
@@ -95,7 +95,7 @@ def test_rocks_table_discards_a_stalled_commit(tmp_path: Path, monkeypatch: pyte
     table.open()
     table.put(b"k", b"1")
     with monkeypatch.context() as patched:
-        patched.setattr(Store, "write", refuse)
+        patched.setattr(Store, "write", reject)
         with pytest.raises(Stalled):
             table.commit()
     assert table.get(b"k") is None
@@ -110,7 +110,7 @@ def test_memory_table_keeps_rows_after_a_stalled_sync_and_persists_them_later(
     table.put(b"k", b"1")
     table.commit()
     with monkeypatch.context() as patched:
-        patched.setattr(Store, "write", refuse)
+        patched.setattr(Store, "write", reject)
         with pytest.raises(Stalled):
             table.sync()
     assert table.get(b"k") == b"1"

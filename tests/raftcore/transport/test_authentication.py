@@ -41,7 +41,7 @@ def served_paths(transport: GrpcTransport) -> list[str]:
 async def test_every_method_rejects_a_caller_without_the_secret(tls: dict[str, Any], uses_tls: bool) -> None:
     settings = tls if uses_tls else {}
     async with (
-        station("c", "peer1", secrets=lambda: ["s"], **settings) as (one, there, address),
+        station("c", "peer1", secrets=lambda: ["s"], **settings) as (one, remote, address),
         station("c", "peer2", secrets=lambda: ["guess"], **settings) as (two, _, _),
     ):
         paths = served_paths(one)
@@ -58,7 +58,7 @@ async def test_every_method_rejects_a_caller_without_the_secret(tls: dict[str, A
                         await call.read()
                     assert ended.value.code is grpc.StatusCode.UNAUTHENTICATED, path
         connection.transport.close()
-        assert not (there.received or there.callers or there.invitations or there.claims)
+        assert not (remote.received or remote.callers or remote.invitations or remote.claims)
         assert 1 <= sum(event["event"] == "peer_authentication_failed" for event in events) < len(paths)
 
 
@@ -68,7 +68,7 @@ async def test_nothing_is_sent_to_a_listener_without_the_secret(
 ) -> None:
     async with (
         station("c", "peer1", secrets=lambda: ["s"], **tls) as (one, here, _),
-        station("c", "peer2", secrets=lambda: secrets, **tls) as (impostor, there, address),
+        station("c", "peer2", secrets=lambda: secrets, **tls) as (impostor, remote, address),
     ):
         impostor.authenticator.allows_unauthenticated = True
         one.send(address, heartbeat(1))
@@ -81,7 +81,7 @@ async def test_nothing_is_sent_to_a_listener_without_the_secret(
         async with one.pull(address) as pull:
             with pytest.raises(Unreachable):
                 await pull.manifest("id", 1)
-        assert not (there.received or there.callers or one.authenticator.certificates)
+        assert not (remote.received or remote.callers or one.authenticator.certificates)
 
 
 async def test_proofs_cannot_be_relayed_between_tls_connections(tls: dict[str, Any]) -> None:
@@ -94,7 +94,7 @@ async def test_proofs_cannot_be_relayed_between_tls_connections(tls: dict[str, A
 
     async with (
         station("c", "peer1", secrets=lambda: ["s"], **tls) as (one, _, _),
-        station("c", "peer2", secrets=lambda: ["s"], **tls) as (two, there, address),
+        station("c", "peer2", secrets=lambda: ["s"], **tls) as (two, remote, address),
     ):
 
         async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -107,7 +107,7 @@ async def test_proofs_cannot_be_relayed_between_tls_connections(tls: dict[str, A
                 while not any(event["event"] == "peer_authentication_failed" for event in events):
                     with pytest.raises(Unreachable):
                         await one.call(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", "bus", b"", 5)
-        assert not (there.callers or two.authenticator.certificates)
+        assert not (remote.callers or two.authenticator.certificates)
         assert (await one.hello(address, 60)).name == "peer2"
 
 
@@ -136,7 +136,7 @@ async def test_open_streams_are_closed_in_both_directions_when_trust_ends(
     own, others = ["old", "new"], [] if is_upgrade else ["old"]
     async with (
         station("c", "peer1", secrets=lambda: own, **tls) as (one, here, address1),
-        station("c", "peer2", secrets=lambda: others, **tls) as (two, there, address2),
+        station("c", "peer2", secrets=lambda: others, **tls) as (two, remote, address2),
     ):
         one.authenticator.allows_unauthenticated = is_upgrade
 
@@ -145,13 +145,13 @@ async def test_open_streams_are_closed_in_both_directions_when_trust_ends(
                 transport.send(address, heartbeat(commit))
                 transport.flush()
 
-        await until(lambda: exchange(1) or (here.received and there.received))
+        await until(lambda: exchange(1) or (here.received and remote.received))
         here.lost.clear()
-        there.lost.clear()
+        remote.lost.clear()
         one.authenticator.allows_unauthenticated = False
         own.remove("old")
-        await until(lambda: here.lost and there.lost)
-        await until(lambda: exchange(2) or min(len(here.lost), len(there.lost)) > 2)
-        assert heartbeat(2) not in [message for message, _ in (*here.received, *there.received)]
+        await until(lambda: here.lost and remote.lost)
+        await until(lambda: exchange(2) or min(len(here.lost), len(remote.lost)) > 2)
+        assert heartbeat(2) not in [message for message, _ in (*here.received, *remote.received)]
         with pytest.raises((PeerRejected, Unreachable)):
             await two.hello(address1, 0.2)

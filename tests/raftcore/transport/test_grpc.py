@@ -89,7 +89,7 @@ def append(index: int, size: int = 10) -> Append:
 
 
 async def test_messages_arrive_in_order_with_their_source() -> None:
-    async with station("c", "peer1") as (one, _, address1), station("c", "peer2") as (_, there, address2):
+    async with station("c", "peer1") as (one, _, address1), station("c", "peer2") as (_, remote, address2):
         sent = [append(index) for index in range(1, 200)]
         for message in sent:
             one.send(address2, message)
@@ -97,50 +97,50 @@ async def test_messages_arrive_in_order_with_their_source() -> None:
             await asyncio.sleep(0)
         one.send(address2, heartbeat(7))
         one.flush()
-        await until(lambda: len(there.received) == 200)
-        assert {source for _, source in there.received} == {address1}
-        assert [message for message, _ in there.received if isinstance(message, Append)] == sent
-        assert (heartbeat(7), address1) in there.received
-        assert there.callers == {"peer1": address1}
+        await until(lambda: len(remote.received) == 200)
+        assert {source for _, source in remote.received} == {address1}
+        assert [message for message, _ in remote.received if isinstance(message, Append)] == sent
+        assert (heartbeat(7), address1) in remote.received
+        assert remote.callers == {"peer1": address1}
 
 
 async def test_one_flush_sends_one_frame() -> None:
-    async with station("c", "peer1") as (one, _, _), station("c", "peer2") as (two, there, address):
+    async with station("c", "peer1") as (one, _, _), station("c", "peer2") as (two, remote, address):
         for index in range(1, 101):
             one.send(address, append(index))
         one.flush()
-        await until(lambda: len(there.received) == 100)
+        await until(lambda: len(remote.received) == 100)
         assert two.counts.frames_received == 1
 
 
 async def test_non_urgent_message_lingers_briefly_to_share_a_frame() -> None:
     async with (
         station("c", "peer1", linger_s=0.5) as (one, _, _),
-        station("c", "peer2") as (two, there, address),
+        station("c", "peer2") as (two, remote, address),
     ):
         one.send(address, append(1))
         one.flush()
-        await until(lambda: len(there.received) == 1)
+        await until(lambda: len(remote.received) == 1)
         one.send(address, append(2), urgent=False)
         one.flush()
         await asyncio.sleep(0)
         one.send(address, append(3))
         one.flush()
-        await until(lambda: len(there.received) == 3)
+        await until(lambda: len(remote.received) == 3)
         assert two.counts.frames_received == 2
         one.send(address, append(4), urgent=False)
         one.flush()
-        await until(lambda: len(there.received) == 4)
+        await until(lambda: len(remote.received) == 4)
 
 
 async def test_heartbeats_overtake_appends() -> None:
-    async with station("c", "peer1") as (one, _, _), station("c", "peer2") as (_, there, address):
+    async with station("c", "peer1") as (one, _, _), station("c", "peer2") as (_, remote, address):
         for index in range(1, 31):
             one.send(address, append(index, size=1 << 20))
         one.send(address, heartbeat(1))
         one.flush()
-        await until(lambda: len(there.received) == 31)
-        kinds = [type(message) for message, _ in there.received]
+        await until(lambda: len(remote.received) == 31)
+        kinds = [type(message) for message, _ in remote.received]
         assert kinds.index(Heartbeat) < 30
 
 
@@ -155,7 +155,7 @@ async def test_lost_peer_is_logged_once_then_periodically_and_when_it_returns(
     settings = {"initial_backoff_s": 0.005, "max_backoff_s": 0.005}
     with capture_logs() as lines:
 
-        def told() -> list[str]:
+        def read_events() -> list[str]:
             return [line["event"] for line in lines if line.get("address") == address]
 
         async def fail(count: int) -> None:
@@ -171,49 +171,49 @@ async def test_lost_peer_is_logged_once_then_periodically_and_when_it_returns(
             address = free_address()
             async with station("theirs", "stranger", address) if rejected else nullcontext():
                 await fail(40)
-                assert told() == ["peer_unreachable"]
+                assert read_events() == ["peer_unreachable"]
                 monkeypatch.setattr(grpc_transport, "_LOG_INTERVAL_S", 0.0)
                 await fail(1)
                 monkeypatch.undo()
-                again = told()
+                again = read_events()
                 assert again[:2] == ["peer_unreachable"] * 2
                 await fail(20)
-                assert told() == again
-            async with station("ours", "peer2", address) as (_, there, _), asyncio.timeout(60):
-                while told()[-1] != "peer_reconnected":
+                assert read_events() == again
+            async with station("ours", "peer2", address) as (_, remote, _), asyncio.timeout(60):
+                while read_events()[-1] != "peer_reconnected":
                     one.send(address, heartbeat(1))
                     one.flush()
                     await asyncio.sleep(0.01)
-                assert there.received and told() == [*again, "peer_reconnected"]
+                assert remote.received and read_events() == [*again, "peer_reconnected"]
 
 
 async def test_stream_from_another_cluster_is_rejected_and_counted() -> None:
     async with (
         station("ours", "peer1") as (one, here, _),
-        station("theirs", "peer2") as (two, there, address),
+        station("theirs", "peer2") as (two, remote, address),
     ):
         one.send(address, heartbeat(1))
         one.flush()
         await until(lambda: here.lost)
         assert two.counts.streams_rejected == 1
-        assert not there.received
+        assert not remote.received
 
 
 async def test_new_host_accepts_messages_only_after_an_invitation() -> None:
-    async with station("c", "peer1") as (one, here, _), station("", "peer2") as (_, there, address):
+    async with station("c", "peer1") as (one, here, _), station("", "peer2") as (_, remote, address):
         assert await one.hello(address, 5) == HostInfo("peer2", "")
         one.send(address, heartbeat(1))
         one.flush()
         await until(lambda: here.lost)
         invitation = Invitation("c", 1, 9, "peer2")
         await one.invite(address, invitation, 5)
-        assert there.invitations == [invitation]
-        there.cluster_id = "c"
+        assert remote.invitations == [invitation]
+        remote.cluster_id = "c"
 
         def arrived() -> bool:
             one.send(address, heartbeat(2))
             one.flush()
-            return bool(there.received)
+            return bool(remote.received)
 
         await until(arrived)
 
@@ -276,7 +276,7 @@ async def test_transport_interoperates_with_grpcio() -> None:
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, handlers),))
     address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     await server.start()
-    async with station("c", "peer1") as (one, _, _), station("c", "peer2") as (_, there, two):
+    async with station("c", "peer1") as (one, _, _), station("c", "peer2") as (_, remote, two):
         one.send(address, heartbeat(1))
         one.flush()
         await until(lambda: frames)
@@ -284,7 +284,7 @@ async def test_transport_interoperates_with_grpcio() -> None:
         async with grpc.aio.insecure_channel(two) as channel:
             call = channel.stream_stream(f"/{SERVICE}/Control")(metadata=one.metadata(two))
             await call.write(frames[0])
-            await until(lambda: there.received)
+            await until(lambda: remote.received)
     await server.stop(None)
 
 
@@ -300,47 +300,50 @@ async def test_full_outbox_drops_messages_and_reports_the_peer_unreachable() -> 
 async def test_restarted_peer_is_reconnected() -> None:
     address = free_address()
     async with station("c", "peer1") as (one, here, _):
-        async with station("c", "peer2", address) as (_, there, _):
+        async with station("c", "peer2", address) as (_, remote, _):
             one.send(address, heartbeat(1))
             one.flush()
-            await until(lambda: there.received)
+            await until(lambda: remote.received)
         await until(lambda: here.lost)
-        async with station("c", "peer2", address) as (_, there, _):
+        async with station("c", "peer2", address) as (_, remote, _):
 
             def arrived() -> bool:
                 one.send(address, heartbeat(2))
                 one.flush()
-                return bool(there.received)
+                return bool(remote.received)
 
             await until(arrived)
 
 
 async def test_connections_to_former_peers_are_closed() -> None:
     settings = {"retain_s": 0.05}
-    async with station("c", "peer1", **settings) as (one, _, _), station("c", "peer2") as (_, there, address):
+    async with (
+        station("c", "peer1", **settings) as (one, _, _),
+        station("c", "peer2") as (_, remote, address),
+    ):
         one.send(address, heartbeat(1))
         one.flush()
-        await until(lambda: there.received)
+        await until(lambda: remote.received)
         before = len(asyncio.all_tasks())
         one.retain([])
         one.retain([address])
         await asyncio.sleep(0.1)
         one.send(address, heartbeat(2))
         one.flush()
-        await until(lambda: len(there.received) == 2)
+        await until(lambda: len(remote.received) == 2)
         one.retain([])
         await until(lambda: len(asyncio.all_tasks()) < before)
 
 
 async def test_corrupt_frame_closes_its_stream_and_is_counted() -> None:
-    async with station("c", "peer1") as (one, _, _), station("c", "peer2") as (two, there, address):
+    async with station("c", "peer1") as (one, _, _), station("c", "peer2") as (two, remote, address):
         async with grpc.aio.insecure_channel(address) as channel:
             call = channel.stream_stream(f"/{SERVICE}/Bulk")(metadata=one.metadata(address))
             with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
                 await call.write(b"no frame at all")
             assert await call.code() == grpc.StatusCode.INVALID_ARGUMENT
         assert two.counts.frames_rejected == 1
-        assert not there.received
+        assert not remote.received
 
 
 async def test_start_fails_when_the_address_is_in_use() -> None:

@@ -59,9 +59,9 @@ async def test_file_can_be_pulled_from_any_offset() -> None:
 
 
 async def test_pull_is_rejected_for_unknown_files_and_other_clusters() -> None:
-    async with station("c", "a") as (source, _, address), station("other", "b") as (stranger, _, _):
+    async with station("c", "a") as (source, _, address), station("other", "b") as (outsider, _, _):
         source.serve_snapshots(FakeSnapshotSource())
-        async with stranger.pull(address) as pull:
+        async with outsider.pull(address) as pull:
             with pytest.raises(PeerRejected, match="cluster"):
                 await pull.manifest("a", NODE)
             with pytest.raises(PeerRejected, match="cluster"):

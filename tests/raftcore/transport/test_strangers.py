@@ -69,41 +69,41 @@ async def test_oversized_message_closes_its_stream_but_the_maximum_size_is_accep
     limits = {"max_frame_bytes": 1 << 20, "max_message_bytes": 2 << 20}
     async with (
         station("c", "peer1", **limits) as (one, here, _),
-        station("c", "peer2", **limits) as (_, there, address),
+        station("c", "peer2", **limits) as (_, remote, address),
     ):
         one.send(address, append(1, (1 << 20) - 200))
         one.send(address, append(2, (2 << 20) - 200))
         one.flush()
-        await until(lambda: len(there.received) == 2)
+        await until(lambda: len(remote.received) == 2)
         one.send(address, append(3, 4 << 20))
         one.flush()
         await until(lambda: here.lost)
-        assert len(there.received) == 2
-        await until(lambda: arrives(one, there, address))
+        assert len(remote.received) == 2
+        await until(lambda: arrives(one, remote, address))
 
 
-def arrives(one, there, address: str) -> bool:
+def arrives(one, remote, address: str) -> bool:
     one.send(address, append(4))
     one.flush()
-    return any(message.entries[-1].index == 4 for message, _ in there.received)
+    return any(message.entries[-1].index == 4 for message, _ in remote.received)
 
 
 async def test_host_is_notified_when_another_cluster_claims_its_name() -> None:
     async with station("c", "peer1") as (one, here, source):
         for cluster, name, claims in (("d", "peer2", 1), ("", "peer2", 1), ("d", "peer3", 0)):
-            async with station(cluster, name) as (_, there, address):
+            async with station(cluster, name) as (_, remote, address):
                 here.names[address] = "peer2"
                 assert await one.hello(address, 5) == HostInfo(name, cluster)
                 one.send(address, heartbeat(1))
                 one.flush()
                 await until(lambda: here.lost)
-                assert there.claims[:1] == [MembershipClaim("c", "peer1", source)] * claims
+                assert remote.claims[:1] == [MembershipClaim("c", "peer1", source)] * claims
                 here.lost.clear()
 
 
 async def test_host_gets_no_claim_when_the_caller_expects_no_name() -> None:
-    async with station("c", "peer1") as (one, here, _), station("d", "peer2") as (_, there, address):
+    async with station("c", "peer1") as (one, here, _), station("d", "peer2") as (_, remote, address):
         one.send(address, heartbeat(1))
         one.flush()
         await until(lambda: here.lost)
-        assert not there.claims
+        assert not remote.claims

@@ -27,8 +27,8 @@ def _request(**fields: object) -> pb.CreateTaskRequest:
 )
 def test_response_task_matches_request(request_: pb.CreateTaskRequest) -> None:
     data = request_.SerializeToString()
-    answer = pb.CreateTaskResponse.FromString(task_field(encode_created_task(data, request_, _ID)))
-    task = answer.task
+    response = pb.CreateTaskResponse.FromString(task_field(encode_created_task(data, request_, _ID)))
+    task = response.task
     assert (task.id, task.namespace, task.payload, task.state) == (_ID, "n", b"\0p", "scheduled")
     assert dict(task.metadata) == {"b": "2", "a": "ü"}
     assert task.deliver_at.seconds == _DUE_S

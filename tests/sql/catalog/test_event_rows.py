@@ -121,12 +121,14 @@ async def test_namespaces_table_reports_task_counts(machine: TaskMachine) -> Non
 
 async def test_peer_tables_are_fetched_for_each_query(machine: TaskMachine) -> None:
     service, copy = create_service(machine)
-    copy.told["consumers"] = [{"name": "w1", "namespace": "a", "credit": 5, "leases": 2, "draining": False}]
+    copy.live_rows["consumers"] = [
+        {"name": "w1", "namespace": "a", "credit": 5, "leases": 2, "draining": False}
+    ]
     assert await run_query(service, "SELECT name, leases, draining FROM consumers WHERE leases > 1") == [
         ("w1", 2, 0)
     ]
     assert await run_query(service, "SELECT COUNT(*) FROM members") == [(0,)]
-    copy.told["members"] = [{"id": "peer1", "role": "leader", "term": 7}]
+    copy.live_rows["members"] = [{"id": "peer1", "role": "leader", "term": 7}]
     assert await run_query(service, "SELECT id, term, match_index FROM members") == [("peer1", 7, None)]
     service.close()
 

@@ -39,10 +39,10 @@ class Terminal:
         self._process.wait()
         os.close(self._terminal)
 
-    def say(self, keys: str, *answer: str) -> None:
-        """Type ``keys``, then read until every string in ``answer`` has appeared, in any order."""
+    def type_and_expect(self, keys: str, *expected: str) -> None:
+        """Type ``keys``, then read until every string in ``expected`` has appeared, in any order."""
         os.write(self._terminal, keys.encode())
-        self.wait_for(*answer)
+        self.wait_for(*expected)
 
     def wait_for(self, *words: str) -> None:
         output, deadline_s = "", time.monotonic() + _TIMEOUT_S

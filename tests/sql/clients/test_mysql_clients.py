@@ -91,10 +91,10 @@ def test_mysql_client_prints_results_in_every_format(peer: MatrixPeer) -> None:
         "mysql", peer, "--xml", "z4", "-e", _QUERY
     )
     assert "<TD>welcome_emails</TD>" in _run("mysql", peer, "--html", "z4", "-e", _QUERY)
-    shown = _run("mysql", peer, "--show-warnings", "-e", "SELECT 1 / 0")
-    assert "Warning (Code 1365): Division by 0" in shown
-    refused = _run("mysql", peer, "z4", "-e", "SELECT * FROM tasks WHERE namespace = 'x'", code=1)
-    assert "ERROR 1104" in refused and "deliver_at" in refused
+    displayed = _run("mysql", peer, "--show-warnings", "-e", "SELECT 1 / 0")
+    assert "Warning (Code 1365): Division by 0" in displayed
+    rejected = _run("mysql", peer, "z4", "-e", "SELECT * FROM tasks WHERE namespace = 'x'", code=1)
+    assert "ERROR 1104" in rejected and "deliver_at" in rejected
     many = "SELECT id FROM tasks WHERE namespace = 'many' AND deliver_at > '2022-01-01'"
     assert _run("mysql", peer, "--quick", "--batch", "-N", "z4", "-e", many).count("\n") >= MANY
 
@@ -103,16 +103,18 @@ def test_mysql_client_works_interactively(peer: MatrixPeer) -> None:
     """In MySQL's interactive client, the status command, name completion, USE and reconnecting all work."""
     with Terminal(_command("mysql", peer, "z4")) as terminal:
         terminal.wait_for("mysql> ")
-        terminal.say("\\s\n", "Server version:\t\t9.7.4-z4", "Current database:\tz4", "Cipher in use is")
-        terminal.say("SELECT deliver_a\t", "deliver_at")
-        terminal.say(" FROM memb\t", "members")
-        terminal.say("\n\\c\n")
-        terminal.say("\\u information_schema\n", "Database changed")
-        terminal.say("\\r z4\n", "Current database: z4")
-        terminal.say("\\W\n", "Show warnings enabled")
-        terminal.say("SELECT 'a' + 1;\n", "Truncated incorrect DOUBLE value: 'a'")
-        terminal.say("help select\n", "Nothing found")
-        terminal.say("\\q\n", "Bye")
+        terminal.type_and_expect(
+            "\\s\n", "Server version:\t\t9.7.4-z4", "Current database:\tz4", "Cipher in use is"
+        )
+        terminal.type_and_expect("SELECT deliver_a\t", "deliver_at")
+        terminal.type_and_expect(" FROM memb\t", "members")
+        terminal.type_and_expect("\n\\c\n")
+        terminal.type_and_expect("\\u information_schema\n", "Database changed")
+        terminal.type_and_expect("\\r z4\n", "Current database: z4")
+        terminal.type_and_expect("\\W\n", "Show warnings enabled")
+        terminal.type_and_expect("SELECT 'a' + 1;\n", "Truncated incorrect DOUBLE value: 'a'")
+        terminal.type_and_expect("help select\n", "Nothing found")
+        terminal.type_and_expect("\\q\n", "Bye")
 
 
 @pytest.mark.parametrize(
@@ -139,8 +141,8 @@ def test_mysqldump_completes_with_common_options(
 
 
 def test_mysqldump_of_tasks_requires_a_range_and_preserves_bytes(peer: MatrixPeer) -> None:
-    refused = _run("mysqldump", peer, "z4", "tasks", code=2)
-    assert "1104" in refused and "deliver_at" in refused
+    rejected = _run("mysqldump", peer, "z4", "tasks", code=2)
+    assert "1104" in rejected and "deliver_at" in rejected
     dump = _run("mysqldump", peer, "--hex-blob", f"--where={_RANGE}", "z4", "tasks")
     assert dump.count("0x" + EVERY_BYTE.hex().upper()) == len(USERS)
 

@@ -14,12 +14,12 @@ import pytest
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask
 
-ANSWERED = (
+ACCEPTED = (
     "SELECT * FROM tasks WHERE namespace = 'welcome_emails'"
     " AND deliver_at BETWEEN '2022-04-16' AND '2022-04-17'"
     " AND JSON_EXTRACT(metadata, '$.user_id') = 'newuser@example.com'"
 )
-REFUSED = {
+REJECTED = {
     "deliver_at": "SELECT * FROM tasks WHERE namespace = 'welcome_emails'",
     "namespace": "SELECT * FROM tasks WHERE deliver_at BETWEEN '2022-04-16' AND '2022-04-17'",
 }
@@ -46,7 +46,7 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
         with connect(cluster.peers[0].ports.sql) as connection, connection.cursor() as cursor:
             # Wait until the SQL process has the tasks created above, so that later statements need not wait.
             cursor.execute("SET SESSION z4_consistency = 'linearizable'")
-            cursor.execute(ANSWERED)
+            cursor.execute(ACCEPTED)
         yield cluster.peers[0].ports.sql
 
 
@@ -63,7 +63,7 @@ def test_pymysql_browses_and_queries(port: int) -> None:
         cursor.execute("DESCRIBE tasks")
         described = cursor.fetchall()
         assert [row[0] for row in described][:5] == ["namespace", "id", "deliver_at", "metadata", "payload"]
-        cursor.execute(ANSWERED)
+        cursor.execute(ACCEPTED)
         (row,) = cursor.fetchall()
         assert row[0] == "welcome_emails" and row[2] == datetime(2022, 4, 16, 12, 0)
         assert row[3] == '{"user_id": "newuser@example.com"}' and row[4] == b"\x00\xff"
@@ -73,16 +73,16 @@ def test_pymysql_browses_and_queries(port: int) -> None:
         assert cursor.fetchall() == (("welcome_emails",),)
 
 
-@pytest.mark.parametrize("missing", REFUSED)
+@pytest.mark.parametrize("missing", REJECTED)
 def test_unbounded_query_error_names_missing_column_and_suggests_a_fix(port: int, missing: str) -> None:
     with connect(port) as connection, connection.cursor() as cursor:
-        with pytest.raises(pymysql.err.MySQLError) as refused:
-            cursor.execute(REFUSED[missing])
-        code, message = refused.value.args
+        with pytest.raises(pymysql.err.MySQLError) as rejected:
+            cursor.execute(REJECTED[missing])
+        code, message = rejected.value.args
         assert code == 1104 and missing in message
         corrected = message.partition("Suggested query: ")[2]
         cursor.execute(corrected)
-        cursor.execute(ANSWERED)
+        cursor.execute(ACCEPTED)
         assert len(cursor.fetchall()) == 1
 
 
@@ -98,9 +98,9 @@ def test_unbounded_query_error_names_missing_column_and_suggests_a_fix(port: int
 )
 def test_writes_are_rejected(port: int, write: str) -> None:
     with connect(port) as connection, connection.cursor() as cursor:
-        with pytest.raises(pymysql.err.MySQLError) as refused:
+        with pytest.raises(pymysql.err.MySQLError) as rejected:
             cursor.execute(write)
-        assert refused.value.args[0] == 1290
+        assert rejected.value.args[0] == 1290
 
 
 @pytest.mark.parametrize("prepared", [False, True])
@@ -140,5 +140,5 @@ def test_the_mariadb_command_line_browses_and_queries(port: int) -> None:
     assert "z4" in run("SHOW DATABASES") and "tasks" in run("SHOW TABLES")
     assert run("DESCRIBE tasks").splitlines()[1].split("\t")[0] == "namespace"
     assert "CREATE TABLE `tasks`" in run("SHOW CREATE TABLE tasks")
-    assert run(ANSWERED).count("welcome_emails") == 1
-    assert "deliver_at in [2022-04-16" in run("EXPLAIN ANALYZE " + ANSWERED)
+    assert run(ACCEPTED).count("welcome_emails") == 1
+    assert "deliver_at in [2022-04-16" in run("EXPLAIN ANALYZE " + ACCEPTED)

@@ -30,7 +30,7 @@ JDBC_JAR = Path("/usr/share/java/mariadb-java-client.jar")
 GO_LIBRARY = Path("/usr/share/gocode/src/github.com/go-sql-driver/mysql")
 _TIMEOUT_S = 120
 _PARAMETER = "it's \\ ?"
-Said = dict[str, list[str]]
+ProgramOutput = dict[str, list[str]]
 
 
 def _odbc() -> str | None:
@@ -154,9 +154,9 @@ def _kill_when_asleep(peer: MatrixPeer, connection_id: str) -> None:
             time.sleep(0.02)
 
 
-def run_program(peer: MatrixPeer, driver: Driver, mode: str, problems: Path) -> Said:
+def run_program(peer: MatrixPeer, driver: Driver, mode: str, problems: Path) -> ProgramOutput:
     """Run the driver's program and return the printed values by name. Kill it on a timeout."""
-    output: Said = defaultdict(list)
+    output: ProgramOutput = defaultdict(list)
     command = [*driver.command, str(peer.sql_port), peer.user, peer.password, mode, peer.ca_file]
     killers = []
     with (
@@ -220,7 +220,7 @@ def test_a_driver_browses_queries_and_survives_errors(
         _check_metadata(output)
 
 
-def _check_metadata(output: Said) -> None:
+def _check_metadata(output: ProgramOutput) -> None:
     """Check the JDBC `DatabaseMetaData` values that DBeaver reads.
 
     The expected type numbers are the constants of `java.sql.Types`.

@@ -76,8 +76,8 @@ def test_command_line_prints_results_in_every_format(peer: MatrixPeer) -> None:
     assert '<field name="namespace">welcome_emails</field>' in _run(
         program, *address, "--xml", "z4", "-e", query
     )
-    refused = _run(program, *address, "z4", "-e", "SELECT * FROM tasks WHERE namespace = 'x'", code=1)
-    assert "ERROR 1104" in refused and "deliver_at" in refused
+    rejected = _run(program, *address, "z4", "-e", "SELECT * FROM tasks WHERE namespace = 'x'", code=1)
+    assert "ERROR 1104" in rejected and "deliver_at" in rejected
     forced = _run(
         program, *address, "--force", "--batch", "-N", "z4", text="SELECT * FROM nosuch;\nSELECT 'on';\n"
     )
@@ -111,9 +111,9 @@ def test_the_command_line_completes_tables_and_columns(peer: MatrixPeer) -> None
     """
     with Terminal([_tool("mariadb", "mysql"), *_address(peer), "z4"]) as terminal:
         terminal.wait_for("[z4]> ")
-        terminal.say("SELECT deliver_a\t", "deliver_at")
-        terminal.say(" FROM memb\t", "members")
-        terminal.say("\n\\c\n\\q\n")
+        terminal.type_and_expect("SELECT deliver_a\t", "deliver_at")
+        terminal.type_and_expect(" FROM memb\t", "members")
+        terminal.type_and_expect("\n\\c\n\\q\n")
         terminal.wait_for_end()
 
 
@@ -200,9 +200,9 @@ def test_sqlalchemy_reflects_and_queries(peer: MatrixPeer, driver: str) -> None:
         with engine.connect() as connection:
             rows = connection.execute(query).all()
             assert [user for user, _ in rows] == USERS and {payload for _, payload in rows} == {EVERY_BYTE}
-            with pytest.raises(sa.exc.DBAPIError) as refused:
+            with pytest.raises(sa.exc.DBAPIError) as rejected:
                 connection.execute(sa.select(tasks))
-            assert "1104" in str(refused.value)
+            assert "1104" in str(rejected.value)
             connection.rollback()
             assert connection.execute(sa.text("SELECT 1")).scalar() == 1
             streamed = connection.execution_options(stream_results=True, yield_per=500).execute(

@@ -112,7 +112,7 @@ def test_connector_parameters_reach_the_server_unchanged(served: tuple[int, Fixe
     port, front = served
     connection = connector(port, pure)
     cursor = connection.cursor(prepared=True)
-    given = (
+    provided = (
         "it's \\ ? '; --",
         -5,
         2.5,
@@ -125,11 +125,11 @@ def test_connector_parameters_reach_the_server_unchanged(served: tuple[int, Fixe
         None,
     )
     for _ in range(3):  # Later executions may omit the parameter types.
-        cursor.execute("echo " + ", ".join("?" * len(given)), given)
+        cursor.execute("echo " + ", ".join("?" * len(provided)), provided)
         cursor.fetchall()
     for bound in front.bound:
         assert [str(v) if isinstance(v, Decimal) else v for v in bound] == [
-            str(v) if isinstance(v, Decimal) else v for v in given
+            str(v) if isinstance(v, Decimal) else v for v in provided
         ]
     cursor.close()
     connection.close()
@@ -159,17 +159,17 @@ def test_connector_logs_in_with_either_plugin(guarded: int, pure: bool, plugin: 
         pytest.skip("libmysqlclient 9 has no mysql_native_password")
     connector(guarded, pure, user="ann", password="secret", **options).close()
     for user, password in (("ann", "wrong"), ("nobody", "secret"), ("ann", "")):
-        with pytest.raises(mysql.connector.Error) as refused:
+        with pytest.raises(mysql.connector.Error) as rejected:
             connector(guarded, pure, user=user, password=password, **options)
-        assert refused.value.errno == 1045
+        assert rejected.value.errno == 1045
 
 
 def test_wrong_password_and_unknown_user_get_the_same_error(guarded: int) -> None:
     py(guarded, user="ann", password="secret").close()
     for user, password in (("ann", "wrong"), ("nobody", "secret")):
-        with pytest.raises(pymysql.err.OperationalError) as refused:
+        with pytest.raises(pymysql.err.OperationalError) as rejected:
             py(guarded, user=user, password=password)
-        assert refused.value.args == (
+        assert rejected.value.args == (
             1045,
             f"Access denied for user '{user}'@'localhost' (using password: YES)",
         )
@@ -177,20 +177,20 @@ def test_wrong_password_and_unknown_user_get_the_same_error(guarded: int) -> Non
 
 def test_per_user_connection_limit_is_enforced(guarded: int) -> None:
     first = py(guarded, user="few", password="x")
-    with pytest.raises(pymysql.err.OperationalError) as refused:
+    with pytest.raises(pymysql.err.OperationalError) as rejected:
         py(guarded, user="few", password="x")
-    assert refused.value.args[0] == 1226
+    assert rejected.value.args[0] == 1226
     first.close()
 
 
 def test_unknown_database_is_rejected_at_login_and_on_switch(served: tuple[int, FixedFront]) -> None:
-    with pytest.raises(pymysql.err.OperationalError) as refused:
+    with pytest.raises(pymysql.err.OperationalError) as rejected:
         py(served[0], database="nosuch")
-    assert refused.value.args[0] == 1049
+    assert rejected.value.args[0] == 1049
     with py(served[0], database="z4") as connection:
-        with pytest.raises(pymysql.err.OperationalError) as refused:
+        with pytest.raises(pymysql.err.OperationalError) as rejected:
             connection.select_db("nosuch")
-        assert refused.value.args[0] == 1049
+        assert rejected.value.args[0] == 1049
         connection.ping(reconnect=False)
 
 
@@ -283,9 +283,9 @@ def test_kill_from_another_connection_interrupts_a_query(served: tuple[int, Fixe
 def test_only_the_owner_may_kill() -> None:
     with serving_in_thread() as (port, _):
         ann, bob = py(port, user="ann"), py(port, user="bob")
-        with pytest.raises(pymysql.err.MySQLError) as refused:
+        with pytest.raises(pymysql.err.MySQLError) as rejected:
             bob.kill(ann.thread_id())
-        assert refused.value.args[0] == 1095
+        assert rejected.value.args[0] == 1095
         ann.ping(reconnect=False)
 
 
@@ -326,9 +326,9 @@ def test_tls_logins_stream_and_cancel_on_either_loop(tmp_path: Path, library: An
         ):
             cursor.execute("rows 30000")
             assert sum(n for n, _ in cursor.fetchall()) == sum(range(30000))
-        with pytest.raises(pymysql.err.OperationalError) as refused:
+        with pytest.raises(pymysql.err.OperationalError) as rejected:
             py(port, user="ann", password="secret", ssl_disabled=True)
-        assert refused.value.args[0] == 3159
+        assert rejected.value.args[0] == 3159
         leaving = py(port, **ann)
         leaving._execute_command(3, "sleep")  # type: ignore[attr-defined]
         assert front.started.wait(60)

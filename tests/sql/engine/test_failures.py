@@ -42,16 +42,16 @@ def run(engine: Engine, sql: str, **sources: object) -> int:
 )
 def test_invalid_value_is_reported_at_any_position_in_the_result(sql: str, code: int) -> None:
     engine = Engine()
-    with pytest.raises(SqlError) as refused:
+    with pytest.raises(SqlError) as rejected:
         run(engine, sql)
-    assert refused.value.code == code
+    assert rejected.value.code == code
     assert run(engine, "select 1") == 1
 
 
 def test_too_deep_expression_returns_error_1436() -> None:
-    with pytest.raises(SqlError) as refused:
+    with pytest.raises(SqlError) as rejected:
         run(Engine(), "select " + " || ".join(["'a'"] * 2_000))
-    assert refused.value.code == 1436
+    assert rejected.value.code == 1436
 
 
 def test_memory_limit_is_reported_before_and_after_the_first_batch() -> None:

@@ -31,9 +31,9 @@ async def test_one_user_cannot_fill_the_wait_queue() -> None:
     await slots.take("ann", None)
     waiting = [asyncio.create_task(slots.take("ann", None)) for _ in range(3)]
     await asyncio.sleep(0)
-    with pytest.raises(SqlError) as refused:
+    with pytest.raises(SqlError) as rejected:
         await slots.take("ann", None)
-    assert refused.value.code == 1040
+    assert rejected.value.code == 1040
     bob = asyncio.create_task(slots.take("bob", None))
     await asyncio.sleep(0)
     for one in waiting:

@@ -88,9 +88,9 @@ async def test_cached_plan_does_not_bypass_permissions(machine: TaskMachine) -> 
             sql += " GROUP BY state" if "state" in select else ""
             for _ in range(2):
                 assert await run_query(service, sql)
-            with pytest.raises(SqlError) as refused:
+            with pytest.raises(SqlError) as rejected:
                 await run_query(service, sql, only_b)
-            assert refused.value.code == 1142
+            assert rejected.value.code == 1142
             assert await run_query(service, sql.replace("'a'", "'b'"), only_b)
     service.close()
 
@@ -129,7 +129,7 @@ async def test_order_by_id_stays_correct_when_a_task_is_rescheduled(machine: Tas
     where = id_key("a", str(before[0][0]))
     life = LifecycleCommands(CommandBuilder(lambda: NOW_US, lambda: 0, lambda: NEWEST))
     change = TaskChange(where, ChangeKind.RESCHEDULE, deliver_at_us=NOW_US + 5 * HOUR_US)
-    log.carry_out(machine, life.change_task(change))
+    log.execute_command(machine, life.change_task(change))
     for _ in range(2):
         after = await run_query(service, sql)
         assert [row[1] for row in after] == sorted(row[1] for row in after)  # type: ignore[type-var]
@@ -144,10 +144,10 @@ def test_metadata_members_become_columns() -> None:
         call("json_extract_string", document, Constant("/a")),
         call("json_extract", document, Constant("/b")),
     ]
-    shown = call("json_extract_string", call("json_extract", document, Constant("/c")), Constant("$"))
+    displayed = call("json_extract_string", call("json_extract", document, Constant("/c")), Constant("$"))
     compared = call("rtrim", call("json_extract_string", document, Constant("/d")), Constant(" "))
     text = Constant('json_extract("t"."metadata",\'/e\')')
-    query = clause("select {} group by {}", comma_list([*extracted, shown, text]), compared)
+    query = clause("select {} group by {}", comma_list([*extracted, displayed, text]), compared)
     changed, columns, metadata = with_member_columns(query)
     assert str(changed) == (
         """select "t"."metadata/a", to_json("t"."metadata/b"), "t"."metadata/c", """

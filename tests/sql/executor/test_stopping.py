@@ -107,9 +107,9 @@ async def test_timed_out_statement_returns_promptly(
 ) -> None:
     context = StatementContext(NOW_US, limits=ResourceLimits(execution_time_ms=200))
     started = time.perf_counter()
-    with pytest.raises(SqlError) as refused:
+    with pytest.raises(SqlError) as rejected:
         await run_query(served[0], LONG, context)
-    assert refused.value.code == 3024
+    assert rejected.value.code == 3024
     assert time.perf_counter() - started < 0.2 + WITHIN_S
     await _usable_again(served, stage)
 
@@ -166,9 +166,9 @@ async def test_query_releases_its_slot_when_no_thread_can_start(
     service.close()
     for _ in range(QuerySettings().max_concurrency + 1):
         async with asyncio.timeout(60):
-            with pytest.raises(SqlError) as refused:
+            with pytest.raises(SqlError) as rejected:
                 await run_query(service, f"SELECT COUNT(*) FROM tasks a, tasks b WHERE {BOTH}")
-        assert refused.value.code == 1135
+        assert rejected.value.code == 1135
     assert copy.readers == 0
 
 

@@ -58,23 +58,23 @@ async def test_a_list_with_null_is_true_or_unknown(front: Front) -> None:
 
 
 async def test_oversized_list_error_names_the_limit(front: Front) -> None:
-    with pytest.raises(SqlError) as refused:
+    with pytest.raises(SqlError) as rejected:
         await rows(front, f"SELECT 1 IN ({', '.join(['1'] * 30_000)})")
-    assert refused.value.code == 3170
-    assert "50000 tokens" in refused.value.message
+    assert rejected.value.code == 3170
+    assert "50000 tokens" in rejected.value.message
 
 
 async def test_conversions_between_zones_may_be_nested(front: Front) -> None:
     """CONVERT_TZ calls can be nested, with each call converting from one time zone to the next."""
     sql, expected = "deliver_at", datetime(2022, 4, 16, 0, 0)
     for link in range(CHAIN):
-        here, there = (ZONES[(link + step) % len(ZONES)] for step in (0, 1))
-        sql = f"CONVERT_TZ({sql}, '{here}', '{there}')"
+        here, remote = (ZONES[(link + step) % len(ZONES)] for step in (0, 1))
+        sql = f"CONVERT_TZ({sql}, '{here}', '{remote}')"
         expected = (
-            expected.replace(tzinfo=ZoneInfo(here)).astimezone(UTC).astimezone(ZoneInfo(there))
+            expected.replace(tzinfo=ZoneInfo(here)).astimezone(UTC).astimezone(ZoneInfo(remote))
         ).replace(tzinfo=None)
-    ((shown,),) = await rows(front, f"SELECT {sql} FROM tasks WHERE {BOUND} ORDER BY deliver_at LIMIT 1")
-    assert str(shown) == f"{expected:%Y-%m-%d %H:%M:%S}"
+    ((displayed,),) = await rows(front, f"SELECT {sql} FROM tasks WHERE {BOUND} ORDER BY deliver_at LIMIT 1")
+    assert str(displayed) == f"{expected:%Y-%m-%d %H:%M:%S}"
 
 
 @pytest.mark.parametrize("zone", ["Asia/Tokyo", "Asia/Kolkata", "UTC", "Europe/Berlin", "America/Sao_Paulo"])

@@ -54,15 +54,15 @@ async def test_window_inherits_clauses_from_a_named_window(
 async def test_invalid_window_definition_is_rejected(
     service: QueryService, over: str, windows: str, code: int
 ) -> None:
-    with pytest.raises(SqlError) as refused:
+    with pytest.raises(SqlError) as rejected:
         await run_query(service, f"SELECT SUM(n) {over} {FOUR} WINDOW {windows}")
-    assert refused.value.code == code
+    assert rejected.value.code == code
 
 
 async def test_window_name_is_scoped_to_its_select(service: QueryService) -> None:
-    with pytest.raises(SqlError) as refused:
+    with pytest.raises(SqlError) as rejected:
         await run_query(service, f"SELECT (SELECT SUM(1) OVER w) {FOUR} WINDOW w AS (PARTITION BY g)")
-    assert refused.value.code == 3579
+    assert rejected.value.code == 3579
 
 
 @pytest.mark.parametrize(
@@ -96,9 +96,9 @@ async def test_window_name_is_scoped_to_its_select(service: QueryService) -> Non
 async def test_invalid_use_of_a_window_function_is_rejected(
     service: QueryService, sql: str, code: int
 ) -> None:
-    with pytest.raises(SqlError) as refused:
+    with pytest.raises(SqlError) as rejected:
         await run_query(service, sql)
-    assert refused.value.code == code
+    assert rejected.value.code == code
 
 
 @pytest.mark.parametrize(

@@ -43,14 +43,14 @@ def length(nested: str, column: str, depth: int) -> int:
 @pytest.mark.parametrize("column", ["id", "deliver_at"])
 @pytest.mark.long_after(1)
 def test_lowered_sql_grows_linearly_with_nesting_depth(column: str) -> None:
-    looked_at, multiplied = 0, {}
+    visited, multiplied = 0, {}
     for nested in (*CALLS, *SYNTAX):
         try:
             lengths = [length(nested, column, depth) for depth in (3, 5, 7, 9)]
         except SqlError:
             continue  # The function does not accept its own result or this column.
-        looked_at += 1
+        visited += 1
         if lengths[3] - lengths[2] > 1.5 * (lengths[2] - lengths[1]) + 100:
             multiplied[nested] = lengths
-    assert looked_at > 100
+    assert visited > 100
     assert multiplied == {}

@@ -10,7 +10,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from tests.sql.reference.comparison import Answer, MySqlRunner, Z4Runner, rows_of_corpus, same
+from tests.sql.reference.comparison import MySqlRunner, QueryResult, Z4Runner, rows_of_corpus, same
 from z4sql.sql.values.types import Kind
 
 LINES = (Path(__file__).resolve().parents[2] / "corpus" / "queries.jsonl").read_text().splitlines()
@@ -21,7 +21,7 @@ def recorded(case: dict[str, Any]) -> list[tuple[bytes | None, ...]]:
     return [tuple(None if cell is None else cell.encode() for cell in row) for row in case["rows"]]
 
 
-def agree(sql: str, one: Answer, other: Answer, kinds: tuple[Kind, ...]) -> bool:
+def agree(sql: str, one: QueryResult, other: QueryResult, kinds: tuple[Kind, ...]) -> bool:
     if isinstance(one, str) or isinstance(other, str):
         return isinstance(one, str) == isinstance(other, str)
     if "ORDER BY" not in sql:
@@ -36,7 +36,7 @@ def agree(sql: str, one: Answer, other: Answer, kinds: tuple[Kind, ...]) -> bool
 def test_queries_match_recorded_results(ours: Z4Runner) -> None:
     wrong = []
     for case in map(json.loads, LINES):
-        found = ours.answer(case["sql"])
+        found = ours.run_query(case["sql"])
         if "error" in case:
             right = ours.error is not None and ours.error.code == case["error"]
         else:
@@ -51,9 +51,9 @@ def test_recorded_results_match_mysql(ours: Z4Runner, theirs: MySqlRunner) -> No
     for case in map(json.loads, LINES):
         if "only_here" in case:
             continue
-        ours.answer(case["sql"])
-        outcome = theirs.answer(case["sql"])
-        expected: Answer = "error" if "error" in case else recorded(case)
+        ours.run_query(case["sql"])
+        outcome = theirs.run_query(case["sql"])
+        expected: QueryResult = "error" if "error" in case else recorded(case)
         if not agree(case["sql"], outcome, expected, ours.types):
             wrong.append((case["sql"], outcome))
     assert wrong == []

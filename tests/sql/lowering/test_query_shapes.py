@@ -28,7 +28,7 @@ CORPUS = Path(__file__).resolve().parents[2] / "corpus"
 
 def reference_outcome(port: int, statements: list[str]) -> list[dict[str, Any]]:
     """Run ``statements`` on the server at ``port`` and return the results in the corpus format."""
-    answers: list[dict[str, Any]] = []
+    responses: list[dict[str, Any]] = []
     with (
         pymysql.connect(
             host="127.0.0.1", port=port, user="root", database="z4", conv=dict[Any, Any](encoders)
@@ -39,12 +39,12 @@ def reference_outcome(port: int, statements: list[str]) -> list[dict[str, Any]]:
             try:
                 cursor.execute(sql)
             except pymysql.err.MySQLError as error:
-                answers.append({"sql": sql, "error": list(error.args)})
+                responses.append({"sql": sql, "error": list(error.args)})
                 continue
             rows = [[_text(cell) for cell in row] for row in cursor.fetchall()]
             columns = [each[0] for each in cursor.description or ()]
-            answers.append({"sql": sql, "columns": columns, "rows": rows})
-    return answers
+            responses.append({"sql": sql, "columns": columns, "rows": rows})
+    return responses
 
 
 def _text(cell: str | bytes | None) -> str | None:
@@ -73,13 +73,13 @@ async def z4_outcome(directory: Path, statements: list[str]) -> list[dict[str, A
 @pytest.mark.long
 async def test_statements_match_recorded_results(tmp_path: Path, file: str) -> None:
     cases = [json.loads(line) for line in (CORPUS / file).read_text().splitlines()]
-    answers = await z4_outcome(tmp_path / "state", [case["sql"] for case in cases])
-    wrong = [one for one, case in zip(answers, cases, strict=True) if _sorted(one) != _sorted(case)]
+    responses = await z4_outcome(tmp_path / "state", [case["sql"] for case in cases])
+    wrong = [one for one, case in zip(responses, cases, strict=True) if _sorted(one) != _sorted(case)]
     assert wrong == []
 
 
-def _sorted(answer: dict[str, Any]) -> dict[str, Any]:
+def _sorted(response: dict[str, Any]) -> dict[str, Any]:
     """Return the result with its rows sorted, unless the query specifies an order."""
-    if "rows" not in answer or "ORDER BY" in answer["sql"] or "ROLLUP" in answer["sql"]:
-        return answer
-    return answer | {"rows": sorted(answer["rows"], key=repr)}
+    if "rows" not in response or "ORDER BY" in response["sql"] or "ROLLUP" in response["sql"]:
+        return response
+    return response | {"rows": sorted(response["rows"], key=repr)}

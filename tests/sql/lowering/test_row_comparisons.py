@@ -41,7 +41,7 @@ def test_row_comparisons_match_mysql(ours: Z4Runner, theirs: MySqlRunner, operat
         negated = ", ".join(f"NOT ROW{left} {operator} ROW{right}" for right in pairs)
         queried = ", ".join(f"{left} {operator} (SELECT {right[1:-1]})" for right in pairs)
         for select in (plain, negated, queried):
-            assert ours.answer(f"SELECT {select}") == theirs.answer(f"SELECT {select}")
+            assert ours.run_query(f"SELECT {select}") == theirs.run_query(f"SELECT {select}")
 
 
 async def test_keyset_pagination_returns_every_task_once(tasks: QueryService) -> None:

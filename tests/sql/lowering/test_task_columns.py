@@ -137,7 +137,7 @@ async def test_overlong_namespace_matches_no_rows(tasks: QueryService, table: st
 async def test_invalid_timestamp_constant_is_rejected_in_every_comparison(
     tasks: QueryService, bad: str
 ) -> None:
-    for what in (
+    for description in (
         f"count(*) FROM tasks WHERE {BOUND} AND deliver_at > {bad}",
         f"count(*) FROM tasks WHERE {BOUND} AND created_at > {bad}",
         f"sum({bad} <= deliver_at) FROM tasks WHERE {BOUND}",
@@ -145,7 +145,7 @@ async def test_invalid_timestamp_constant_is_rejected_in_every_comparison(
         f"sum(deliver_at NOT BETWEEN {bad} AND NOW()) FROM tasks WHERE {BOUND}",
     ):
         with pytest.raises(SqlError) as raised:
-            await run_query(tasks, f"SELECT {what}")
+            await run_query(tasks, f"SELECT {description}")
         assert raised.value.code == 1525
 
 

@@ -23,7 +23,7 @@ TEXTS = [
     ("_utf8mb4 b'1100001'", "a"),
 ]
 ROWS = rows_of_corpus(5)
-REFUSED = [("_ascii'é'", 1300), ("_utf8mb4 0xff", 1300), ("_latin1'é'", 1235), ("_koi8r'a'", 1235)]
+REJECTED = [("_ascii'é'", 1300), ("_utf8mb4 0xff", 1300), ("_latin1'é'", 1235), ("_koi8r'a'", 1235)]
 
 
 @pytest.mark.parametrize(("written", "text"), TEXTS)
@@ -34,26 +34,26 @@ async def test_introducer_literal_has_same_value_in_planner_engine_and_set(
     for condition in (f"namespace = {written}", f"{written} = namespace", f"namespace IN ({written})"):
         (only,) = ranges(f"SELECT id FROM tasks WHERE {condition} AND {where}")
         assert only[0] == text
-    assert ours.answer(f"SELECT {written}, CONCAT({written}, 'z')") == [
+    assert ours.run_query(f"SELECT {written}, CONCAT({written}, 'z')") == [
         (text.encode(), (text + "z").encode())
     ]
-    assert ours.answer(f"SELECT DISTINCT {written} = '{text}' FROM tasks") == [(b"1",)]
+    assert ours.run_query(f"SELECT DISTINCT {written} = '{text}' FROM tasks") == [(b"1",)]
     driver = FrontDriver()
     await driver.run(f"SET @a = {written}")
     assert driver.session.user_variables["a"] == text
 
 
 def test_binary_introducer_returns_bytes(ours: Z4Runner) -> None:
-    assert ours.answer("SELECT _binary'é', HEX(_binary 0xff), _binary'a' = 'A'") == [
+    assert ours.run_query("SELECT _binary'é', HEX(_binary 0xff), _binary'a' = 'A'") == [
         ("é".encode(), b"FF", b"0")
     ]
 
 
-@pytest.mark.parametrize(("written", "code"), REFUSED)
+@pytest.mark.parametrize(("written", "code"), REJECTED)
 def test_invalid_or_unsupported_introducer_literal_is_rejected(
     ours: Z4Runner, written: str, code: int
 ) -> None:
-    assert ours.answer(f"SELECT {written}") == "error"
+    assert ours.run_query(f"SELECT {written}") == "error"
     assert ours.error is not None
     assert ours.error.code == code
     with pytest.raises(SqlError) as caught:

@@ -156,9 +156,9 @@ async def test_long_lists_are_accepted() -> None:
 async def test_statement_with_too_many_elements_is_rejected(sql: str, code: int) -> None:
     driver = FrontDriver()
     assert (await driver.error(sql)).code == code
-    with pytest.raises(SqlError) as refused:
+    with pytest.raises(SqlError) as rejected:
         await driver.front.prepare(driver.session, sql)
-    assert refused.value.code == code
+    assert rejected.value.code == code
 
 
 async def test_oversized_statement_is_rejected() -> None:

@@ -36,7 +36,7 @@ ZONES: tuple[tzinfo, ...] = (
     timezone(timedelta(hours=-2)),
 )
 MIRRORED = {"<": ">", "<=": ">=", ">": "<", ">=": "<=", "=": "="}
-BAD_INSTANTS = ("2022-02-30", "garbage", "", "2022-10-30 24:00:00", "2022-13-01", "yesterday")
+BAD_TIMESTAMPS = ("2022-02-30", "garbage", "", "2022-10-30 24:00:00", "2022-13-01", "yesterday")
 
 
 @pytest.fixture(scope="module")
@@ -220,7 +220,7 @@ def test_bound_parameters_behave_like_literals(  # noqa: PLR0917 - what a statem
     assert found == sorted(world.rows(written, planned=False, context=context)), (bound, zone)
 
 
-@pytest.mark.parametrize("bad", BAD_INSTANTS)
+@pytest.mark.parametrize("bad", BAD_TIMESTAMPS)
 @pytest.mark.parametrize(
     "form",
     [

@@ -73,8 +73,8 @@ async def test_folded_constants_match_the_engine(service: QueryService, zone: tz
         folded = folder.fold(select.expressions[0])
         assert folded is not None and not isinstance(folded, Null), expression
         moment = isinstance(folded, (DateTime, Text))
-        shown = f"CAST({expression} AS DATETIME(6))" if moment else expression
-        ((computed,),) = await run_query(service, f"SELECT {shown}", context)
+        selected = f"CAST({expression} AS DATETIME(6))" if moment else expression
+        ((computed,),) = await run_query(service, f"SELECT {selected}", context)
         if moment:
             assert isinstance(computed, datetime), expression
             value = folder.naive(folded)

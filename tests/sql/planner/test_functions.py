@@ -45,7 +45,7 @@ def _instant(*parts: int) -> int:
 
 
 @cache
-def instants() -> list[int]:
+def timestamps() -> list[int]:
     """Return the sorted sample timestamps from 1970 to 9999, in microseconds."""
     near = [_instant(year, month, 1) for year in (2021, 2022, 2023, 2024) for month in range(1, 13)]
     near += [_instant(2024, 2, 29), _instant(1970, 1, 1), _instant(3001, 1, 19), _instant(9999, 12, 31)]
@@ -104,7 +104,7 @@ def conditions(draw: st.DrawFn, zone: tzinfo) -> str:
     """Generate a comparison whose boundary is at one of the sample timestamps."""
     kind = draw(st.sampled_from([times, numbers, texts]))
     function = draw(kind("deliver_at", MOMENTS))
-    some = [draw(st.sampled_from(instants())) for _ in range(2)]
+    some = [draw(st.sampled_from(timestamps())) for _ in range(2)]
     try:
         values = evaluate_condition(f"SELECT CAST({function} AS CHAR) FROM tasks", some, zone)
     except SqlError:
@@ -133,7 +133,7 @@ def test_ranges_contain_every_timestamp_that_matches_the_condition(zone: tzinfo,
     condition = data.draw(conditions(zone))
     other = data.draw(st.one_of(st.just(""), conditions(zone).map("AND {}".format)))
     where = f"{condition} {other}"
-    at = instants()[data.draw(st.integers(0, 5)) :: 6]
+    at = timestamps()[data.draw(st.integers(0, 5)) :: 6]
     try:
         holds = evaluate_condition(f"SELECT id FROM tasks WHERE {where}", at, zone)
         created, _ = planned(f"SELECT id FROM tasks WHERE namespace = 'a' AND {where}", zone=zone)

@@ -113,7 +113,7 @@ def test_a_limit_without_order_reads_a_small_first_batch() -> None:
 
 
 @pytest.mark.parametrize(
-    ("shown", "facts"),
+    ("select_list", "facts"),
     [
         ("COUNT(*)", (KeyAggregate.COUNT,)),
         (
@@ -129,8 +129,10 @@ def test_a_limit_without_order_reads_a_small_first_batch() -> None:
         ("1", None),
     ],
 )
-def test_count_min_and_max_are_computed_from_keys(shown: str, facts: tuple[KeyAggregate, ...] | None) -> None:
-    created, _ = planned(f"SELECT {shown} FROM tasks {WHERE}")
+def test_count_min_and_max_are_computed_from_keys(
+    select_list: str, facts: tuple[KeyAggregate, ...] | None
+) -> None:
+    created, _ = planned(f"SELECT {select_list} FROM tasks {WHERE}")
     assert (created.shortcut.facts if created.shortcut else None) == facts
 
 

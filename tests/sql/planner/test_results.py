@@ -100,7 +100,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
 
 
 @cache
-def instants() -> st.SearchStrategy[str]:
+def timestamps() -> st.SearchStrategy[str]:
     return st.integers(-7, 7).map(
         lambda hours: f"'2022-04-{15 if hours < 0 else 16} {hours % 24:02}:00:00.00000{hours % 3}'"
     )
@@ -114,8 +114,10 @@ def atoms(alias: str) -> st.SearchStrategy[str]:
     return st.one_of(
         st.builds(lambda name: f"{alias}.namespace = '{name}'", names),
         st.builds(lambda one, other: f"{alias}.queue IN ('{one}', '{other}')", names, names),
-        st.builds(lambda operator, at: f"{alias}.deliver_at {operator} {at}", operators, instants()),
-        st.builds(lambda low, high: f"{alias}.deliver_at BETWEEN {low} AND {high}", instants(), instants()),
+        st.builds(lambda operator, at: f"{alias}.deliver_at {operator} {at}", operators, timestamps()),
+        st.builds(
+            lambda low, high: f"{alias}.deliver_at BETWEEN {low} AND {high}", timestamps(), timestamps()
+        ),
         st.builds(lambda value: f"JSON_EXTRACT({alias}.metadata, '$.k') = '{value}'", values),
         st.builds(lambda value: f"{alias}.metadata->>'$.k' = '{value}'", values),
         st.builds(lambda n: f"{alias}.metadata->>'$.n' IN ('{n}')", st.integers(-7, 7)),
@@ -170,8 +172,8 @@ def oddly_bounding(alias: str) -> st.SearchStrategy[str]:
         lambda form, name, at, to: form.format(x=alias, name=name, at=at, to=to),
         forms,
         st.sampled_from(NAMES),
-        instants(),
-        instants(),
+        timestamps(),
+        timestamps(),
     )
 
 
@@ -197,7 +199,7 @@ def bounded(alias: str) -> st.SearchStrategy[str]:
         ),
         st.sampled_from(NAMES),
         st.sampled_from(["<", ">=", "<=", ">"]),
-        instants(),
+        timestamps(),
         predicates(alias),
     )
 
@@ -289,7 +291,7 @@ def event_atoms(alias: str, id_column: str) -> st.SearchStrategy[str]:
         st.builds(lambda at: f"'@{at}' <=> {alias}.{id_column}", numbers),
         st.builds(lambda one, other: f"{alias}.{id_column} IN ('@{one}', '@{other}')", numbers, numbers),
         st.builds(lambda at: f"{alias}.{id_column} > '@{at}'", numbers),
-        st.builds(lambda at: f"{alias}.deliver_at < {at}", instants()),
+        st.builds(lambda at: f"{alias}.deliver_at < {at}", timestamps()),
     )
 
 

@@ -118,15 +118,15 @@ def moments(draw: st.DrawFn) -> tuple[str, datetime | None]:
 def times(draw: st.DrawFn) -> Predicate:
     text, moment = draw(moments())
     operator = draw(st.sampled_from(sorted(OPERATORS)))
-    how = draw(st.integers(0, 5))
-    if how == 5:
+    variant = draw(st.integers(0, 5))
+    if variant == 5:
         other_text, other = draw(moments())
 
         def or_else(row: Row, zone: ZoneInfo) -> Truth:
             return compared(operator, other if row.at_us is None else local(row.at_us, zone), moment)
 
         return Predicate(f"IFNULL(t.deliver_at, {other_text}) {operator} {text}", or_else)
-    if how == 0:
+    if variant == 0:
         other_text, other = draw(moments())
         negated = draw(st.booleans())
 
@@ -136,7 +136,7 @@ def times(draw: st.DrawFn) -> Predicate:
             return negation(found) if negated else found
 
         return Predicate(f"t.deliver_at {'NOT ' * negated}BETWEEN {text} AND {other_text}", between)
-    if how == 1:
+    if variant == 1:
 
         def by_day(row: Row, zone: ZoneInfo) -> Truth:
             at = local(row.at_us, zone)
@@ -145,8 +145,8 @@ def times(draw: st.DrawFn) -> Predicate:
 
         return Predicate(f"DATE(t.deliver_at) {operator} {text}", by_day)
     flip = draw(st.booleans())
-    shown = f"{text} {FLIPPED[operator]} deliver_at" if flip else f"deliver_at {operator} {text}"
-    return Predicate(shown, lambda row, zone: compared(operator, local(row.at_us, zone), moment))
+    sql_text = f"{text} {FLIPPED[operator]} deliver_at" if flip else f"deliver_at {operator} {text}"
+    return Predicate(sql_text, lambda row, zone: compared(operator, local(row.at_us, zone), moment))
 
 
 @st.composite
@@ -213,7 +213,7 @@ def combined(children: st.SearchStrategy[Predicate]) -> st.SearchStrategy[Predic
             lambda row, zone: one.value(row, zone) is wanted,
         )
 
-    def chosen(one: Predicate, other: Predicate, third: Predicate, how: int) -> Predicate:
+    def chosen(one: Predicate, other: Predicate, third: Predicate, variant: int) -> Predicate:
         """Combine conditions with IF(), CASE or COALESCE(), optionally comparing the result."""
         values = (one, other, third)
 
@@ -231,7 +231,7 @@ def combined(children: st.SearchStrategy[Predicate]) -> st.SearchStrategy[Predic
             4: (f"(0 < ({one.sql}))", one.value),
             5: (f"(({one.sql}) = 0)", lambda *at: negation(one.value(*at))),
             6: (f"COALESCE({one.sql}, {other.sql}, {third.sql})", first),
-        }[how]
+        }[variant]
         return Predicate(sql, value)
 
     return st.one_of(

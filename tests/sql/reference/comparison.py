@@ -41,7 +41,7 @@ CREATE TABLE tasks (
 SESSION = (f"SET sql_mode = '{SQL_MODE}'", "SET collation_connection = utf8mb4_0900_ai_ci")
 
 Row = tuple[bytes | None, ...]
-Answer = list[Row] | str
+QueryResult = list[Row] | str
 """Rows in text protocol encoding, or a string that starts with ``error``."""
 
 
@@ -115,7 +115,7 @@ class Z4Runner:
     def types(self) -> tuple[Kind, ...]:
         return tuple(column.type.kind for column in self.headers)
 
-    def answer(self, sql: str) -> Answer:
+    def run_query(self, sql: str) -> QueryResult:
         """Run ``sql`` and return its rows, or the string "error" if it fails.
 
         The details are stored in the attributes ``error``, ``headers`` and ``warnings``.
@@ -174,7 +174,7 @@ class MySqlRunner:
         ]
         cursor.executemany("INSERT INTO tasks VALUES (%s, %s, %s, %s, %s, %s, %s)", values)
 
-    def answer(self, sql: str) -> Answer:
+    def run_query(self, sql: str) -> QueryResult:
         with self._connection.cursor() as cursor:
             try:
                 cursor.execute(sql)

@@ -9,7 +9,7 @@ from z4sql.sql.values.signatures import SIGNATURES
 
 ROWS = rows_of_corpus(5)
 COUNTED = (1582, 1064, 1305)
-NOT_ASKED = frozenset({"BENCHMARK", "GROUP_CONCAT", "INSERT", "LAST_VALUE", "LIST_ADD", "LIST_DROP", "SLEEP"})
+SKIPPED = frozenset({"BENCHMARK", "GROUP_CONCAT", "INSERT", "LAST_VALUE", "LIST_ADD", "LIST_DROP", "SLEEP"})
 """Functions to skip, because they have a special syntax or schema, or only have side effects."""
 DIFFERENT = frozenset({"MD5(1)", "SHA(1)", "SHA1(1)"})
 """Calls that are expected to differ, because MySQL 9.6 moved these functions to a component."""
@@ -20,14 +20,14 @@ DIFFERENT = frozenset({"MD5(1)", "SHA(1)", "SHA1(1)"})
     sorted(
         name
         for name, row in SIGNATURES.items()
-        if row.kind != "absent" and name not in NOT_ASKED and not name.startswith("Z4_")
+        if row.kind != "absent" and name not in SKIPPED and not name.startswith("Z4_")
     ),
 )
 def test_accepted_argument_counts_match_mysql(ours: Z4Runner, theirs: MySqlRunner, name: str) -> None:
     for count in range(7):
         call = f"{name}({','.join(['1'] * count)})"
-        ours.answer(f"SELECT {call}")
-        expected = theirs.answer(f"SELECT {call}")
+        ours.run_query(f"SELECT {call}")
+        expected = theirs.run_query(f"SELECT {call}")
         is_counted = isinstance(expected, str) and any(f"({code}," in expected for code in COUNTED)
         found = ours.error is not None and ours.error.code in COUNTED
         assert (found != is_counted) == (call in DIFFERENT), (call, ours.error, expected)
@@ -47,7 +47,7 @@ def test_accepted_argument_counts_match_mysql(ours: Z4Runner, theirs: MySqlRunne
     ],
 )
 def test_wrong_argument_count_is_rejected(ours: Z4Runner, sql: str, code: int) -> None:
-    ours.answer(sql)
+    ours.run_query(sql)
     assert ours.error is not None
     assert ours.error.code == code
 
@@ -66,4 +66,4 @@ def test_wrong_argument_count_is_rejected(ours: Z4Runner, sql: str, code: int) -
     ],
 )
 def test_commas_in_other_syntax_are_not_counted_as_arguments(ours: Z4Runner, sql: str) -> None:
-    assert ours.answer(sql) != "error", ours.error
+    assert ours.run_query(sql) != "error", ours.error

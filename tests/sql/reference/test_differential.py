@@ -8,7 +8,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 
 from tests.samples import examples
-from tests.sql.reference.comparison import Answer, MySqlRunner, Z4Runner, rows_of_corpus, same
+from tests.sql.reference.comparison import MySqlRunner, QueryResult, Z4Runner, rows_of_corpus, same
 from tests.sql.reference.expressions import queries
 
 ROWS = rows_of_corpus(200)
@@ -17,7 +17,7 @@ CHECKS = [HealthCheck.too_slow, HealthCheck.data_too_large, HealthCheck.filter_t
 
 def difference(ours: Z4Runner, theirs: MySqlRunner, sql: str) -> str | None:
     """Describe how the results of ``sql`` differ, or return None if they match or both are errors."""
-    found, expected = ours.answer(sql), theirs.answer(sql)
+    found, expected = ours.run_query(sql), theirs.run_query(sql)
     if isinstance(found, str) or isinstance(expected, str):
         if isinstance(found, str) and isinstance(expected, str):
             return None
@@ -26,7 +26,7 @@ def difference(ours: Z4Runner, theirs: MySqlRunner, sql: str) -> str | None:
     return _rows_difference(ours, sql, found, expected)
 
 
-def _rows_difference(ours: Z4Runner, sql: str, found: Answer, expected: Answer) -> str | None:
+def _rows_difference(ours: Z4Runner, sql: str, found: QueryResult, expected: QueryResult) -> str | None:
     assert isinstance(found, list)
     assert isinstance(expected, list)
     if "ORDER BY deliver_at" not in sql or "OVER (" in sql:

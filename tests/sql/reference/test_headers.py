@@ -42,7 +42,7 @@ def read_as(type_: int) -> int:
 def test_column_types_and_nullability_match_mysql(ours: Z4Runner, theirs: MySqlRunner, part: int) -> None:
     wrong, compared = [], 0
     for sql in QUERIES[part::4]:
-        if ours.answer(sql) == "error":
+        if ours.run_query(sql) == "error":
             continue
         for header, (name, type_, is_nullable) in zip(ours.headers, theirs.headers(sql), strict=True):
             compared += 1

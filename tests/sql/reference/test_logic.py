@@ -69,7 +69,7 @@ conditions = st.recursive(
 @given(st.one_of(sums, conditions))
 def test_logic_and_exact_arithmetic_match_python(ours: Z4Runner, written: Written) -> None:
     sql, expected = written
-    found = ours.answer(f"SELECT {sql} FROM tasks LIMIT 1")
+    found = ours.run_query(f"SELECT {sql} FROM tasks LIMIT 1")
     assert isinstance(found, list), (sql, ours.error)
     ((cell,),) = found
     assert (None if cell is None else Decimal(cell.decode())) == expected, sql

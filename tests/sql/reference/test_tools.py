@@ -85,18 +85,18 @@ class Reference:
         assert listed is not None
         # Create views last, because they depend on a table.
         for table, _ in sorted(listed[1], key=itemgetter(1)):
-            shown = await drain(await front.execute(session, f"SHOW CREATE TABLE z4.{table}"))
-            assert shown is not None
-            definition = str(shown[1][0][1])
+            displayed = await drain(await front.execute(session, f"SHOW CREATE TABLE z4.{table}"))
+            assert displayed is not None
+            definition = str(displayed[1][0][1])
             self.run(definition)
         for table, query in FILLED.items():
             found = await drain(await front.execute(session, query))
             assert found is not None and found[1]
-            places = ", ".join(["%s"] * len(found[0]))
+            placeholders = ", ".join(["%s"] * len(found[0]))
             with self._server.connect() as connection, connection.cursor() as cursor:
-                cursor.executemany(f"INSERT INTO z4.{table} VALUES ({places})", found[1])  # noqa: S608
+                cursor.executemany(f"INSERT INTO z4.{table} VALUES ({placeholders})", found[1])  # noqa: S608
 
-    def answer(self, statement: Statement) -> QueryOutcome:
+    def run_query(self, statement: Statement) -> QueryOutcome:
         with self._server.connect() as connection, connection.cursor() as cursor:
             cursor.execute("USE z4")
             for sql in statement.before:
@@ -143,9 +143,9 @@ def difference(statement: Statement, theirs: QueryOutcome) -> str | None:
         return f"{statement.columns} instead of {theirs.names}"
     if OF_THE_SERVER.match(statement.sql):
         return None
-    shown = statement.count if statement.rows is None else len(statement.rows)
-    if shown != len(theirs.rows):
-        return f"{shown} rows instead of {len(theirs.rows)}"
+    displayed = statement.count if statement.rows is None else len(statement.rows)
+    if displayed != len(theirs.rows):
+        return f"{displayed} rows instead of {len(theirs.rows)}"
     if statement.rows is None or OURS.search(statement.sql):
         return None  # tests/sql/reference/test_differential.py compares the rows of z4's tables.
     compared = [at for at, name in enumerate(theirs.names) if name.lower() not in COLUMNS_OF_THE_SERVER]
@@ -165,7 +165,7 @@ def test_tool_statements_match_mysql(reference: Reference, tool: str) -> None:
     for one in statements(tool):
         if one.outcome in (1104, 1290):
             continue
-        theirs = reference.answer(one)
+        theirs = reference.run_query(one)
         if NOT_COMPARED.match(one.sql) or theirs.outcome == 1298:
             continue
         compared += 1
@@ -186,7 +186,7 @@ ORDER BY table_schema, table_name, ordinal_position
 
 def test_system_tables_are_defined_as_in_mysql(reference: Reference) -> None:
     theirs: dict[tuple[str, str], list[tuple[str, str, bool]]] = defaultdict(list)
-    for database, table, name, column_type, nullable in reference.answer(
+    for database, table, name, column_type, nullable in reference.run_query(
         Statement(_DEFINITIONS, "rows")
     ).rows:
         theirs[str(database), str(table)].append((str(name), str(column_type), nullable == "YES"))

@@ -60,8 +60,8 @@ def ours(ours: Z4Runner) -> Z4Runner:
 
 def difference(ours: Z4Runner, theirs: MySqlRunner, sql: str) -> str | None:
     """Describe how the warnings of ``sql`` differ, or return None if they match or either side fails."""
-    found = ours.answer(sql)
-    expected = theirs.answer(sql)
+    found = ours.run_query(sql)
+    expected = theirs.run_query(sql)
     if found == "error" or isinstance(expected, str):
         return None
     outcome, wanted = (
@@ -138,7 +138,7 @@ def test_per_row_warnings_match_mysql(ours: Z4Runner, theirs: MySqlRunner, sql: 
 def test_mysql_specific_warnings_are_reported(
     ours: Z4Runner, sql: str, conditions: list[tuple[int, str]]
 ) -> None:
-    ours.answer(sql)
+    ours.run_query(sql)
     assert [one[:2] for one in ours.warnings.conditions] == conditions
 
 
@@ -152,9 +152,9 @@ def test_mysql_specific_warnings_are_reported(
     ],
 )
 def test_window_key_may_be_an_expression_that_warns(ours: Z4Runner, window: str) -> None:
-    answer = ours.answer(f"SELECT ROW_NUMBER() OVER ({window}) FROM tasks WHERE 'my_num(' <> ''")
+    response = ours.run_query(f"SELECT ROW_NUMBER() OVER ({window}) FROM tasks WHERE 'my_num(' <> ''")
     assert ours.error is None
-    assert len(answer) == len(ROWS)
+    assert len(response) == len(ROWS)
 
 
 @pytest.mark.parametrize(
@@ -166,15 +166,15 @@ def test_window_key_may_be_an_expression_that_warns(ours: Z4Runner, window: str)
     ],
 )
 def test_window_warns_for_both_argument_and_keys(ours: Z4Runner, sql: str, times: int) -> None:
-    ours.answer("SELECT {} + 0 FROM tasks".format("metadata->>'$.user_id'"))
+    ours.run_query("SELECT {} + 0 FROM tasks".format("metadata->>'$.user_id'"))
     expected = ours.warnings.count
     assert expected
-    assert ours.answer(sql.format("metadata->>'$.user_id'")) != "error"
+    assert ours.run_query(sql.format("metadata->>'$.user_id'")) != "error"
     assert ours.warnings.count == expected * times
 
 
 def test_window_keys_do_not_warn_when_all_rows_are_valid(ours: Z4Runner) -> None:
-    assert ours.answer("SELECT RANK() OVER (ORDER BY 5 % CHAR_LENGTH(namespace)) FROM tasks") != "error"
+    assert ours.run_query("SELECT RANK() OVER (ORDER BY 5 % CHAR_LENGTH(namespace)) FROM tasks") != "error"
     assert ours.warnings.conditions == []
 
 
@@ -184,7 +184,7 @@ def test_window_keys_do_not_warn_when_all_rows_are_valid(ours: Z4Runner) -> None
 @pytest.mark.parametrize("function", ["COUNT(*)", "RANK()", "SUM(CHAR_LENGTH(id))", "MAX(id)"])
 def test_window_partitions_correctly_when_its_key_warns(ours: Z4Runner, function: str, ordered: str) -> None:
     form = f"SELECT id, {function} OVER (PARTITION BY {{0}} {ordered}) FROM {{1}} ORDER BY id"
-    found = ours.answer(form.format("metadata->>'$.user_id' + 0", "tasks"))
+    found = ours.run_query(form.format("metadata->>'$.user_id' + 0", "tasks"))
     assert found != "error"
     table = "(SELECT metadata->>'$.user_id' + 0 AS k, id FROM tasks) AS t"
-    assert found == ours.answer(form.format("k", table))
+    assert found == ours.run_query(form.format("k", table))

@@ -61,24 +61,24 @@ def readings(name: str) -> list[int]:
     """
     starts = [start for start, _ in transitions(ZoneInfo(name)) if start > 20 * 365 * 86_400 * SECOND_US]
     near = [*starts[::13], *starts[-2:], 1_650_000_000 * SECOND_US]
-    shown = {local_us(at, ZoneInfo(name)) + step * SECOND_US for at in near for step in STEPS_S}
-    return sorted(shown | {at + 250_000 for at in list(shown)[::10]})
+    local_times = {local_us(at, ZoneInfo(name)) + step * SECOND_US for at in near for step in STEPS_S}
+    return sorted(local_times | {at + 250_000 for at in list(local_times)[::10]})
 
 
-def texts(shown: Sequence[int]) -> list[str]:
-    return [naive_text(at, 6 if at % SECOND_US else 0) for at in shown]
+def texts(local_times: Sequence[int]) -> list[str]:
+    return [naive_text(at, 6 if at % SECOND_US else 0) for at in local_times]
 
 
 @pytest.mark.parametrize("name", sampled(ZONES, 2))
 def test_planner_and_engine_convert_local_times_identically(name: str) -> None:
-    zone, shown = ZoneInfo(name), readings(name)
-    calls = [f"UNIX_TIMESTAMP('{text}')" for text in texts(shown)]
-    folded = [to_utc_us(at, zone) for at in shown]
+    zone, local_times = ZoneInfo(name), readings(name)
+    calls = [f"UNIX_TIMESTAMP('{text}')" for text in texts(local_times)]
+    folded = [to_utc_us(at, zone) for at in local_times]
     assert dict(zip(calls, folded, strict=True)) == {
-        call: meant_us(at, zone) for call, at in zip(calls, shown, strict=True)
+        call: meant_us(at, zone) for call, at in zip(calls, local_times, strict=True)
     }
     assert engine_us(zone, calls) == folded
-    moved = [f"UNIX_TIMESTAMP(CONVERT_TZ('{text}','{name}','UTC'))" for text in texts(shown)]
+    moved = [f"UNIX_TIMESTAMP(CONVERT_TZ('{text}','{name}','UTC'))" for text in texts(local_times)]
     assert engine_us(ZoneInfo("UTC"), moved) == folded
     by_row = [call.replace(f"'{name}'", f"(SELECT '{name}')") for call in moved[::9]]
     assert engine_us(ZoneInfo("UTC"), by_row) == folded[::9]
@@ -87,9 +87,9 @@ def test_planner_and_engine_convert_local_times_identically(name: str) -> None:
 def engine_us(zone: ZoneInfo, calls: Sequence[str]) -> list[int]:
     ours = Z4Runner(rows_of_corpus(1), zone)
     try:
-        answer = ours.answer("SELECT " + ", ".join(calls))
-        assert isinstance(answer, list), ours.error
-        (row,) = answer
+        response = ours.run_query("SELECT " + ", ".join(calls))
+        assert isinstance(response, list), ours.error
+        (row,) = response
         return [round(float(cell or b"-1") * 100) * SECOND_US // 100 for cell in row]
     finally:
         ours.close()
@@ -140,13 +140,15 @@ def cursor(reference_server: ReferenceServer) -> Iterator[Cursor]:
 
 def test_mysql_converts_local_times_as_expected(cursor: Cursor) -> None:
     for name in ZONES:
-        shown = readings(name)
+        local_times = readings(name)
         cursor.execute(f"SET time_zone = '{name}'")
-        cursor.execute("SELECT " + ", ".join(f"UNIX_TIMESTAMP('{text}')" for text in texts(shown)))
+        cursor.execute("SELECT " + ", ".join(f"UNIX_TIMESTAMP('{text}')" for text in texts(local_times)))
         (row,) = cursor.fetchall()
         found = [round(float(cell) * 100) * SECOND_US // 100 for cell in row]
-        expected = [meant_us(at, ZoneInfo(name)) for at in shown]
-        assert dict(zip(texts(shown), found, strict=True)) == dict(zip(texts(shown), expected, strict=True))
+        expected = [meant_us(at, ZoneInfo(name)) for at in local_times]
+        assert dict(zip(texts(local_times), found, strict=True)) == dict(
+            zip(texts(local_times), expected, strict=True)
+        )
 
 
 BERLIN_BACK_US = 1_761_440_400 * SECOND_US
@@ -210,7 +212,7 @@ def test_timestamp_grouping_matches_mysql_when_dst_ends(
         pytest.skip("MySQL takes two tasks that are an hour apart for tasks of one time")
     cursor.execute(sql)
     expected = [tuple(None if cell is None else cell.encode() for cell in row) for row in cursor.fetchall()]
-    found = around_back.answer(sql)
+    found = around_back.run_query(sql)
     assert not isinstance(found, str), around_back.error
     assert sorted(found, key=repr) == sorted(expected, key=repr)
     if "ORDER BY id" in sql:

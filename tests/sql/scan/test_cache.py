@@ -316,7 +316,7 @@ def test_clock_change_applies_atomically_to_cache_and_store(tmp_path: Path, engi
     plain, cached = TaskSource(machine.store), CachedSource(machine.store, None, cache, engine)
     log.create(machine, [NewTask("a", tts_ms=delay_ms) for delay_ms in (5_000, 6_000)])
     assert len(cache) == 1
-    log.carry_out(machine, log.builder.set_clock(7 * SECOND_US))
+    log.execute_command(machine, log.builder.set_clock(7 * SECOND_US))
     former, latter = seen
     assert len(former) == len(latter) == 2
     assert former != latter

@@ -75,7 +75,7 @@ def assert_same_state(peer: LoggedPeer, copy: SqlReplica) -> None:
         assert TaskReader(view.store).state_hash(with_due_index=False) == ours
 
 
-async def say(path: Path, *data: bytes) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+async def send_frames(path: Path, *data: bytes) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     reader, writer = await asyncio.open_unix_connection(path)
     for part in data:
         writer.write(part)
@@ -102,18 +102,18 @@ async def test_copy_retries_after_a_write_stall(
 ) -> None:
     with copy.acquire() as view:
         store = view.store
-    write, refused = Store.write, []
+    write, rejected = Store.write, []
 
-    def refusing(self: Store, batch: Batch) -> None:
-        if self is store and len(refused) < 3:
-            refused.append(batch)
+    def failing(self: Store, batch: Batch) -> None:
+        if self is store and len(rejected) < 3:
+            rejected.append(batch)
             raise Stalled("Write stall")
         write(self, batch)
 
-    monkeypatch.setattr(Store, "write", refusing)
+    monkeypatch.setattr(Store, "write", failing)
     peer.add([NewTask("new", request_id="r")])
     await copy.wait_for(peer.applied(), WAIT_S)
-    assert len(refused) == 3
+    assert len(rejected) == 3
     assert_same_state(peer, copy)
     with copy.acquire() as view:
         assert view.store is store
@@ -180,13 +180,13 @@ class TestAbandonedCheckpoints:
     ) -> None:
         dead = subprocess.Popen([sys.executable, "-c", ""])
         dead.wait()
-        reader, writer = await say(
+        reader, writer = await send_frames(
             tmp_path / "feed", frame(FrameType.HELLO, Hello("dead", dead.pid, []).encode())
         )
         assert (await read_frame(reader))[0] is FrameType.CHECKPOINT
         writer.close()
         assert len(list((tmp_path / "sql").iterdir())) == 2
-        reader, writer = await say(
+        reader, writer = await send_frames(
             tmp_path / "feed", frame(FrameType.HELLO, Hello("next", dead.pid, []).encode())
         )
         assert (await read_frame(reader))[0] is FrameType.CHECKPOINT
@@ -207,7 +207,7 @@ class TestAbandonedCheckpoints:
         peer.feed = ChangeFeed(peer, tmp_path / "feed", left)
         await peer.feed.start()
         hello = Hello("next", os.getpid(), [str(left / "5")] if held else [], "cluster", 1, int(held), 1)
-        reader, writer = await say(tmp_path / "feed", frame(FrameType.HELLO, hello.encode()))
+        reader, writer = await send_frames(tmp_path / "feed", frame(FrameType.HELLO, hello.encode()))
         assert (await read_frame(reader))[0] is (FrameType.TAIL if held else FrameType.CHECKPOINT)
         writer.close()
         assert [path.name for path in left.iterdir()] == ["5" if held else "1"]
@@ -217,7 +217,7 @@ class TestAbandonedCheckpoints:
     ) -> None:
         for _ in range(5):
             hello = Hello("one", 1, [])
-            reader, writer = await say(tmp_path / "feed", frame(FrameType.HELLO, hello.encode()))
+            reader, writer = await send_frames(tmp_path / "feed", frame(FrameType.HELLO, hello.encode()))
             assert (await read_frame(reader))[0] is FrameType.CHECKPOINT
             writer.close()
         assert len(list((tmp_path / "sql").iterdir())) == 1
@@ -246,11 +246,13 @@ class TestMisbehavingCopies:
     async def test_malformed_input_closes_only_its_own_connection(
         self, peer: LoggedPeer, tmp_path: Path, data: bytes
     ) -> None:
-        reader, writer = await say(tmp_path / "feed", data)
+        reader, writer = await send_frames(tmp_path / "feed", data)
         writer.write_eof()
         await asyncio.wait_for(reader.read(), WAIT_S)
         writer.close()
-        reader, writer = await say(tmp_path / "feed", frame(FrameType.HELLO, Hello("y", 1, []).encode()))
+        reader, writer = await send_frames(
+            tmp_path / "feed", frame(FrameType.HELLO, Hello("y", 1, []).encode())
+        )
         assert (await asyncio.wait_for(read_frame(reader), WAIT_S))[0] is FrameType.CHECKPOINT
         writer.close()
 

@@ -157,16 +157,16 @@ async def test_copy_is_unavailable_when_its_peer_was_removed(
     async with following(tmp_path) as (peer, copy, _):
         peer.replica = 0
 
-        def refusal() -> str:
+        def read_error() -> str:
             try:
                 with copy.acquire():
                     return ""
             except ReplicaUnavailable as error:
                 return str(error)
 
-        await until(lambda: refusal() == "this peer was removed; try restarting transaction")
+        await until(lambda: read_error() == "this peer was removed; try restarting transaction")
         peer.replica = 2
-        await until(lambda: refusal() == "")
+        await until(lambda: read_error() == "")
 
 
 async def test_copy_waits_until_its_peer_joins_the_cluster(

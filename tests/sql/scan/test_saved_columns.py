@@ -88,7 +88,7 @@ def check_restarts(directory: Path, engine: Engine, seed: int, steps: int) -> No
     witness = opened(directory / "witness")
     history = History(seed, witness)
     machine, cache = start_process(directory / "0")
-    lives, restored, spared = 1, 0, 0
+    lifetimes, restored, spared = 1, 0, 0
     for _ in range(steps):
         history.grow(choose.choice((0, 0, 1, 3)))
         # After a crash, the store is behind the log. It may be read while it catches up.
@@ -111,15 +111,15 @@ def check_restarts(directory: Path, engine: Engine, seed: int, steps: int) -> No
             machine.store.flush()
         if choose.random() < 0.15:
             spared += cache.rows_found if restored else 0
-            following = directory / str(lives)
+            following = directory / str(lifetimes)
             if choose.random() < 0.5:
                 machine.close()
-                (directory / str(lives - 1)).rename(following)
+                (directory / str(lifetimes - 1)).rename(following)
             else:
                 copy_after_crash(machine, following)
                 machine.close()
             machine, cache = start_process(following)
-            lives, restored = lives + 1, restored + len(cache)
+            lifetimes, restored = lifetimes + 1, restored + len(cache)
     assert restored > 0 and spared > 0, "columns outlived a process, and were of use"
     machine.close()
     witness.close()
@@ -160,15 +160,15 @@ def test_write_fails_until_its_saved_columns_can_be_deleted(
     machine, cache = filled(tmp_path, 2_000)
     scanned(machine, cache, engine)
     assert cache.save(0, 1_000_000) == 2_000
-    write, refused = Store.write, []
+    write, rejected = Store.write, []
 
-    def refusing(self: Store, batch: Batch) -> None:
-        if not refused:
-            refused.append(batch)
+    def failing(self: Store, batch: Batch) -> None:
+        if not rejected:
+            rejected.append(batch)
             raise Stalled("Write stall")
         write(self, batch)
 
-    monkeypatch.setattr(Store, "write", refusing)
+    monkeypatch.setattr(Store, "write", failing)
     with pytest.raises(Stalled):
         add_tasks(machine, [NewTask("n", {}, b"", START_US)])
     add_tasks(machine, [NewTask("n", {}, b"", START_US)])

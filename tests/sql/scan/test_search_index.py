@@ -124,9 +124,13 @@ def tricky(
     for error, task_id in zip(VALUES, ids[::32], strict=True):
         due_us, sequence = parse_id(task_id)
         key = namespace_prefix(b"a") + encode_suffix(due_us, sequence)
-        log.carry_out(machine, life.lease("worker", log.now_us + SECOND_US, [Due(key, due_us, 0, None)]))
+        log.execute_command(
+            machine, life.lease("worker", log.now_us + SECOND_US, [Due(key, due_us, 0, None)])
+        )
         token = make_sequence(machine.applied_index, 0)
-        log.carry_out(machine, life.settle([Settlement(key, token, SettleKind.NACK, log.now_us, error, b"")]))
+        log.execute_command(
+            machine, life.settle([Settlement(key, token, SettleKind.NACK, log.now_us, error, b"")])
+        )
     build_index(machine, engine)
     yield machine
     machine.close()

@@ -32,8 +32,8 @@ def found(index: StateIndex, view: str, *spaces: bytes) -> list[int]:
 
     The tasks whose times are closest to the current time come first.
     """
-    places, done = index.nearest(VIEWS[view], START_US + 1_000, NEVER_SET, spaces or (MAIL,))
-    return [int.from_bytes(one[-8:], "big") for one in (*places, *done)]
+    task_keys, done = index.nearest(VIEWS[view], START_US + 1_000, NEVER_SET, spaces or (MAIL,))
+    return [int.from_bytes(one[-8:], "big") for one in (*task_keys, *done)]
 
 
 @pytest.mark.parametrize(("state", "view"), [(State.DEAD, "dead"), (State.SCHEDULED, "failing")])

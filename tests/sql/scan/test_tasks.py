@@ -175,15 +175,15 @@ def test_variable_length_record_fields_are_decoded_separately(machine: TaskMachi
 
 def test_a_moved_task_keeps_its_id_and_is_found_by_it(machine: TaskMachine) -> None:
     (task_id,) = add_tasks(machine, [NewTask("a", deliver_at_us=5_000)])
-    made_for, sequence = parse_id(task_id)
+    original_us, sequence = parse_id(task_id)
     part, batch = namespace_prefix(b"a"), Batch()
-    stored = machine.store.get(TASK + part + encode_suffix(made_for, sequence))
+    stored = machine.store.get(TASK + part + encode_suffix(original_us, sequence))
     assert stored is not None
     record = Record(stored)
-    record.origin_us = made_for
-    batch.delete(TASK + part + encode_suffix(made_for, sequence))
+    record.origin_us = original_us
+    batch.delete(TASK + part + encode_suffix(original_us, sequence))
     batch.put(TASK + part + encode_suffix(9_000, sequence), record.encode())
-    batch.put(MOVED + part + encode_suffix(made_for, sequence), time_bytes(9_000))
+    batch.put(MOVED + part + encode_suffix(original_us, sequence), time_bytes(9_000))
     machine.store.write(batch)
 
     source = TaskSource(machine.store)
@@ -322,10 +322,10 @@ def test_scan_uses_the_clock_offset_from_its_start(machine: TaskMachine) -> None
     source, request = TaskSource(machine.store), ScanRequest(whole("a"), ("created_at",), batch_rows=1)
     events = EventSource(source).scan(ScanRequest(whole("a"), ("at",), batch_rows=1))
     batches = source.scan(request)
-    shown = [next(batches), next(events)]
+    displayed = [next(batches), next(events)]
     batch = Batch()
     batch.put(CLOCK_KEY, ClockSteps((0,), (7_000_000,)).encode())
     machine.store.write(batch)
     assert rows(source, request) == [{"created_at": instant(CREATED_US + 7_000_000)}] * 3
-    shown += [*batches, *events]
-    assert [at for one in shown for at in one.column(0).to_pylist()] == [instant(CREATED_US)] * 6
+    displayed += [*batches, *events]
+    assert [at for one in displayed for at in one.column(0).to_pylist()] == [instant(CREATED_US)] * 6

@@ -69,7 +69,7 @@ async def test_view_matches_its_query_over_all_namespaces(
         # Each query caches information that the next one uses.
         await run_query(service, "SELECT * FROM due_next", StatementContext(witness.clock_us))
     context = StatementContext(witness.clock_us)
-    shown = 0
+    displayed = 0
     for (name, view), (naming, bounds) in product(VIEWS.items(), NAMING.items()):
         columns = "v.*" if " n " in naming else "*"
         found = await run_query(service, f"SELECT {columns} FROM {name} {naming}", context)
@@ -84,8 +84,8 @@ async def test_view_matches_its_query_over_all_namespaces(
         assert sorted(map(distance, found)) == [distance(row) for row in expected], (name, naming, seed)
         everything = await run_query(service, bounded.partition(" limit ")[0], context)
         assert set(map(repr, found)) <= set(map(repr, everything)), (name, seed)
-        shown += len(found)
-    assert shown > 10, "the history says something"
+        displayed += len(found)
+    assert displayed > 10, "the history says something"
     service.close()
     machine.close()
     witness.close()
@@ -193,12 +193,12 @@ async def test_retried_tasks_do_not_hide_tasks_that_are_due_earlier(
     # All the nearest tasks fail, and are retried later than the task that was too far away.
     log.now_us += 10
     life = LifecycleCommands(log.builder)
-    places = [namespace_prefix(b"failing") + encode_suffix(*parse_id(one)) for one in soon.ids]
-    takes = [Due(one, NOW_US + n, 0, None) for n, one in enumerate(places, 1)]
-    tokens = lease_outcome(log.carry_out(machine, life.lease("w", NOW_US + minute_us, takes)))
+    task_keys = [namespace_prefix(b"failing") + encode_suffix(*parse_id(one)) for one in soon.ids]
+    takes = [Due(one, NOW_US + n, 0, None) for n, one in enumerate(task_keys, 1)]
+    tokens = lease_outcome(log.execute_command(machine, life.lease("w", NOW_US + minute_us, takes)))
     again_us = NOW_US + 10 * minute_us
-    failed = [Settlement(*each, SettleKind.NACK, again_us) for each in zip(places, tokens, strict=True)]
-    log.carry_out(machine, life.settle(failed))
+    failed = [Settlement(*each, SettleKind.NACK, again_us) for each in zip(task_keys, tokens, strict=True)]
+    log.execute_command(machine, life.settle(failed))
     assert await due_next() == ["failing", "failing", "later"]
     service.close()
     machine.close()

@@ -35,7 +35,7 @@ def driver(user: str) -> FrontDriver:
 
 
 @pytest.mark.parametrize(
-    ("asked_by", "sql", "user", "lines"),
+    ("caller", "sql", "user", "lines"),
     [
         ("ann", "SHOW GRANTS", "ann", 2),
         ("ann", "SHOW GRANTS FOR CURRENT_USER", "ann", 2),
@@ -48,14 +48,14 @@ def driver(user: str) -> FrontDriver:
     ],
 )
 async def test_show_grants_lists_the_privileges_of_the_account(
-    asked_by: str, sql: str, user: str, lines: int
+    caller: str, sql: str, user: str, lines: int
 ) -> None:
-    rows = await driver(asked_by).rows(sql)
+    rows = await driver(caller).rows(sql)
     assert rows == [(line.format(user),) for line in READS[:lines]]
 
 
 @pytest.mark.parametrize(
-    ("asked_by", "sql", "code"),
+    ("caller", "sql", "code"),
     [
         ("ann", "SHOW GRANTS FOR bob", 1142),
         ("ann", "SHOW GRANTS FOR nobody", 1142),
@@ -64,9 +64,7 @@ async def test_show_grants_lists_the_privileges_of_the_account(
         ("ann", "SHOW GRANTS FOR ann bob", 1064),
     ],
 )
-async def test_show_grants_rejects_unauthorized_or_invalid_requests(
-    asked_by: str, sql: str, code: int
-) -> None:
+async def test_show_grants_rejects_unauthorized_or_invalid_requests(caller: str, sql: str, code: int) -> None:
     with pytest.raises(SqlError) as caught:
-        await driver(asked_by).run(sql)
+        await driver(caller).run(sql)
     assert caught.value.code == code

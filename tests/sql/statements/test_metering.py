@@ -28,9 +28,9 @@ class FixedResults:
                 return Ok()
         return ResultSet((), self._rows(sql.rsplit(maxsplit=1)[-1]), scanned_rows=lambda: 9)
 
-    async def _rows(self, how: str) -> AsyncIterator[pa.RecordBatch]:
+    async def _rows(self, mode: str) -> AsyncIterator[pa.RecordBatch]:
         yield pa.record_batch({"n": [1, 2, 3]})
-        if how == "late":
+        if mode == "late":
             raise TimedOut
         yield pa.record_batch({"n": [4]})
 

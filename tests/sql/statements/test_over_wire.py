@@ -117,11 +117,11 @@ async def test_ungrouped_column_is_allowed_after_removing_only_full_group_by(sta
     def use(port: int) -> tuple[int, Any]:
         query = "SELECT a FROM (SELECT 1 AS a, 2 AS b) t GROUP BY b"
         with connect(port) as connection, connection.cursor() as cursor:
-            with pytest.raises(pymysql.err.OperationalError) as refused:
+            with pytest.raises(pymysql.err.OperationalError) as rejected:
                 cursor.execute(query)
             cursor.execute(statement)
             cursor.execute(query)
-            return refused.value.args[0], cursor.fetchall()
+            return rejected.value.args[0], cursor.fetchall()
 
     assert await served(use) == (1055, ((1,),))
 
@@ -181,10 +181,10 @@ async def test_unknown_database_is_rejected_at_login() -> None:
 async def test_killing_own_query_or_connection_returns_one_error() -> None:
     def use(port: int) -> list[tuple[int, object]]:
         found: list[tuple[int, object]] = []
-        for what in ("QUERY", "CONNECTION"):
+        for description in ("QUERY", "CONNECTION"):
             one = connect(port)
             with pytest.raises(pymysql.MySQLError) as ended:
-                one.query(f"KILL {what} CONNECTION_ID()")
+                one.query(f"KILL {description} CONNECTION_ID()")
             try:
                 found.append((ended.value.args[0], one.query("SELECT NULL")))
                 one.close()

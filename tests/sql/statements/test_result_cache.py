@@ -332,7 +332,7 @@ async def test_cached_result_is_encoded_like_an_uncached_one(
         async with raw(port) as client:
             await client.log_in(capabilities=capabilities, database=b"z4")
             text = [await _reply(client, b"\x03" + sql) for _ in range(3)]
-            statement = (await client.ask(b"\x16" + sql))[1:5]
+            statement = (await client.round_trip(b"\x16" + sql))[1:5]
             for _ in range(4 if capabilities & DEPRECATE_EOF else 5):
                 await client.packet()
             execute = b"\x17" + statement + b"\0\1\0\0\0"
@@ -349,7 +349,7 @@ async def test_cached_result_is_encoded_like_an_uncached_one(
 
 
 async def test_full_cache_evicts_least_recently_used_results() -> None:
-    answers, dependencies = ResultCache(), Dependencies((), SegmentCache(), 0)
+    responses, dependencies = ResultCache(), Dependencies((), SegmentCache(), 0)
     batch = pa.RecordBatch.from_pydict({"payload": [b"x" * (16 << 10)]})
     context = StatementContext(START_US)
 
@@ -357,9 +357,9 @@ async def test_full_cache_evicts_least_recently_used_results() -> None:
         return True
 
     for n in range(2_000):
-        answers.keep(f"SELECT {n}", context, CachedResult((), (batch,), dependencies))
-        await answers.find("SELECT 0", context, is_current)
-    assert 100 < len(answers) < 600
-    assert await answers.find("SELECT 0", context, is_current) is not None
-    assert await answers.find("SELECT 1", context, is_current) is None
-    assert await answers.find("SELECT 1999", context, is_current) is not None
+        responses.keep(f"SELECT {n}", context, CachedResult((), (batch,), dependencies))
+        await responses.find("SELECT 0", context, is_current)
+    assert 100 < len(responses) < 600
+    assert await responses.find("SELECT 0", context, is_current) is not None
+    assert await responses.find("SELECT 1", context, is_current) is None
+    assert await responses.find("SELECT 1999", context, is_current) is not None

@@ -88,10 +88,10 @@ async def test_aliases_resolve_as_in_mysql_in_order_by_and_having(front: Front, 
 async def test_found_rows_counts_the_rows_of_the_last_query(front: Front, session: Session) -> None:
     await run_sql(front, session, f"SELECT id FROM tasks WHERE {BOUND} LIMIT 4")
     assert await run_sql(front, session, "SELECT FOUND_ROWS()") == [(4,)]
-    shown = await run_sql(
+    displayed = await run_sql(
         front, session, f"SELECT SQL_CALC_FOUND_ROWS id FROM tasks WHERE {BOUND} LIMIT 2 OFFSET 8"
     )
-    assert len(shown) == 1
+    assert len(displayed) == 1
     assert await run_sql(front, session, "SELECT FOUND_ROWS() + 0, UPPER('a')") == [(9, "A")]
 
 

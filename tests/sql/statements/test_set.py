@@ -162,7 +162,7 @@ async def test_unsupported_setting_that_would_affect_results_is_rejected(setting
 
 
 @pytest.mark.parametrize(
-    ("setting", "shown"),
+    ("setting", "displayed"),
     [
         ("completion_type = 1", "CHAIN"),
         ("transaction_isolation = 3", "SERIALIZABLE"),
@@ -180,11 +180,11 @@ async def test_unsupported_setting_that_would_affect_results_is_rejected(setting
         ),
     ],
 )
-async def test_enumerated_values_are_normalized_as_in_mysql(setting: str, shown: str) -> None:
+async def test_enumerated_values_are_normalized_as_in_mysql(setting: str, displayed: str) -> None:
     """Variables with a fixed set of values read back in the same spelling as in MySQL 9.7."""
     driver = FrontDriver()
     await driver.run(f"SET {setting}")
-    assert await driver.rows(f"SELECT @@{setting.partition(' ')[0]}") == [(shown,)]
+    assert await driver.rows(f"SELECT @@{setting.partition(' ')[0]}") == [(displayed,)]
 
 
 _COLUMN = "FROM (SELECT 'x' AS c, 3 AS n) t"
@@ -215,7 +215,7 @@ async def test_sql_mode_changes_how_a_statement_is_parsed(
     """
     driver = FrontDriver()
 
-    async def answer() -> tuple[object, ...]:
+    async def read_values() -> tuple[object, ...]:
         if 1064 in plain and not driver.session.reading_modes:
             return (plain[0], (await driver.error(sql)).code)
         ((row),) = await driver.rows(sql)
@@ -223,9 +223,9 @@ async def test_sql_mode_changes_how_a_statement_is_parsed(
 
     for _ in range(2):
         await driver.run("SET sql_mode = ''")
-        assert await answer() == plain
+        assert await read_values() == plain
         await driver.run(f"SET sql_mode = '{mode}'")
-        assert await answer() == changed
+        assert await read_values() == changed
 
 
 async def test_clamped_value_produces_a_warning() -> None:

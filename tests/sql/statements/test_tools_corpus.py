@@ -60,8 +60,8 @@ async def test_prepared_statements_announce_the_columns_they_return(front: Front
             continue
         session = await session_for(front, one)
         prepared: Prepared = await front.prepare(session, one.sql)
-        given = await drain(await front.execute_prepared(session, prepared, ()))
-        assert given is not None and prepared.columns == given[0], one.sql
+        provided = await drain(await front.execute_prepared(session, prepared, ()))
+        assert provided is not None and prepared.columns == provided[0], one.sql
 
 
 async def test_rejected_statement_leaves_the_session_usable(front: Front) -> None:

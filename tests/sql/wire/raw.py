@@ -51,7 +51,7 @@ class Raw:
     async def payload(self) -> bytes:
         return (await self.packet())[1]
 
-    async def ask(self, payload: bytes) -> bytes:
+    async def round_trip(self, payload: bytes) -> bytes:
         self.send(payload)
         return await self.payload()
 
@@ -85,7 +85,7 @@ class Raw:
 
     async def query(self, sql: str) -> bytes:
         head = b"\x03" + (b"\0\1" if self.capabilities & QUERY_ATTRIBUTES else b"")
-        return await self.ask(head + sql.encode())
+        return await self.round_trip(head + sql.encode())
 
     async def rows(self) -> list[bytes]:
         """Read and return the row payloads, followed by the terminating EOF, OK or error packet."""

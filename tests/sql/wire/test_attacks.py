@@ -68,17 +68,17 @@ async def test_half_open_connections_do_not_block_a_login() -> None:
     for them.
     """
     async with serving() as (port, front):
-        strangers: list[Raw] = []
+        attackers: list[Raw] = []
         try:
             for number in range(300):
                 reader, writer = await asyncio.open_connection("127.0.0.1", port)
                 writer.write((b"", b"\x20", b"\x20\0\0\1root")[number % 3])
-                strangers.append(Raw(reader, writer))
+                attackers.append(Raw(reader, writer))
             await alive(port)
             assert len(front.sessions) <= 1
         finally:
-            for stranger in strangers:
-                stranger.writer.close()
+            for attacker in attackers:
+                attacker.writer.close()
 
 
 @pytest.mark.parametrize("rows", ["rows 100000", "every kind"])
@@ -106,7 +106,7 @@ async def test_long_data_for_unknown_statement_or_parameter_is_ignored() -> None
             struct.pack("<IH", 1, 65_535) + b"x" * 70_000,
         ):
             client.send(b"\x18" + body)
-        assert (await client.ask(b"\x0e"))[0] == 0
+        assert (await client.round_trip(b"\x0e"))[0] == 0
 
 
 async def test_thousand_pipelined_commands_all_get_a_response() -> None:
@@ -264,9 +264,9 @@ async def test_patterns_do_not_backtrack_exponentially(service: QueryService, sq
 
 async def test_a_pattern_that_backtracks_is_stopped_as_in_mysql(service: QueryService) -> None:
     async with asyncio.timeout(60):
-        with pytest.raises(SqlError) as refused:
+        with pytest.raises(SqlError) as rejected:
             await run_query(service, "SELECT REPEAT('a', 30000) REGEXP '(a|aa)+$b'")
-    assert refused.value.code == 3699
+    assert rejected.value.code == 3699
 
 
 @pytest.mark.parametrize(
@@ -287,6 +287,6 @@ async def test_endless_queries_stop_at_the_recursion_limit_or_timeout(
     timeout_ms = 300 if code == 3024 else 50_000
     context = StatementContext(NOW_US, limits=ResourceLimits(execution_time_ms=timeout_ms))
     async with asyncio.timeout(60):
-        with pytest.raises(SqlError) as refused:
+        with pytest.raises(SqlError) as rejected:
             await run_query(service, sql, context)
-    assert refused.value.code == code
+    assert rejected.value.code == code

@@ -41,7 +41,7 @@ def test_sqlglot_executor_is_disabled() -> None:
 
 async def prepare(client: Raw, sql: str) -> tuple[int, int, int]:
     """Prepare ``sql``, skip the definitions, and return (statement ID, column count, parameter count)."""
-    head = await client.ask(b"\x16" + sql.encode())
+    head = await client.round_trip(b"\x16" + sql.encode())
     _, statement, columns, parameters = struct.unpack_from("<BIHH", head)
     for count in (parameters, columns):
         for _ in range(count):
@@ -105,7 +105,7 @@ async def test_query_attributes_are_skipped() -> None:
     async with serving() as (port, front), raw(port) as client:
         await client.log_in(capabilities=PLAIN | QUERY_ATTRIBUTES)
         attribute = b"\x01\x01" + b"\0" + b"\x01" + b"\xfe\0" + b"\x05trace" + b"\x03abc"
-        assert (await client.ask(b"\x03" + attribute + b"do nothing"))[0] == 0
+        assert (await client.round_trip(b"\x03" + attribute + b"do nothing"))[0] == 0
         assert front.executed == ["do nothing"]
 
 
@@ -125,15 +125,15 @@ async def test_commands_may_be_pipelined() -> None:
 async def test_unknown_commands_are_rejected_and_connection_stays_open(command: int) -> None:
     async with serving() as (port, _), raw(port) as client:
         await client.log_in()
-        assert error_code(await client.ask(bytes((command,)) + b"xyz")) == 1047
-        assert error_code(await client.ask(b"")) == 1047
-        assert (await client.ask(b"\x0e"))[0] == 0
+        assert error_code(await client.round_trip(bytes((command,)) + b"xyz")) == 1047
+        assert error_code(await client.round_trip(b"")) == 1047
+        assert (await client.round_trip(b"\x0e"))[0] == 0
 
 
 async def test_field_list_sends_one_packet_a_column() -> None:
     async with serving() as (port, _), raw(port) as client:
         await client.log_in()
-        assert error_code(await client.ask(b"\x04nosuch\0")) == 1146
+        assert error_code(await client.round_trip(b"\x04nosuch\0")) == 1146
         client.send(b"\x04tasks\0%")
         rows = await client.rows()
         assert len(rows) == 14
@@ -144,16 +144,16 @@ async def test_field_list_sends_one_packet_a_column() -> None:
 async def test_simple_commands_get_the_expected_response() -> None:
     async with serving() as (port, front), raw(port) as client:
         greeting = await client.log_in()
-        assert (await client.ask(b"\x02z4"))[0] == 0
-        assert error_code(await client.ask(b"\x02nosuch")) == 1049
-        assert (await client.ask(b"\x09")).startswith(b"Uptime")
-        assert (await client.ask(b"\x0d"))[0] == 0xFE
-        assert (await client.ask(b"\x1b\0\0"))[0] == 0xFE
-        assert error_code(await client.ask(b"\x1b\x07\0")) == 1047
-        await columns_of(client, await client.ask(b"\x0a"))
+        assert (await client.round_trip(b"\x02z4"))[0] == 0
+        assert error_code(await client.round_trip(b"\x02nosuch")) == 1049
+        assert (await client.round_trip(b"\x09")).startswith(b"Uptime")
+        assert (await client.round_trip(b"\x0d"))[0] == 0xFE
+        assert (await client.round_trip(b"\x1b\0\0"))[0] == 0xFE
+        assert error_code(await client.round_trip(b"\x1b\x07\0")) == 1047
+        await columns_of(client, await client.round_trip(b"\x0a"))
         assert len(await client.rows()) == 2
-        assert (await client.ask(b"\x1f"))[0] == 0 and front.resets == 1
-        assert error_code(await client.ask(b"\x0c" + struct.pack("<I", 12345))) == 1094
+        assert (await client.round_trip(b"\x1f"))[0] == 0 and front.resets == 1
+        assert error_code(await client.round_trip(b"\x0c" + struct.pack("<I", 12345))) == 1094
         client.send(b"\x0c" + struct.pack("<I", greeting.connection_id))
         assert await client.closed()
 
@@ -164,8 +164,8 @@ async def test_prepare_describes_parameters_and_columns(end: int) -> None:
         await client.log_in(capabilities=PLAIN | end)
         assert (await prepare(client, "rows ?"))[1:] == (2, 1)
         assert (await prepare(client, "do nothing"))[1:] == (0, 0)
-        assert error_code(await client.ask(b"\x16syntax")) == 1064
-        assert (await client.ask(b"\x0e"))[0] == 0
+        assert error_code(await client.round_trip(b"\x16syntax")) == 1064
+        assert (await client.round_trip(b"\x0e"))[0] == 0
 
 
 @both_ends
@@ -174,7 +174,7 @@ async def test_cursor_returns_exactly_the_requested_rows(end: int, size: int) ->
     async with serving() as (port, front), raw(port) as client:
         await client.log_in(capabilities=PLAIN | end)
         statement, _, _ = await prepare(client, "rows 1000")
-        first = await client.ask(execute(statement, flags=1))
+        first = await client.round_trip(execute(statement, flags=1))
         for _ in range(first[0]):
             await client.payload()
         assert status_of(await client.payload()) == AUTOCOMMIT | CURSOR
@@ -191,7 +191,7 @@ async def test_cursor_returns_exactly_the_requested_rows(end: int, size: int) ->
                 break
             assert len(rows) == size and status_of(payload) & CURSOR
         assert numbers == list(range(1000))
-        assert error_code(await client.ask(b"\x1c" + struct.pack("<II", statement, size))) == 1421
+        assert error_code(await client.round_trip(b"\x1c" + struct.pack("<II", statement, size))) == 1421
         assert front.open_results == 0
 
 
@@ -201,7 +201,7 @@ async def test_cursors_are_closed_by_reset_close_and_new_execution() -> None:
         statement, _, _ = await prepare(client, "rows 1000")
 
         async def open_and_fetch_one() -> None:
-            first = await client.ask(execute(statement, flags=1))
+            first = await client.round_trip(execute(statement, flags=1))
             for _ in range(first[0] + 1):
                 await client.payload()
             client.send(b"\x1c" + struct.pack("<II", statement, 1))
@@ -211,17 +211,17 @@ async def test_cursors_are_closed_by_reset_close_and_new_execution() -> None:
 
         await open_and_fetch_one()
         await open_and_fetch_one()
-        assert (await client.ask(b"\x1a" + struct.pack("<I", statement)))[0] == 0
+        assert (await client.round_trip(b"\x1a" + struct.pack("<I", statement)))[0] == 0
         assert front.open_results == 0 and front.resets == 0
         await open_and_fetch_one()
         client.send(b"\x19" + struct.pack("<I", statement))
-        assert error_code(await client.ask(execute(statement))) == 1243
+        assert error_code(await client.round_trip(execute(statement))) == 1243
         assert front.open_results == 0
         statement, _, _ = await prepare(client, "rows 1000")
         await open_and_fetch_one()
-        assert (await client.ask(b"\x1f"))[0] == 0
+        assert (await client.round_trip(b"\x1f"))[0] == 0
         assert front.open_results == 0
-        assert error_code(await client.ask(execute(statement))) == 1243
+        assert error_code(await client.round_trip(execute(statement))) == 1243
 
 
 async def test_parameters_keep_their_types_between_executions() -> None:
@@ -229,10 +229,10 @@ async def test_parameters_keep_their_types_between_executions() -> None:
         await client.log_in()
         statement, _, _ = await prepare(client, "do ? ?")
         typed = b"\0" + b"\x01" + b"\x08\x80" + b"\xfd\0"
-        assert error_code(await client.ask(execute(statement, b"\0\0" + bytes(8) + b"\x01x"))) == 1210
+        assert error_code(await client.round_trip(execute(statement, b"\0\0" + bytes(8) + b"\x01x"))) == 1210
         values = struct.pack("<Q", 2**64 - 1) + b"\x04it's"
-        assert (await client.ask(execute(statement, typed + values)))[0] == 0
-        assert (await client.ask(execute(statement, b"\x02\0" + bytes(8))))[0] == 0
+        assert (await client.round_trip(execute(statement, typed + values)))[0] == 0
+        assert (await client.round_trip(execute(statement, b"\x02\0" + bytes(8))))[0] == 0
         assert front.bound == [[2**64 - 1, "it's"], [0, None]]
 
 
@@ -245,15 +245,15 @@ async def test_long_data_replaces_a_parameter_once_and_has_no_reply() -> None:
             client.send(b"\x18" + struct.pack("<IH", statement, 0) + piece)
         client.send(b"\x18" + struct.pack("<IH", 999, 0) + b"nobody")
         types = b"\0\x01" + b"\xfc\0" + b"\x01\0"
-        assert (await client.ask(execute(statement, types + b"\x07")))[0] == 0
-        assert (await client.ask(execute(statement, types + b"\x01z\x07")))[0] == 0
+        assert (await client.round_trip(execute(statement, types + b"\x07")))[0] == 0
+        assert (await client.round_trip(execute(statement, types + b"\x01z\x07")))[0] == 0
         assert front.bound == [[b"abc\xff", 7], [b"z", 7]]
         client.send(b"\x18" + struct.pack("<IH", statement, 2) + b"x")
-        assert error_code(await client.ask(execute(statement, types + b"\x01z\x07"))) == 1210
+        assert error_code(await client.round_trip(execute(statement, types + b"\x01z\x07"))) == 1210
         for _ in range(3):
             client.send(b"\x18" + struct.pack("<IH", statement, 0) + bytes(500))
-        assert error_code(await client.ask(execute(statement, types + b"\x07"))) == 1105
-        assert (await client.ask(execute(statement, types + b"\x01z\x07")))[0] == 0
+        assert error_code(await client.round_trip(execute(statement, types + b"\x07"))) == 1105
+        assert (await client.round_trip(execute(statement, types + b"\x01z\x07")))[0] == 0
 
 
 async def test_total_size_of_prepared_statements_is_limited() -> None:
@@ -261,7 +261,7 @@ async def test_total_size_of_prepared_statements_is_limited() -> None:
         await client.log_in()
         text = "do nothing " + " " * 999_000
         ids = [(await prepare(client, text))[0] for _ in range(MAX_TOTAL_TEXT_BYTES // len(text))]
-        assert error_code(await client.ask(b"\x16" + text.encode())) == 3170
+        assert error_code(await client.round_trip(b"\x16" + text.encode())) == 3170
         client.send(b"\x19" + struct.pack("<I", ids[0]))
         await prepare(client, text)
 
@@ -274,7 +274,7 @@ async def test_long_data_of_all_statements_together_is_bounded() -> None:
         types = b"\0\x01" + b"\xfc\0" + b"\x01\0"
         for statement in (one, other):
             client.send(b"\x18" + struct.pack("<IH", statement, 0) + bytes(600))
-        assert error_code(await client.ask(execute(other, types + b"\x07"))) == 1105
+        assert error_code(await client.round_trip(execute(other, types + b"\x07"))) == 1105
 
 
 async def test_used_long_data_no_longer_counts_against_the_limit() -> None:
@@ -284,7 +284,7 @@ async def test_used_long_data_no_longer_counts_against_the_limit() -> None:
         statement, _, _ = await prepare(client, "do ?")
         for _ in range(4):
             client.send(b"\x18" + struct.pack("<IH", statement, 0) + bytes(600))
-            assert (await client.ask(execute(statement, b"\0\x01\xfc\0")))[0] == 0
+            assert (await client.round_trip(execute(statement, b"\0\x01\xfc\0")))[0] == 0
         assert front.bound == [[bytes(600)]] * 4
 
 
@@ -296,7 +296,7 @@ async def test_decimal_parameter_with_too_many_digits_is_rejected(number: bytes)
         await client.log_in()
         statement, _, _ = await prepare(client, "do ?")
         value = bytes((len(number),)) + number
-        assert error_code(await client.ask(execute(statement, b"\0\x01\xf6\0" + value))) == 1210
+        assert error_code(await client.round_trip(execute(statement, b"\0\x01\xf6\0" + value))) == 1210
         assert front.bound == []
 
 
@@ -304,12 +304,12 @@ async def test_number_of_prepared_statements_is_limited() -> None:
     async with serving(settings=WireSettings(max_prepared_statements=3)) as (port, _), raw(port) as client:
         await client.log_in()
         ids = [(await prepare(client, "do nothing"))[0] for _ in range(3)]
-        assert error_code(await client.ask(b"\x16do nothing")) == 1461
+        assert error_code(await client.round_trip(b"\x16do nothing")) == 1461
         client.send(b"\x19" + struct.pack("<I", ids[0]))
         await prepare(client, "do nothing")
-        assert error_code(await client.ask(execute(ids[0]))) == 1243
-        assert error_code(await client.ask(b"\x1c" + struct.pack("<II", ids[0], 1))) == 1243
-        assert error_code(await client.ask(b"\x1a" + struct.pack("<I", ids[0]))) == 1243
+        assert error_code(await client.round_trip(execute(ids[0]))) == 1243
+        assert error_code(await client.round_trip(b"\x1c" + struct.pack("<II", ids[0], 1))) == 1243
+        assert error_code(await client.round_trip(b"\x1a" + struct.pack("<I", ids[0]))) == 1243
 
 
 async def test_malformed_commands_do_not_close_the_connection() -> None:
@@ -322,11 +322,11 @@ async def test_malformed_commands_do_not_close_the_connection() -> None:
             body = source.randbytes(source.randrange(40))
             if command == 0x17 and source.random() < 0.8:
                 body = struct.pack("<IBI", statement, 0, 1) + bytes((source.randrange(5),)) + body
-            answer = await client.ask(bytes((command,)) + body)
-            if answer[0] not in (0, 0xFE, 0xFF):
-                await columns_of(client, answer)
+            response = await client.round_trip(bytes((command,)) + body)
+            if response[0] not in (0, 0xFE, 0xFF):
+                await columns_of(client, response)
                 await client.rows()
-        assert (await client.ask(b"\x0e"))[0] == 0
+        assert (await client.round_trip(b"\x0e"))[0] == 0
 
 
 async def test_oversized_packet_closes_the_connection() -> None:
@@ -352,13 +352,13 @@ async def test_out_of_order_packet_closes_the_connection() -> None:
 async def test_statement_is_decoded_as_utf8_or_the_client_character_set() -> None:
     async with serving() as (port, front), raw(port) as client:
         await client.log_in()
-        assert error_code(await client.ask(b"\x03do \xff")) == 1300
+        assert error_code(await client.round_trip(b"\x03do \xff")) == 1300
     async with serving() as (port, front), raw(port) as client:
         await client.greeting()
         client.send(login(collation=8), 1)
         await client.payload()
         for text in ("żółw".encode(), "é".encode("latin1")):
-            assert (await client.ask(b"\x03do " + text))[0] == 0
+            assert (await client.round_trip(b"\x03do " + text))[0] == 0
         assert front.executed == ["do żółw", "do é"]
 
 
@@ -400,7 +400,7 @@ async def test_query_killed_between_rows_sends_an_error_in_sequence() -> None:
         packets = await packets_in_step(client)
         assert error_code(packets[-1]) == 1317 and packets[-1][3:9] == b"#70100"
         assert len(packets) == 1 + 2 + 1 + 1000 + 1
-        assert (await client.ask(b"\x0e"))[0] == 0
+        assert (await client.round_trip(b"\x0e"))[0] == 0
 
 
 async def packets_in_step(client: Raw) -> list[bytes]:
@@ -441,7 +441,7 @@ async def test_killing_a_slow_reader_preserves_packet_sequence() -> None:
         front.connections.kill(greeting.connection_id, query_only=True, by_user=None)
         await wait_until(lambda: front.open_results == 0)
         assert error_code((await packets_in_step(client))[-1]) == 1317
-        assert (await client.ask(b"\x0e"))[0] == 0
+        assert (await client.round_trip(b"\x0e"))[0] == 0
 
 
 async def test_registry_lists_running_queries_and_lets_the_owner_kill() -> None:
@@ -466,13 +466,13 @@ async def test_change_user_starts_a_new_session_and_disconnects_on_failure() -> 
         await client.log_in("ann")
         statement, _, _ = await prepare(client, "do nothing")
         request = b"\x11bob\0\0z4\0" + b"\xff\0" + b"caching_sha2_password\0"
-        switch = await client.ask(request)
+        switch = await client.round_trip(request)
         assert switch.startswith(b"\xfecaching_sha2_password\0")
         client.send(b"", 2)
         assert (await client.packet())[0] == 3
         assert [session.user for session in front.sessions.values()] == ["bob"]
-        assert error_code(await client.ask(execute(statement))) == 1243
-        await client.ask(b"\x11bob\0\0nosuch\0" + b"\xff\0" + b"caching_sha2_password\0")
+        assert error_code(await client.round_trip(execute(statement))) == 1243
+        await client.round_trip(b"\x11bob\0\0nosuch\0" + b"\xff\0" + b"caching_sha2_password\0")
         client.send(b"", 2)
         assert error_code(await client.payload()) == 1049
         assert await client.closed()
@@ -483,15 +483,15 @@ async def test_shutdown_closes_idle_clients_first_and_busy_ones_after_the_grace_
     front = FixedFront()
     server = WireServer(front, None, WireSettings(), front.connections)
     port = await server.start("127.0.0.1", 0)
-    async with raw(port) as idle, raw(port) as busy, raw(port) as stranger:
+    async with raw(port) as idle, raw(port) as busy, raw(port) as outsider:
         await idle.log_in()
         await busy.log_in()
-        await stranger.greeting()
+        await outsider.greeting()
         busy.send(b"\x03sleep")
         await wait_until(front.started.is_set)
         stopping = asyncio.create_task(server.stop(0.1))
         assert error_code(await idle.payload()) == 1053
-        assert await stranger.closed()
+        assert await outsider.closed()
         assert error_code(await busy.payload()) == 1053
         assert await busy.closed()
         await stopping

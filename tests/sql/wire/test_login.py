@@ -36,7 +36,7 @@ QUICK = WireSettings(failed_login_pause_s=0.0)
 async def alive(port: int) -> None:
     async with raw(port) as client:
         await client.log_in()
-        assert (await client.ask(b"\x0e"))[0] == 0
+        assert (await client.round_trip(b"\x0e"))[0] == 0
 
 
 @pytest.mark.parametrize("user", [b"ann", b"nobody"])
@@ -63,14 +63,14 @@ async def test_user_without_read_role_or_password_is_rejected(user: User) -> Non
 
 
 async def test_unknown_user_and_wrong_password_get_identical_responses() -> None:
-    answers = []
+    responses = []
     async with serving(users=USERS) as (port, _):
         for user in (b"ann", b"bob"):
             async with raw(port) as client:
                 greeting = await client.greeting()
                 client.send(login(user, answer=sha2_response(b"wrong", greeting.nonce)), 1)
-                answers.append((await client.reader.read()).replace(user, b"???"))
-    assert answers[0] == answers[1]
+                responses.append((await client.reader.read()).replace(user, b"???"))
+    assert responses[0] == responses[1]
 
 
 @pytest.mark.parametrize("password", [b"old", b"new"])
@@ -94,8 +94,8 @@ async def test_authentication_plugin_is_negotiated() -> None:
             assert (await client.packet())[1][0] == 0
         async with raw(port) as client:
             greeting = await client.greeting()
-            answer = native_response(b"old", greeting.nonce)
-            client.send(login(b"ann", capabilities=PROTOCOL_41 | SECURE, answer=answer), 1)
+            response = native_response(b"old", greeting.nonce)
+            client.send(login(b"ann", capabilities=PROTOCOL_41 | SECURE, answer=response), 1)
             assert (await client.packet())[1][0] == 0
         async with raw(port) as client:
             greeting = await client.greeting()
@@ -106,11 +106,11 @@ async def test_authentication_plugin_is_negotiated() -> None:
             assert await client.payload() == b"\x01\x03"
 
 
-@pytest.mark.parametrize("answer", [b"", b"\0", b"x", bytes(20), bytes(32), bytes(200)])
-async def test_invalid_auth_response_of_any_length_is_rejected(answer: bytes) -> None:
+@pytest.mark.parametrize("response", [b"", b"\0", b"x", bytes(20), bytes(32), bytes(200)])
+async def test_invalid_auth_response_of_any_length_is_rejected(response: bytes) -> None:
     async with serving(users=USERS) as (port, _), raw(port) as client:
         await client.greeting()
-        client.send(login(b"ann", answer=answer), 1)
+        client.send(login(b"ann", answer=response), 1)
         assert error_code(await client.payload()) == 1045
 
 
@@ -176,7 +176,7 @@ async def test_two_thousand_random_logins_leave_the_server_alive() -> None:
             mutated[random_source.randrange(len(mutated) if kind == 2 else 36)] = random_source.randrange(256)
         return bytes(mutated)
 
-    async def stranger(port: int) -> None:
+    async def unauthenticated(port: int) -> None:
         async with raw(port) as client:
             await client.greeting()
             client.send(packet(), 1)
@@ -185,7 +185,7 @@ async def test_two_thousand_random_logins_leave_the_server_alive() -> None:
 
     async with serving(users=USERS) as (port, front):
         for _ in range(100):
-            await asyncio.gather(*(stranger(port) for _ in range(20)))
+            await asyncio.gather(*(unauthenticated(port) for _ in range(20)))
         assert front.sessions == {} and front.executed == []
         async with raw(port) as client:
             await client.greeting()
@@ -222,11 +222,11 @@ async def test_unauthenticated_client_cannot_send_large_packets() -> None:
 async def test_client_is_disconnected_at_the_login_timeout() -> None:
     settings = WireSettings(login_timeout_s=0.1)
     async with serving(settings=settings) as (port, front):
-        async with raw(port) as silent, raw(port) as slow:
-            await silent.greeting()
+        async with raw(port) as unresponsive, raw(port) as slow:
+            await unresponsive.greeting()
             await slow.greeting()
             slow.writer.write(b"\x40\0\0")
-            assert await silent.closed() and await slow.closed()
+            assert await unresponsive.closed() and await slow.closed()
         assert len(front.connections) == 0
 
 
@@ -256,8 +256,8 @@ async def test_unauthenticated_connections_are_evicted_for_new_logins() -> None:
                     await third.log_in()
                     assert await first.closed()
                     for _ in range(50):
-                        async with raw(port) as stranger:
-                            await stranger.greeting()
+                        async with raw(port) as unauthenticated:
+                            await unauthenticated.greeting()
                     assert await second.closed()
                     assert (await third.query("select 1"))[0] == 1
             assert (await known.query("select 1"))[0] == 1
@@ -346,8 +346,8 @@ async def test_tls_hello_may_share_a_segment_with_the_ssl_request(
                 await secure.pump("do_handshake")
                 packet = login(capabilities=PLAIN | SSL)
                 await secure.pump("write", struct.pack("<I", len(packet) | 2 << 24) + packet)
-                answer = await secure.pump("read", 100)
-                assert isinstance(answer, bytes) and answer[3:5] == b"\x03\x00"
+                response = await secure.pump("read", 100)
+                assert isinstance(response, bytes) and response[3:5] == b"\x03\x00"
                 assert "_z4_ssl_cipher" in front.sessions[greeting.connection_id].attributes
 
 

@@ -112,12 +112,12 @@ def binary_payloads(batch: pa.RecordBatch, types: Sequence[SqlType]) -> list[byt
     for row in range(batch.num_rows):
         bitmap = 0
         body = b""
-        for place, sql_type in enumerate(types):
-            value = values[place][row]
+        for position, sql_type in enumerate(types):
+            value = values[position][row]
             if value is None or (isinstance(value, float) and not abs(value) < float("inf")):
-                bitmap |= 1 << place + 2
+                bitmap |= 1 << position + 2
             else:
-                body += binary_value(value, rendered[place][row], sql_type.kind)
+                body += binary_value(value, rendered[position][row], sql_type.kind)
         payloads.append(b"\0" + bitmap.to_bytes((len(types) + 9) // 8, "little") + body)
     return payloads
 

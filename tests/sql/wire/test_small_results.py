@@ -148,24 +148,24 @@ async def test_fast_path_respects_permissions_and_session_settings(tmp_path: Pat
     machine.open()
     history.grow(20)
     machine.apply(history.log.entries)
-    rights = [ADMINISTRATOR]
+    permissions = [ADMINISTRATOR]
     client = CommandDriver(machine, engine, MANNERS[0], ADMINISTRATOR)
-    client.commands._front._users.by_name = lambda name: rights[0]  # type: ignore[attr-defined]
+    client.commands._front._users.by_name = lambda name: permissions[0]  # type: ignore[attr-defined]
     text = FORMS[3].format(n=NAMESPACES[0], lo="2022-04-15", hi="2022-04-16")
     await client.usually(text)
     assert client.at_once(text) is not None
-    rights[0] = User("root", frozenset({UserRole.READ}), grant=Grant((NAMESPACES[1],)))
+    permissions[0] = User("root", frozenset({UserRole.READ}), grant=Grant((NAMESPACES[1],)))
     assert client.at_once(text) is None
-    rights[0] = User("root", frozenset({UserRole.READ}), grant=Grant((NAMESPACES[0],)))
+    permissions[0] = User("root", frozenset({UserRole.READ}), grant=Grant((NAMESPACES[0],)))
     assert client.at_once(text) is not None
-    rights[0] = User("root", frozenset())
+    permissions[0] = User("root", frozenset())
     assert client.at_once(text) is None
     for setting in (
         "SET time_zone = 'Europe/Berlin'",
         "SET sql_select_limit = 1",
         "SET z4_consistency = 'linearizable'",
     ):
-        rights[0] = ADMINISTRATOR
+        permissions[0] = ADMINISTRATOR
         await client.usually(setting)
         assert client.at_once(text) is None, setting
         await client.usually(setting.split("=")[0] + "= DEFAULT")

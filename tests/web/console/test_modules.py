@@ -33,13 +33,13 @@ def module_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def run_script(module_dir: Path, module: str, script: str, given: object) -> object:
-    """Run ``script`` in Node.js with ``module`` and ``given`` in scope, and return its result."""
+def run_script(module_dir: Path, module: str, script: str, provided: object) -> object:
+    """Run ``script`` in Node.js with ``module`` and ``provided`` in scope, and return its result."""
     whole = f"""
         Object.defineProperty(globalThis, "localStorage", {{ value: {{ getItem: () => null }} }});
         const module = await import("./{module}");
         const work = (given) => {{ {script} }};
-        process.stdout.write(JSON.stringify(await work({json.dumps(given)})), () => process.exit());
+        process.stdout.write(JSON.stringify(await work({json.dumps(provided)})), () => process.exit());
     """
     command = [str(NODE), "--input-type=module", "--eval", whole]
     done = subprocess.run(command, cwd=module_dir, capture_output=True, text=True, timeout=60)

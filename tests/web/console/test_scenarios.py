@@ -38,7 +38,7 @@ from playwright.sync_api import (
 )
 
 from tests.delivery.streams import wait_for
-from tests.web.test_app_endpoints import HttpResponse, ask
+from tests.web.test_app_endpoints import HttpResponse, send_http
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, Dead, NewTask, Task, Worker
@@ -72,16 +72,16 @@ class ConsoleCluster:
         self.addresses = [peer.service_address for peer in cluster.peers]
         self.client = Client(self.addresses, token=ADMIN, timeout_s=30)
 
-    def ask(self, path: str, body: object = None, *, token: str = ADMIN, peer: int = 0) -> HttpResponse:
+    def send_http(self, path: str, body: object = None, *, token: str = ADMIN, peer: int = 0) -> HttpResponse:
         headers = {"authorization": f"Bearer {token}"}
-        return ask(self.cluster.peers[peer].ports.service, path, body, headers)
+        return send_http(self.cluster.peers[peer].ports.service, path, body, headers)
 
     def count(self, where: str, namespace: str) -> int:
         """Count the tasks due within a day of now that match ``where``, using a linearizable read."""
         today = "deliver_at BETWEEN NOW() - INTERVAL 1 DAY AND NOW() + INTERVAL 1 DAY"
         query = f"SELECT COUNT(*) FROM tasks WHERE namespace = ? AND {today} AND {where}"
         request = {"query": query, "params": [namespace], "consistency": "linearizable"}
-        return int(self.ask("/v1/sql", request).content["rows"][0][0])  # type: ignore[index]
+        return int(self.send_http("/v1/sql", request).content["rows"][0][0])  # type: ignore[index]
 
     @contextmanager
     def run_worker(self, namespace: str, work: Callable[[Task], None]) -> Iterator[None]:
@@ -142,7 +142,7 @@ def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConsoleCluster]:
 
 
 def wait_for_sql(env: ConsoleCluster, peer: int) -> None:
-    wait_for(lambda: env.ask("/v1/sql", {"query": "DO 1"}, peer=peer).status == 200, 60, "SQL")
+    wait_for(lambda: env.send_http("/v1/sql", {"query": "DO 1"}, peer=peer).status == 200, 60, "SQL")
 
 
 @pytest.fixture(scope="module")
@@ -419,7 +419,7 @@ def test_06_readers_cannot_make_changes_and_teams_see_only_their_namespaces(
         expect(page.locator("main input[type=checkbox]")).to_have_count(0)
     (task,) = env.client.list("billing")
     change = {"namespace": "billing", "task_id": task.id, "cancel": {}}
-    assert env.ask("/z4.Collection/ChangeTask", change, token=READER).status == 403
+    assert env.send_http("/z4.Collection/ChangeTask", change, token=READER).status == 403
     page = console.open(token=TEAM)
     for address in view_urls(env, "mail_news"):
         open_view(page, address)
@@ -459,7 +459,7 @@ def test_10_fifty_open_pages_cause_about_as_many_queries_as_one(
     page = console.open()
 
     def statements() -> int:
-        request = env.ask("/v1/sql", {"query": "SHOW GLOBAL STATUS LIKE 'Questions'"})
+        request = env.send_http("/v1/sql", {"query": "SHOW GLOBAL STATUS LIKE 'Questions'"})
         return int(request.content["rows"][0][1])  # type: ignore[index]
 
     def during(seconds: float) -> int:
@@ -472,9 +472,9 @@ def test_10_fifty_open_pages_cause_about_as_many_queries_as_one(
 
     def poll(_: int) -> None:
         while time.monotonic() < ended:
-            assert env.ask("/v1/overview").status == 200
-            assert env.ask("/v1/cluster/history?points=0").status == 200
-            assert env.ask("/z4.Admin/GetClusterInfo", {}).status == 200
+            assert env.send_http("/v1/overview").status == 200
+            assert env.send_http("/v1/cluster/history?points=0").status == 200
+            assert env.send_http("/z4.Admin/GetClusterInfo", {}).status == 200
             time.sleep(5)
 
     with ThreadPoolExecutor(49) as pool:
@@ -1134,7 +1134,7 @@ def test_skipped_runs_appear_in_the_schedules_view_the_overview_and_sql(
     open_view(page, "#/")
     expect(page.locator("main")).to_contain_text("has a schedule, 'feeds', that skipped", timeout=30_000)
     query = {"query": "SELECT last_outcome, skipped_waiting > 0 FROM schedules WHERE name = 'feeds'"}
-    assert env.ask("/v1/sql", query).content["rows"] == [["waiting", 1]]
+    assert env.send_http("/v1/sql", query).content["rows"] == [["waiting", 1]]
     open_view(page, "#/schedules")
     row.get_by_role("button", name="Pause").click()
     expect(row).to_contain_text("paused")
@@ -1150,7 +1150,7 @@ def test_skipped_runs_appear_in_the_schedules_view_the_overview_and_sql(
 def test_namespace_view_shows_archive_progress(env: ConsoleCluster, console: ConsoleBrowser) -> None:
     env.client.create("invoices")
     archive = {"namespace": "invoices", "location": "/var/archive"}
-    assert env.ask("/z4.Archives/SetArchive", {"archive": archive}).status == 200
+    assert env.send_http("/z4.Archives/SetArchive", {"archive": archive}).status == 200
     page = console.open("#/namespaces/invoices")
     expect(page.get_by_text("nothing archived yet, in /var/archive")).to_be_visible()
     env.client.namespaces.set("invoices", retention=timedelta(0))
@@ -1215,7 +1215,7 @@ def test_another_peer_can_be_made_the_leader(env: ConsoleCluster, console: Conso
 
 def members(env: ConsoleCluster) -> list[dict[str, object]]:
     """Return the cluster's members as the console receives them."""
-    content = env.ask("/z4.Admin/GetClusterInfo", {}).content
+    content = env.send_http("/z4.Admin/GetClusterInfo", {}).content
     return content["members"]  # type: ignore[index,return-value]
 
 
@@ -1270,7 +1270,7 @@ def test_07_and_08_console_survives_leader_loss_and_links_to_live_peer(
     env.client.create("welcome_emails", delay=HOUR)
 
     def leader() -> int:
-        info = env.ask("/z4.Admin/GetClusterInfo", {}, peer=served).content
+        info = env.send_http("/z4.Admin/GetClusterInfo", {}, peer=served).content
         return next((at for at, peer in enumerate(peers) if peer.name == info["leaderId"]), -1)
 
     served = 0

@@ -121,12 +121,12 @@ class Cluster:
     async def leader(self) -> NodeProcess | None:
         """Return the node that reports itself as leader with the highest term, or None."""
         infos = await asyncio.gather(*(self.info(node) for node in self.nodes))
-        leading = [
+        leaders = [
             (info.term, number)
             for number, info in enumerate(infos)
             if info is not None and info.id and info.id == info.leader_id
         ]
-        return self.nodes[max(leading)[1]] if leading else None
+        return self.nodes[max(leaders)[1]] if leaders else None
 
     async def transfer(self, name: str) -> None:
         async with KvClient(self.endpoints, timeout_s=3) as client:

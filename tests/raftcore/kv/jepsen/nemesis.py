@@ -45,8 +45,8 @@ class Nemesis:
         return self._dice.choice(self._cluster.nodes)
 
     async def _leader(self) -> NodeProcess:
-        anybody = self._random_node()
-        return await self._cluster.leader() or anybody
+        any_node = self._random_node()
+        return await self._cluster.leader() or any_node
 
     async def kill_one(self) -> str:
         return await self._kill(self._random_node())
@@ -96,13 +96,13 @@ class Nemesis:
         size = len(self._cluster.nodes)
         return await self._part(self._dice.sample(range(1, size + 1), size // 2), "split off")
 
-    async def _part(self, some: list[int], how: str) -> str:
+    async def _part(self, some: list[int], mode: str) -> str:
         for one in some:
             for other in range(1, len(self._cluster.nodes) + 1):
                 if other not in some:
                     await self._cluster.network.cut(one, other)
                     await self._cluster.network.cut(other, one)
-        return await self._healed(f"{how} {some}")
+        return await self._healed(f"{mode} {some}")
 
     async def cut_one_way(self) -> str:
         one, other = self._dice.sample(range(1, len(self._cluster.nodes) + 1), 2)
@@ -120,10 +120,10 @@ class Nemesis:
                 await self._cluster.network.cut(far, one)
         return await self._healed(f"ring {order}")
 
-    async def _healed(self, what: str) -> str:
+    async def _healed(self, description: str) -> str:
         await asyncio.sleep(1 + self._dice.random() * 2)
         await self._cluster.network.heal()
-        return what
+        return description
 
     def _number(self, node: NodeProcess) -> int:
         return self._cluster.nodes.index(node) + 1

@@ -37,14 +37,14 @@ class Recorder:
     def __init__(self) -> None:
         self.operations: list[Operation] = []
         self.counts = {"ok": 0, "unknown": 0, "refused": 0}
-        self.sessions_begun = 0
+        self.sessions_started = 0
         self.running = True
         self.mirror: dict[bytes, bytes] = {}
         """All keys and values, as reconstructed from a watch."""
-        self._begun_s = time.monotonic()
+        self._started_s = time.monotonic()
 
     def generation(self) -> int:
-        return int((time.monotonic() - self._begun_s) / GENERATION_S)
+        return int((time.monotonic() - self._started_s) / GENERATION_S)
 
     async def client(self, number: int, endpoints: list[str], seed: int, *, stale: bool = False) -> None:
         """Run random operations while ``running`` is true.
@@ -162,7 +162,7 @@ class Recorder:
                 set_at = time.monotonic()
                 try:
                     await client.set(key, b"v", ttl_ms=int(ttl_s * 1000))
-                    self.sessions_begun += 1
+                    self.sessions_started += 1
                     is_over = False
                     while time.monotonic() < set_at + ttl_s + 0.5:
                         if await client.get(key) is not None:
@@ -185,11 +185,11 @@ class Recorder:
         async with KvClient(endpoints, TIMEOUTS_S[0], attempt_s=0.8) as client:
             while self.running:
                 try:
-                    kept = await client.keep_lease(b"owner", OWNER_TTL_MS)
-                    assert number in (0, kept), "the lease of a living owner ended"
+                    retained = await client.keep_lease(b"owner", OWNER_TTL_MS)
+                    assert number in (0, retained), "the lease of a living owner ended"
                     if not number:
                         assert (await client.set(b"owned", b"v", lease=b"owner")).done
-                        number = kept
+                        number = retained
                     assert await client.get(b"owned") is not None, "a key of a living owner ended"
                 except (KvError, OutcomeUnknown):
                     self.counts["refused"] += 1

@@ -26,23 +26,23 @@ LINES = [
 ]
 
 
-def _differences(ours: Z4Runner, forms: list[str], answers: dict[str, str | int | None]) -> list[str]:
-    """Evaluate the SQL expressions ``forms`` in z4, and return those whose results differ from ``answers``.
+def _differences(ours: Z4Runner, forms: list[str], responses: dict[str, str | int | None]) -> list[str]:
+    """Evaluate the SQL expressions ``forms`` in z4, and return those whose results differ from ``responses``.
 
     The expressions run together in one query. If that query fails, they are split in halves to locate the
     error.
     """
-    found = ours.answer("SELECT " + ", ".join(f"{form} AS c{at}" for at, form in enumerate(forms)))
+    found = ours.run_query("SELECT " + ", ".join(f"{form} AS c{at}" for at, form in enumerate(forms)))
     if isinstance(found, str):
         if len(forms) == 1:
             error = ours.error
             assert error is not None
-            return [] if error.code == answers[forms[0]] else [f"{forms[0]}: {error.code} {error.message}"]
+            return [] if error.code == responses[forms[0]] else [f"{forms[0]}: {error.code} {error.message}"]
         middle = len(forms) // 2
-        return _differences(ours, forms[:middle], answers) + _differences(ours, forms[middle:], answers)
+        return _differences(ours, forms[:middle], responses) + _differences(ours, forms[middle:], responses)
     wrong = []
     for form, cell, kind in zip(forms, found[0], ours.types, strict=True):
-        expected = answers[form]
+        expected = responses[form]
         wanted = None if expected is None else str(expected).encode()
         if not same(cell, wanted, kind):
             wrong.append(f"{form}: {cell!r} instead of {wanted!r}")
@@ -51,15 +51,17 @@ def _differences(ours: Z4Runner, forms: list[str], answers: dict[str, str | int 
 
 @pytest.mark.parametrize("line", LINES, ids=lambda line: next(iter(json.loads(line)))[:40])
 def test_expression_matches_recorded_results(ours: Z4Runner, line: str) -> None:
-    answers = json.loads(line)
+    responses = json.loads(line)
     # One error would fail the whole query, so forms that fail are run separately.
     together = [
-        form for form, answer in answers.items() if not isinstance(answer, int) and not _aggregates(form)
+        form
+        for form, response in responses.items()
+        if not isinstance(response, int) and not _aggregates(form)
     ]
-    assert together == [] or _differences(ours, together, answers) == []
-    for form in answers:
+    assert together == [] or _differences(ours, together, responses) == []
+    for form in responses:
         if form not in together:
-            assert _differences(ours, [form], answers) == []
+            assert _differences(ours, [form], responses) == []
 
 
 def _aggregates(form: str) -> bool:

@@ -35,7 +35,7 @@ def evaluate(ours: Z4Runner, expression: str) -> str | int | None:
     """Evaluate ``expression`` and return its value as text, or the error code."""
     sql = f"SELECT {expression} AS a"
     try:
-        found = ours.answer(sql)
+        found = ours.run_query(sql)
     except SqlError as error:
         return error.code
     if isinstance(found, str):
@@ -69,12 +69,12 @@ NUMBERS = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE
 
 
 def test_name_const_sets_the_column_name(ours: Z4Runner) -> None:
-    ours.answer("SELECT NAME_CONST('tries', 5)")
+    ours.run_query("SELECT NAME_CONST('tries', 5)")
     assert [header.name for header in ours.headers] == ["tries"]
 
 
 def test_make_set_warns_once_for_an_invalid_bit_mask(ours: Z4Runner) -> None:
-    assert ours.answer("SELECT MAKE_SET(a, 'x', 'y', 'z') FROM (SELECT CONCAT('1', 'a') AS a) AS t") == [
+    assert ours.run_query("SELECT MAKE_SET(a, 'x', 'y', 'z') FROM (SELECT CONCAT('1', 'a') AS a) AS t") == [
         (b"x",)
     ]
     assert ours.warnings.count == 1
@@ -82,16 +82,16 @@ def test_make_set_warns_once_for_an_invalid_bit_mask(ours: Z4Runner) -> None:
 
 def test_seeded_rand_matches_the_mysql_sequence(ours: Z4Runner) -> None:
     series = ["0.9057697559760601", "0.37307905813034536", "0.14808605345719125"]
-    found = ours.answer(f"{NUMBERS} SELECT RAND(3), RAND(3), RAND(i * 0 + 3) FROM n LIMIT 3")
+    found = ours.run_query(f"{NUMBERS} SELECT RAND(3), RAND(3), RAND(i * 0 + 3) FROM n LIMIT 3")
     assert found == [(each.encode(), each.encode(), series[0].encode()) for each in series]
 
 
 @pytest.mark.parametrize("call", ["RAND()", "RAND(7)"])
 def test_order_by_rand_alias_sorts_by_the_returned_values(ours: Z4Runner, call: str) -> None:
-    found = ours.answer(f"{NUMBERS} SELECT 1 - {call} AS a, {call} AS b FROM n ORDER BY b DESC")
-    shown = [float(row[1] or b"") for row in found if isinstance(row, tuple)]
-    assert len(set(shown)) == 50
-    assert shown == sorted(shown, reverse=True)
+    found = ours.run_query(f"{NUMBERS} SELECT 1 - {call} AS a, {call} AS b FROM n ORDER BY b DESC")
+    displayed = [float(row[1] or b"") for row in found if isinstance(row, tuple)]
+    assert len(set(displayed)) == 50
+    assert displayed == sorted(displayed, reverse=True)
 
 
 def test_every_signature_has_a_registered_function() -> None:

@@ -30,7 +30,7 @@ def test_invalid_json_errors_match_mysql(ours: Z4Runner) -> None:
     outcome = []
     for line in LINES:
         sql, code, message = json.loads(line)
-        ours.answer("SELECT " + sql)
+        ours.run_query("SELECT " + sql)
         assert ours.error is not None, sql
         if (ours.error.code, _words(ours.error.message)) != (code, _words(message)):
             outcome.append(f"{sql}: {ours.error.code} {ours.error.message} instead of {message}")

@@ -21,7 +21,7 @@ LINES = (Path(__file__).resolve().parents[3] / "corpus" / "json_tables.jsonl").r
 @pytest.mark.parametrize("line", LINES, ids=lambda line: json.loads(line)[0][25:90])
 def test_json_table_matches_recorded_results(ours: Z4Runner, line: str) -> None:
     sql, expected = json.loads(line)
-    found = ours.answer(sql)
+    found = ours.run_query(sql)
     if isinstance(expected, int):
         assert ours.error is not None
         assert ours.error.code == expected
@@ -33,7 +33,7 @@ def test_json_table_matches_recorded_results(ours: Z4Runner, line: str) -> None:
 
 def test_every_task_is_joined_with_the_rows_of_its_own_metadata(ours: Z4Runner) -> None:
     document = "JSON_TABLE(metadata, '$.*' COLUMNS(at FOR ORDINALITY, member TEXT PATH '$')) AS members"
-    joined = ours.answer(f"SELECT id, at, member FROM tasks, {document} ORDER BY id, at")
+    joined = ours.run_query(f"SELECT id, at, member FROM tasks, {document} ORDER BY id, at")
     expected = []
     for row in sorted(ROWS, key=lambda row: row["id"]):
         names = sorted(row["metadata"], key=lambda name: (len(name.encode()), name.encode()))

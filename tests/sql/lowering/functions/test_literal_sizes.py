@@ -35,9 +35,9 @@ pytestmark = pytest.mark.fast
 async def test_invalid_size_or_precision_is_rejected(
     service: QueryService, expression: str, code: int
 ) -> None:
-    with pytest.raises(SqlError) as refused:
+    with pytest.raises(SqlError) as rejected:
         await run_query(service, f"SELECT {expression} FROM namespaces")
-    assert refused.value.code == code
+    assert rejected.value.code == code
 
 
 async def test_time_functions_return_the_requested_precision(service: QueryService) -> None:

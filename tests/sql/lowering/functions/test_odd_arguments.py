@@ -32,7 +32,7 @@ PARTS = "FROM (SELECT 'a.b.c' AS s, '.' AS d UNION ALL SELECT 'a\\\\', '' UNION 
 
 
 @pytest.mark.parametrize(
-    ("expression", "answers"),
+    ("expression", "responses"),
     [
         ("SUBSTRING_INDEX('www.mysql.com', '.', 2)", "www.mysql"),
         ("SUBSTRING_INDEX('www.mysql.com', '.', -2)", "mysql.com"),
@@ -93,10 +93,10 @@ PARTS = "FROM (SELECT 'a.b.c' AS s, '.' AS d UNION ALL SELECT 'a\\\\', '' UNION 
     ],
 )
 async def test_unusual_argument_returns_the_mysql_result(
-    service: QueryService, expression: str, answers: str | int | None
+    service: QueryService, expression: str, responses: str | int | None
 ) -> None:
     ((found,),) = await run_query(service, f"SELECT {expression}")
-    assert found == answers
+    assert found == responses
 
 
 @pytest.mark.parametrize(
@@ -121,9 +121,9 @@ async def test_error_on_error_returns_the_specific_error_code(
         codes,
         strict=True,
     ):
-        with pytest.raises(SqlError) as refused:
+        with pytest.raises(SqlError) as rejected:
             await run_query(service, sql)
-        assert refused.value.code == code
+        assert rejected.value.code == code
     with pytest.raises(SqlError) as several:
         await run_query(service, """SELECT JSON_VALUE('{"a": [1, 2]}', '$.a[*]' ERROR ON ERROR)""")
     assert several.value.code == 3967
@@ -174,33 +174,33 @@ async def test_number_with_thousands_of_digits_is_rejected(sql: str) -> None:
 async def test_invalid_regexp_returns_the_mysql_error_code(
     service: QueryService, form: str, pattern: str
 ) -> None:
-    with pytest.raises(SqlError) as refused:
+    with pytest.raises(SqlError) as rejected:
         await run_query(service, f"SELECT {form.format(pattern)}")
-    assert refused.value.code == PATTERNS[pattern]
+    assert rejected.value.code == PATTERNS[pattern]
 
 
 async def test_replacement_with_unknown_group_is_rejected(
     service: QueryService,
 ) -> None:
-    with pytest.raises(SqlError) as refused:
+    with pytest.raises(SqlError) as rejected:
         await run_query(service, "SELECT REGEXP_REPLACE('abc', 'b', '$2')")
-    assert refused.value.code == 3686
+    assert rejected.value.code == 3686
     assert await run_query(service, "SELECT REGEXP_REPLACE('abc', 'b', '\\\\')") == [("ac",)]
 
 
 async def test_precision_with_thousands_of_digits_is_rejected(service: QueryService) -> None:
-    with pytest.raises(SqlError) as refused:
+    with pytest.raises(SqlError) as rejected:
         await run_query(service, "SELECT NOW(" + "9" * 3_999 + ")")
-    assert refused.value.code == 1426
+    assert rejected.value.code == 1426
 
 
 @pytest.mark.parametrize("outcome", ["x", "[1]", '["a", 1, 2]', "{}", "null"])
 async def test_client_text_in_an_error_is_not_parsed_as_a_z4_error(
     service: QueryService, outcome: str
 ) -> None:
-    with pytest.raises(SqlError) as refused:
+    with pytest.raises(SqlError) as rejected:
         await run_query(service, f"SELECT 'a' REGEXP '(refused by z4: {outcome}'")
-    assert refused.value.code == PATTERNS["a{" if "{" in outcome else "("]
+    assert rejected.value.code == PATTERNS["a{" if "{" in outcome else "("]
 
 
 @pytest.mark.parametrize(
@@ -212,7 +212,7 @@ async def test_client_text_in_an_error_is_not_parsed_as_a_z4_error(
     ],
 )
 async def test_unsupported_function_error_suggests_an_alternative(call: str, instead: str) -> None:
-    refused = await FrontDriver().error(f"SELECT {call}")
-    assert refused.code == 1235
-    assert call.partition("(")[0] in refused.message
-    assert instead in refused.message
+    rejected = await FrontDriver().error(f"SELECT {call}")
+    assert rejected.code == 1235
+    assert call.partition("(")[0] in rejected.message
+    assert instead in rejected.message

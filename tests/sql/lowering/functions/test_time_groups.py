@@ -31,11 +31,11 @@ def test_timestamp_is_grouped_by_the_start_of_its_bucket(
     microsecond of a day then counts as the next day.
     """
     grouped = form.format(seconds, seconds)
-    answer = ours.answer(f"SELECT {grouped} AS time, COUNT(*) FROM tasks GROUP BY time ORDER BY time")
+    response = ours.run_query(f"SELECT {grouped} AS time, COUNT(*) FROM tasks GROUP BY time ORDER BY time")
     expected: dict[int, int] = {}
     for row in ROWS:
         quotient = Decimal(row["deliver_at"]) / 1_000_000 / seconds
-        began = int(quotient if digits is None else round(quotient, digits)) * seconds
-        expected[began] = expected.get(began, 0) + 1
-    assert not isinstance(answer, str)
-    assert [tuple(int(cell or b"0") for cell in row) for row in answer] == sorted(expected.items())
+        started = int(quotient if digits is None else round(quotient, digits)) * seconds
+        expected[started] = expected.get(started, 0) + 1
+    assert not isinstance(response, str)
+    assert [tuple(int(cell or b"0") for cell in row) for row in response] == sorted(expected.items())

@@ -37,7 +37,7 @@ from h2rpc.grpc_messages import CallEnded, decode_metadata
 from h2rpc.listener import Listener, ListenerConfig
 from raftcore.core.codec import ENTRY_HEADER_BYTES
 from raftcore.core.errors import BadFrame, OutcomeUnknown
-from raftcore.core.messages import Append, AppendReply, Message, Snapshot
+from raftcore.core.messages import Append, AppendReply, Message, ReadReply, Snapshot
 from raftcore.core.types import NodeId, ShardId
 from raftcore.transport.authentication import (
     AUTHENTICATE_PATH,
@@ -135,9 +135,11 @@ class GrpcTransportConfig:
 
     A received batch of messages may exceed this limit by up to ``max_frame_bytes``.
     """
-    linger_s: float = 0.005
+    linger_s: float = 0.01
     """How long a non-urgent message is held so that it can be batched with other messages to the same
     peer, in seconds.
+
+    The default is long enough that a new commit index usually travels with a sequential caller's next write.
     """
     initial_backoff_s: float = 0.02
     max_backoff_s: float = 0.5
@@ -235,17 +237,23 @@ class GrpcTransport:
             self._urgent.add(stream)
         else:
             self._lingering.add(stream)
+        if type(message) is ReadReply and streams[1] in self._lingering:
+            # The follower cannot serve the read until it learns the commit index.
+            self._urgent.add(streams[1])
 
     def flush(self) -> None:
         """Send the messages that were queued since the last call, batched into frames per peer and stream."""
         for stream in self._urgent:
             stream.write()
-        if self._lingering:
-            self._lingering -= self._urgent
-            if self._lingering and self._linger_timer is None:
-                loop = asyncio.get_running_loop()
-                self._linger_timer = loop.call_later(self._config.linger_s, self._stop_lingering)
+        self._lingering -= self._urgent
         self._urgent.clear()
+        if self._lingering and self._linger_timer is None:
+            loop = asyncio.get_running_loop()
+            self._linger_timer = loop.call_later(self._config.linger_s, self._stop_lingering)
+        elif not self._lingering and self._linger_timer is not None:
+            # The timer would otherwise cut the next message's wait short.
+            self._linger_timer.cancel()
+            self._linger_timer = None
 
     def _stop_lingering(self) -> None:
         self._linger_timer = None

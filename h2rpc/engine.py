@@ -177,10 +177,8 @@ class Http2Engine:
 
         Report the bytes of closed streams too, because they count against the connection's window.
         """
-        try:  # noqa: SIM105 - This runs for every frame, and `suppress` costs more than the call.
+        with suppress(ngh2.ConnectionStateError):  # The connection is closed.
             self._connection.acknowledge_received_data(size, stream)
-        except ngh2.ConnectionStateError:
-            pass  # The connection is closed.
 
     def end(self) -> None:
         """Send a GOAWAY frame that names the last accepted stream, and accept no new streams."""
@@ -229,10 +227,9 @@ class Http2Engine:
 
     def take(self) -> bytes:
         """Return the next bytes to send. More may be pending if the length reaches `MAX_OUTPUT_BYTES`."""
-        try:
+        data = b""
+        with suppress(ngh2.ConnectionStateError):  # The connection is already closed.
             data = self._connection.data_to_send(MAX_OUTPUT_BYTES)
-        except ngh2.ConnectionStateError:  # The connection is already closed.
-            data = b""
         self._dispatch_events()
         return data
 
@@ -274,23 +271,23 @@ class Http2Engine:
     def _dispatch_events(self) -> None:
         observer = self._observer
         for event in self._connection.events():
-            # Comparing types is several times faster than a `match` statement.
-            if type(event) is ngh2.DataReceived:
-                if len(event.data) < _MIN_MESSAGE_BYTES:
-                    self._idle_events += 1
-                observer.on_data(event.stream_id, event.data, event.end_stream)
-            elif type(event) is ngh2.StreamClosed:
-                observer.on_closed(event.stream_id, event.error_code)
-            elif type(event) is ngh2.RequestReceived or type(event) is ngh2.ResponseReceived:
-                observer.on_headers(event.stream_id, event.headers, event.end_stream)
-            elif type(event) is ngh2.TrailersReceived:
-                observer.on_headers(event.stream_id, event.headers, True)
-            elif type(event) is ngh2.PingAcknowledged:
-                observer.on_pong()
-            elif type(event) is ngh2.GoAwayReceived:
-                observer.on_goaway()
-            else:
-                self._idle_events += 1  # The library has already handled this event.
+            match event:
+                case ngh2.DataReceived():
+                    if len(event.data) < _MIN_MESSAGE_BYTES:
+                        self._idle_events += 1
+                    observer.on_data(event.stream_id, event.data, event.end_stream)
+                case ngh2.RequestReceived() | ngh2.ResponseReceived():
+                    observer.on_headers(event.stream_id, event.headers, event.end_stream)
+                case ngh2.StreamClosed():
+                    observer.on_closed(event.stream_id, event.error_code)
+                case ngh2.TrailersReceived():
+                    observer.on_headers(event.stream_id, event.headers, True)
+                case ngh2.PingAcknowledged():
+                    observer.on_pong()
+                case ngh2.GoAwayReceived():
+                    observer.on_goaway()
+                case _:
+                    self._idle_events += 1  # The library has already handled this event.
 
 
 def _encode_hpack_string(text: bytes) -> bytes:

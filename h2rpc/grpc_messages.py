@@ -52,7 +52,7 @@ _PROTOCOL_HEADERS: Final = frozenset(
 
 def is_grpc(content_type: bytes) -> bool:
     """Return True for a gRPC content type. gRPC-Web is a different protocol and does not match."""
-    return content_type == b"application/grpc" or bool(_CONTENT_TYPE.match(content_type))
+    return bool(_CONTENT_TYPE.match(content_type))
 
 
 class CallEnded(Exception):

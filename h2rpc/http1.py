@@ -10,7 +10,7 @@ import struct
 import sys
 import termios
 from collections.abc import Callable, Iterable
-from typing import Any, Final, Protocol, cast
+from typing import Any, Final, Protocol
 from urllib.parse import unquote
 
 import h11
@@ -68,26 +68,6 @@ class _Flow(FlowControl):
         if self._is_parsed():
             super().resume_reading()
         self.read_paused = False
-
-
-class _WriteBuffer:
-    """A stand-in for the transport that buffers one response, so that its headers and body share a packet."""
-
-    def __init__(self, transport: asyncio.Transport) -> None:
-        self._transport = transport
-        self._parts: list[bytes] = []
-        self.write = self._parts.append
-        self.is_closing = transport.is_closing
-
-    def flush(self) -> None:
-        data = b"".join(self._parts)
-        self._parts.clear()
-        if data and not self._transport.is_closing():
-            self._transport.write(data)
-
-    def close(self) -> None:
-        self.flush()
-        self._transport.close()
 
 
 class Http1(H11Protocol):
@@ -212,8 +192,6 @@ class Http1(H11Protocol):
             await _reject(send, status)
             return
 
-        cycle, buffer = self.cycle, _WriteBuffer(self.transport)
-
         async def send_event(event: Event) -> None:
             """Send a response event, splitting the body so that each part is subject to backpressure.
 
@@ -221,21 +199,13 @@ class Http1(H11Protocol):
             middle of a request could lose the response.
             """
             if event["type"] != "http.response.body":
-                # A response of known length is complete, so its body follows immediately.
-                if not cycle.more_body and any(
-                    name == b"content-length" for name, _ in event.get("headers", ())
-                ):
-                    cycle.transport = cast(asyncio.Transport, buffer)
                 await send(event)
                 return
             body, more = event.get("body", b""), event.get("more_body", False)
-            if not (more or cycle.more_body) and len(body) <= _RESPONSE_CHUNK_BYTES:
-                await send(event)
+            if not (more or self.cycle.more_body) and len(body) <= _RESPONSE_CHUNK_BYTES:
                 self._parts_sent += 1
-                buffer.flush()
+                await send(event)
                 return
-            buffer.flush()
-            cycle.transport = self.transport
             for at in range(0, len(body), _RESPONSE_CHUNK_BYTES):
                 part = body[at : at + _RESPONSE_CHUNK_BYTES]
                 await send({"type": "http.response.body", "body": part, "more_body": True})

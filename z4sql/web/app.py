@@ -89,9 +89,6 @@ class ServiceApp:
         calls = JsonGateway(methods, pb.DESCRIPTOR, bodies, max_bytes=MAX_MESSAGE_BYTES)
         pages = Starlette(
             routes=[
-                Route(
-                    "/z4.{rpc:path}", calls
-                ),  # RPCs are the most frequent requests, so they are matched first.
                 *Console(name, cluster_name, guard).routes(),
                 Route(SQL, queries.respond, methods=["POST"]),
                 Route(METRICS, self._metrics),

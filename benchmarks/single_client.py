@@ -62,7 +62,10 @@ class GrpcQueue:
 
 
 class JsonQueue:
-    """Calls CreateTask, Lease and Settle as JSON on one HTTP/1.1 connection."""
+    """Calls CreateTask, Lease and Settle as JSON on one HTTP/1.1 connection.
+
+    The worker sends its acks with its next Lease call.
+    """
 
     def __init__(self, address: str) -> None:
         self._address = address
@@ -75,11 +78,13 @@ class JsonQueue:
 
     def work(self, count: int, concurrency: int) -> None:
         with closing(HTTPConnection(self._address)) as connection:
+            acks: list[dict[str, str]] = []
             while count:
-                leased = _post(connection, Rpc.LEASE, namespaces=[_NAMESPACE], max_tasks=concurrency)
+                limit = min(count, concurrency)
+                leased = _post(connection, Rpc.LEASE, namespaces=[_NAMESPACE], max_tasks=limit, acks=acks)
                 acks = [{"lease_token": delivery["leaseToken"]} for delivery in leased["deliveries"]]
-                _post(connection, Rpc.SETTLE, namespaces=[_NAMESPACE], acks=acks)
                 count -= len(acks)
+            _post(connection, Rpc.SETTLE, namespaces=[_NAMESPACE], acks=acks)
 
 
 def _post(connection: HTTPConnection, path: str, **request: object) -> Any:

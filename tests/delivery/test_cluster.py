@@ -6,7 +6,7 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from itertools import count
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import grpc
 import pytest
@@ -113,6 +113,35 @@ def test_unary_lease_and_settle_work_through_any_peer(cluster: LocalCluster, nam
         request = pb.SettleRequest(namespaces=[namespace], acks=acks)
         (settled,) = pb.SettleResponse.FromString(call(peer, "Queue/Settle", request)).settled
         assert settled.status == 0 and state_of(peer, created).state == "done"
+
+
+def test_lease_applies_acks_and_nacks_through_any_peer(cluster: LocalCluster, namespace: str) -> None:
+    """The settled tokens are not listed in `held`, and the session must not release them."""
+
+    def lease(peer: PeerProcess, **fields: Any) -> pb.LeaseResponse:
+        def attempt() -> bytes:
+            options = {"namespaces": [namespace], "session": b"s" * 16, "session_call": next(calls)} | fields
+            return call(peer, "Queue/Lease", pb.LeaseRequest(lease_ms=3_600_000, wait_ms=50_000, **options))
+
+        return pb.LeaseResponse.FromString(again(attempt))
+
+    calls = count(1)
+    for peer in cluster.peers:
+        first = create(peer, namespace)
+        acks = [pb.Ack(lease_token=lease(peer).deliveries[0].lease_token, result=b"ok")]
+        foreign = lease(peer, namespaces=[f"{namespace}-other"], max_tasks=0, acks=acks)
+        assert [one.status for one in foreign.settled] == [grpc.StatusCode.FAILED_PRECONDITION.value[0]]
+
+        second = create(peer, namespace)
+        response = lease(peer, acks=acks)
+        assert list(response.settled) == [pb.Settlement(lease_token=acks[0].lease_token)]
+        assert [delivery.task.id for delivery in response.deliveries] == [second.id]
+
+        # The ack is repeated, as after a lost response.
+        nacks = [pb.Nack(lease_token=response.deliveries[0].lease_token, dead=True)]
+        assert [one.status for one in lease(peer, max_tasks=0, acks=acks, nacks=nacks).settled] == [0, 0]
+        done, dead = state_of(peer, first), state_of(peer, second)
+        assert (done.state, done.result, done.attempts, dead.state) == ("done", b"ok", 1, "dead")
 
 
 def test_leases_are_released_immediately_when_consumer_leaves_follower(

@@ -174,6 +174,7 @@ def check_peer_rejects_new_options(peer: FaultyPeer, held_id: str) -> None:
         (Rpc.UPDATE_NAMESPACE, pb.UpdateNamespaceRequest(namespace="rejected", dead_retention_seconds=1)),
         (Rpc.SET_SCHEDULE, pb.SetScheduleRequest(schedule=schedule)),
         (Rpc.CHANGE_TASK, pb.ChangeTaskRequest(namespace="held", task_id=held_id, unique_key="k", cancel={})),
+        (Rpc.LEASE, pb.LeaseRequest(namespaces=["polled"], acks=[pb.Ack(lease_token=1)])),
     ]
     with grpc.insecure_channel(peer.service_address) as channel:
         for rpc, request in requests:

@@ -1270,7 +1270,7 @@ class Settlement(_message.Message):
     def __init__(self, lease_token: _Optional[int] = ..., status: _Optional[int] = ..., message: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class LeaseRequest(_message.Message):
-    __slots__ = ("namespaces", "consumer", "lease_ms", "max_tasks", "wait_ms", "session", "session_call", "held", "timeout_ms", "process_id")
+    __slots__ = ("namespaces", "consumer", "lease_ms", "max_tasks", "wait_ms", "session", "session_call", "held", "acks", "nacks", "timeout_ms", "process_id")
     NAMESPACES_FIELD_NUMBER: _ClassVar[int]
     CONSUMER_FIELD_NUMBER: _ClassVar[int]
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
@@ -1279,6 +1279,8 @@ class LeaseRequest(_message.Message):
     SESSION_FIELD_NUMBER: _ClassVar[int]
     SESSION_CALL_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
+    ACKS_FIELD_NUMBER: _ClassVar[int]
+    NACKS_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     PROCESS_ID_FIELD_NUMBER: _ClassVar[int]
     namespaces: _containers.RepeatedScalarFieldContainer[str]
@@ -1289,17 +1291,21 @@ class LeaseRequest(_message.Message):
     session: bytes
     session_call: int
     held: _containers.RepeatedScalarFieldContainer[int]
+    acks: _containers.RepeatedCompositeFieldContainer[Ack]
+    nacks: _containers.RepeatedCompositeFieldContainer[Nack]
     timeout_ms: int
     process_id: bytes
-    def __init__(self, namespaces: _Optional[_Iterable[str]] = ..., consumer: _Optional[str] = ..., lease_ms: _Optional[int] = ..., max_tasks: _Optional[int] = ..., wait_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., session_call: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., timeout_ms: _Optional[int] = ..., process_id: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, namespaces: _Optional[_Iterable[str]] = ..., consumer: _Optional[str] = ..., lease_ms: _Optional[int] = ..., max_tasks: _Optional[int] = ..., wait_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., session_call: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., acks: _Optional[_Iterable[_Union[Ack, _Mapping]]] = ..., nacks: _Optional[_Iterable[_Union[Nack, _Mapping]]] = ..., timeout_ms: _Optional[int] = ..., process_id: _Optional[bytes] = ...) -> None: ...
 
 class LeaseResponse(_message.Message):
-    __slots__ = ("deliveries", "revoked")
+    __slots__ = ("deliveries", "settled", "revoked")
     DELIVERIES_FIELD_NUMBER: _ClassVar[int]
+    SETTLED_FIELD_NUMBER: _ClassVar[int]
     REVOKED_FIELD_NUMBER: _ClassVar[int]
     deliveries: _containers.RepeatedCompositeFieldContainer[Delivery]
+    settled: _containers.RepeatedCompositeFieldContainer[Settlement]
     revoked: _containers.RepeatedCompositeFieldContainer[Revocation]
-    def __init__(self, deliveries: _Optional[_Iterable[_Union[Delivery, _Mapping]]] = ..., revoked: _Optional[_Iterable[_Union[Revocation, _Mapping]]] = ...) -> None: ...
+    def __init__(self, deliveries: _Optional[_Iterable[_Union[Delivery, _Mapping]]] = ..., settled: _Optional[_Iterable[_Union[Settlement, _Mapping]]] = ..., revoked: _Optional[_Iterable[_Union[Revocation, _Mapping]]] = ...) -> None: ...
 
 class SettleRequest(_message.Message):
     __slots__ = ("namespaces", "acks", "nacks", "extensions")

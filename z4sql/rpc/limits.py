@@ -175,6 +175,8 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
         "session": _TOKEN,
         "held": _LEASE_TOKENS,
         "process_id": _TOKEN,
+        "acks": _SETTLEMENTS["acks"],
+        "nacks": _SETTLEMENTS["nacks"],
     },
     "SettleRequest": {"namespaces": _NAMESPACES, **_SETTLEMENTS},
     "Ack": _per_item(result=Limit(MAX_RESULT_BYTES)),

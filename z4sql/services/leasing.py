@@ -48,17 +48,12 @@ class Leasing:
         methods.unary(Rpc.SETTLE, self.settle)
 
     async def lease(self, data: bytes, context: Context) -> bytes:
-        """Lease up to ``max_tasks`` due tasks, waiting up to ``wait_ms`` for the first one."""
+        """Lease up to ``max_tasks`` due tasks, waiting up to ``wait_ms`` for the first one.
+
+        The request may also carry acks and nacks of earlier tasks, which are applied before the wait.
+        """
         request = parse(pb.LeaseRequest, data)
-        if request.wait_ms > MAX_WAIT_MS:
-            raise invalid("wait_ms", f"must not exceed {MAX_WAIT_MS}. To wait longer, repeat the call")
-        if request.max_tasks > MAX_TASKS:
-            raise invalid("max_tasks", f"must not exceed {MAX_TASKS}")
-        check_session(request.session, "session")
-        if request.session and not request.session_call:
-            raise invalid(
-                "session_call", "must be at least 1, and must increase with each call of the session"
-            )
+        self._check_lease(request)
         count = request.max_tasks if request.HasField("max_tasks") else 1
         wait_s = request.wait_ms / 1000
         left_s = context.time_remaining()
@@ -75,33 +70,54 @@ class Leasing:
         start = pb.ConsumeStart(
             namespaces=request.namespaces, consumer=request.consumer, lease_ms=request.lease_ms
         )
+        # The session would release a lease that is about to be settled, unless it counts as held.
+        settling = [ack.lease_token for ack in request.acks] + [nack.lease_token for nack in request.nacks]
         claim = SessionClaim(
             request.session,
             request.session_call,
-            frozenset(request.held),
+            frozenset((*request.held, *settling)),
             is_unary=True,
             timeout_ms=request.timeout_ms,
             process_id=request.process_id,
         )
         end = StreamEnd()
         consumer = register_consumer(self._dispatcher, start, claim, end, "")
+        until_s = asyncio.get_running_loop().time() + max(wait_s, _POLL_S)
+        settled = b""
         try:
             consumer.add_credit(count)
+            if settling:
+                # The settlements start in the same loop iteration as the leases, so they share a log entry.
+                message = pb.ConsumeRequest(start=start, acks=request.acks, nacks=request.nacks)
+                settled = pb.LeaseResponse(settled=await self._apply(message, context)).SerializeToString()
             # A worker without a free slot can still wait for revocations.
             should_wait = count or (request.held and request.wait_ms)
-            deliveries = (
-                await self._wait_for_deliveries(consumer, end, max(wait_s, _POLL_S)) if should_wait else ()
-            )
+            deliveries = await self._wait_for_deliveries(consumer, end, until_s) if should_wait else ()
         finally:
             consumer.leave()
         for namespace, count in Counter([item.namespace for item in deliveries]).items():
             self._metrics.record_streamed("Lease", namespace, count)
-        return b"".join([*encode_deliveries(deliveries), encode_revocations(consumer.take_revocations())])
+        revoked = encode_revocations(consumer.take_revocations())
+        return b"".join([*encode_deliveries(deliveries), settled, revoked])
+
+    def _check_lease(self, request: pb.LeaseRequest) -> None:
+        """Raise `CallError` if a Lease request is invalid, or uses fields that an old leader would ignore."""
+        if request.wait_ms > MAX_WAIT_MS:
+            raise invalid("wait_ms", f"must not exceed {MAX_WAIT_MS}. To wait longer, repeat the call")
+        if request.max_tasks > MAX_TASKS:
+            raise invalid("max_tasks", f"must not exceed {MAX_TASKS}")
+        check_session(request.session, "session")
+        if request.session and not request.session_call:
+            raise invalid(
+                "session_call", "must be at least 1, and must increase with each call of the session"
+            )
+        if (request.acks or request.nacks) and self._builder.cluster_version() < 4:
+            raise upgrade_incomplete("acks and nacks cannot be sent with Lease")
 
     async def _wait_for_deliveries(
-        self, consumer: Consumer, end: StreamEnd, wait_s: float
+        self, consumer: Consumer, end: StreamEnd, until_s: float
     ) -> Sequence[Delivery]:
-        """Wait up to `wait_s` seconds for tasks to be leased to `consumer`, and return those tasks.
+        """Wait for tasks to be leased to `consumer` until the loop time `until_s`, and return those tasks.
 
         The wait stops early if one of the consumer's leases is revoked. If a new lease is being committed
         when the wait would stop, this method waits for that commit.
@@ -110,7 +126,6 @@ class Leasing:
             CallError: If the dispatcher closes the consumer.
         """
         loop = asyncio.get_running_loop()
-        until_s = loop.time() + wait_s
         while True:
             end.wake.clear()
             end.is_input_closed()
@@ -127,30 +142,39 @@ class Leasing:
                     await end.wake.wait()
 
     async def settle(self, data: bytes, context: Context) -> bytes:
-        """Apply acks, nacks and extensions by running them as a Consume stream with a single message."""
+        """Apply acks, nacks and extensions, and return the outcome of each."""
         request = parse(pb.SettleRequest, data)
         is_upgraded = self._builder.cluster_version() >= 4
         try:
             forwarded_response = await self._forwarding.unary(Rpc.SETTLE, data, context)
-            if forwarded_response is not None:
-                response = forwarded_response.data
-                return response if is_upgraded else _reject_progress(request, response)
-            settlement = _OneMessage(
-                pb.ConsumeRequest(
-                    start=pb.ConsumeStart(namespaces=request.namespaces),
-                    acks=request.acks,
-                    nacks=request.nacks,
-                    extensions=request.extensions,
-                ),
-                context,
-            )
+        except CallError as problem:
+            raise _settlement_outcome_unknown() if problem.reason in _POSSIBLY_APPLIED else problem from None
+        if forwarded_response is not None:
+            response = forwarded_response.data
+            return response if is_upgraded else _reject_progress(request, response)
+        message = pb.ConsumeRequest(
+            start=pb.ConsumeStart(namespaces=request.namespaces),
+            acks=request.acks,
+            nacks=request.nacks,
+            extensions=request.extensions,
+        )
+        return pb.SettleResponse(settled=await self._apply(message, context)).SerializeToString()
+
+    async def _apply(self, message: pb.ConsumeRequest, context: Context) -> list[pb.Settlement]:
+        """Run `message` on the leader as the only message of a Consume stream, and return its settlements.
+
+        Raises:
+            CallError: If the message is invalid, or its outcome is unknown.
+        """
+        stream = _OneMessage(message, context)
+        try:
             async with asyncio.timeout(time_left_s(context)):
-                await ConsumeStream(self._dispatcher, "", settlement, lambda *_: None, start_field="").run()
+                await ConsumeStream(self._dispatcher, "", stream, lambda *_: None, start_field="").run()
         except TimeoutError:
             raise _settlement_outcome_unknown() from None
         except CallError as problem:
             raise _settlement_outcome_unknown() if problem.reason in _POSSIBLY_APPLIED else problem from None
-        return settlement.response.SerializeToString()
+        return stream.settled
 
 
 def _reject_progress(request: pb.SettleRequest, data: bytes) -> bytes:
@@ -165,13 +189,13 @@ def _reject_progress(request: pb.SettleRequest, data: bytes) -> bytes:
 
 
 class _OneMessage:
-    """A stand-in for a gRPC stream, which lets the unary Settle RPC reuse the code of the Consume stream.
+    """A stand-in for a gRPC stream, which lets Lease and Settle reuse the code of the Consume stream.
 
-    It supplies a single request, and collects the responses in `response`.
+    It supplies a single request, and collects the outcomes in `settled`.
     """
 
     def __init__(self, message: pb.ConsumeRequest, context: Context) -> None:
-        self.response = pb.SettleResponse()
+        self.settled: list[pb.Settlement] = []
         self._message: object = message.SerializeToString()
         self.invocation_metadata = context.invocation_metadata
         self.time_remaining = context.time_remaining
@@ -183,7 +207,7 @@ class _OneMessage:
         return message
 
     async def write(self, message: bytes) -> None:
-        self.response.settled.extend(pb.ConsumeResponse.FromString(message).settled)
+        self.settled.extend(pb.ConsumeResponse.FromString(message).settled)
 
 
 _POSSIBLY_APPLIED: Final = frozenset({OUTCOME_UNKNOWN, "LEADERSHIP_MOVED", "STOPPING"})

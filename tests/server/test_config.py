@@ -46,6 +46,7 @@ def test_precedence_is_flags_then_variables_then_file_then_defaults(tmp_path: Pa
     ("variable", "value"),
     [
         ("Z4_SQL_PORT", "http"),
+        ("Z4_SQL_PREVIEW_ROWS", "2001"),
         ("Z4_SERVICE_PORT", "-1"),
         ("Z4_TLS_CLIENT_AUTH", "sometimes"),
         ("Z4_ACCESS_FILE", "nowhere"),

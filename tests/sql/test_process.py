@@ -86,6 +86,16 @@ async def test_bounded_query_succeeds_and_unbounded_queries_are_rejected(tmp_pat
             assert f"Suggested query: {sql} AND {missing} " in message
 
 
+async def test_preview_is_allowed_up_to_the_configured_limit(tmp_path: Path) -> None:
+    async with sql_process(tmp_path, "--preview-rows", "1") as (peer, supervisor):
+        fill(peer)
+        current = "SET z4_consistency = 'linearizable'"
+        assert len(await run_sql(supervisor.port, current, "SELECT * FROM tasks LIMIT 1")) == 1
+        with pytest.raises(pymysql.MySQLError) as caught:
+            await run_sql(supervisor.port, "SELECT * FROM tasks LIMIT 2")
+        assert caught.value.args[0] == 1104
+
+
 async def test_the_copy_follows_what_the_peer_applies(tmp_path: Path) -> None:
     async with sql_process(tmp_path) as (peer, supervisor):
         fill(peer)

@@ -9,6 +9,7 @@ MySQL manual: JOIN Clause; Lateral Derived Tables; WITH (Common Table Expression
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
@@ -142,6 +143,7 @@ class TableReference(_Shared):
     optional: bool = False
     """Whether the table is on the nullable side of an outer join."""
     engine_alias: str = ""
+    """The alias in the generated SQL. No other table in the statement has it, so no subquery can hide it."""
 
     def __post_init__(self) -> None:
         self.engine_alias = self.alias
@@ -503,9 +505,11 @@ class _Binder:
 
         The engine ignores case, so each capitalization needs a distinct name there.
         """
+        self._aliases: Counter[str] = Counter()
+        """The number of table references with each alias, keyed by the lowercase alias."""
 
     def _engine_name(self, name: str) -> str:
-        """Return the name to use in the engine for the table or alias ``name``.
+        """Return the name to use in the engine for the common table expression ``name``.
 
         The engine ignores case, so a name that differs from an earlier one only in case gets a numeric
         suffix.
@@ -681,7 +685,10 @@ class _Binder:
         else:
             assert isinstance(node, exp.Table)
             item = self._table(node, names.block)
-        item.engine_alias = self._engine_name(item.alias)
+        earlier = self._aliases[item.alias.lower()]
+        self._aliases[item.alias.lower()] += 1
+        if earlier:
+            item.engine_alias = f"{item.alias}#{earlier}"
         return self._joined(item, node, names)
 
     def _derived(self, node: exp.Expression, names: _NameScope) -> TableReference:

@@ -144,7 +144,7 @@ def common_type(types: Iterable[SqlType]) -> SqlType:
     texts = [as_string_type(type_) for type_ in types]
     strongest = min(type_.coercibility for type_ in texts)
     collations = {type_.collation for type_ in texts if type_.coercibility == strongest}
-    binary_first = (Collation.BIN_0900, Collation.BIN, Collation.AI_CI)
+    binary_first = (Collation.BIN_0900, Collation.BIN, Collation.AS_CS, Collation.AS_CI)
     collation = next((each for each in binary_first if each in collations), Collation.AI_CI)
     return text(collation, min(strongest, LITERAL))
 

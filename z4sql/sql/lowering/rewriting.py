@@ -34,7 +34,7 @@ _BY_QUARTER_HOUR: Final = re.compile(r"(?:%[YmdH]|[-0-9 :/.T])+")
 _BY_MINUTE: Final = re.compile(r"(?:%[YmdHM]|[-0-9 :/.T])+")
 """Pattern for strftime formats whose output is constant within a minute."""
 _GROUPABLE_COLUMNS: Final = frozenset({"namespace", "state", "attempts", MINUTE, QUARTER_HOUR})
-_COUNTING: Final = frozenset({"COUNT", "SUM", "AVG", "MIN", "MAX", "ANY_VALUE"})
+_COUNTING: Final = frozenset({"COUNT", "SUM", "AVG", "MIN", "MAX"})
 """Aggregates that can be computed from the distinct values and the number of times each occurs."""
 _LEG: Final = re.compile(r"/([^'\"/]+)")
 

@@ -56,10 +56,18 @@ from z4sql.sql.lowering.tree import (
     comma_list,
     join_operands,
     quote_identifier,
+    sql,
 )
 from z4sql.sql.lowering.typed import Typed, bool_to_int, convert, to_condition
 from z4sql.sql.lowering.user_variables import RunningTotal, lower_assignment, may_assign, with_running_totals
-from z4sql.sql.parser.nodes import aggregates, has_aggregate, is_within, strip_parentheses, without_implied
+from z4sql.sql.parser.nodes import (
+    aggregates,
+    function_name,
+    has_aggregate,
+    is_within,
+    strip_parentheses,
+    without_implied,
+)
 from z4sql.sql.values.types import Kind, ResultColumn, SqlType
 
 
@@ -161,23 +169,46 @@ def _lower_set_operation(lowering: Lowering, query: exp.Expression) -> LoweredQu
     flat = word == "union" and left.sides and (distinct or not left.distinct)
     united = (*left.sides, right) if flat else (left, right)
     names = [f"c{position}" for position in range(len(types))]
-    cells = [Typed(Column("", name), type_) for name, type_ in zip(names, types, strict=True)]
-    keys = [group_key(cell) for cell in cells]
-    is_keyed = word == "union" and distinct and keys != [cell.node for cell in cells]
-    sides = [side(lowering, each, types, distinct=distinct and not is_keyed) for each in united]
-    operator = " union all " if is_keyed else f" {word}{'' if distinct else ' all'} "
+    keys = _comparison_keys(names, types)
+    sides = [side(lowering, each, types) for each in united]
+    if keys and word != "union":
+        rows = _match_rows(sides, keys, is_except=word == "except", distinct=distinct)
+    else:
+        operator = f" {word}{'' if distinct and not keys else ' all'} "
+        rows = join_operands(operator, [clause("({})", each) for each in sides])
     # Among rows that are equal under the collation, the first is returned with its original spelling.
-    distinction = clause("distinct on ({}) ", comma_list(keys)) if is_keyed else ""
+    distinction = clause("distinct on ({}) ", comma_list(keys)) if keys and distinct else ""
     select_list = [
         clause("{} as {}", *pair) for pair in zip(names, map(quote_identifier, headers), strict=True)
     ]
-    rows = join_operands(operator, [clause("({})", each) for each in sides])
     node = clause(
         "select {}{} from ({}) as set_({})", distinction, comma_list(select_list), rows, comma_list(names)
     )
     return _apply_order_and_limit(
         lowering, query, LoweredQuery(node, query, united if word == "union" else (), distinct)
     )
+
+
+def _comparison_keys(names: Sequence[str], types: Sequence[SqlType]) -> list[Node]:
+    """Return the expressions by which MySQL compares rows that have these column names and types.
+
+    Return an empty list if the columns can be compared directly, which is not true of case-insensitive
+    strings, for example.
+    """
+    cells = [Typed(Column("", name), type_) for name, type_ in zip(names, types, strict=True)]
+    keys = [group_key(cell) for cell in cells]
+    return [] if keys == [cell.node for cell in cells] else keys
+
+
+def _match_rows(sides: Sequence[Node], keys: Sequence[Node], *, is_except: bool, distinct: bool) -> Node:
+    """Build INTERSECT or EXCEPT of two queries whose rows are equal if their ``keys`` are equal.
+
+    Unless ``distinct`` is true, each row of the second query matches at most one row of the first.
+    """
+    parts = keys if distinct else [*keys, clause("row_number() over (partition by {})", comma_list(keys))]
+    left, right = (clause("(select *, row({}) as key_ from ({}))", comma_list(parts), each) for each in sides)
+    pattern = "select * from {} as left_ {} join {} as right_ on left_.key_ is not distinct from right_.key_"
+    return clause(pattern, left, "anti" if is_except else "semi", right)
 
 
 def _headers(query: exp.Expression) -> list[str]:
@@ -192,7 +223,6 @@ def side(
     lowered: LoweredQuery,
     types: Sequence[SqlType],
     *,
-    distinct: bool,
     also: Node | None = None,
     step: str = "",
 ) -> Node:
@@ -202,8 +232,6 @@ def side(
         lowering: The state of the translation.
         lowered: The operand.
         types: The column types of the set operation.
-        distinct: Whether to replace strings with their collation keys, so that equal strings are
-            deduplicated.
         also: An extra expression to append to the select list.
         step: The name of the operand's extra last column, if any, which ``also`` may refer to.
     """
@@ -211,8 +239,7 @@ def side(
     for at, (own, type_) in enumerate(zip(lowering.types.columns(lowered.query), types, strict=True)):
         names.append(f"c{at}")
         cell = convert(Typed(Column("side_", names[at]), own), type_)
-        is_text = distinct and type_.kind is Kind.STRING
-        cells.append(clause("{} as {}", group_key(Typed(cell, type_)) if is_text else cell, names[at]))
+        cells.append(clause("{} as {}", cell, names[at]))
     inner = [*names, quote_identifier(step)] if step else names
     select_list = cells if also is None else [*cells, also]
     return clause("select {} from ({}) as side_({})", comma_list(select_list), lowered, comma_list(inner))
@@ -315,13 +342,13 @@ class _Select:
     def lower(self) -> LoweredQuery:
         query, from_ = self._query, self._from()
         self._require_aggregated()
-        where = self._where()
+        condition = self._where()
         group = self._group()
         if self._aggregated:
             self._scope.determined = functionally_dependent_columns(self._block)
             self._scope.aggregated, self._scope.loose = True, not self._strict
         self._list()
-        having = self._having()
+        where, having = self._filters(condition, self._having())
         for each in self._block.windows.values():
             # Named windows are inlined where they are used. Lower each one here to report errors in unused
             # ones.
@@ -412,14 +439,10 @@ class _Select:
             return "distinct "
         return clause("distinct on ({}) ", comma_list(map(group_key, self._cells)))
 
-    def _where(self) -> Operand:
+    def _where(self) -> Node | None:
         node = self._query.args.get("where")
         condition = None if node is None else without_implied(node.this)
-        return (
-            ""
-            if condition is None
-            else clause(" where {}", to_condition(self._lowering.expression(condition)))
-        )
+        return None if condition is None else to_condition(self._lowering.expression(condition))
 
     def _group(self) -> Operand:
         group = self._query.args.get("group")
@@ -430,6 +453,8 @@ class _Select:
         for each in group.expressions:
             node = self._grouped_node(each)
             value = self._lowering.expression(node)
+            if rollup and isinstance(node, exp.Literal):
+                raise unsupported("a constant in GROUP BY ... WITH ROLLUP")
             key = group_key(value)
             keys.append(key)
             output = Typed(value.node, value.type, value.exact, stored=value.stored, whole=value.whole)
@@ -498,16 +523,30 @@ class _Select:
         at = next(at for at, each in enumerate(order.expressions, 1) if has_aggregate(each))
         raise mysql_error(3029, at)
 
-    def _having(self) -> Operand:
+    def _having(self) -> Node | None:
         node = self._query.args.get("having")
         if node is None:
-            return ""
+            return None
         condition = to_condition(self._lowering.expression(node.this))
         self._require_grouped("expression #1 of HAVING clause")
-        if not self._aggregated:
-            # HAVING without groups is a filter on the output. MySQL manual: SELECT Statement.
-            return clause(" qualify {} and row_number() over () > 0", condition)
-        return clause(" having {}", condition)
+        return condition
+
+    def _filters(self, where: Node | None, having: Node | None) -> tuple[Operand, Operand]:
+        """Return the clauses that apply the WHERE and HAVING conditions, before and after grouping.
+
+        Without grouping, HAVING filters the rows that satisfy WHERE, before any window function sees them.
+        MySQL manual: SELECT Statement; Window Function Concepts and Syntax.
+        """
+        after: Operand = ""
+        if having is not None and self._aggregated:
+            after = clause(" having {}", having)
+        elif having is not None and any(
+            one.parent_select is self._query for one in self._query.find_all(exp.Window)
+        ):
+            where = having if where is None else sql("({} and {})", where, having)
+        elif having is not None:
+            after = clause(" qualify {} and row_number() over () > 0", having)
+        return "" if where is None else clause(" where {}", where), after
 
     def _order(self) -> Operand:
         order = self._query.args.get("order")
@@ -576,8 +615,8 @@ class _Select:
             description += ", contains aggregate function"
             raise mysql_error(3066, description)
         listed_columns = set(map(get_column, self._block.items))
-        for each in node.find_all(exp.Column):
-            found = get_column(each)
+        for each in node.walk(prune=lambda each: function_name(each) == "ANY_VALUE"):
+            found = get_column(each) if isinstance(each, exp.Column) else None
             if found is not None and found.table in self._block.tables and found not in listed_columns:
                 column = self._lowering.types.named(found)
                 description += f", references column '{column}' which is not in SELECT list"
@@ -623,16 +662,39 @@ def _recursive(lowering: Lowering, table: CommonTable) -> tuple[list[Node], Cte]
     following = [lower_query(lowering, each) for each in steps]
     if any(len(lowering.types.columns(each)) != len(table.columns) for each in steps):
         raise mysql_error(1222)
-    united = partial(side, lowering, types=lowering.types.of_table(table), distinct=distinct)
+    types = lowering.types.of_table(table)
+    united = partial(side, lowering, types=types)
     first = united(base, also=clause("0") if step else None)
     more = [united(each, also=_recursion_depth(lowering) if step else None, step=step) for each in following]
     # DuckDB allows only one recursive SELECT, but that SELECT may read from a union.
     rest = more[0] if len(more) == 1 else clause("select * from ({})", join_operands(" union all ", more))
+    if distinct:
+        first, rest = _without_duplicates(first, rest, rows, types)
     inner = clause("{}, {}", outer, quote_identifier(step)) if step else outer
     word = "union" if distinct else "union all"
     repeated = clause("{}({}) as ({} {} ({}))", quote_identifier(rows), inner, first, word, rest)
     read = quote_identifier(name), outer, quote_identifier(rows), limit_clause(query)
     return [repeated, clause("{0}({1}) as (select {1} from {2}{3})", *read)], Cte(name)
+
+
+def _without_duplicates(first: Node, rest: Node, name: str, types: Sequence[SqlType]) -> tuple[Node, Node]:
+    """Make both parts of the recursive CTE ``name`` omit rows that are duplicates under their collation.
+
+    Args:
+        first: The nonrecursive part.
+        rest: The recursive part.
+        name: The name of the CTE in the generated SQL.
+        types: The column types of the CTE.
+    """
+    names = [f"c{position}" for position in range(len(types))]
+    keys = _comparison_keys(names, types)
+    if not keys:
+        return first, rest
+    columns = comma_list(names)
+    earlier = clause("select * from recurring.{} as earlier_({})", quote_identifier(name), columns)
+    new = _match_rows((rest, earlier), keys, is_except=True, distinct=True)
+    pattern = "select distinct on ({}) {} from ({})"
+    return clause(pattern, comma_list(keys), columns, first), clause(pattern, comma_list(keys), columns, new)
 
 
 def _parts(table: CommonTable) -> tuple[exp.Expression, list[exp.Expression]]:

@@ -153,6 +153,8 @@ def number(value: Typed) -> Typed:
     """Convert ``value`` to a number. A string uses its numeric prefix, and a datetime YYYYMMDDHHMMSS."""
     if value.kind is Kind.BINARY and value.exact:
         return Typed(value.exact, UINT)
+    if value.kind is Kind.STRING and value.exact:
+        return Typed(value.exact, DOUBLE)
     type_ = numeric(value.type)
     return value if type_ is value.type else Typed(_number(value, type_.scale), type_)
 
@@ -436,7 +438,10 @@ DIVISION_DIGITS = 4
 """The number of digits that division adds to the scale (MySQL's default ``div_precision_increment``)."""
 _WORD_DIGITS = 9
 _MAX_DIGITS = 18
-"""Maximum fractional digits computed for a quotient. DuckDB's decimals have 38 digits in total."""
+"""Maximum fractional digits computed for a quotient, unless its scale requires more.
+
+DuckDB's decimals have 38 digits in total.
+"""
 
 
 def quotient(left: Typed, right: Typed, *, warns: bool = False) -> Typed:
@@ -457,7 +462,8 @@ def divide_exact(left: Typed, right: Typed, *, warns: bool = False) -> Typed:
     left_digits, right_digits = _round_up_to_words(left.type.scale), _round_up_to_words(right.type.scale)
     added = DIVISION_DIGITS - (left_digits - left.type.scale) - (right_digits - right.type.scale)
     digits = _round_up_to_words(left_digits + right_digits + max(added, 0))
-    digits = max(min(digits, _MAX_DIGITS), scale)
+    # One digit beyond the scale is enough to round the quotient correctly.
+    digits = max(min(digits, max(_MAX_DIGITS, scale + 1)), scale)
     places = digits - left.type.scale + right.type.scale
     if places < 0:
         digits, places = digits - places, 0
@@ -500,6 +506,9 @@ def unscaled(value: Typed, scale: int) -> Node:
     """Convert a number to a 128-bit integer by multiplying it by ``10**scale``."""
     if not scale:
         return sql("{}::hugeint", value)
+    if scale > _WORD_DIGITS:
+        # The product below would need twice ``scale`` digits, and a decimal has only 38.
+        return sql("replace({}::decimal(38,{})::varchar, '.', '')::hugeint", value, scale)
     return sql("({}::decimal(38,{}) * {}::decimal({},0))::hugeint", value, scale, 10**scale, scale + 1)
 
 

@@ -115,7 +115,7 @@ PERIOD_ENCLOSURE: Final = Enclosure(
 """The lower and upper bound of `deliver_at` within a time period, which are the period's endpoints."""
 
 SELECTING_AGGREGATES: Final = frozenset({"MIN", "MAX", "ANY_VALUE"})
-"""Aggregate functions that return one of their input values, or NULL."""
+"""Functions that return one of their input values, or NULL."""
 
 EnclosureLookup = Callable[[exp.Expression], Enclosure | None]
 """A callback that returns the lower and upper bound of a column or subquery, or None if they are unknown."""

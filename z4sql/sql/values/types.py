@@ -50,7 +50,14 @@ class Collation(Enum):
     BIN_0900 = "utf8mb4_0900_bin"  # binary, no padding
     BIN = "utf8mb4_bin"  # binary, PAD SPACE
     AI_CI = "utf8mb4_0900_ai_ci"  # case- and accent-insensitive, no padding
+    AS_CI = "utf8mb4_0900_as_ci"  # case-insensitive, accent-sensitive, no padding
+    AS_CS = "utf8mb4_0900_as_cs"  # case- and accent-sensitive, no padding
     BINARY = "binary"
+
+    @property
+    def ignores_case(self) -> bool:
+        """Whether strings that differ only in case are equal."""
+        return self in (Collation.AI_CI, Collation.AS_CI)
 
 
 def find_collation(name: str) -> Collation | None:
@@ -59,7 +66,10 @@ def find_collation(name: str) -> Collation | None:
         return Collation.BIN_0900
     if name.endswith("_bin"):
         return Collation.BIN
-    return Collation.AI_CI if name.endswith(("_ai_ci", "_general_ci", "_unicode_ci", "_520_ci")) else None
+    if name in (Collation.AS_CI.value, Collation.AS_CS.value):
+        return Collation(name)
+    insensitive = ("_ai_ci", "_general_ci", "_swedish_ci", "_unicode_ci", "_520_ci")
+    return Collation.AI_CI if name.endswith(insensitive) else None
 
 
 @dataclass(slots=True, frozen=True)

@@ -155,11 +155,16 @@ def _first_type(types: Types, arguments: Arguments) -> SqlType:
 
 
 @function("ANY_VALUE", _first_type)
-def _any_value(lowering: Lowering, arguments: Arguments) -> Node | Typed:
-    value = argument(lowering, arguments[0])
-    if value.stored is not None:
-        return as_timestamp(lowering, value, call("any_value", value.stored))
-    return call("any_value", value)
+def _any_value(lowering: Lowering, arguments: Arguments) -> Typed:
+    """Translate ANY_VALUE, which returns its argument and exempts it from the ONLY_FULL_GROUP_BY check.
+
+    It is not an aggregate function, so it does not by itself merge the rows of a query into one.
+    """
+    scope = lowering.scopes[-1]
+    was_loose, scope.loose = scope.loose, scope.aggregated
+    value = lowering.expression(arguments[0])
+    scope.loose = was_loose
+    return value
 
 
 def as_timestamp(lowering: Lowering, value: Typed, utc: Node) -> Typed:
@@ -495,6 +500,8 @@ def frame_text(lowering: Lowering, name: str, frame: exp.Expression, keys: Seque
     kind = str(frame.args["kind"])
     bounds = [(frame.args.get(end), frame.args.get(f"{end}_side", "CURRENT ROW")) for end in ("start", "end")]
     _check_bounds(name, kind, bounds, {key.kind for key in keys} if len(keys) == 1 else {Kind.NULL})
+    if any(isinstance(bound, exp.Interval) for bound, _ in bounds) and keys[0].kind is Kind.TIME:
+        raise unsupported("an INTERVAL window frame over a TIME value")
     start, end = (_bound(lowering, name, kind, *bound) for bound in bounds)
     return clause("{} between {} and {}", kind, start, end)
 

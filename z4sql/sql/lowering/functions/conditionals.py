@@ -127,14 +127,15 @@ def _nullif(lowering: Lowering, arguments: Arguments) -> Node:
     return sql("(case when {} then null else {} end)", compare(lowering, "=", value, other), value)
 
 
-def _extreme(lowering: Lowering, arguments: Arguments, word: str) -> Node:
+def _extreme(lowering: Lowering, arguments: Arguments, word: str) -> Node | Typed:
     """Translate GREATEST or LEAST, which return NULL if any argument is NULL. DuckDB's versions skip NULL.
 
     If any argument is a date, all are compared as dates. Otherwise, if any is a string, all are compared as
     strings. MySQL manual: Comparison Functions.
     """
     values, type_ = _operands(lowering, arguments), lowering.result_type
-    if type_.kind is Kind.STRING and any(value.kind in _DATED for value in values):
+    is_date = type_.kind is Kind.STRING and any(value.kind in _DATED for value in values)
+    if is_date:
         values = _format_as_dates(lowering, values)
     converted = [Typed(convert(value, type_), type_) for value in values]
     if type_.kind is not Kind.STRING:
@@ -145,7 +146,9 @@ def _extreme(lowering: Lowering, arguments: Arguments, word: str) -> Node:
         keyed = [sql("row({}, {}, {})", order_text(part), at, part) for at, part in enumerate(parts)]
         return sql("{}[3]", call(word, *keyed))
 
-    return _null_if_any_null(converted, found)
+    text = _null_if_any_null(converted, found)
+    # In arithmetic, a date is the number YYYYMMDD rather than the numeric prefix of its string.
+    return Typed(text, type_, sql("translate({}, '-: ', '')::double", text) if is_date else None)
 
 
 def _null_if_any_null(values: Sequence[Typed], found: Callable[[Sequence[Typed]], Node]) -> Node:

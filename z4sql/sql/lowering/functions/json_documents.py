@@ -393,7 +393,12 @@ def json_contains(document: str, candidate: str) -> bool:
 def _contains(target: JsonValue, candidate: JsonValue) -> bool:
     if isinstance(target, list):
         if isinstance(candidate, list):
-            return all(_contains(target, one) for one in candidate)
+            # An array within the candidate must be contained in an array within the target.
+            arrays = [cell for cell in target if isinstance(cell, list)]
+            return all(
+                any(_contains(cell, one) for cell in (arrays if isinstance(one, list) else target))
+                for one in candidate
+            )
         return any(_contains(cell, candidate) for cell in target)
     if isinstance(target, dict):
         return isinstance(candidate, dict) and all(

@@ -76,6 +76,9 @@ from z4sql.sql.values.date_parsing import datetime_of_number
 from z4sql.sql.values.temporal import naive_text, parse_temporal
 from z4sql.sql.values.types import Collation, Kind, SqlType
 
+_MAX_LITERAL_DIGITS: Final = 38
+"""The precision of DuckDB's decimals."""
+
 
 def _read_literal(node: exp.Expression) -> Value:
     """Return the Python value of a literal. TRUE and FALSE become 1 and 0."""
@@ -98,7 +101,10 @@ def _type_of_constant(types: Types, node: exp.Expression) -> SqlType:
 
 @lowers(exp.Literal, exp.Boolean, exp.Null, reads="this is_string", result_type=_type_of_constant)
 def _literal(_lowering: Lowering, node: exp.Expression) -> Node:
-    return Constant(_read_literal(node))
+    value = _read_literal(node)
+    if isinstance(value, Decimal) and len(str(node.this).lstrip("0").replace(".", "")) > _MAX_LITERAL_DIGITS:
+        raise unsupported(f"a decimal literal with more than {_MAX_LITERAL_DIGITS} digits")
+    return Constant(value)
 
 
 @lowers(exp.HexString, exp.BitString, reads="this is_integer", result_type=BINARY)
@@ -321,6 +327,12 @@ _ENGINE = {operator: f"({{}} {operator} {{}})" for operator in COMPARISONS.value
 _ENGINE["<=>"] = "({} is not distinct from {})"
 _FLIPPED = {"<": ">", ">": "<", "<=": ">=", ">=": "<="}
 _TEMPORAL = TIMESTAMP_KINDS | {Kind.DATE}
+_SORT_KEYS = {
+    Collation.AI_CI: "my_ci_order({})",
+    Collation.AS_CI: "my_as_ci_order({})",
+    Collation.AS_CS: "my_as_cs_order({})",
+}
+"""The sort key of each collation that orders strings by letters first, then by accents, and then by case."""
 _MIN_LISTED = 9
 _CONVERTED = NUMBERS | {Kind.BINARY, Kind.STRING}
 """The kinds of constants that are converted to datetimes when compared with a date or datetime."""
@@ -336,13 +348,18 @@ def key(text: Typed, collation: Collation) -> Node:
             return sql("rtrim({}, {})", text, Constant(" "))
         case Collation.AI_CI:
             return sql("my_ci({})", text)
+        case Collation.AS_CI:
+            return sql("my_as_ci({})", text)
+        case Collation.AS_CS:
+            return sql("nfc_normalize({})", text)
         case Collation.BIN_0900 | Collation.BINARY:
             return text.node
 
 
 def ordered_key(text: Typed, collation: Collation) -> Node:
     """Return an expression that sorts the string ``text`` in the order of ``collation``."""
-    return sql("my_ci_order({})", text) if collation is Collation.AI_CI else key(text, collation)
+    pattern = _SORT_KEYS.get(collation)
+    return key(text, collation) if pattern is None else sql(pattern, text)
 
 
 def group_key(value: Typed) -> Node:
@@ -575,7 +592,7 @@ def _row(_lowering: Lowering, _node: object) -> Node:
 def _in(lowering: Lowering, node: exp.Expression) -> Node:
     if node.args.get("query") is not None:
         return _in_query(lowering, node.this, node.args["query"])
-    if row(node.this) is not None:
+    if row(node.this) is not None or row(node.expressions[0]) is not None:
         rows = [_compare_nodes(lowering, "=", node.this, each) for each in node.expressions]
         return _join_with_or(rows)
     value = lowering.expression(node.this)
@@ -656,7 +673,7 @@ def _like(lowering: Lowering, node: exp.Expression) -> Node:
     else:
         value, pattern = as_text(value), as_text(pattern)
         collation = common_type([value.type, pattern.type]).collation
-        if collation is not Collation.AI_CI:
+        if not collation.ignores_case:
             collation = Collation.BIN_0900  # LIKE compares character by character, without padding
         left, right = key(value, collation), key(pattern, collation)
     known = constant_text(pattern)

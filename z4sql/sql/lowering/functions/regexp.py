@@ -27,7 +27,7 @@ from z4sql.sql.lowering.functions.strings import same_type
 from z4sql.sql.lowering.tree import Node, Operand, call, constant, sql
 from z4sql.sql.lowering.typed import Typed, as_bytes, as_text, constant_text, integer
 from z4sql.sql.memory import PACKET_BYTES, reserve
-from z4sql.sql.values.types import Collation, Kind
+from z4sql.sql.values.types import Kind
 
 _MATCH_TIMEOUT_S: Final = 0.2
 """Maximum CPU seconds for matching one string, comparable to MySQL's ``regexp_time_limit``."""
@@ -44,6 +44,9 @@ _NO_GROUP: Final = re.compile(r"\(\?(?![:>#=!]|<[=!A-Za-z]|[ismwx-]*[:)])|\(\*")
 _NO_INTERVAL: Final = re.compile(r"\{(?!\d+(?:,\d*)?\})")
 _ESCAPED: Final = re.compile(r"\\[pPNx]\{[^}]*\}|\\.|\[\^?\]?(?:\\.|\[:\^?\w+:\]|[^\]\\])*\]", re.DOTALL)
 """Pattern for escapes and character classes, which are masked before operators are checked."""
+_ESCAPED_OR_DOT: Final = re.compile(rf"{_ESCAPED.pattern}|\.", re.DOTALL)
+_DOT_ALL: Final = re.compile(r"\(\?[imwx]*s")
+_NOT_LINE_END: Final = "[^\\n-\\r\x85\u2028\u2029]"
 
 _ERROR_CODES: Final = {
     3691: r"missing \)|unbalanced parenthesis",
@@ -88,7 +91,9 @@ def _compile(pattern: str, mode: str, name: str) -> regex.Pattern[str]:
     flags |= (regex.MULTILINE if "m" in mode else 0) | (regex.DOTALL if "n" in mode else 0)
     written = re.sub(r"\\k<(\w+)>|\\x\{([0-9A-Fa-f]{1,6})\}", _translate_escape, pattern)
     try:
-        return regex.compile(written, flags)
+        regex.compile(written, flags)  # An error must report its position in the original pattern.
+        dots_differ = not set(mode) & set("nu") and not _DOT_ALL.search(operators)
+        return regex.compile(_translate_dots(written) if dots_differ else written, flags)
     except regex.error as error:
         for code, words in _ERROR_CODES.items():
             if re.search(words, str(error)):
@@ -96,6 +101,11 @@ def _compile(pattern: str, mode: str, name: str) -> regex.Pattern[str]:
         raise _syntax(pattern, getattr(error, "pos", None) or 0) from error
     except RecursionError as error:
         raise udf_error(3698) from error
+
+
+def _translate_dots(pattern: str) -> str:
+    """Rewrite each ``.`` operator so that it matches no line terminator, such as a carriage return."""
+    return _ESCAPED_OR_DOT.sub(lambda found: _NOT_LINE_END if found[0] == "." else found[0], pattern)
 
 
 def _translate_escape(found: re.Match[str]) -> str:
@@ -244,7 +254,7 @@ def _operands(lowering: Lowering, nodes: Arguments, name: str) -> tuple[Operand,
         raise mysql_error(3995, one, other, name)
     value, pattern = as_text(value), as_text(pattern)
     collation = common_type([value.type, pattern.type]).collation
-    return value, pattern, "i" if collation is Collation.AI_CI else "c"
+    return value, pattern, "i" if collation.ignores_case else "c"
 
 
 def _mode(lowering: Lowering, letter: str, nodes: Sequence[exp.Expression], at: int) -> Operand:
@@ -265,7 +275,7 @@ def _regexp_like(lowering: Lowering, arguments: Arguments) -> Node:
             and (is_end or plain == known)
         ):
             ending = r"(?:\r\n|[\n-\r])?$" if is_end else ""
-            return call("regexp_matches", text, constant(plain + ending), constant(letter))
+            return call("regexp_matches", text, constant(_translate_dots(plain) + ending), constant(letter))
     return call("my_regexp_like", text, pattern, _mode(lowering, letter, arguments, 2))
 
 

@@ -274,8 +274,10 @@ def _instr(lowering: Lowering, arguments: Arguments) -> Node:
 def _locate(lowering: Lowering, arguments: Arguments) -> Node:
     found = _texts(lowering, arguments[:2])
     wanted, inside = found.texts
-    ignores_case = found.type.kind is Kind.STRING and inside.type.collation is Collation.AI_CI
-    search = "my_instr" if ignores_case else "instr"
+    collation = inside.type.collation if found.type.kind is Kind.STRING else Collation.BINARY
+    if collation is Collation.AS_CI:
+        wanted, inside = (text.like(call("lower", text)) for text in (wanted, inside))
+    search = "my_instr" if collation is Collation.AI_CI else "instr"
     if len(arguments) < 3:
         return sql("{}::bigint", call(search, inside, wanted))
     begin = integer(lowering.expression(arguments[2]))
@@ -350,8 +352,8 @@ def _field(lowering: Lowering, arguments: Arguments) -> Node:
 def _find_in_set(lowering: Lowering, arguments: Arguments) -> Node:
     found = _texts(lowering, arguments)
     # Members are compared without padding.
-    ignores_case = found.type.kind is Kind.STRING and found.type.collation is Collation.AI_CI
-    value, members = (key(text, Collation.AI_CI) if ignores_case else text for text in found.texts)
+    ignores_case = found.type.kind is Kind.STRING and found.type.collation.ignores_case
+    value, members = (key(text, found.type.collation) if ignores_case else text for text in found.texts)
     return sql(
         "(case when {0} is null or {1} is null then null when {1}='' then 0"
         " else coalesce(list_position(string_split({1}, ','), {0}), 0) end)::bigint",
@@ -466,22 +468,18 @@ def char(number: int) -> bytes:
 
 @in_python("my_find", memory_factor=512)
 def find(text: str, piece: str) -> int:
-    """Return the 1-based position of ``piece`` in ``text``, ignoring case and accents, or 0 if absent.
-
-    As in MySQL's ``my_instr_mb``, a match must have the same length in bytes, so ``e`` does not match ``é``.
-    """
-    parts, sought, size = list(map(_fold, text)), "".join(map(_fold, piece)), len(piece.encode())
+    """Return the 1-based position of ``piece`` in ``text``, ignoring case and accents, or 0 if absent."""
+    parts, sought = list(map(_fold, text)), "".join(map(_fold, piece))
     edges = list(enumerate(accumulate(map(len, parts), initial=0)))
     # A combining character folds to an empty string, and belongs to the preceding character.
     starts, ends = {length: at for at, length in edges}, {length: at for at, length in reversed(edges)}
-    bytes_before = list(accumulate((len(character.encode()) for character in text), initial=0))
     folded = "".join(parts)
     found = folded.find(sought)
     for _ in range(_MAX_CANDIDATES):
         if found < 0:
             return 0
         first, end = starts.get(found), ends.get(found + len(sought))
-        if first is not None and end is not None and bytes_before[end] - bytes_before[first] == size:
+        if first is not None and end is not None:
             return first + 1
         found = folded.find(sought, found + 1)
     return 0

@@ -12,9 +12,8 @@ import sys
 from base64 import urlsafe_b64decode
 from collections import Counter
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from difflib import get_close_matches
-from functools import cache, lru_cache
+from functools import lru_cache
 from itertools import chain, islice
 from json.decoder import JSONArray, JSONObject  # type: ignore[attr-defined]  # typeshed leaves them out
 from json.scanner import py_make_scanner  # type: ignore[attr-defined]
@@ -335,29 +334,21 @@ def _from_base64(value: object) -> bytes:
 
 
 def _add_text_fields(message: Message, encoded: dict[str, Any]) -> None:
-    for key, field in _list_fields_with_bytes(message.DESCRIPTOR):
-        if key not in encoded:
-            continue
-        value = getattr(message, field.name)
-        if field.type == FieldDescriptor.TYPE_BYTES:
-            with suppress(UnicodeDecodeError):
-                encoded[f"{key}Text"] = value.decode()
-        elif field.is_repeated:
-            for item, encoded_item in zip(value, encoded[key], strict=True):
-                _add_text_fields(item, encoded_item)
-        else:
-            _add_text_fields(value, encoded[key])
-
-
-@cache
-def _list_fields_with_bytes(kind: Descriptor) -> list[tuple[str, FieldDescriptor]]:
-    """Return the JSON key and descriptor of each field of a message type that holds bytes or a z4 message."""
-    return [
-        (field.json_name, field)
-        for field in kind.fields
-        if field.type == FieldDescriptor.TYPE_BYTES
-        or ((part := field.message_type) and part.file is kind.file and not part.GetOptions().map_entry)
-    ]
+    for field in message.DESCRIPTOR.fields:
+        if field.type == FieldDescriptor.TYPE_BYTES and field.json_name in encoded:
+            try:
+                encoded[f"{field.json_name}Text"] = getattr(message, field.name).decode()
+            except UnicodeDecodeError:
+                continue
+        elif field.message_type is not None and field.message_type.file is message.DESCRIPTOR.file:
+            if field.message_type.GetOptions().map_entry or field.json_name not in encoded:
+                continue
+            part = getattr(message, field.name)
+            if field.is_repeated:
+                for item, encoded_item in zip(part, encoded[field.json_name], strict=True):
+                    _add_text_fields(item, encoded_item)
+            else:
+                _add_text_fields(part, encoded[field.json_name])
 
 
 @lru_cache

@@ -161,6 +161,25 @@ def test_typescript_worker_runs_tasks_on_the_previous_release(package: Path, tmp
             worker.communicate()
 
 
+@pytest.mark.long
+def test_idle_typescript_worker_survives_a_crash_of_the_peer(cluster: TestCluster, package: Path) -> None:
+    program = """
+        import { Worker } from "z4-worker";
+        await new Worker(process.argv[1]).handler("idle", () => "handled").run();
+    """
+    worker = subprocess.Popen(
+        ["node", "--input-type=module", "--eval", program, cluster.address], cwd=package
+    )
+    try:
+        # The crash must come after the 10 seconds in which the worker retries its first call.
+        time.sleep(12)
+        cluster.restart(crash=True)
+        assert wait_for_outcome(cluster.client, "idle", cluster.client.create("idle")) == "handled"
+    finally:
+        worker.kill()
+        worker.wait()
+
+
 def test_typescript_worker_stops_when_its_request_is_rejected(cluster: TestCluster, package: Path) -> None:
     program = f"""
         import {{ Rejected, Worker }} from "z4-worker";

@@ -188,7 +188,9 @@ class HandlerRunner {
         if (signal.aborted) return;
       }
       try {
-        for (const delivery of await this.lease(this.concurrency - this.running, signal)) this.start(delivery);
+        // The first call has a deadline, which a long poll on an empty namespace would outlast.
+        const maxTasks = this.hasConnected ? this.concurrency - this.running : 0;
+        for (const delivery of await this.lease(maxTasks, signal)) this.start(delivery);
       } catch (error) {
         if (!signal.aborted) throw error;
       }

@@ -298,9 +298,9 @@ class SqlReplica:
         return self._generation is not None and self._generation.is_ready
 
     async def wake(self, timeout_s: float) -> None:
-        """Resume replication if it was paused for lack of queries, and wait until the new copy is ready.
+        """Resume replication if it was paused for lack of queries, and wait until the copy is ready.
 
-        Concurrent callers share one checkpoint.
+        The copy is also not ready shortly after startup. Concurrent callers share one checkpoint.
 
         Raises:
             ReplicaUnavailable: If the peer has no task data, or the copy is not ready within `timeout_s`
@@ -309,7 +309,7 @@ class SqlReplica:
         if self.is_idle:
             self.is_idle, self._is_waking = False, True
             self._request_resume()
-        if not self._is_waking:
+        if self._is_ready and not self._is_waking:
             return
         try:
             async with asyncio.timeout(timeout_s):
@@ -320,7 +320,7 @@ class SqlReplica:
                     await self._progress.wait()
         except TimeoutError:
             raise ReplicaUnavailable(
-                f"the SQL replica was idle and did not receive a checkpoint within {timeout_s:.1f} s; "
+                f"the SQL replica did not catch up with its peer within {timeout_s:.1f} s; "
                 "retry the query or use another peer"
             ) from None
         self._is_waking = False

@@ -119,8 +119,8 @@ def contents_are_altered() -> None:
     """Inject a bug that changes the payload of each delivered task."""
     original = Consumer._delivery
 
-    def delivery(self: Consumer, lease: TaskLease, record: bytes) -> Delivery | None:
-        found = original(self, lease, record)
+    def delivery(self: Consumer, lease: TaskLease, record: bytes, now_us: int) -> Delivery | None:
+        found = original(self, lease, record, now_us)
         return None if found is None else found._replace(payload=found.payload + b"!")
 
     Consumer._delivery = delivery  # type: ignore[method-assign]

@@ -12,6 +12,7 @@ from functools import partial
 
 import pytest
 
+from tests.api_errors import raises_api_error
 from tests.client.breaking_proxy import BreakingProxy, pin
 from z4sql.client import (
     AsyncClient,
@@ -167,7 +168,7 @@ async def test_delivery_stays_open_when_a_nack_or_extension_is_rejected(client: 
         for delay in (timedelta(seconds=-1), timedelta(days=367)):
             with pytest.raises(InvalidArgument, check=lambda error: error.field == "delay"):
                 await delivery.nack("later", delay=delay)
-        with pytest.raises(InvalidArgument, match="lease_ms"):
+        with raises_api_error(InvalidArgument, "INVALID_FIELD", "lease_ms"):
             await delivery.extend(timedelta(days=8))
         assert await delivery.ack() is Outcome.DONE
         with pytest.raises(RuntimeError, match="cannot enter a consumer twice"):

@@ -115,10 +115,7 @@ def test_snooze_uses_no_attempt(channel: grpc.Channel, namespace: str) -> None:
         assert (stored.attempts, stored.last_error) == (1, "")
         assert [event.detail for event in stored.events if event.kind == "snoozed"] == ["no ink"] * 3
         both = consumer.nack(delivery.lease_token, snooze=True, dead=True)
-        assert (both.status, both.message) == (
-            3,
-            "exactly one of these fields must be set: dead, release, snooze",
-        )
+        assert (both.status, both.reason, both.field) == (3, "INVALID_FIELD", "nacks")
         assert consumer.nack(delivery.lease_token).status == 0
         assert get(channel, namespace, created.id).state == "dead"
 

@@ -219,11 +219,11 @@ class ConsumeStream:
 
     def _ack(self, consumer: Consumer, ack: pb.Ack) -> None:
         if len(ack.result) > MAX_RESULT_BYTES:
-            problem = f"result: has {len(ack.result)} bytes; the limit is {MAX_RESULT_BYTES}"
-            self._reject(ack.lease_token, problem)
+            problem = f"has {len(ack.result)} bytes; the limit is {MAX_RESULT_BYTES}"
+            self._reject(ack.lease_token, invalid("result", problem))
         elif len(ack.result) > MAX_SMALL_RESULT_BYTES and consumer.cluster_version < 4:
             problem = f"result: cannot have more than {MAX_SMALL_RESULT_BYTES} bytes"
-            self._reject(ack.lease_token, upgrade_incomplete(problem).message)
+            self._reject(ack.lease_token, upgrade_incomplete(problem))
         elif ack.result:
             self._settle(consumer, ack.lease_token, SettleKind.ACK, result=ack.result)
         else:
@@ -234,14 +234,13 @@ class ConsumeStream:
         lease_ms = extension.lease_ms
         progress = extension.progress.encode() if extension.HasField("progress") else None
         if lease_ms and not MIN_LEASE_MS <= lease_ms <= MAX_LEASE_MS:
-            self._reject(
-                extension.lease_token, f"lease_ms: must be between {MIN_LEASE_MS} and {MAX_LEASE_MS}"
-            )
+            problem = f"must be between {MIN_LEASE_MS} and {MAX_LEASE_MS}"
+            self._reject(extension.lease_token, invalid("lease_ms", problem))
         elif progress is not None and len(progress) > MAX_PROGRESS_BYTES:
-            problem = f"progress: has {len(progress)} bytes; the limit is {MAX_PROGRESS_BYTES}"
-            self._reject(extension.lease_token, problem)
+            problem = f"has {len(progress)} bytes; the limit is {MAX_PROGRESS_BYTES}"
+            self._reject(extension.lease_token, invalid("progress", problem))
         elif progress is not None and consumer.cluster_version < 4:
-            self._reject(extension.lease_token, upgrade_incomplete("progress: cannot be reported").message)
+            self._reject(extension.lease_token, upgrade_incomplete("progress: cannot be reported"))
         else:
             self._settle(
                 consumer, extension.lease_token, SettleKind.EXTEND, lease_ms=lease_ms, progress=progress
@@ -250,12 +249,13 @@ class ConsumeStream:
     def _nack(self, consumer: Consumer, nack: pb.Nack) -> None:
         kinds = [kind for name, kind in _NACKS.items() if getattr(nack, name)]
         if len(kinds) > 1:
-            self._reject(nack.lease_token, f"exactly one of these fields must be set: {', '.join(_NACKS)}")
+            problem = f"at most one of these fields may be set: {', '.join(_NACKS)}"
+            self._reject(nack.lease_token, invalid("nacks", problem))
             return
         kind = kinds[0] if kinds else SettleKind.NACK
         delay_ms = nack.delay_ms if nack.HasField("delay_ms") else None
         if delay_ms is not None and delay_ms > _MAX_DELAY_MS:
-            self._reject(nack.lease_token, f"delay_ms: must not exceed {_MAX_DELAY_MS}")
+            self._reject(nack.lease_token, invalid("delay_ms", f"must not exceed {_MAX_DELAY_MS}"))
             return
         error = nack.error[:MAX_LAST_ERROR_BYTES]
         self._settle(
@@ -318,11 +318,12 @@ class ConsumeStream:
             set_timestamp(message.lease_until, settled.lease_until_us)
         self._respond(message)
 
-    def _reject(self, token: int, problem: str) -> None:
+    def _reject(self, token: int, error: CallError) -> None:
+        # The status FAILED_PRECONDITION would tell the consumer that its lease has ended.
+        message = pb.Settlement(lease_token=token, status=StatusCode.INVALID_ARGUMENT.value[0])
+        message.message, message.reason, message.field = error.message, error.reason, error.field
         self._pending += 1
-        self._respond(
-            pb.Settlement(lease_token=token, status=StatusCode.INVALID_ARGUMENT.value[0], message=problem)
-        )
+        self._respond(message)
 
     def _respond(self, message: pb.Settlement) -> None:
         self._settled.append(pb.ConsumeResponse(settled=[message]).SerializeToString())

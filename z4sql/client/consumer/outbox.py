@@ -188,7 +188,9 @@ class Outbox:
             is_uncertain = request.is_resent and not request.is_extension
             request.resolve(Outcome.UNKNOWN if is_uncertain else Outcome.STALE)
         elif not request.outcome.done():
-            request.outcome.set_exception(error_from_status(settlement.status, settlement.message))
+            request.outcome.set_exception(
+                error_from_status(settlement.status, settlement.message, settlement.reason, settlement.field)
+            )
         self._advance(settlement.lease_token)
 
     def expire(self, now_s: float) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import os
 import sys
+import time
 from collections import Counter
-from collections.abc import Generator
+from collections.abc import AsyncIterator, Generator
 from pathlib import Path
 from zlib import crc32
 
@@ -29,6 +31,33 @@ settings.register_profile(
 settings.load_profile("any machine")
 
 PROCESS_EVENTS = frozenset({"os.fork", "os.forkpty", "os.posix_spawn", "os.system", "subprocess.Popen"})
+
+
+@pytest.fixture
+async def stall_free_clock(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[None]:
+    """Make the event loop's clock skip stalls, so that it advances by at most 50 ms between two readings.
+
+    Use this fixture if a client and a server share the test's event loop, and a short timeout must not expire
+    early. Code that reads `time.monotonic` still sees the stalls.
+    """
+    now_s = last_read_s = time.monotonic()
+
+    def read_clock() -> float:
+        nonlocal now_s, last_read_s
+        previous_s, last_read_s = last_read_s, time.monotonic()
+        now_s += min(last_read_s - previous_s, 0.05)
+        return now_s
+
+    def tick() -> None:
+        # Without regular readings, an idle loop would be indistinguishable from a stalled one.
+        nonlocal timer
+        timer = loop.call_later(0.01, tick)
+
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(loop, "time", read_clock)
+    timer = loop.call_soon(tick)
+    yield
+    timer.cancel()
 
 
 @pytest.hookimpl(wrapper=True)

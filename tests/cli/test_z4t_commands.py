@@ -662,8 +662,8 @@ def test_consume_exec_completes_a_task_despite_a_short_lease_and_closed_stderr(
     cluster: TestCluster, client: Client
 ) -> None:
     task_id = client.create("slow")
-    program = "echo begun >&2; sleep 2.2; echo ended >&2"
-    consuming = process(cluster, "consume", "slow", "--exec", program, "--lease", "2s", "--count", "1")
+    program = "echo begun >&2; sleep 5.2; echo ended >&2"
+    consuming = process(cluster, "consume", "slow", "--exec", program, "--lease", "5s", "--count", "1")
     assert consuming.stderr is not None
     consuming.stderr.close()
     assert consuming.wait(60) == 0
@@ -674,12 +674,12 @@ def test_consume_exec_completes_a_task_despite_a_short_lease_and_closed_stderr(
 def test_consume_exec_stops_the_program_of_a_canceled_task_and_continues(
     cluster: TestCluster, client: Client, tmp_path: Path
 ) -> None:
-    first = client.create("ended", payload=b"60")
+    first = client.create("ended", payload=b"600")
     second = client.create("ended", payload=b"0")
     program = f"echo $$ > {tmp_path}/$Z4_TASK_ID; sleep $(cat)"
-    consuming = process(cluster, "consume", "ended", "--exec", program, "--lease", "2s", "--count", "2")
+    consuming = process(cluster, "consume", "ended", "--exec", program, "--count", "2")
     deadline = time.monotonic() + 60
-    while not (tmp_path / first).exists():
+    while not ((tmp_path / first).exists() and (tmp_path / first).read_text()):
         assert time.monotonic() < deadline
         time.sleep(0.02)
     client.cancel("ended", first)
@@ -941,7 +941,8 @@ def test_a_second_signal_does_not_wait_for_a_program(cluster: TestCluster, clien
     consuming.send_signal(signal.SIGINT)
     time.sleep(0.5)
     assert consuming.poll() is None
-    consuming.send_signal(signal.SIGINT)
+    # The kernel would merge a second SIGINT with the first if that one were still pending.
+    consuming.send_signal(signal.SIGTERM)
     consuming.communicate(timeout=30)
     assert consuming.returncode == 130
     assert [task.state for task in client.list("hurry")] == ["scheduled"]

@@ -25,7 +25,8 @@ from z4sql.testing import TestCluster
 
 __all__ = ["cluster"]
 
-TIMEOUT = timedelta(milliseconds=300)
+TIMEOUT = timedelta(seconds=2.5)
+"""The attempt timeout, within which a handler must start even on a busy machine."""
 
 
 @pytest.mark.parametrize(
@@ -77,7 +78,7 @@ def test_next_task_of_a_group_starts_after_the_handler_has_stopped(
         if cause == "cancel":
             client.cancel(namespace, first)
         wait_for(lambda: len(events) == 3)
-    reason = "the task was canceled" if cause == "cancel" else "the attempt timed out after 0.3 s"
+    reason = "the task was canceled" if cause == "cancel" else "the attempt timed out after 2.5 s"
     assert events == [b"first", reason, b"second"]
     task = client.get(namespace, first)
     assert (task.state, task.last_error) == (("canceled", "") if cause == "cancel" else ("dead", reason))

@@ -349,14 +349,17 @@ async def test_ack_times_out_as_unknown_when_its_response_is_lost(
     cluster: TestCluster, client: AsyncClient
 ) -> None:
     task_id = await client.create("deaf")
-    async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address, timeout_s=1.5) as proxied:
+    async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address, timeout_s=60) as proxied:
         pin(proxied, proxy)
         async with proxied.consume("deaf") as deliveries:
             delivery = await anext(deliveries)
             proxy.drops_responses = True
+            acking = asyncio.create_task(delivery.ack())
+            await client.wait("deaf", task_id, timeout_s=60)
+            # Shorten the timeout only now, so that it does not limit connecting or applying the ack.
+            deliveries._outbox._timeout_s = 0.1
             async with asyncio.timeout(20):
-                assert await delivery.ack() is Outcome.UNKNOWN
-            assert (await client.get("deaf", task_id, linearizable=True)).state == "done"
+                assert await acking is Outcome.UNKNOWN
             proxy.drops_responses = False
             proxy.disconnect_all()
 
@@ -367,12 +370,15 @@ async def test_timed_out_ack_is_resent_until_it_is_applied(cluster: TestCluster,
     The caller receives the outcome UNKNOWN, but the task does not run twice.
     """
     task_id = await client.create("unheard")
-    async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address, timeout_s=0.5) as proxied:
+    async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address, timeout_s=60) as proxied:
         pin(proxied, proxy)
         async with proxied.consume("unheard") as deliveries:
             delivery = await anext(deliveries)
             proxy.rejects_connections = True
             proxy.disconnect_all()
+            # Shorten the timeout only now, so that it does not limit connecting.
+            assert deliveries._outbox._timeout_s == 60
+            deliveries._outbox._timeout_s = 0.1
             assert await delivery.ack() is Outcome.UNKNOWN
             assert (await client.get("unheard", task_id, linearizable=True)).state == "leased"
             proxy.rejects_connections = False

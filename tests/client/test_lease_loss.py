@@ -67,7 +67,8 @@ async def running(worker: Worker) -> AsyncIterator[None]:
 async def test_key_lease_is_lost_before_a_rival_acquires_the_lock(
     rival: AsyncClient, proxy: BreakingProxy
 ) -> None:
-    async with AsyncClient(proxy.address, timeout_s=60) as holder, holder.keys.lease(ttl=SHORT) as lease:
+    ttl = timedelta(seconds=5)  # The lease must not expire before the lock is set.
+    async with AsyncClient(proxy.address, timeout_s=60) as holder, holder.keys.lease(ttl=ttl) as lease:
         await holder.keys.set("lock", "holder", lease=lease.name, expected_version=0)
         waiting = asyncio.create_task(lease.lost.wait())
         proxy.drops_all = True

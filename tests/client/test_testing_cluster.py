@@ -95,7 +95,7 @@ def test_clocks_with_the_same_file_share_their_offset(tmp_path: Path) -> None:
     own_process, other_process = Clock(tmp_path / "clock"), Clock(tmp_path / "clock")
     own_process.advance(days=2)
     assert abs(other_process.now_us() - own_process.now_us()) < 60_000_000
-    assert other_process.now_us() > time.time_ns() // 1000 + 2 * 86_400_000_000 - 1_000_000
+    assert time.time_ns() // 1000 + 2 * 86_400_000_000 - 1_000_000 < other_process.now_us()
 
 
 @pytest.mark.long

@@ -180,10 +180,10 @@ def test_worker_extends_the_lease_of_a_long_running_handler(cluster: TestCluster
     worker = Worker(cluster.address)
     calls = []
 
-    @worker.handler("long", lease=timedelta(seconds=2))
+    @worker.handler("long", lease=timedelta(seconds=5))
     async def handle(task: Task) -> None:
         calls.append(task.attempts)
-        await asyncio.sleep(2.2)
+        await asyncio.sleep(5.2)
 
     task_id = client.create("long")
     with running(worker):

@@ -432,11 +432,13 @@ def test_unary_caller_is_listed_as_consumer_while_it_holds_leases(
 
 
 def test_lease_call_waits_for_first_due_task(channel: grpc.Channel, namespace: str) -> None:
-    created = create(channel, namespace, tts_ms=2_000)
+    create(channel, namespace, tts_seconds=3_600)
     assert lease(channel, namespace) == []
+    created = create(channel, namespace, tts_ms=2_000)
     started_s = time.monotonic()
     (delivery,) = lease(channel, namespace, "beside it", max_tasks=5, wait_ms=60_000)
     assert delivery.task.id == created.id and time.monotonic() - started_s < 50
+    assert time.time_ns() >= created.deliver_at.ToNanoseconds()
 
 
 def test_lease_calls_draw_from_all_requested_namespaces(channel: grpc.Channel, namespace: str) -> None:

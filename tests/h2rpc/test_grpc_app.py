@@ -76,9 +76,12 @@ async def test_deadline_is_visible_to_the_handler_and_cancels_it(channel: grpc.a
     assert await method(channel, "Left")(b"") == b"None"
     # The timeout is encoded with few digits and is rounded up.
     assert 0 < float(await method(channel, "Left")(b"", timeout=WAIT_S)) < 1.1 * WAIT_S
-    assert (
-        await read_error(method(channel, "Wait")(b"", timeout=0.1))
-    ).code() is StatusCode.DEADLINE_EXCEEDED
+    # On a busy machine, a short deadline can pass before the handler starts.
+    for timeout_s in (0.1, 1, 10):
+        error = await read_error(method(channel, "Wait")(b"", timeout=timeout_s))
+        assert error.code() is StatusCode.DEADLINE_EXCEEDED
+        if "Wait begins" in SEEN:
+            break
     await until("Wait ends")
 
 

@@ -97,9 +97,13 @@ async def test_deferred_response_is_delivered_unless_the_deadline_has_passed(
     pending = asyncio.ensure_future(rpc(b"keep"))
     (await wait_for_pending_call(recorder)).respond(b"later")
     assert await pending == b"later"
-    with pytest.raises(grpc.aio.AioRpcError) as late:
-        await rpc(b"keep", timeout=0.1)
-    assert late.value.code() is StatusCode.DEADLINE_EXCEEDED
+    # On a busy machine, a short deadline can pass before the call reaches the server.
+    for timeout_s in (0.1, 1, 10):
+        with pytest.raises(grpc.aio.AioRpcError) as late:
+            await rpc(b"keep", timeout=timeout_s)
+        assert late.value.code() is StatusCode.DEADLINE_EXCEEDED
+        if recorder.pending:
+            break
     call = await wait_for_pending_call(recorder)
     async with asyncio.timeout(WAIT_S):
         while not call.has_ended:

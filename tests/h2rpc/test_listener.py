@@ -373,6 +373,7 @@ async def dropped_after_s(port: int, beginning: bytes, more: bytes = b"") -> flo
     return loop.time() - started_s
 
 
+@pytest.mark.usefixtures("stall_free_clock")
 async def test_every_phase_of_a_request_has_a_timeout() -> None:
     """The server disconnects a client that stalls in any phase of a request.
 
@@ -418,6 +419,7 @@ async def test_every_phase_of_a_request_has_a_timeout() -> None:
 
 
 @pytest.mark.parametrize("secured", [False, True], ids=["plain", "TLS"])
+@pytest.mark.usefixtures("stall_free_clock")
 async def test_client_is_disconnected_when_it_reads_none_of_a_response(secured: bool, tmp_path: Path) -> None:
     """The server disconnects an HTTP/1.1 client that reads nothing of a large response.
 

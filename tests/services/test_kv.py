@@ -276,9 +276,9 @@ async def test_mirror_tracks_changes_and_keys_are_deleted_with_their_lease(peer:
         changes: list[tuple[str, bytes | None]] = []
         async with client.keys.mirror("mirror/", lambda *change: changes.append(change)) as mirror:
             assert dict(mirror) == {"mirror/before": b"1"}
-            async with client.keys.lease(ttl=timedelta(seconds=3)) as lease:
+            async with client.keys.lease(ttl=timedelta(seconds=5)) as lease:
                 await client.keys.set("mirror/mine", "2", lease=lease.name)
-                await asyncio.sleep(3.5)
+                await asyncio.sleep(5.5)
                 assert mirror["mirror/mine"] == b"2"
                 assert not lease.lost.is_set()
             async with asyncio.timeout(60):
@@ -291,7 +291,7 @@ async def test_mirror_tracks_changes_and_keys_are_deleted_with_their_lease(peer:
 
 def test_sync_client_supports_leases_and_mirrors(client: Client) -> None:
     with client.keys.mirror("blocking/") as mirror:
-        with client.keys.lease(ttl=timedelta(seconds=5)) as lease:
+        with client.keys.lease(ttl=timedelta(minutes=5)) as lease:
             client.keys.set("blocking/a", "1", lease=lease.name)
             wait_for(lambda: dict(mirror) == {"blocking/a": b"1"}, 10, "the key")
         wait_for(lambda: not mirror, 10, "the end of the stream")

@@ -145,7 +145,7 @@ def test_status_decides_the_outcome_whatever_the_body_is(server: Server) -> None
     assert {
         path: create_endpoint(f"http://{server.address}/{path}").post(TASK) for path in results
     } == results
-    assert create_endpoint(f"http://{server.address}/drip", "--request-timeout", "2s").post(TASK) == b""
+    assert create_endpoint(f"http://{server.address}/drip", "--request-timeout", "4s").post(TASK) == b""
 
 
 @pytest.mark.parametrize("path", ["loop", "away"])

@@ -50,6 +50,7 @@ async def test_large_request_from_outside_the_cluster_is_not_buffered(method: st
         assert not here.invitations
 
 
+@pytest.mark.usefixtures("stall_free_clock")
 async def test_invitation_is_limited_in_size_and_time(monkeypatch) -> None:
     monkeypatch.setattr("raftcore.transport.grpc_transport._REQUEST_TIMEOUT_S", 1.0)
     async with station("", "peer1") as (_, here, address), dialled(address) as channel:

@@ -137,6 +137,7 @@ async def test_non_query_statements_can_be_prepared_by_name() -> None:
     assert await driver.outcome("EXECUTE nothing") == "ok"
 
 
+@pytest.mark.usefixtures("exact_timeouts")
 async def test_an_optimizer_hint_reaches_the_prepared_query() -> None:
     driver = FrontDriver()
     hinted = "SELECT /*+ MAX_EXECUTION_TIME(1234) */ id FROM tasks WHERE id = ?"

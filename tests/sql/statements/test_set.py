@@ -20,6 +20,7 @@ async def context_after(*statements: str, query: str = "SELECT id FROM tasks") -
     return driver.runner.contexts[-1]
 
 
+@pytest.mark.usefixtures("exact_timeouts")
 async def test_context_follows_the_session() -> None:
     context = await context_after(
         "SET sql_select_limit = 5, max_execution_time = 1500, time_zone = '+05:30'",
@@ -35,6 +36,7 @@ async def test_context_follows_the_session() -> None:
     assert context.now_us == NOW_US
 
 
+@pytest.mark.usefixtures("exact_timeouts")
 async def test_statement_context_has_expected_defaults() -> None:
     context = await context_after()
     assert context.limits.select_limit is None
@@ -58,11 +60,13 @@ async def test_the_timestamp_is_the_time_of_the_statement() -> None:
     assert await driver.rows("SELECT @@timestamp") == [(1000.5,)]
 
 
+@pytest.mark.usefixtures("exact_timeouts")
 async def test_hint_limits_the_time() -> None:
     context = await context_after(query="SELECT /*+ MAX_EXECUTION_TIME(250) */ id FROM tasks")
     assert context.limits.execution_time_ms == 250
 
 
+@pytest.mark.usefixtures("exact_timeouts")
 async def test_no_statement_may_run_longer_than_the_server_allows() -> None:
     assert (await context_after("SET max_execution_time = 999999999")).limits.execution_time_ms == 30_000
 
@@ -334,6 +338,7 @@ async def test_exact_numbers_stay_exact() -> None:
     }
 
 
+@pytest.mark.usefixtures("exact_timeouts")
 async def test_set_statement_applies_to_one_statement() -> None:
     driver = FrontDriver()
     await driver.run("SET time_zone = '+01:00', wait_timeout = 9")

@@ -25,13 +25,13 @@ async def test_long_statement_times_out_during_parsing() -> None:
 
 
 async def test_parse_time_is_deducted_from_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    now_s = time.monotonic()
+    monkeypatch.setattr("z4sql.sql.statements.session.time.monotonic", lambda: now_s)
     driver = FrontDriver()
     await driver.run("SET max_execution_time = 20000")
     await driver.run("SELECT id FROM namespaces")
     assert driver.runner.contexts[-1].limits.execution_time_ms == 20_000
-    now_s = time.monotonic()
     driver.session.started_s = now_s - 2
-    monkeypatch.setattr("z4sql.sql.statements.session.time.monotonic", lambda: now_s)
     assert driver.session.context(0).limits.execution_time_ms == 18_000
 
 

@@ -425,7 +425,7 @@ async def test_a_client_that_never_reads_is_dropped_at_the_write_deadline() -> N
     async with serving(settings=WireSettings(write_timeout_s=0.2)) as (port, front), raw(port) as client:
         await client.log_in()
         client.send(b"\x03rows 3000000")
-        await wait_until(lambda: front.open_results == 1)
+        await wait_until(lambda: front.batches_produced > 0)
         await wait_until(lambda: front.open_results == 0 and not front.sessions)
         assert front.batches_produced < 5000
 

@@ -219,6 +219,7 @@ async def test_unauthenticated_client_cannot_send_large_packets() -> None:
             assert error_code(await client.payload()) == 1153
 
 
+@pytest.mark.usefixtures("stall_free_clock")
 async def test_client_is_disconnected_at_the_login_timeout() -> None:
     settings = WireSettings(login_timeout_s=0.1)
     async with serving(settings=settings) as (port, front):

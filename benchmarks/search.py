@@ -59,7 +59,7 @@ FIND: Final = (
     f"""{SELECT}(metadata LIKE '%"{USER}"%' COLLATE utf8mb4_0900_ai_ci OR last_error LIKE '%{USER}%'"""
     f" OR request_id = '{USER}' OR unique_key = '{USER}') ORDER BY deliver_at DESC, id DESC LIMIT 51"
 )
-"""A query like that of the console's Find box. MySQL cannot use its index for it."""
+"""A query like the one that the console's Find box sends. MySQL cannot use its index for this query."""
 ADD_INDEX: Final = (
     "ALTER TABLE tasks ADD user_id VARCHAR(255) COLLATE utf8mb4_bin AS (metadata->>'$.user_id'),"
     " ADD INDEX (user_id)"
@@ -68,7 +68,7 @@ WARM_RUNS: Final = 21
 QUIET_S: Final = 12
 """How long the SQL process must be idle, in seconds, before its index counts as built and saved."""
 QUIET_CPU_MS: Final = 50
-"""The CPU time per second up to which the SQL process counts as idle."""
+"""The maximum CPU time, in milliseconds per second, at which the SQL process counts as idle."""
 
 
 def list_user_tasks(count: int) -> list[tuple[str, datetime]]:

@@ -183,8 +183,8 @@ class HostConfig:
     def latency_allowance_s(self) -> float:
         """The time that is added to the timeouts for connecting to another host, in seconds.
 
-        Those timeouts suit a local network. An election timeout above the default indicates a slower network,
-        so the allowance is the difference between the two. It is never negative.
+        The base timeouts assume a local network. An election timeout above the default indicates a slower
+        network, so the allowance is the difference between the two. It is never negative.
         """
         return max(0, self.core.election_timeout_us - CoreConfig().election_timeout_us) / 1e6
 

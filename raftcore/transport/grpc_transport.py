@@ -139,7 +139,8 @@ class GrpcTransportConfig:
     """How long a non-urgent message is held so that it can be batched with other messages to the same
     peer, in seconds.
 
-    The default is long enough that a new commit index usually travels with a sequential caller's next write.
+    The default is long enough that, if a client writes sequentially, the new commit index is usually sent
+    together with the client's next write.
     """
     initial_backoff_s: float = 0.02
     max_backoff_s: float = 0.5
@@ -251,7 +252,7 @@ class GrpcTransport:
             loop = asyncio.get_running_loop()
             self._linger_timer = loop.call_later(self._config.linger_s, self._stop_lingering)
         elif not self._lingering and self._linger_timer is not None:
-            # The timer would otherwise cut the next message's wait short.
+            # Cancel the timer, or it would send the next non-urgent message too early.
             self._linger_timer.cancel()
             self._linger_timer = None
 

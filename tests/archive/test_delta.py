@@ -34,7 +34,7 @@ NUMBERS = itertools.count(1)
 
 
 def stage(root: Path, *users: str, namespace: str = "n", at: datetime = PAST) -> pb.Archive:
-    """Write a temporary file with one task for each user, and return the record that names it."""
+    """Write a temporary file with one task for each user, and return an archive record that refers to it."""
     number, destination = next(NUMBERS), DeltaDestination(str(root))
     destination.check()
     tasks = [
@@ -117,7 +117,7 @@ def test_compaction_deletes_replaced_files_after_their_retention(
 
 
 def test_erasure_leaves_no_trace_in_any_file(tmp_path: Path) -> None:
-    """The secret is in current files, in files that compaction replaced and in the files of failed writes."""
+    """Erasure removes a secret from current files, files that compaction replaced and failed writes."""
     append(tmp_path, "ann", SECRET)
     append(tmp_path, SECRET, "bob", namespace="other")
     append(tmp_path, SECRET, at=PAST + timedelta(days=1))

@@ -102,8 +102,8 @@ def test_typescript_worker_behaves_like_the_python_worker(cluster: TestCluster, 
         interrupted = client.create("typescript.long")
         wait_for(lambda: client.get("typescript.long", interrupted).state != "scheduled")
         cluster.restart(crash=True)
-        # The handler outlasts its lease, so it needs an extension. If the peer is back too late for that,
-        # the task is redelivered.
+        # The handler runs longer than its lease, so the lease must be extended. If the peer restarts too late
+        # for the extension, the task is redelivered.
         assert wait_for_outcome(client, "typescript.long", interrupted) == "renewed"
         assert "TypeError: no route\n" in client.get("typescript", ids["broken"]).traceback
         # The handler has one slot, so the second task starts only if the first one is aborted.

@@ -116,7 +116,7 @@ def test_unary_lease_and_settle_work_through_any_peer(cluster: LocalCluster, nam
 
 
 def test_lease_applies_acks_and_nacks_through_any_peer(cluster: LocalCluster, namespace: str) -> None:
-    """The settled tokens are not listed in `held`, and the session must not release them."""
+    """A lease that the request acks or nacks must not be released, even though `held` omits it."""
 
     def lease(peer: PeerProcess, **fields: Any) -> pb.LeaseResponse:
         def attempt() -> bytes:

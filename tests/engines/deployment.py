@@ -45,7 +45,7 @@ class Row(NamedTuple):
 
 
 class Archive(NamedTuple):
-    """A place that holds one archive for each cluster."""
+    """A storage location that holds a separate archive for each cluster."""
 
     root: str
     format: str = "parquet"
@@ -157,7 +157,7 @@ class Deployment:
 
 @contextmanager
 def run_deployment(*archives: Archive) -> Iterator[Deployment]:
-    """Start and populate two clusters. Each of `archives` receives the same finished tasks."""
+    """Start and populate two clusters, and write the same finished tasks to each of `archives`."""
     with TestCluster(timeout_s=_TIMEOUT_S) as eu, TestCluster(timeout_s=_TIMEOUT_S) as us:
         deployment = Deployment({"eu": eu, "us": us}, archives)
         deployment.populate()

@@ -76,7 +76,10 @@ def archive_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def deployment(s3_address: str, archive_directory: Path) -> Iterator[Deployment]:
-    """Two clusters with archives in both formats, each in a directory and in S3, named after the format."""
+    """Provide two clusters that are archived in both formats, to a local directory and to S3.
+
+    Each archive is named after its format.
+    """
     bucket = f"s3://{ACCESS_KEY}:{SECRET_KEY}@company"
     url_query = f"?endpoint_override={s3_address}&scheme=http&region=us-east-1"
     local = [Archive(str(archive_directory / format), format) for format in FORMATS]

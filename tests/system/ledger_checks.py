@@ -548,8 +548,9 @@ class _Ledger:
     def _applied_by_us(self, task: Final) -> int:
         """Return the latest time at which the creation of `task` can have taken effect.
 
-        The leader timestamps a create when it arrives, but may propose other commands first. The create
-        therefore takes effect between its timestamp and its response or the task's next event.
+        The leader timestamps a create request when it arrives, but may propose other commands first, so the
+        request can take effect after its timestamp. It must have taken effect by the time of its response or
+        of the task's next event, whichever is earlier.
         """
         responses_us = [one.ended_us for one in self._history.creates if one.task_id == task.task_id]
         return min([NEVER_US, *responses_us, *(step.at_us for step in task.steps[1:])])
@@ -645,7 +646,8 @@ class _Ledger:
             holders = [one for one in self._one_peer.values() if one.unique_key == cancel.unique_key]
             holders = sorted((one for one in holders if one.steps), key=lambda one: one.steps[0].at_us)
             earlier = [one for one in holders if self._applied_by_us(one) + slack_us < cancel.invoked_us]
-            # A task without a response or later event was created before its successors.
+            # If a task was created before the cancel call, so were all earlier holders of the key, even those
+            # that have no response or later event to prove it.
             earlier = holders[: holders.index(earlier[-1]) + 1] if earlier else []
             # These tasks may have held the key at some time during the call.
             candidates = earlier[-1:] + [

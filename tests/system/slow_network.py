@@ -1,4 +1,4 @@
-"""A scenario for three peers whose every packet to each other is delayed by 200 ms in each direction.
+"""A test scenario for three peers on a network that delays every packet by 200 ms in each direction.
 
 Run ``python -m tests.system.slow_network DIRECTORY`` in a new network namespace. The peers use TLS, whose
 handshake takes the most round trips. Clients connect through loopback, without a delay.
@@ -54,7 +54,7 @@ def start_mirror() -> None:
 
 
 class DistantCluster(FaultyCluster):
-    """Three peers that reach each other through the mirror. Their election timeouts differ."""
+    """Three peers with different election timeouts, connected through the delaying TUN device."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)

@@ -58,7 +58,7 @@ class Life:
         self.steps -= 1
 
     def guard(self, target: object, *names: str) -> None:
-        """Count one step before and one after each call of the named methods of `target`."""
+        """Wrap the named methods of `target` so that the archiver can be killed before or after each call."""
 
         def wrap(method: Any) -> Any:
             def guarded(*arguments: Any) -> Any:
@@ -265,7 +265,8 @@ def test_archiver_does_not_list_days_that_are_completely_archived(
 def test_archiver_starts_a_new_file_at_the_size_limit(
     cluster: TestCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ids = [finish(cluster, "large", payload=os.urandom(1 << 20)) for _ in range(4)]  # Two pages.
+    # The archiver needs two pages to read these tasks.
+    ids = [finish(cluster, "large", payload=os.urandom(1 << 20)) for _ in range(4)]
     monkeypatch.setattr(archiver, "MAX_BYTES", 1 << 20)
     monkeypatch.setattr("z4sql.archive.parquet.ROW_GROUP_BYTES", 1)
     assert run_archiver(cluster, tmp_path, "--once", "large") == 0

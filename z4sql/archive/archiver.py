@@ -135,8 +135,9 @@ class Archiver:
             # After a restore, the file named in the backup may since have been merged with others.
             with nullcontext() if is_same_cluster else suppress(ArchiveError):
                 await asyncio.to_thread(self.destination.publish, archive)
-        # The update below ensures that these files can never be recorded. A file that appears later may
-        # belong to an archiver that has taken over, so the files must be listed first.
+        # The update below prevents other archivers from recording these temporary files, so they can then be
+        # deleted. List them before the update, because a file that appears afterward may belong to an
+        # archiver that has taken over from this one.
         abandoned = await self._find_parts(namespace)
         if not is_same_cluster:
             archive.after = max(
@@ -150,10 +151,10 @@ class Archiver:
         return archive
 
     async def _find_parts(self, namespace: str) -> list[str]:
-        """Return a namespace's temporary files, without listing the days that are completely archived."""
+        """Return the paths of a namespace's temporary files, skipping days that are fully archived."""
         request = pb.GetNamespaceRequest(namespace=namespace)
         status = await self._connection.call(Rpc.GET_NAMESPACE, request, pb.Namespace, _TIMEOUT_S)
-        # The extra day covers a file that was abandoned while the position passed midnight.
+        # Include the previous day, in case a file was abandoned just before archiving moved on to a new day.
         since = status.archived_until.ToDatetime(UTC).date() - timedelta(days=1)
         return await asyncio.to_thread(self.destination.find_parts, namespace, since)
 

@@ -1,8 +1,9 @@
 """Stores an archive as one Delta Lake table, partitioned by the day on which the tasks finished.
 
 The archiver writes its temporary files to the folder ``_staging``, which query engines ignore. Publishing a
-file appends its rows to the table. The same commit records the archiver's position, so a file whose position
-the table has already reached is not appended again. The position survives compaction and erasure.
+file appends its rows to the table. The same commit records the archiver's *position*, which marks how far a
+namespace has been archived. A file is not appended again if the table has already reached the file's
+position. The position survives compaction and erasure.
 
 The table's log outlives the data files, so it must not contain anything that may have to be erased. It has
 statistics only for the namespace and two timestamps, and it never records the condition of an erasure.
@@ -46,7 +47,10 @@ _TABLE_PROPERTIES: Final = {
 }
 _WRITER: Final = WriterProperties(compression="ZSTD", max_row_group_size=ROW_GROUP_ROWS)
 _POSITION: Final = struct.Struct(">3q")
-"""The encoding of an archiver's position as three transaction versions, each of which is a 64-bit integer."""
+"""The format that splits an archiver's position into three 64-bit integers.
+
+The table stores each integer as the version of a Delta Lake application transaction.
+"""
 _TARGET_FILE_BYTES: Final = 128 << 20
 _REPLACED_FILE_RETENTION_HOURS: Final = 24
 """How long the files that compaction has replaced remain available to running queries."""
@@ -73,7 +77,7 @@ def open_table(location: str) -> DeltaTable:
 
 
 def _translate_location(location: str) -> tuple[str, dict[str, str]]:
-    """Convert a path or an Arrow file system URL to the URL and storage options that ``deltalake`` takes."""
+    """Convert a path or an Arrow file system URL to a URL and storage options for ``deltalake``."""
     url = urlsplit(to_url(location))
     query, options = dict(parse_qsl(url.query)), {}
     if url.scheme == "s3":
@@ -102,7 +106,8 @@ class DeltaDestination(Destination):
             ArchiveError: If the location is invalid.
         """
         super().__init__(location)
-        if "%" in str(self.root):  # The library would decode the path twice.
+        # The deltalake library would percent-decode the path twice.
+        if "%" in str(self.root):
             raise ArchiveError(f"invalid location {self.location}: a Delta Lake path must not contain %")
         self._secret_location = location
         self._table: DeltaTable | None = None
@@ -119,7 +124,7 @@ class DeltaDestination(Destination):
         super().check()
 
     def publish(self, archive: pb.Archive) -> str:
-        """Append the temporary file that `archive` names to the table, and then delete the file.
+        """Append the rows of the temporary file `archive.file` to the table, and then delete the file.
 
         The rows are not appended again if an earlier call has committed them.
 
@@ -135,7 +140,9 @@ class DeltaDestination(Destination):
         return PurePosixPath(archive.file).parent.name
 
     def archived(self, namespace: str, cluster: str, since: date) -> bytes | None:
-        """Return the position up to which the table has a namespace's tasks from `cluster`, or b"" if none.
+        """Return the position that marks how far a namespace of `cluster` has been archived.
+
+        Return b"" if the table has no position for the namespace.
 
         Raises:
             ArchiveError: If the table cannot be loaded.
@@ -165,7 +172,8 @@ class DeltaDestination(Destination):
         with self._translate_errors():
             files = _list_data_files(self._load())
             today = max([datetime.now(UTC).date(), *(file.day for file in files)])
-            # Any two of these files fit into one, so a day that has been compacted is not selected again.
+            # Count only files below half the target size. Compaction leaves at most one of them per day, so a
+            # compacted day is not selected again.
             small = Counter(file.day for file in files if file.size_bytes < _TARGET_FILE_BYTES // 2)
             days = sorted(day for day, count in small.items() if count > 1 and day < today)
             for day in days:
@@ -220,7 +228,7 @@ class DeltaDestination(Destination):
             return count
 
     def _append(self, archive: pb.Archive, table: DeltaTable) -> None:
-        """Commit the rows and the position of the file that `archive` names, unless `table` has them."""
+        """Commit the rows and position of the temporary file `archive.file`, unless already committed."""
         position = archive.after.ljust(_POSITION.size, b"\0")
         if position <= _read_position(table, archive.namespace, archive.cluster_id):
             return
@@ -253,8 +261,8 @@ class DeltaDestination(Destination):
             for entry, day in self._list_files(self.root, date.min)
             if day and ".parquet" in entry.base_name
         ]
-        # Another process may be about to commit one of these files. A change of the table's properties
-        # conflicts with every write in progress, so that process has to write its files again.
+        # Another process may be about to commit one of these files. Changing a table property makes every
+        # write in progress fail with a conflict, so the other process writes new files instead.
         change = {"z4.lastErasure": uuid.uuid4().hex}
         self._commit(lambda table: table.alter.set_table_properties(change, raise_if_not_exists=False))
         used = {PurePosixPath(file.path).name for file in _list_data_files(self._load())}
@@ -279,7 +287,7 @@ class DeltaDestination(Destination):
             version, known = table.version(), set(_list_data_files(table))
             with suppress(CommitFailedError):
                 result = change(table)
-                # The library does not sync local files.
+                # The deltalake library does not sync local files to disk.
                 for file in set(_list_data_files(table)) - known:
                     self._sync_file(self.root / file.path)
                 for number in range(version, table.version() + 1):
@@ -340,15 +348,18 @@ def _list_data_files(table: DeltaTable) -> list[_DataFile]:
 def _scan(
     table: DeltaTable, day: date, namespaces: Sequence[str], columns: list[str]
 ) -> pa.RecordBatchReader:
-    """Stream `columns` of the rows for `day` in `namespaces`, or in all namespaces if that is empty."""
+    """Stream `columns` of the tasks in `namespaces` that finished on `day`.
+
+    If `namespaces` is empty, all namespaces are included.
+    """
     names = ", ".join("'{}'".format(name.replace("'", "''")) for name in namespaces)
     rows = table.scan(columns, f"day = '{day}'" + (f" AND namespace IN ({names})" if names else ""))
-    # The library returns string views, which Arrow cannot compare with ordinary strings.
+    # The deltalake library returns string views, which Arrow cannot compare with ordinary strings.
     return pa.RecordBatchReader.from_stream(rows).cast(pa.schema(map(_TABLE_SCHEMA.field, columns)))
 
 
 def _name_transactions(namespace: str, cluster: str) -> list[str]:
-    """Return the IDs of the three transactions that store the position of a cluster's namespace."""
+    """Return the three Delta Lake transaction IDs under which a namespace's archive position is stored."""
     # Both strings come from users, and quoting them keeps different pairs from producing the same ID.
     return [f"z4:{cluster!a}:{namespace!a}:{index}" for index in range(3)]
 
@@ -376,7 +387,7 @@ def _check_condition(database: duckdb.DuckDBPyConnection, condition: str) -> Non
 
 
 def _delete_rows(table: DeltaTable, day: date, keys: pa.Table) -> None:
-    """Rewrite the files of `day` without the rows that equal a row of `keys` in all of its columns."""
+    """Rewrite the files of `day`, omitting each row that matches a row of `keys` on all key columns."""
     # DeltaTable.delete() has no JSON functions, and it would write the condition to the log.
     matches = " AND ".join([f"t.day = '{day}'", *(f"t.{name} = s.{name}" for name in keys.column_names)])
     merge = table.merge(keys, matches, source_alias="s", target_alias="t", writer_properties=_WRITER)

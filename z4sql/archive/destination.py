@@ -46,7 +46,7 @@ class Destination:
         SCHEMA.get_field_index("namespace")
     )
     _parts_folder = ""
-    """The folder below `root` to which the paths of temporary files are relative."""
+    """The base folder for the paths of temporary files, relative to `root`."""
 
     def __init__(self, location: str) -> None:
         """Open a path, or a URL such as ``s3://bucket/prefix``.
@@ -91,7 +91,7 @@ class Destination:
         return self.files.open_output_stream(str(full_path))
 
     def sync(self, path: str) -> None:
-        """Make the closed file `path`, which `write` created, durable."""
+        """Make a file that `write` created durable. The file must already be closed."""
         self._sync_file(self._resolve(path))
 
     def _sync_file(self, full_path: PurePosixPath) -> None:
@@ -108,7 +108,7 @@ class Destination:
                 break
 
     def publish(self, archive: pb.Archive) -> str:
-        """Give the temporary file that `archive` names its final name, so that query engines see it.
+        """Rename the temporary file `archive.file` to its final name, so that query engines can see it.
 
         Do nothing if the file has already been renamed.
 
@@ -136,8 +136,8 @@ class Destination:
     def compact(self) -> list[date]:
         """Merge the small files of each past day, and return the days whose files were merged.
 
-        Plain Parquet files are never merged. Without an atomic commit, a concurrent query would see their
-        rows twice or not at all.
+        This implementation does nothing, and only Delta Lake archives override it. Plain Parquet files cannot
+        be replaced atomically, so a concurrent query would see their rows twice or not at all.
         """
         return []
 
@@ -168,7 +168,7 @@ class Destination:
         return full_path
 
     def archived(self, namespace: str, cluster: str, since: date) -> bytes | None:
-        """Read from the metadata of a namespace's files how far the tasks of `cluster` have been archived.
+        """Return how far a namespace of `cluster` has been archived, according to the files' metadata.
 
         Files for days before `since` are ignored.
 

@@ -62,7 +62,10 @@ def to_record_batch(tasks: Sequence[Task], schema: pa.Schema = SCHEMA) -> pa.Rec
 
 
 def _format_metadata(metadata: Mapping[str, str]) -> str:
-    """Return metadata as the JSON text that the table `tasks` has, with keys sorted by length and bytes."""
+    """Format metadata as JSON exactly as the SQL table `tasks` does.
+
+    Keys are sorted by length and then by their bytes.
+    """
     keys = sorted(metadata, key=lambda key: (len(key.encode()), key))
     return json.dumps({key: metadata[key] for key in keys}, ensure_ascii=False)
 

@@ -18,9 +18,12 @@ from z4sql.archive.paths import DAY_PREFIX, format_folder_name
 from z4sql.urls import Redactor
 
 _BUFFER_BYTES: Final = 1 << 20
-"""The size of each read from a file. Without a buffer, Arrow loads all of a row group's column at once."""
+"""The size of each read from a file, in bytes.
+
+Without a buffer, Arrow loads an entire column of a row group into memory.
+"""
 _LOG_PRECISION_US: Final = 1_000
-"""The precision of the timestamps in a Delta log, which truncates them to milliseconds."""
+"""The precision, in microseconds, of the timestamps in a Delta log, which are truncated to milliseconds."""
 
 
 class ArchiveFile(NamedTuple):
@@ -86,7 +89,7 @@ class ArchiveReader:
                     yield ArchiveFile(archive.files, entry.path, namespace)
 
     def _list_delta_files(self, archive: Destination) -> Iterator[ArchiveFile]:
-        """Yield the files of a Delta table's latest version. The folders also hold obsolete files."""
+        """Yield the files of a Delta table's latest version, omitting obsolete files in its folders."""
         from z4sql.archive.delta import open_table  # The deltalake library is optional.
 
         table = open_table(self._location)

@@ -80,7 +80,8 @@ class ClockSynchronizer:
         if not self._leadership.is_caught_up:
             return
         self._compare_at_us = 0
-        # On a slow network, a follower's time trails noticeably. A later correction would shorten new leases.
+        # On a slow network, a former follower's cluster time lags noticeably, so clocks must be compared
+        # first. Correcting the time later would shorten the leases granted in the meantime.
         if not time.is_uncertain and not self._host.config.latency_allowance_s:
             self._begin()
         elif len(self._voters()) == 1 and not agree([time.own()], 0, machine.clock.offset_us).offset_us:
@@ -175,7 +176,8 @@ class ClockSynchronizer:
         else:
             time.advance_to(time.monotonic_us() + agreed.monotonic_us)
         wall_clock_us = agreed.monotonic_us + offset_us + agreed.offset_us
-        # Cluster time can trail by the network delay. That is not a skew of this peer's own clock.
+        # Cluster time can lag by the network delay. Allow for that delay, so that it is not reported as skew
+        # of this peer's clock.
         delay_us = min((reply.uncertainty_us for reply in responses.values()), default=0)
         clocks[self._host.config.name] = own._replace(uncertainty_us=delay_us)
         skewed_clocks = {name: reply.differs_us(wall_clock_us) for name, reply in clocks.items()}

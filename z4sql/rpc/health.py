@@ -27,7 +27,8 @@ The value is below the 1-second timeout of a Kubernetes probe.
 _BARRIER_TIMEOUT_S: Final = 5.0
 """How long one attempt to catch up with the leader may take, in seconds.
 
-On a slow network, an attempt outlasts the readiness check that started it, and a later check sees its result.
+On a slow network, an attempt can take longer than the readiness check that started it. The attempt then
+continues, and a later check uses its result.
 """
 _POLL_S: Final = 1.0
 

@@ -205,13 +205,15 @@ def _parse_interval(text: object) -> timedelta:
 
 
 def _parse_heartbeat_interval(text: object) -> timedelta:
-    # A peer is reported as unreachable after 3 s without contact, which must span several heartbeats.
+    # A peer is reported as unreachable after 3 s without contact. The upper limit ensures that several
+    # heartbeats are sent in that time.
     return _parse_duration_between(text, "10ms", "1s")
 
 
 def _parse_election_timeout(text: object) -> timedelta:
-    # A deposed leader can confirm contact with its consumers for one more election timeout. They must stop
-    # relying on that contact before the new leader releases their tasks (see `z4sql.delivery.sessions`).
+    # A deposed leader can keep confirming contact with its consumers for one election timeout. The upper
+    # limit ensures that the consumers give up their tasks before the new leader releases those tasks (see
+    # `z4sql.delivery.sessions`).
     return _parse_duration_between(text, "100ms", "5s")
 
 

@@ -319,7 +319,7 @@ class ConsumeStream:
         self._respond(message)
 
     def _reject(self, token: int, error: CallError) -> None:
-        # The status FAILED_PRECONDITION would tell the consumer that its lease has ended.
+        # Do not use FAILED_PRECONDITION, which the consumer would interpret as a lost lease.
         message = pb.Settlement(lease_token=token, status=StatusCode.INVALID_ARGUMENT.value[0])
         message.message, message.reason, message.field = error.message, error.reason, error.field
         self._pending += 1

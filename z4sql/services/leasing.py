@@ -70,7 +70,8 @@ class Leasing:
         start = pb.ConsumeStart(
             namespaces=request.namespaces, consumer=request.consumer, lease_ms=request.lease_ms
         )
-        # The session would release a lease that is about to be settled, unless it counts as held.
+        # Count the leases that this request acks or nacks as held. Otherwise, the session would release them
+        # before they are settled.
         settling = [ack.lease_token for ack in request.acks] + [nack.lease_token for nack in request.nacks]
         claim = SessionClaim(
             request.session,
@@ -87,7 +88,8 @@ class Leasing:
         try:
             consumer.add_credit(count)
             if settling:
-                # The settlements start in the same loop iteration as the leases, so they share a log entry.
+                # Submit the acks and nacks in the same event loop iteration as the new leases, so that they
+                # share one Raft log entry.
                 message = pb.ConsumeRequest(start=start, acks=request.acks, nacks=request.nacks)
                 settled = pb.LeaseResponse(settled=await self._apply(message, context)).SerializeToString()
             # A worker without a free slot can still wait for revocations.
@@ -161,7 +163,7 @@ class Leasing:
         return pb.SettleResponse(settled=await self._apply(message, context)).SerializeToString()
 
     async def _apply(self, message: pb.ConsumeRequest, context: Context) -> list[pb.Settlement]:
-        """Run `message` on the leader as the only message of a Consume stream, and return its settlements.
+        """Process `message` on the leader as a one-message Consume stream, and return the outcomes.
 
         Raises:
             CallError: If the message is invalid, or its outcome is unknown.

@@ -39,7 +39,7 @@ class ResourceLimits:
     select_limit: int | None = None
     """Maximum rows returned by a query that has no LIMIT clause. None means no limit, and 0 means no rows."""
     preview_rows: int = 0
-    """The largest LIMIT, including any OFFSET, with which a query may read tasks without a filter."""
+    """The largest value of LIMIT plus OFFSET that is allowed in a query that reads tasks without a filter."""
 
 
 class ReplicaPosition(Protocol):

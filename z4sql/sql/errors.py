@@ -71,7 +71,7 @@ class Unsupported(SqlError):
 
 
 def unsupported(feature: str, by: str = "z4") -> Unsupported:
-    """Create error 1235, which reports that the product ``by`` does not support the feature ``feature``."""
+    """Create error 1235, which reports that ``feature`` is not supported by the product named in ``by``."""
     return Unsupported(f"This version of {by} doesn't yet support '{feature}'")
 
 

@@ -124,7 +124,8 @@ async def _serve(options: ProcessOptions) -> int:
     engine = Engine(options.memory_limit_mb)
     archive = None
     if options.archive_location:
-        # Arrow's Parquet and object store libraries would add to the memory of every other peer.
+        # Import lazily, so that peers without an archive do not spend memory on Arrow's Parquet and object
+        # store libraries.
         from z4sql.archive.reader import ArchiveReader
 
         archive = ArchiveReader(options.archive_location)

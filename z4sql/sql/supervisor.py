@@ -26,7 +26,8 @@ permanently. See ``opt.retain`` in jemalloc(3).
 ARCHIVE_VARIABLE: Final = "Z4_ARCHIVE_LOCATION"
 """The environment variable that passes the archive's location to the SQL process.
 
-The location may contain credentials, which other users of the machine could read on a command line.
+The location may contain credentials, so it is not passed on the command line, where other users of the
+machine could read it.
 """
 
 _log = structlog.get_logger()

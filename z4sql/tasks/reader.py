@@ -266,7 +266,8 @@ class TaskReader:
                 )
             task_id = format_id(*decode_suffix(original_key[-SUFFIX_BYTES:]))
             found.append(FinishedTask(position, task_id, current_key, data, payload))
-            # Each metadata entry has at least one colon, so the entries are counted without being parsed.
+            # Each metadata entry has at least one colon, so counting colons bounds the number of entries
+            # without parsing them.
             size += len(data) + len(payload) + _ELEMENT_BYTES * record.metadata.count(b":")
         return found, None if len(found) == limit else max(after, end)
 

@@ -188,7 +188,8 @@ class HandlerRunner {
         if (signal.aborted) return;
       }
       try {
-        // The first call has a deadline, which a long poll on an empty namespace would outlast.
+        // Request no tasks in the first call. That call has a deadline, and a long poll on an empty namespace
+        // would exceed it.
         const maxTasks = this.hasConnected ? this.concurrency - this.running : 0;
         for (const delivery of await this.lease(maxTasks, signal)) this.start(delivery);
       } catch (error) {

@@ -1,6 +1,6 @@
 """Tests that the search index never changes a query's result, and that it lets queries skip most tasks.
 
-The reference for a condition is ``(condition) IS TRUE``, from which the planner derives no search terms.
+The expected rows for a condition come from ``(condition) IS TRUE``, a form that does not use the index.
 """
 
 from __future__ import annotations
@@ -109,7 +109,10 @@ def build_index(machine: TaskMachine, engine: Engine) -> None:
 def tricky(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, engine: Engine
 ) -> Iterator[TaskMachine]:
-    """An indexed store in which each of `VALUES` is in separate blocks, so that no other value hides it."""
+    """Provide an indexed store in which no two of `VALUES` share an index block.
+
+    Otherwise, a block that matches one value could conceal a failed lookup of another.
+    """
     machine, _ = start_process(tmp_path_factory.mktemp("tricky"), getattr(request, "param", NO_COLUMNS))
     tasks = []
     for value in VALUES:
@@ -275,7 +278,7 @@ def to_rows(batches: Iterator[pa.RecordBatch]) -> list[dict[str, str]]:
 def test_search_misses_no_task_after_writes_restarts_and_crashes(
     tmp_path: Path, engine: Engine, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    """Random commands change a store with tiny index segments, also while segments are being built."""
+    """Searches stay complete while random commands change the store, even during an index build."""
     sizes = {"_BLOCK_ROWS": 2, "_MAX_SEGMENT_ROWS": 12, "_MAX_WRITES": 8, "_TOLERATED_WRITES": 10}
     for name, size in {**sizes, "_MIN_REBUILD_WRITES": 2, "_MIN_SEARCHED_BLOCKS": 0}.items():
         monkeypatch.setattr(search_index, name, size)
@@ -327,7 +330,7 @@ def test_search_misses_no_task_after_writes_restarts_and_crashes(
 def test_index_is_reused_after_a_restart_and_after_idling(
     tmp_path: Path, engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only new tasks are read in addition to the matching block, unless the engine's digests may differ."""
+    """A saved index is reused, except for changed key ranges or if the engine's version has changed."""
     machine, cache = start_process(tmp_path, NO_COLUMNS)
     for name in "ab":
         add_tasks(machine, [NewTask(name, {"user": f"u{n}"}, b"", FIRST_US + n) for n in range(1_600)])

@@ -246,14 +246,14 @@ class _Reader:
         return ClusterPlan(data, plans)
 
     def _peers(self, node: yaml.Node) -> dict[str, tuple[yaml.Node, dict[str, str]]]:
-        """Return the key node and the settings of each entry in ``peers``, by peer name."""
+        """Return the YAML key node and the settings of each entry in ``peers``, keyed by peer name."""
         peers = {name: (key, self._settings(own, name)) for name, (key, own) in self._fields(node, "peers")}
         if not peers:
             raise self._error(node, "`peers` is empty; define at least one peer")
         return peers
 
     def _controllers(self, cluster: yaml.Node) -> dict[str, tuple[yaml.Node, dict[str, str]]]:
-        """Return the node and the settings of each controller in ``artifact.cluster``, by peer name.
+        """Return the YAML node and the settings of each controller in ``artifact.cluster``, by peer name.
 
         Controllers have no names, so the peers are named ``peer1``, ``peer2`` and so on.
         """

@@ -123,7 +123,8 @@ class Programs:
         try:
             await delivery.ack(result)
         except Z4Error as problem:
-            # The limit is lower during an upgrade. The task runs again when its lease expires.
+            # The server's limit on the result size is lower during an upgrade, so the ack can still be
+            # rejected. The task then runs again when its lease expires.
             await self._report(delivery.task, f"cannot acknowledge the task: {problem}")
 
     async def _report(self, task: Task, error: str) -> None:

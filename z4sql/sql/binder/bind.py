@@ -143,7 +143,7 @@ class TableReference(_Shared):
     optional: bool = False
     """Whether the table is on the nullable side of an outer join."""
     engine_alias: str = ""
-    """The alias in the generated SQL. No other table in the statement has it, so no subquery can hide it."""
+    """The table's alias in the generated SQL. It is unique in the statement, so no subquery can shadow it."""
 
     def __post_init__(self) -> None:
         self.engine_alias = self.alias

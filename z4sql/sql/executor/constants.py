@@ -46,7 +46,7 @@ class NamespacesNeeded(Exception):
 
 @dataclass(slots=True, frozen=True)
 class _SingleTableCatalog:
-    """A catalog that contains only the table against whose rows the planner tests a condition."""
+    """A catalog with a single table, used to evaluate a condition on that table's rows during planning."""
 
     definition: TableDefinition
 

@@ -369,7 +369,7 @@ class QueryService:
         limits: QueryLimits,
         namespaces: pa.Table | None = None,
     ) -> CompiledQuery:
-        """Take a query slot, and bind and plan a query in a thread with the help of the engine.
+        """Acquire a query slot, and then bind and plan a query in a thread, where the engine may be used.
 
         Raises:
             NamespacesNeeded: If the plan depends on which namespaces exist and ``namespaces`` is None.

@@ -192,8 +192,8 @@ def _lower_set_operation(lowering: Lowering, query: exp.Expression) -> LoweredQu
 def _comparison_keys(names: Sequence[str], types: Sequence[SqlType]) -> list[Node]:
     """Return the expressions by which MySQL compares rows that have these column names and types.
 
-    Return an empty list if the columns can be compared directly, which is not true of case-insensitive
-    strings, for example.
+    Some columns, such as case-insensitive strings, must be converted before they are compared. Return an
+    empty list if no column needs a conversion.
     """
     cells = [Typed(Column("", name), type_) for name, type_ in zip(names, types, strict=True)]
     keys = [group_key(cell) for cell in cells]
@@ -201,7 +201,7 @@ def _comparison_keys(names: Sequence[str], types: Sequence[SqlType]) -> list[Nod
 
 
 def _match_rows(sides: Sequence[Node], keys: Sequence[Node], *, is_except: bool, distinct: bool) -> Node:
-    """Build INTERSECT or EXCEPT of two queries whose rows are equal if their ``keys`` are equal.
+    """Build an INTERSECT or EXCEPT of two queries, comparing their rows by the expressions ``keys``.
 
     Unless ``distinct`` is true, each row of the second query matches at most one row of the first.
     """

@@ -507,7 +507,7 @@ def unscaled(value: Typed, scale: int) -> Node:
     if not scale:
         return sql("{}::hugeint", value)
     if scale > _WORD_DIGITS:
-        # The product below would need twice ``scale`` digits, and a decimal has only 38.
+        # The multiplication below would need ``2 * scale`` digits, but a decimal has at most 38.
         return sql("replace({}::decimal(38,{})::varchar, '.', '')::hugeint", value, scale)
     return sql("({}::decimal(38,{}) * {}::decimal({},0))::hugeint", value, scale, 10**scale, scale + 1)
 

@@ -770,7 +770,7 @@ class Values:
         )
 
     def _list_namespaces(self, table: TableReference) -> frozenset[str] | None:
-        """Return the names that ``table``, a reference to the `namespaces` table, can contribute to a query.
+        """Return the namespace names that a query may read through a reference to the `namespaces` table.
 
         Only conditions that depend on no other table are applied, so the result may include too many names.
         """

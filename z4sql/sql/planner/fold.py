@@ -438,8 +438,9 @@ class ConstantFolder:
         ``condition`` is an expression over the columns of the `namespaces` table. Return None if it cannot be
         evaluated. Results are cached.
 
-        The result always includes one name that is too long to exist and is therefore never scanned. As a
-        result, the planner accepts or rejects a query regardless of whether any namespace matches.
+        The result always includes a placeholder name, which is too long for a real namespace and is never
+        scanned. The result is therefore never empty, so whether the planner accepts a query does not depend
+        on which namespaces exist.
         """
         if self._engine is not None and condition not in self._namespaces:
             names = self._engine.find_namespaces(condition, self._context)

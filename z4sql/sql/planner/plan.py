@@ -100,7 +100,7 @@ class TablePlan:
     finished_us: tuple[int, int] = ANY_TIME
     """For archived tasks, a half-open range that contains the ``finished_at`` of every matching row."""
     search: tuple[SearchClause, ...] = ()
-    """The clauses to look up in the search index. Every row that satisfies the conditions matches them."""
+    """The clauses to look up in the search index. A row that the query selects matches all of them."""
 
     @property
     def has_both_ends(self) -> bool:
@@ -249,9 +249,10 @@ class Planner:
 
     @cached_property
     def _preview_rows(self) -> int | None:
-        """The LIMIT plus OFFSET of a query that only lists the first rows of one table, otherwise None.
+        """The row count (LIMIT plus OFFSET) if the query is a table preview, or None if it is not.
 
-        SQL tools send such a query, without any condition or order, to preview a table.
+        A preview lists the first rows of one table, without filtering or sorting them. SQL tools send such
+        queries to show a sample of a table.
         """
         block, *others = self._bound.blocks
         if others or len(block.tables) != 1 or block.select is not self._bound.query:
@@ -317,7 +318,7 @@ class Planner:
         column = table.column("finished_at")
         if column is None or table.definition is not ARCHIVED_TASKS:
             return ANY_TIME
-        # The analysis of deliver_at applies to any timestamp column that is never NULL.
+        # Reuse the analysis of deliver_at, which works for any timestamp column that is never NULL.
         _, found = self._analyze(table, table_conditions, {column: DELIVER_AT})
         intervals = resolve_pending(reduce(and_, found, TRUE), self._folder).region.others
         return (intervals[0][0], intervals[-1][1]) if intervals else (MIN_TIMESTAMP_US, MIN_TIMESTAMP_US)
@@ -640,7 +641,7 @@ class _SingleTableQuery:
 
     @property
     def preview_rows(self) -> int | None:
-        """LIMIT plus OFFSET if the query lists rows without filtering or sorting them, otherwise None."""
+        """The row count (LIMIT plus OFFSET) if the query lists rows without filtering or sorting, or None."""
         if self._limit is None or not self.streams or self.is_ordered or self._arguments.get("where"):
             return None
         return self._limit + (self._offset or 0)

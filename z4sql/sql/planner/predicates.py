@@ -381,7 +381,11 @@ class Predicates:
         return self._can_hold("=", node, self._values.times(query, at=at))
 
     def _like(self, node: exp.Expression) -> Bounds:
-        """Return the bounds for LIKE: the matching namespaces, or the times with the pattern's prefix."""
+        """Return the bounds that a LIKE condition implies.
+
+        A pattern on the namespace selects the matching namespaces. A pattern on a time selects the times that
+        start with the pattern's literal prefix.
+        """
         pattern = self._folder.fold(node.expression)
         if node.args.get("escape") or not isinstance(pattern, Text):
             return self._match_namespaces(node)
@@ -394,7 +398,10 @@ class Predicates:
         return self._match_namespaces(node) if found is UNKNOWN else found
 
     def _matches(self, node: exp.Expression) -> Bounds:
-        """Return the bounds for REGEXP_LIKE: the matching namespaces, or the times with the pattern's prefix.
+        """Return the bounds that a REGEXP_LIKE condition implies.
+
+        A pattern on the namespace selects the matching namespaces. A pattern on a time selects the times that
+        start with the pattern's literal prefix.
 
         A prefix is used only if the pattern has no alternatives and the call has no flags.
         """
@@ -615,13 +622,13 @@ def _choices(node: exp.Expression) -> list[Choice]:
 
 
 def _is_never_null(node: exp.Expression) -> bool:
-    """Return whether ``node`` is a NOT NULL column that no outer join or summary row can set to NULL."""
+    """Return whether ``node`` is a NOT NULL column that no outer join or ROLLUP can set to NULL."""
     column = get_column(node)
     if column is None or column.table.optional:
         return False
     table = column.table
     if node.parent_select is not table.block.select and not table.block.is_transparent:
-        # The column belongs to an enclosing query, which may evaluate this subquery for a summary row.
+        # The column belongs to an enclosing query, which may evaluate this subquery for a ROLLUP row.
         return False
     if table.definition is not None:
         definition = table.definition.column(column.name)

@@ -92,7 +92,8 @@ class ScanRequest:
             more.
         finished_us: The half-open range of ``finished_at`` outside of which the caller needs no rows. Only a
             scan of the archive uses it, to skip the files of other days.
-        search: The clauses that a wanted row matches. The scan may omit any row that fails one of them.
+        search: The clauses to look up in the search index. The scan may omit any row that does not match all
+            of them.
     """
 
     ranges: tuple[TimeRange, ...]

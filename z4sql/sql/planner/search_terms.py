@@ -1,8 +1,9 @@
 """Derives search terms from a query's conditions, so that a scan can use the search index.
 
-The terms of a condition are necessary but not sufficient: every task that satisfies the condition has them.
-A condition yields no terms if a task could satisfy it in another way. For example, ``metadata->>'$.n' = 7``
-yields none, because the strings '7.0' and '7 days' both equal 7 in a numeric comparison.
+A search term is a string to look up in the index. Every task that satisfies a condition contains the
+condition's terms, but a task that contains them may still fail the condition. No terms are derived if a task
+could satisfy the condition without containing them. For example, ``metadata->>'$.n' = 7`` yields none,
+because the strings '7.0' and '7 days' both equal 7 in a numeric comparison.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ from z4sql.sql.values.json_paths import path_legs
 MAX_SEARCH_CLAUSES: Final = 8
 _MAX_TERMS: Final = 1_000
 _ESCAPED: Final = r'"\\\x00-\x1f\ud800-\udfff'
-"""The characters that JSON escapes. The index splits stored text at them, so no term may contain them."""
+"""The characters that JSON escapes.
+
+The search index splits stored text at these characters, so a search term must not contain them.
+"""
 _TERM: Final = re.compile(rf"[^{_ESCAPED}]*")
 _QUOTED_PATTERN: Final = re.compile(rf'%"((?:[^%_{_ESCAPED}]|\\[%_])*)(?:"|\\\\)')
 """Matches the start of a LIKE pattern that searches JSON text for a whole string, such as ``%"ana"%``."""
@@ -54,7 +58,7 @@ def find_search_clauses(condition: exp.Expression, table: TableReference) -> lis
 
 
 class _TermFinder:
-    """Recognizes the single predicates on one table reference that the search index supports."""
+    """Derives search clauses from individual predicates, such as = and LIKE, on one table reference."""
 
     def __init__(self, table: TableReference) -> None:
         self._table = table
@@ -85,7 +89,8 @@ class _TermFinder:
         elif function_name(text) == "JSON_UNQUOTE" and len(text.expressions) == 1:
             is_indexed = self._is_member(_extract_arguments(text.expressions[0]))
         else:
-            # COLLATE would turn a JSON value into text with quotes, so it is not stripped in that case.
+            # Do not ignore COLLATE on a JSON value, because it converts the value to text that includes the
+            # quotes.
             is_indexed = self._is_member(_extract_arguments(operand))
             is_indexed = is_indexed or self._column_name(text) in INDEXED_COLUMNS
         return _any_of([_string(value) for value in values]) if is_indexed else []
@@ -123,16 +128,19 @@ class _TermFinder:
 
 
 def _any_of(values: Sequence[str | None]) -> list[SearchClause]:
-    """Return one clause that matches any of ``values``, or no clause if a value is unknown (None)."""
+    """Return a list with one search clause that matches any of ``values``.
+
+    Return an empty list if any value is None, which stands for a value that is not known during planning.
+    """
     found = [None if value is None else _TERM.match(value) for value in values]
     terms = SearchClause(SearchTerm(match[0]) for match in found if match is not None)
     return [terms] if terms and None not in found else []
 
 
 def _json_strings(node: exp.Expression) -> list[str | None]:
-    """Return the strings that a document must have in order to contain the JSON candidate ``node``.
+    """Return the strings that a JSON document must include if it contains the JSON value ``node``.
 
-    An item is None for a value that is not a string literal.
+    The list has None in place of each value that is not a string literal.
     """
     node = strip_parentheses(node)
     if function_name(node) == "JSON_QUOTE":

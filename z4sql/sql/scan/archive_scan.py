@@ -39,15 +39,15 @@ if TYPE_CHECKING:
 _TYPES: Final = {column.name: arrow_type(column.type) for column in ARCHIVED_TASKS.columns}
 _BATCH_ROWS: Final = 8_192
 _LONG_BATCH_ROWS: Final = 128
-"""The number of rows to read at a time if they include payloads or results, which can each have 1 MiB."""
+"""The number of rows to read at a time if they include payloads or results, which can be 1 MiB each."""
 _MAX_SEPARATE_SEARCHES: Final = 4
-"""The number of substrings above which one regular expression is faster than a search for each."""
+"""The maximum number of substrings to search for one by one. For more, a regular expression is faster."""
 _NOT_ASCII: Final = re.compile(r"[^ -~]")
 _STORED_COLUMNS: Final = {
     "namespace": ("namespace", "namespace_name"),
     "lateness_ms": ("deliver_at", "last_attempt_at"),
 }
-"""The file columns from which an SQL column is derived, if it is not stored under its own name."""
+"""The Parquet columns from which each SQL column is derived, for SQL columns that are not stored directly."""
 
 _log = structlog.get_logger()
 
@@ -83,7 +83,8 @@ class ArchiveSource:
         except (SqlError, MemoryError):
             raise
         except Exception as error:
-            # The cause can reveal the archive's location and other namespaces, so only the log includes it.
+            # The underlying error can reveal the archive's location and the names of other namespaces, so it
+            # is logged but not returned to the client.
             _log.error(
                 "archive_read_failed", last_file=path, reason=self._archive.redactor.redact(str(error))
             )
@@ -107,7 +108,7 @@ class _RowGroup:
     """One row group of an archive file. Its methods take the column names of ``archived_tasks``."""
 
     def __init__(self, parquet: ParquetFile, index: int, namespace: str, limits: QueryLimits) -> None:
-        """Wrap row group ``index``. ``namespace`` applies if the file does not store the tasks' namespace."""
+        """Wrap the row group at ``index``. ``namespace`` is used if the file has no namespace column."""
         self._parquet = parquet
         self._index = index
         self._namespace = namespace
@@ -131,7 +132,7 @@ class _RowGroup:
         return (statistics.min_raw, statistics.max_raw) if is_usable else None
 
     def read(self, rows: NDArray[np.int64], columns: Sequence[str]) -> Iterator[pa.RecordBatch]:
-        """Yield batches of the stored data from which `column` derives ``columns``.
+        """Yield batches of the Parquet data needed for ``columns``. Pass each batch to `column`.
 
         Args:
             rows: The indexes of the rows to return, in ascending order.
@@ -139,7 +140,7 @@ class _RowGroup:
         """
         needed = {stored for name in columns for stored in _STORED_COLUMNS.get(name, (name,))}
         batch_rows = _LONG_BATCH_ROWS if needed & {"payload", "result"} else _BATCH_ROWS
-        # A batch needs at least one column to have a length.
+        # Read at least one column, because a batch without columns has no row count.
         stored = sorted(needed & self._positions.keys()) or ["deliver_at"]
         schema = pa.schema([(name, _TYPES.get(name, pa.string())) for name in stored])
         batches = self._parquet.iter_batches(batch_rows, [self._index], stored, use_threads=False)
@@ -152,7 +153,7 @@ class _RowGroup:
             rows = rows[count:] - len(batch)
 
     def column(self, batch: pa.RecordBatch, name: str) -> pa.Array:
-        """Return a column of ``archived_tasks`` for a batch from `read`, with the values that `tasks` had."""
+        """Convert a batch from `read` to the SQL column ``name``, formatted as in the table `tasks`."""
         if name == "namespace":
             stored = next((batch[key] for key in _STORED_COLUMNS[name] if key in self._positions), None)
             return pa.repeat(self._namespace, len(batch)) if stored is None else stored
@@ -184,7 +185,7 @@ class _Selection:
             edges[time_range.namespace] += time_range.from_us, time_range.to_us
         self.namespaces = sorted(edges)
         self._namespaces_by_edges: dict[tuple[int, ...], list[str]] = defaultdict(list)
-        """The namespaces that share each set of time ranges, given as alternating starts and ends."""
+        """The requested namespaces, grouped by their time ranges. A key is ``(start, end, start, ...)``."""
         for namespace, times in edges.items():
             self._namespaces_by_edges[tuple(times)].append(namespace)
         self._sorted_values = {"namespace": [namespace.encode() for namespace in self.namespaces]}
@@ -222,7 +223,7 @@ class _Selection:
         )
 
     def _tests(self, group: _RowGroup) -> Iterable[tuple[Sequence[str], Callable[[pa.RecordBatch], Any]]]:
-        """Yield the tests that a row must pass, the most selective first, each with the columns it reads."""
+        """Yield each row filter together with the columns that it reads, the most selective first."""
         if self._request.ids is not None:
             yield ["id"], lambda batch: pc.is_in(group.column(batch, "id"), pa.array(self._request.ids))
         for needle in self._request.needles:
@@ -259,9 +260,10 @@ def _plan_search(clause: SearchClause) -> tuple[list[str], list[str]]:
 
 
 def _may_match_search(texts: Sequence[str], batch: pa.RecordBatch) -> NDArray[np.bool_]:
-    """Return for each row whether any column contains one of ``texts``, in either case, or is not ASCII.
+    """Return a mask of the rows that may contain one of ``texts`` in any column, ignoring case.
 
-    Only the engine can compare other characters, because a collation may treat them as ASCII letters.
+    Rows with non-ASCII text are always included and left for the engine to check, because a collation may
+    treat those characters as equal to ASCII letters.
     """
     found = np.zeros(len(batch), np.bool_)
     for values in batch.columns:
@@ -273,8 +275,9 @@ def _may_match_search(texts: Sequence[str], batch: pa.RecordBatch) -> NDArray[np
 
 
 def _contains_any(values: pa.Array, texts: Sequence[str]) -> NDArray[np.bool_]:
-    """Return for each string in ``values`` whether it contains one of ``texts``."""
-    # Most batches have no match, and one search of all their data is several times as fast as one per row.
+    """Return a mask of the strings in ``values`` that contain at least one of ``texts``."""
+    # Most batches have no match, so search the whole batch as one buffer first. That is several times faster
+    # than searching each row.
     data = _concatenate(values)
     if len(texts) <= _MAX_SEPARATE_SEARCHES and not any(text.encode() in data for text in texts):
         return np.zeros(len(values), np.bool_)

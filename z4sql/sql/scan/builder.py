@@ -241,7 +241,7 @@ class SegmentBuilder:
         rows, now_s = cache.save(self.settings.save_after_s, self.settings.max_rows), time.monotonic()
         flushed_s, changes = self._flushed
         has_saved = rows > 0
-        # Saving is followed by a flush, so save the index in intervals unless a backlog remains.
+        # Each save causes a flush, so save the index only periodically, unless unsaved segments remain.
         if now_s >= self._save_index_at_s:
             count = 0
             while count < _MAX_INDEX_SEGMENTS and cache.save_search_segment():

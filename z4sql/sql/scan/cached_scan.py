@@ -96,7 +96,8 @@ def is_selective(request: ScanRequest) -> bool:
 
     This applies to ORDER BY ... LIMIT requests. It also applies to requests with a metadata filter that need
     a large column, such as the payload, or that start with a small batch. Such a scan cannot return
-    individual metadata keys as columns. A search that needs the payload also returns whole records.
+    individual metadata keys as columns. The result is also True for a request that has search terms and needs
+    a column that is never cached, such as the payload.
     """
     if request.search and not _UNCACHED.isdisjoint(request.columns):
         return True
@@ -186,7 +187,7 @@ class ScanState:
         self.clock = clock
         self.is_prefetch = is_prefetch
         self.search: IndexSearch | None = None
-        """The scan's search of the index, or None if the request has no search terms."""
+        """The search index lookup for this scan, or None if the request has no search terms."""
         self.size = max(1, min(request.batch_rows, settings.max_rows))
         """The number of rows to read in the next batch."""
         self.first = TopNSelector(request.first) if request.first is not None and not is_prefetch else None
@@ -423,9 +424,9 @@ _MAX_OUTSIDE_ROWS: Final = 1_024
 _OUTSIDE_SAMPLE_ROWS: Final = 32
 
 _PREFERRED_INDEX_SHARE: Final = 1 / 256
-"""The fraction of a range up to which reading it through the search index beats the column cache."""
+"""The search index is preferred to the column cache if it selects at most this fraction of a range."""
 _MAX_INDEX_SHARE: Final = 1 / 4
-"""The fraction of a range up to which reading it through the search index beats a sequential read."""
+"""The search index is preferred to a sequential read if it selects at most this fraction of a range."""
 _MAX_SPECULATIVE_MEMBERS: Final = 4
 """The maximum number of metadata keys to cache as columns before any query has requested them."""
 _MIN_ROWS_PER_VALUE: Final = 2
@@ -605,7 +606,10 @@ class CachedSource(TaskSource):
         return OpenedRange(entry.namespace, found, self._store.snapshot() if is_selective else None)
 
     def _search(self, scan_state: ScanState, lo: bytes, hi: bytes) -> Candidates | None:
-        """Return the tasks in ``[lo, hi)`` that may match, or None if the search index rules out too few."""
+        """Look up candidate tasks in the key range ``[lo, hi)`` in the search index.
+
+        Return None if the index excludes too few tasks to be worth using.
+        """
         if scan_state.search is None:
             return None
         with self._cache.reading():

@@ -99,7 +99,8 @@ class NearestSource:
 
     def _rows(self, request: ScanRequest) -> Generator[pa.RecordBatch, None, None]:
         found = self._nearest() if self._spaces else []
-        # The number of tasks is known for each state, but the number of tasks that have failed is not.
+        # The task counts are per state and do not show how many tasks have failed. A view of failed tasks is
+        # therefore considered truncated only if it is full.
         if len(found) < sum(self._spaces.values()) and (len(found) == MAX_VIEW_ROWS or not self._view.failed):
             warn_once(_TRUNCATED, _TRUNCATED_MESSAGE.format(len(found), self._view.time))
         yield from self._tasks.to_batches(request, found)

@@ -37,18 +37,21 @@ _BLOCK_ROWS: Final = 16
 _BLOCK_MASK: Final = np.uint32(1_023)
 """The bits of an index entry that hold the block number. The other 22 bits hold the digest of a term."""
 _HAS_ERROR: Final = np.uint32(0)
-"""The digest under which a segment lists the blocks in which a task has an error."""
+"""The reserved digest that marks the blocks containing a task with an error."""
 _MAX_SEGMENT_ROWS: Final = _BLOCK_ROWS * (int(_BLOCK_MASK) + 1)
 _MAX_RECORD_BYTES: Final = 8 << 20
-"""The total size of task records, in bytes, after which a new segment ends early."""
+"""The total size of task records, in bytes, at which a segment is considered full."""
 _MAX_ERROR_CHARACTERS: Final = 64 << 10
 _MAX_INDEX_BYTES: Final = 256 << 20
 _MIN_SEARCHED_BLOCKS: Final = 4
-"""The number of blocks that a key range must exceed before a search is faster than reading the range."""
+"""A key range with at most this many blocks is read directly, which is faster than searching the index."""
 _MAX_WRITES: Final = 2_048
-"""The number of written tasks above which a segment is dropped, which limits the memory for their keys."""
+"""The maximum number of modified tasks that a segment tracks.
+
+A segment that exceeds this number is dropped, which limits the memory used for the tasks' keys.
+"""
 _TOLERATED_WRITES: Final = 1_024
-"""The number of written tasks in the whole index up to which no segment is rebuilt."""
+"""Segments are rebuilt only if the whole index tracks more than this number of modified tasks."""
 _MIN_REBUILD_WRITES: Final = 8
 
 _DIGEST: Final = "(hash(rtrim(term, ' ')) >> 42 << 10)::uinteger"
@@ -139,7 +142,8 @@ class IndexSegment:
         columns = {name: rows.column(name) for name in ("id", "metadata", "last_error", *INDEXED_COLUMNS)}
         table = pa.table({**columns, "block": np.arange(len(keys), dtype=np.uint32) // _BLOCK_ROWS})
         entries = np.sort(engine.evaluate(_ENTRIES, table).to_numpy())
-        entries = entries[np.append(True, entries[1:] != entries[:-1])]  # Ten times as fast as `np.unique`.
+        # This is ten times as fast as `np.unique`.
+        entries = entries[np.append(True, entries[1:] != entries[:-1])]
         errors = engine.evaluate(_ERRORS, table)[0].as_py()
         return cls(bounds, entries, errors if len(errors) <= _MAX_ERROR_CHARACTERS else None, is_full)
 
@@ -150,7 +154,11 @@ class IndexSegment:
         return range(first, last)
 
     def find_matching_blocks(self, digests: NDArray[np.uint32], error_parts: Sequence[str]) -> set[int]:
-        """Return the blocks that may have a term with one of `digests`, or an error with one of the parts."""
+        """Return the numbers of the blocks that may contain a matching task.
+
+        A task matches if it has a term whose digest is in `digests`, or if its error contains one of
+        `error_parts`.
+        """
         if any(self.errors is None or part in self.errors for part in error_parts):
             digests = np.append(digests, _HAS_ERROR)
         starts = self.entries.searchsorted(digests).tolist()
@@ -186,8 +194,8 @@ class SearchIndex:
     def changing(self, task_keys: Collection[bytes]) -> None:
         """Record that tasks are about to be written. `task_keys` holds their keys without the first byte.
 
-        The saved index is updated first. A crash preserves a prefix of the writes to the store, so the saved
-        index never misses a stored task.
+        The saved index is updated before the tasks are written. A crash can lose only the most recent writes
+        to the store, so every task write that survives is also recorded in the saved index.
 
         Raises:
             StorageError: If the saved index cannot be updated. The tasks must not be written in that case.
@@ -227,7 +235,9 @@ class SearchIndex:
         return lo, next((after.hi for after in self.find(hi, hi + b"\0") if not after.is_full), hi)
 
     def finish_build(self, built: IndexSegment | None) -> None:
-        """Add the segment that was built after `start_build`, or pass None if the build failed.
+        """Finish the build that `start_build` began, and add the segment `built` to the index.
+
+        Pass None if the build failed.
 
         Raises:
             StorageError: If the saved index cannot be updated.
@@ -240,10 +250,11 @@ class SearchIndex:
             self.changing(written or ())
 
     def adopt(self, segments: Iterable[IndexSegment], changed: Collection[bytes]) -> None:
-        """Fill this empty index with the `segments` of an earlier copy of the store that are still valid.
+        """Fill this empty index from the `segments` of an earlier copy of the store, omitting outdated ones.
 
         Args:
-            changed: The key prefixes, without the first byte, under which tasks were written since then.
+            changed: The key prefixes, without the first byte, of the tasks that were written since that copy
+                was closed.
         """
         self.segments = [replace(old, written=set(old.written), is_saved=False) for old in segments]
         for prefix in changed:
@@ -318,7 +329,7 @@ class Candidates(NamedTuple):
 
 
 class IndexSearch:
-    """A search of the index for the tasks that may match all of `clauses`, on behalf of one scan."""
+    """One scan's lookup in the search index, which finds the tasks that may match all of `clauses`."""
 
     def __init__(self, clauses: Sequence[SearchClause], engine: ExtractorSource, *, descending: bool) -> None:
         self._clauses = clauses
@@ -327,7 +338,7 @@ class IndexSearch:
 
     @cached_property
     def _lookups(self) -> list[tuple[NDArray[np.uint32], list[str]]]:
-        """The digests of the whole terms and the parts of errors that each clause searches for."""
+        """For each clause, the digests of its exact-match terms and the substrings to find in errors."""
         lookups = []
         for clause in self._clauses:
             texts = pa.array([term.text for term in clause if not term.is_in_error], pa.string())
@@ -361,7 +372,7 @@ class IndexSearch:
         return Candidates(self._read(store.cursor(), clipped), matches / total)
 
     def _sorted_ranges(self, bounds: pa.Array, blocks: list[int], keys: list[bytes]) -> Iterator[_KeyRange]:
-        """Yield the key ranges of a segment's `blocks` and of single `keys`, in scan order."""
+        """Yield a key range for each of a segment's `blocks` and for each of `keys`, in scan order."""
         ranges = [(bounds[block].as_py(), bounds[block + 1].as_py()) for block in blocks]
         ranges += [(key, key + b"\0") for key in keys]
         yield from sorted(ranges, key=itemgetter(int(self._descending)), reverse=self._descending)

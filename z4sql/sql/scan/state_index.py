@@ -92,7 +92,7 @@ class StateIndex:
         """Whether the index is incomplete because older tasks were evicted to limit its size."""
 
     def changing(self, task_keys: Collection[bytes]) -> None:
-        """Invalidate each cached empty time range that contains a task about to be written.
+        """Invalidate each time range that is cached as empty if a task is about to be written in it.
 
         Args:
             task_keys: The keys of the tasks about to be created or modified, without their first byte.

@@ -386,7 +386,7 @@ def _normalize(column: pa.Array, sql_type: SqlType) -> pa.Array:
     if kind is Kind.BOOL:
         return column.cast(pa.int8())
     if kind in _NUMBER_TYPES and pa.types.is_decimal(column.type):
-        # A mix of signed and unsigned integers, as in a UNION, leaves DuckDB as a 128-bit number.
+        # DuckDB returns a mix of signed and unsigned integers, as in a UNION, as 128-bit numbers.
         try:
             return column.cast(pa.from_numpy_dtype(np.dtype(_NUMBER_TYPES[kind])))
         except pa.ArrowInvalid:

@@ -468,7 +468,8 @@ class _ErrorClauses(NamedTuple):
         """
         if not any(self.clauses.get(event) for event in self.problems):
             return value
-        # Each action occurs only once, because a repeated operand may be evaluated even if it is not needed.
+        # Each fallback appears only once in the pattern, because an operand that appears twice may be
+        # evaluated even if its branch is not taken.
         pattern = (
             "(case when {0} is null then null when {1} is not null and {2} is null then {4}"
             " when {1} is null or ({3} is null and {2}::varchar<>'null') then {5} else {3} end)"

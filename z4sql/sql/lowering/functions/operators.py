@@ -77,7 +77,7 @@ from z4sql.sql.values.temporal import naive_text, parse_temporal
 from z4sql.sql.values.types import Collation, Kind, SqlType
 
 _MAX_LITERAL_DIGITS: Final = 38
-"""The precision of DuckDB's decimals."""
+"""The maximum number of digits in a decimal literal, which is the precision of DuckDB's decimals."""
 
 
 def _read_literal(node: exp.Expression) -> Value:

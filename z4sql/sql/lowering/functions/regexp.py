@@ -104,7 +104,10 @@ def _compile(pattern: str, mode: str, name: str) -> regex.Pattern[str]:
 
 
 def _translate_dots(pattern: str) -> str:
-    """Rewrite each ``.`` operator so that it matches no line terminator, such as a carriage return."""
+    """Rewrite each ``.`` in a regular expression so that it does not match any line terminator.
+
+    For example, a carriage return counts as a line terminator.
+    """
     return _ESCAPED_OR_DOT.sub(lambda found: _NOT_LINE_END if found[0] == "." else found[0], pattern)
 
 

@@ -315,7 +315,7 @@ class Settings:
         _parse_heartbeat_interval,
         "100ms",
         "time between the leader's heartbeats, from 10ms to 1s",
-        details="It must be at most a third of `Z4_ELECTION_TIMEOUT`.",
+        details="The interval must be at most a third of `Z4_ELECTION_TIMEOUT`.",
     )
     election_timeout: timedelta = _setting(
         _parse_election_timeout,
@@ -363,16 +363,16 @@ class Settings:
     sql_preview_rows: int = _setting(
         _parse_preview_rows,
         "0",
-        f"largest LIMIT, from 0 to {_MAX_PREVIEW_ROWS}, with which a query may read `tasks` without a filter",
-        details="Many SQL tools preview a table with `SELECT * FROM tasks LIMIT n`, which is rejected by "
-        "default. See [Previewing a table](../how-to/connect-sql-clients.md#previewing-a-table).",
+        f"largest LIMIT that a query on `tasks` may have if it has no filter, from 0 to {_MAX_PREVIEW_ROWS}",
+        details="Many SQL tools preview a table with `SELECT * FROM tasks LIMIT n`. By default, z4 rejects "
+        "this query. See [Previewing a table](../how-to/connect-sql-clients.md#previewing-a-table).",
     )
     archive_location: str | None = _setting(
         _parse_archive_location,
         None,
         "directory or URL of the archive to serve as the SQL table archived_tasks",
-        details="Use the location that you pass to `z4 archive --to`. The peer only reads it. See "
-        "[Search archived tasks](../how-to/search-archived-tasks.md).",
+        details="Use the location that you pass to `z4 archive --to`. The peer never writes to the "
+        "archive. See [Search archived tasks](../how-to/search-archived-tasks.md).",
     )
     debug_logging_enabled: bool = _setting(
         _parse_boolean,

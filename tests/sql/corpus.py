@@ -31,7 +31,7 @@ from unittest.mock import patch
 import pymysql
 from pymysql.converters import encoders
 
-from raftcore.storage.kv import Batch, Store
+from raftcore.storage.kv import Batch, Store, StoreSnapshot
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.executor.executor import QueryService
@@ -235,7 +235,9 @@ def recorded_tasks(directory: Path, rows: Iterable[Row]) -> Iterator[Store]:
     store.write(batch)
     types = record_columns.TYPES
 
-    def find(source: TaskSource, namespace: str, task_id: str) -> list[tuple[bytes, bytes]]:
+    def find(
+        source: TaskSource, snapshot: StoreSnapshot, namespace: str, task_id: str
+    ) -> list[tuple[bytes, bytes]]:
         return found.get((namespace, task_id), [])
 
     with ExitStack() as held:

@@ -427,7 +427,7 @@ class QueryService:
             rows = {name: _system_table(use.table, request) for name, use in lowered.sources.items()}
             running = self._engine.run(lowered.sql, rows)
             return QueryRun(lowered.columns, limits, context, running.batches, running=running)
-        source = TaskSource(view.store, limits)
+        source = TaskSource(view.store, limits, view.segments)
         if planned.sorted_by_id and _has_rescheduled_tasks(source, planned):
             planned = without_scan_order(planned)
         query = request.compiled.runnable(planned, context)
@@ -464,7 +464,7 @@ class QueryService:
         held: ExitStack,
     ) -> QueryRun:
         context, limits = request.context, request.limits
-        source = TaskSource(view.store, limits)
+        source = TaskSource(view.store, limits, view.segments)
         scans, cached = query.build_scans(planned), self._cached(view, limits)
         failures: list[SqlError] = []
         relations: dict[str, object] = {}

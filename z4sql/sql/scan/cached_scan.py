@@ -167,7 +167,7 @@ class OpenedRange:
 
     namespace: str
     pieces: list[Piece]
-    view: StoreSnapshot | None
+    view: StoreSnapshot
 
 
 class ScanState:
@@ -446,7 +446,7 @@ class CachedSource(TaskSource):
     def __init__(
         self, store: Store, limits: QueryLimits | None, cache: SegmentCache, extractors: ExtractorSource
     ) -> None:
-        super().__init__(store, limits)
+        super().__init__(store, limits, cache)
         self._cache = cache
         self._extractors = extractors
 
@@ -486,9 +486,7 @@ class CachedSource(TaskSource):
                 self._open_range(scan_state, entry, cached=False) for entry in others[:MAX_OPEN_RANGES]
             ]
         counted = [(entry.namespace, tally) for entry, tally in tallies.items() if tally]
-        remaining_ranges = (
-            self._open_range(scan_state, entry, cached=False) for entry in others[MAX_OPEN_RANGES:]
-        )
+        remaining_ranges = (self._open_late_range(scan_state, entry) for entry in others[MAX_OPEN_RANGES:])
         return self.with_translated_errors(
             self._iter_batches(scan_state, chain(opened, remaining_ranges), counted)
         )
@@ -579,7 +577,13 @@ class CachedSource(TaskSource):
         for batch in self.with_translated_errors(self._iter_batches(scan_state, opened)):
             yield batch.num_rows
 
+    def _open_late_range(self, scan_state: ScanState, entry: TimeRange) -> OpenedRange:
+        """Open a range that was not opened at the start of the scan, because the scan has too many."""
+        with self._cache.reading():
+            return self._open_range(scan_state, entry, cached=False)
+
     def _open_range(self, scan_state: ScanState, entry: TimeRange, *, cached: bool = True) -> OpenedRange:
+        """Prepare the range `entry` for scanning. The caller must hold the column cache's lock."""
         lo, hi = task_bounds(entry.namespace, entry.from_us, entry.to_us)
         candidates = self._search(scan_state, lo, hi)
         space = namespace_prefix(entry.namespace.encode())
@@ -591,7 +595,7 @@ class CachedSource(TaskSource):
             found = self._pieces(scan_state, space, lo, hi)
         if candidates is not None and any(isinstance(piece, UncachedPiece) for piece in found):
             searched = UncachedPiece(lo, hi, [], cacheable=False, walk=candidates.items)
-            return OpenedRange(entry.namespace, [searched], None)
+            return OpenedRange(entry.namespace, [searched], self._store.snapshot())
         walk = self._store.keys if scan_state.keys_only else self._store.scan
         prefix = TASK + space
         for piece in found:
@@ -599,11 +603,7 @@ class CachedSource(TaskSource):
                 bounds = (prefix + piece.lo, prefix + piece.hi)
                 piece.walk = walk(*bounds, backwards=scan_state.request.descending)
                 piece.cache_fill = self._cache.fill(space, piece.lo, piece.hi) if piece.cacheable else None
-        is_selective = any(
-            isinstance(piece, CachedPiece) and piece.selected is not None and len(piece.selected)
-            for piece in found
-        )
-        return OpenedRange(entry.namespace, found, self._store.snapshot() if is_selective else None)
+        return OpenedRange(entry.namespace, found, self._store.snapshot())
 
     def _search(self, scan_state: ScanState, lo: bytes, hi: bytes) -> Candidates | None:
         """Look up candidate tasks in the key range ``[lo, hi)`` in the search index.
@@ -612,8 +612,7 @@ class CachedSource(TaskSource):
         """
         if scan_state.search is None:
             return None
-        with self._cache.reading():
-            found = scan_state.search.open(self._cache.search_index, self._store, lo, hi)
+        found = scan_state.search.open(self._cache.search_index, self._store, lo, hi)
         return found if found is not None and found.share <= _MAX_INDEX_SHARE else None
 
     def _pieces(self, scan_state: ScanState, space: bytes, lo: bytes, hi: bytes) -> list[Piece]:
@@ -650,20 +649,18 @@ class CachedSource(TaskSource):
                     for item in self._fetch_selected(scan_state, entry, piece, piece.selected):
                         found.append(item)
                         if len(found) >= min(_MAX_FETCH_ROWS, scan_state.request.batch_rows):
-                            yield from self._batches(
-                                scan_state.request, entry.namespace, found, scan_state.clock
-                            )
+                            yield from self._emit_records(scan_state, entry, found)
                             found = []
                     continue
                 if found:
-                    yield from self._batches(scan_state.request, entry.namespace, found, scan_state.clock)
+                    yield from self._emit_records(scan_state, entry, found)
                     found = []
                 if isinstance(piece, UncachedPiece):
-                    yield from self._read(scan_state, entry.namespace, piece)
+                    yield from self._read(scan_state, entry, piece)
                 else:
                     yield from self._read_cached(scan_state, entry.namespace, piece)
             if found:
-                yield from self._batches(scan_state.request, entry.namespace, found, scan_state.clock)
+                yield from self._emit_records(scan_state, entry, found)
             if scan_state.tally:
                 yield self._build_count_batch(scan_state, entry.namespace, scan_state.tally)
                 scan_state.tally = {}
@@ -691,13 +688,12 @@ class CachedSource(TaskSource):
     ) -> Iterator[Item]:
         """Fetch the tasks at the indexes `rows` of a cached segment, and yield the key and record of each.
 
-        The records are read from the store snapshot that was taken when the scan started.
+        The records are read from the store snapshot that was taken when the range was opened.
         """
         self._limits.check(piece.last - piece.first)
         self._cache.rows_found += piece.last - piece.first
         prefix = TASK + namespace_prefix(opened.namespace.encode())
         for row in (rows[::-1] if scan_state.request.descending else rows).tolist():
-            assert opened.view is not None
             key = prefix + piece.segment.get_suffix(row)
             record = opened.view.get(key)
             require(record is not None, "a cached segment must match the store")
@@ -705,29 +701,29 @@ class CachedSource(TaskSource):
             yield key, record
 
     def _read(
-        self, scan_state: ScanState, namespace: str, piece: UncachedPiece
+        self, scan_state: ScanState, opened: OpenedRange, piece: UncachedPiece
     ) -> Generator[pa.RecordBatch, None, None]:
         assert piece.walk is not None
         try:
             if (scan_state.needles or scan_state.search) and piece.cache_fill is None:
                 # These rows will not be cached, so only the matching records need to be decoded.
                 for found in self.parts(scan_state.request, piece.walk):
-                    yield from self._emit_filtered(scan_state, namespace, found)
+                    yield from self._emit_filtered(scan_state, opened, found)
                 return
             items = cast("Items", iter(piece.walk))
             if piece.segments:
                 segments = piece.segments[::-1] if scan_state.request.descending else piece.segments
                 for segment in segments:
-                    yield from self._reread_segment(scan_state, namespace, piece, items, segment)
+                    yield from self._reread_segment(scan_state, opened, piece, items, segment)
             else:
-                yield from self._read_gap(scan_state, namespace, piece, items)
+                yield from self._read_gap(scan_state, opened, piece, items)
         finally:
             piece.walk.close()
 
     def _reread_segment(
         self,
         scan_state: ScanState,
-        namespace: str,
+        opened: OpenedRange,
         piece: UncachedPiece,
         items: Items,
         segment: Segment,
@@ -745,12 +741,12 @@ class CachedSource(TaskSource):
             whole = found.rows == segment.rows and (lo, hi) == (segment.lo, segment.hi)
             remaining -= found.rows
             part = ReadRange(segment.lo, segment.hi, piece.cache_fill if whole else None)
-            yield from self._decode_and_emit(scan_state, namespace, found, part)
+            yield from self._decode_and_emit(scan_state, opened, found, part)
 
     def _read_gap(
         self,
         scan_state: ScanState,
-        namespace: str,
+        opened: OpenedRange,
         piece: UncachedPiece,
         items: Items,
     ) -> Generator[pa.RecordBatch, None, None]:
@@ -779,11 +775,11 @@ class CachedSource(TaskSource):
                 piece.cache_fill if (cacheable or extra_columns is not None) and part_lo < part_hi else None
             )
             yield from self._decode_and_emit(
-                scan_state, namespace, found, ReadRange(part_lo, part_hi, cache_fill, extra_columns or ())
+                scan_state, opened, found, ReadRange(part_lo, part_hi, cache_fill, extra_columns or ())
             )
 
     def _decode_and_emit(
-        self, scan_state: ScanState, namespace: str, found: RawBatch, part: ReadRange
+        self, scan_state: ScanState, opened: OpenedRange, found: RawBatch, part: ReadRange
     ) -> Generator[pa.RecordBatch, None, None]:
         """Decode the rows in `found`, cache them if `part` allows it, and yield the requested batches."""
         self._limits.check(found.rows)
@@ -792,34 +788,40 @@ class CachedSource(TaskSource):
             empty = {name: pa.array([], _type(name)) for name in (*scan_state.read, *part.columns)}
             self._cache_rows(part, found, empty)
             return
-        rows = Rows(namespace, found.suffixes, found.records, scan_state.clock)
+        rows = Rows(opened.namespace, found.suffixes, found.records, scan_state.clock)
         columns = self._columns(scan_state, rows, part.columns, cacheable=part.cache_fill is not None)
         self._cache_rows(part, found, columns)
         if scan_state.is_selective:
             selected = scan_state.selected(columns, 0, found.rows)
             order = selected[::-1] if scan_state.request.descending else selected
-            items = found.selected(TASK + namespace_prefix(namespace.encode()), order.tolist())
+            items = found.selected(TASK + namespace_prefix(opened.namespace.encode()), order.tolist())
             if items:
-                yield from self._batches(scan_state.request, namespace, items, scan_state.clock)
+                yield from self._emit_records(scan_state, opened, items)
         elif found.rows:
-            yield from self._emit(scan_state, namespace, found.suffixes, columns)
+            yield from self._emit(scan_state, opened.namespace, found.suffixes, columns)
 
     def _emit_filtered(
-        self, scan_state: ScanState, namespace: str, items: list[Item]
+        self, scan_state: ScanState, opened: OpenedRange, items: list[Item]
     ) -> Generator[pa.RecordBatch, None, None]:
         """Yield batches for records that have passed the metadata pre-filter, without caching them."""
         if scan_state.is_selective:
-            yield from self._batches(scan_state.request, namespace, items, scan_state.clock)
+            yield from self._emit_records(scan_state, opened, items)
             return
         ordered = items[::-1] if scan_state.request.descending else items
         keys, records = zip(*ordered, strict=True)
         suffixes = join_key_suffixes(keys)
         columns = self._columns(
             scan_state,
-            Rows(namespace, suffixes, JoinedRecords.of(records), scan_state.clock),
+            Rows(opened.namespace, suffixes, JoinedRecords.of(records), scan_state.clock),
             cacheable=False,
         )
-        yield from self._emit(scan_state, namespace, suffixes, columns)
+        yield from self._emit(scan_state, opened.namespace, suffixes, columns)
+
+    def _emit_records(
+        self, scan_state: ScanState, opened: OpenedRange, items: list[Item]
+    ) -> Generator[pa.RecordBatch, None, None]:
+        """Yield batches for the (key, record) pairs in `items`, which were read from the range `opened`."""
+        return self._batches(scan_state.request, opened.namespace, items, scan_state.clock, opened.view)
 
     def _emit(
         self, scan_state: ScanState, namespace: str, suffixes: bytes, columns: Mapping[str, pa.Array]

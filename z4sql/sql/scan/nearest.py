@@ -17,7 +17,7 @@ from typing import Final
 import numpy as np
 import pyarrow as pa
 
-from raftcore import Item, StoreCursor
+from raftcore import Item, StoreCursor, StoreSnapshot
 from z4sql.sql.catalog.z4_tables import MAX_VIEW_ROWS, View
 from z4sql.sql.context import StatementContext
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, ScanRequest
@@ -70,7 +70,7 @@ class NearestSource:
         self._store = replica_view.store
         self._limits = limits
         self._covers_all_namespaces = names is None
-        self._tasks = TaskSource(replica_view.store, limits)
+        self._tasks = TaskSource(replica_view.store, limits, replica_view.segments)
         self._segments = replica_view.segments
         self._now_us = context.now_us
         counts, allows = TaskReader(replica_view.store).counts_of_namespaces(), context.grant.allows
@@ -98,21 +98,26 @@ class NearestSource:
         return self._tasks.with_translated_errors(self._rows(request))
 
     def _rows(self, request: ScanRequest) -> Generator[pa.RecordBatch, None, None]:
-        found = self._nearest() if self._spaces else []
+        if not self._spaces:
+            return
+        found, clock, snapshot = self._nearest()
         # The task counts are per state and do not show how many tasks have failed. A view of failed tasks is
         # therefore considered truncated only if it is full.
         if len(found) < sum(self._spaces.values()) and (len(found) == MAX_VIEW_ROWS or not self._view.failed):
             warn_once(_TRUNCATED, _TRUNCATED_MESSAGE.format(len(found), self._view.time))
-        yield from self._tasks.to_batches(request, found)
+        yield from self._tasks.to_batches(request, found, clock, snapshot)
 
-    def _nearest(self) -> list[Item]:
-        """Return the keys and records of the view's tasks, closest to now first."""
+    def _nearest(self) -> tuple[list[Item], ClockSteps, StoreSnapshot]:
+        """Return the keys and records of the view's tasks, closest to now first.
+
+        Also return the clock adjustments and a store snapshot from the moment at which the tasks were read.
+        """
         parts = 0
         while parts < _MAX_INDEX_CHUNKS and self._segments.load_state_index(self._store):
             self._limits.check(0)
             parts += 1
         with self._segments.reading():
-            clock, states = read_clock(self._store), self._segments.states
+            clock, snapshot, states = read_clock(self._store), self._store.snapshot(), self._segments.states
             suffixes, done = states.nearest(self._view, self._now_us, clock, self._spaces)
             known = self._records(iter(suffixes)) | self._records(done)
             is_short = len(known) < min(MAX_VIEW_ROWS, sum(self._spaces.values()))
@@ -132,7 +137,7 @@ class NearestSource:
             changes, within_us = self._segments.changes, states.due_within_us
         found, distances = self._sorted(known, clock)
         if cursor is None:
-            return found
+            return found, clock, snapshot
         # Try the radius from the previous query first. Without it, the first namespaces would yield many
         # tasks that do not end up in the result.
         for reach_us in (within_us, MAX_TIMESTAMP_US) if is_waiting_view else (MAX_TIMESTAMP_US,):
@@ -148,7 +153,7 @@ class NearestSource:
                 break
         if is_waiting_view and self._covers_all_namespaces:
             self._segments.cache_gaps(searcher.gaps, changes, searcher.farthest_us)
-        return self._sorted(known | searcher.found, clock)[0]
+        return self._sorted(known | searcher.found, clock)[0], clock, snapshot
 
     def _records(self, suffixes: Iterator[bytes]) -> dict[bytes, bytes]:
         """Fetch task records, and return the records whose state the view shows, by store key.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from bisect import bisect_right
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import fields, replace
 from heapq import heappush, heappushpop
 from itertools import accumulate, chain, groupby, islice, pairwise
@@ -15,10 +15,11 @@ from typing import Any, Final
 import numpy as np
 import pyarrow as pa
 
-from raftcore import Keys, RaftError, Scan, Store, StoreCursor, require
+from raftcore import Keys, RaftError, Scan, Store, StoreCursor, StoreSnapshot, require
 from z4sql.sql.catalog.z4_tables import MAX_LANES
 from z4sql.sql.errors import mysql_error
 from z4sql.sql.planner.requests import ScanRequest, TimeRange, TopN
+from z4sql.sql.scan.column_cache import SegmentCache
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.record_columns import (
     KEY_COLUMNS,
@@ -70,11 +71,18 @@ class TaskSource:
 
     The first `MAX_OPEN_RANGES` ranges of a scan are read as of the time when `scan` is called. Any further
     ranges are opened as the scan reaches them. Scans that start with no write between them see the same
-    state.
+    state. A payload that is stored under a separate key is read as of the same time as its task.
+
+    Args:
+        cache: The store's column cache, whose lock blocks writes while a scan opens its iterators and
+            snapshots. It is required if another thread writes to the store.
     """
 
-    def __init__(self, store: Store, limits: QueryLimits | None = None) -> None:
+    def __init__(
+        self, store: Store, limits: QueryLimits | None = None, cache: SegmentCache | None = None
+    ) -> None:
         self._store = store
+        self._block_writes = nullcontext if cache is None else cache.reading
         self._limits = limits or QueryLimits()
 
     def schema(self, columns: tuple[str, ...]) -> pa.Schema:
@@ -109,22 +117,19 @@ class TaskSource:
         Raises:
             SqlError: If a query limit is reached or the store cannot be read.
         """
-        with self.translate_errors():
+        with self.translate_errors(), self._block_writes():
             clock = read_clock(self._store)
-        if request.ids is not None:
-            return self.with_translated_errors(self._scan_ids(request, request.ids, clock)), clock
-        if request.first is not None and request.first.is_by_time:
-            with self.translate_errors():
+            if request.ids is not None:
+                batches = self._scan_ids(request, request.ids, clock, self._store.snapshot())
+            elif request.first is not None and request.first.is_by_time:
                 cursor = self._store.cursor()
-            return self.with_translated_errors(self._scan_first(request, request.first, cursor)), clock
-        ranges = request.ranges[::-1] if request.descending else request.ranges
-        keys_only = KEY_COLUMNS.issuperset(request.columns) and not request.needles
-        with self.translate_errors():
-            opened = [self._open(time_range, request, keys_only) for time_range in ranges[:MAX_OPEN_RANGES]]
-        later = (self._open(time_range, request, keys_only) for time_range in ranges[MAX_OPEN_RANGES:])
-        return self.with_translated_errors(
-            self._scan_ranges(request, ranges, chain(opened, later), clock)
-        ), clock
+                batches = self._scan_first(request, request.first, cursor, clock, self._store.snapshot())
+            else:
+                ranges = request.ranges[::-1] if request.descending else request.ranges
+                opened = [self._open(time_range, request) for time_range in ranges[:MAX_OPEN_RANGES]]
+                later = (self._open(time_range, request) for time_range in ranges[MAX_OPEN_RANGES:])
+                batches = self._scan_ranges(request, ranges, chain(opened, later), clock)
+        return self.with_translated_errors(batches), clock
 
     def count(self, request: ScanRequest) -> int:
         """Return the number of tasks in the request's ranges, reading only keys.
@@ -175,25 +180,28 @@ class TaskSource:
                 return True
         return False
 
-    def _open(self, time_range: TimeRange, request: ScanRequest, keys_only: bool) -> Scan | Keys:
+    def _open(self, time_range: TimeRange, request: ScanRequest) -> tuple[Scan | Keys, StoreSnapshot]:
+        """Return an iterator over the tasks in `time_range`, and a snapshot that sees the same state."""
+        keys_only = KEY_COLUMNS.issuperset(request.columns) and not request.needles
         bounds = task_bounds(time_range.namespace, time_range.from_us, time_range.to_us)
         iterator = self._store.keys if keys_only else self._store.scan
-        return iterator(*bounds, backwards=request.descending)
+        with self._block_writes():
+            return iterator(*bounds, backwards=request.descending), self._store.snapshot()
 
     def _scan_ranges(
         self,
         request: ScanRequest,
         ranges: tuple[TimeRange, ...],
-        iterators: Iterator[Scan | Keys],
+        opened: Iterator[tuple[Scan | Keys, StoreSnapshot]],
         clock: ClockSteps,
     ) -> Generator[pa.RecordBatch, None, None]:
-        for time_range, iterator in zip(ranges, iterators, strict=False):
+        for time_range, (iterator, snapshot) in zip(ranges, opened, strict=False):
             try:
                 for found in self.parts(request, iterator):
                     if isinstance(iterator, Keys):
                         yield self._batch(request, Rows(time_range.namespace, join_key_suffixes(found)))
                     else:
-                        yield from self._batches(request, time_range.namespace, found, clock)
+                        yield from self._batches(request, time_range.namespace, found, clock, snapshot)
             finally:
                 iterator.close()
 
@@ -225,7 +233,12 @@ class TaskSource:
                 yield found
 
     def _scan_first(
-        self, request: ScanRequest, wanted: TopN, cursor: StoreCursor
+        self,
+        request: ScanRequest,
+        wanted: TopN,
+        cursor: StoreCursor,
+        clock: ClockSteps,
+        snapshot: StoreSnapshot,
     ) -> Generator[pa.RecordBatch, None, None]:
         """Yield the tasks needed for ``ORDER BY deliver_at LIMIT n`` across all of the request's ranges.
 
@@ -256,17 +269,17 @@ class TaskSource:
                     heappushpop(first, rank)
                 found.append(item)
                 if len(found) == MAX_BATCH_ROWS:
-                    yield from self.to_batches(request, found)
+                    yield from self.to_batches(request, found, clock, snapshot)
                     found = []
                 item = step()
-        yield from self.to_batches(request, found)
+        yield from self.to_batches(request, found, clock, snapshot)
 
     def _scan_ids(
-        self, request: ScanRequest, ids: frozenset[str], clock: ClockSteps
+        self, request: ScanRequest, ids: frozenset[str], clock: ClockSteps, snapshot: StoreSnapshot
     ) -> Generator[pa.RecordBatch, None, None]:
         for namespace, ranges in groupby(request.ranges, attrgetter("namespace")):
             intervals = [(time_range.from_us, time_range.to_us) for time_range in ranges]
-            found = [item for task_id in sorted(ids) for item in self._find(namespace, task_id)]
+            found = [item for task_id in sorted(ids) for item in self._find(snapshot, namespace, task_id)]
             self._limits.check(len(found))
             found = [
                 item
@@ -275,23 +288,28 @@ class TaskSource:
                 and all(needle in item[1] for needle in request.needles)
             ]
             for start in range(0, len(found), MAX_BATCH_ROWS):
-                yield from self._batches(request, namespace, found[start : start + MAX_BATCH_ROWS], clock)
+                yield from self._batches(
+                    request, namespace, found[start : start + MAX_BATCH_ROWS], clock, snapshot
+                )
 
     def to_batches(
-        self, request: ScanRequest, found: Sequence[_Item]
+        self, request: ScanRequest, found: Sequence[_Item], clock: ClockSteps, snapshot: StoreSnapshot
     ) -> Generator[pa.RecordBatch, None, None]:
         """Convert (key, record) pairs from any namespaces to Arrow batches, preserving their order.
+
+        Args:
+            clock: The clock adjustments with which to convert timestamps.
+            snapshot: The state from which the records were read. It supplies the separately stored payloads.
 
         Raises:
             RaftError: If the store cannot be read.
         """
-        clock = read_clock(self._store)
         self._limits.check(len(found))
         for start in range(0, len(found), MAX_BATCH_ROWS):
-            yield from self._batches(request, None, found[start : start + MAX_BATCH_ROWS], clock)
+            yield from self._batches(request, None, found[start : start + MAX_BATCH_ROWS], clock, snapshot)
 
-    def _find(self, namespace: str, task_id: str) -> list[_Item]:
-        """Return a list with the current key and record of a task, or an empty list if it is not found."""
+    def _find(self, snapshot: StoreSnapshot, namespace: str, task_id: str) -> list[_Item]:
+        """Return a list with the key and record of a task, or an empty list if `snapshot` lacks it."""
         try:
             deliver_at_us, sequence = parse_id(task_id)
             suffix = encode_suffix(deliver_at_us, sequence)
@@ -300,20 +318,27 @@ class TaskSource:
         if format_id(deliver_at_us, sequence) != task_id:
             return []
         part = namespace_prefix(namespace.encode())
-        moved = self._store.get(MOVED + part + suffix)
+        moved = snapshot.get(MOVED + part + suffix)
         if moved is not None:
             suffix = moved + suffix[8:]
         key = TASK + part + suffix
-        record = self._store.get(key)
+        record = snapshot.get(key)
         return [] if record is None else [(key, record)]
 
     def _batches(
-        self, request: ScanRequest, namespace: str | None, found: Sequence[_Item], clock: ClockSteps
+        self,
+        request: ScanRequest,
+        namespace: str | None,
+        found: Sequence[_Item],
+        clock: ClockSteps,
+        snapshot: StoreSnapshot,
     ) -> Generator[pa.RecordBatch, None, None]:
         """Convert the (key, record) pairs in `found` to Arrow batches.
 
         The result is normally one batch. It is split if payloads that are stored under separate keys would
         make it too large. If `namespace` is None, each task's namespace is taken from its key.
+
+        Those payloads are read from `snapshot`, which must see the state from which the records were read.
         """
         names = namespace or [key[_NAME_OFFSET:-SUFFIX_BYTES].decode() for key, _ in found]
         with_payloads = "payload" in request.columns
@@ -334,12 +359,10 @@ class TaskSource:
         for lo, hi in pairwise(edges):
             part = found[lo:hi]
             rows = _rows(names if isinstance(names, str) else names[lo:hi], part, clock)
-            payloads = self._store.get_many(
-                [
-                    PAYLOAD + part[row][0][1:-SUFFIX_BYTES] + rows.payload_suffix(row)
-                    for row in rows.external_payload_rows.tolist()
-                ]
-            )
+            payloads = [
+                snapshot.get(PAYLOAD + part[row][0][1:-SUFFIX_BYTES] + rows.payload_suffix(row))
+                for row in rows.external_payload_rows.tolist()
+            ]
             require(None not in payloads, "a separately stored payload must exist")
             yield self._batch(request, rows, [payload for payload in payloads if payload is not None])
             self._limits.check(0)

@@ -240,6 +240,13 @@ async def test_search_reads_few_tasks_and_appears_in_explain(tricky: TaskMachine
     service.close()
 
 
+async def test_search_finds_text_after_nul_in_an_error(tricky: TaskMachine) -> None:
+    service, _ = create_service(tricky)
+    rows = await run_query(service, f"SELECT last_error FROM tasks {WHERE} AND last_error LIKE '%x%'")
+    assert ("é\0x",) in rows
+    service.close()
+
+
 async def test_cached_statement_searches_for_its_current_value(tricky: TaskMachine) -> None:
     (service, _), context = create_service(tricky), StatementContext(NOW_US)
     sql = f"SELECT metadata FROM tasks {WHERE} AND metadata->'$.k' = "

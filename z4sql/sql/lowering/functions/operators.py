@@ -351,7 +351,7 @@ def key(text: Typed, collation: Collation) -> Node:
         case Collation.AS_CI:
             return sql("my_as_ci({})", text)
         case Collation.AS_CS:
-            return sql("nfc_normalize({})", text)
+            return sql("my_nfc({})", text)
         case Collation.BIN_0900 | Collation.BINARY:
             return text.node
 

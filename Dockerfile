@@ -6,7 +6,7 @@ RUN python3 -m venv --without-pip /z4 \
  && mkdir -p /source/wheels \
  && python3 -m pip --python /z4/bin/python3 install --no-cache-dir --constraint /source/constraints.txt \
       --find-links /source/wheels \
-      $(test -n "$(ls /source/wheels)" && echo --no-index) /source
+      $(test -n "$(ls /source/wheels)" && echo --no-index) '/source[delta]'
 # Installation succeeds even if the accelerator does not compile, so check it.
 RUN /z4/bin/z4 --version | grep -x 'task loops: C accelerator'
 # Remove the parts of Arrow that z4 never loads, which make up a seventh of the image.

@@ -295,6 +295,10 @@ def test_restore_job_restores_the_file_from_the_backup_job(cluster: LocalCluster
     assert (data / "peer").is_dir() and list((data / "db").glob("state-*"))
 
 
+def test_docker_image_includes_the_extra_for_delta_lake_archives() -> None:
+    assert "'/source[delta]'" in (ROOT / "Dockerfile").read_text()
+
+
 def test_docker_image_removes_no_pyarrow_file_that_a_peer_loads(cluster: LocalCluster) -> None:
     (removed,) = re.findall(r"pyarrow && rm -r (.*)", (ROOT / "Dockerfile").read_text())
     request = urllib.request.Request(

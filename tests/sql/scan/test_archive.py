@@ -6,6 +6,7 @@ import json
 import random
 import shutil
 from collections.abc import Iterator
+from contextlib import closing
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -250,6 +251,32 @@ async def test_bounds_grants_and_limits_apply(service: QueryService, tmp_path: P
     assert await run_query(service, pattern, granted) == [("shop.b",)]
     shutil.rmtree(tmp_path)
     assert await error_code(bounded) == 1030
+
+
+@pytest.mark.parametrize(
+    "search", ["metadata->>'$.user_id' = '{}'", "metadata->>'$.user_id' IN ('{}', 'x')", "group_name = '{}'"]
+)
+async def test_reads_do_not_depend_on_values_in_other_namespaces(
+    machine: TaskMachine, rows: list[Row], search: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise, a user could guess another tenant's values, one character at a time, by timing queries."""
+    own = rows[0] | {"namespace": "shop.a", "metadata": "{}"}
+    other = own | {"namespace": "shop.b", "metadata": '{"user_id": "private"}', "group_name": "private"}
+    write_deltalake(tmp_path, pa.Table.from_pylist([other, own, other], SCHEMA))
+    reads, iter_batches = [], pyarrow.parquet.ParquetFile.iter_batches
+
+    def record_read(file: pyarrow.parquet.ParquetFile, *arguments: Any, **options: Any) -> Any:
+        reads[-1].append(arguments)
+        return iter_batches(file, *arguments, **options)
+
+    monkeypatch.setattr(pyarrow.parquet.ParquetFile, "iter_batches", record_read)
+    service, _ = create_service(machine, archive_location=str(tmp_path))
+    with closing(service):
+        for guess in ("wrong", "priv", "private"):
+            reads.append([])
+            condition = f"namespace = 'shop.a' AND {ALWAYS} AND {search.format(guess)}"
+            assert await run_query(service, f"SELECT id FROM archived_tasks WHERE {condition}") == []
+    assert reads[0] and reads == [reads[0]] * 3
 
 
 async def test_table_does_not_exist_without_an_archive(machine: TaskMachine) -> None:

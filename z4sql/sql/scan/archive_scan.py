@@ -117,6 +117,11 @@ class _RowGroup:
         self._positions = {path[0]: at for at, path in enumerate(parquet.reader.column_paths)}
         self.row_count: int = self._metadata.num_rows
 
+    def may_mix_namespaces(self) -> bool:
+        """Return whether the rows may belong to several namespaces, as in a compacted Delta table."""
+        bounds = self.min_max("namespace")
+        return not self._namespace and (bounds is None or bounds[0] != bounds[1])
+
     def min_max(self, name: str) -> tuple[Any, Any] | None:
         """Return inclusive bounds on a column's values, or None if the file does not record any.
 
@@ -224,6 +229,10 @@ class _Selection:
 
     def _tests(self, group: _RowGroup) -> Iterable[tuple[Sequence[str], Callable[[pa.RecordBatch], Any]]]:
         """Yield each row filter together with the columns that it reads, the most selective first."""
+        if group.may_mix_namespaces():
+            # If other tenants' rows were searched, the query's duration would reveal whether they match.
+            names = pa.array(self.namespaces)
+            yield ["namespace"], lambda batch: pc.is_in(group.column(batch, "namespace"), names)
         if self._request.ids is not None:
             yield ["id"], lambda batch: pc.is_in(group.column(batch, "id"), pa.array(self._request.ids))
         for needle in self._request.needles:

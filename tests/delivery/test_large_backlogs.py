@@ -76,7 +76,7 @@ def test_progress_and_large_results_are_rejected_until_the_upgrade(tmp_path: Pat
         call = _OneMessage(request, LocalCall((), 10))
         await ConsumeStream(world.dispatcher, "", call, lambda *_: None).run()
         # An item that passes validation is stale (9), because these leases do not exist.
-        assert {item.lease_token: item.status for item in call.response.settled} == {1: 3, 2: 9, 3: 3}
+        assert {item.lease_token: item.status for item in call.settled} == {1: 3, 2: 9, 3: 3}
         world.machine.close()
 
     run(scenario())

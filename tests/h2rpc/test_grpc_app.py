@@ -57,7 +57,7 @@ async def test_large_and_compressed_messages_arrive_intact(channel: grpc.aio.Cha
 async def test_error_status_carries_details_and_trailing_metadata(
     channel: grpc.aio.Channel, details: str
 ) -> None:
-    rejected = await read_error(method(channel, "Refuse")(details.encode(), timeout=WAIT_S))
+    rejected = await read_error(method(channel, "Reject")(details.encode(), timeout=WAIT_S))
     assert (rejected.code(), rejected.details()) == (StatusCode.NOT_FOUND, details)
     assert dict(rejected.trailing_metadata())["x-why-bin"] == b"\0\xff"
 

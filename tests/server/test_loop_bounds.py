@@ -272,7 +272,7 @@ def test_settlements_yield_when_their_time_slice_is_over(
         with count_calls(leases.LeaseLog, "find") as counter:
             await consume.ConsumeStream(world.dispatcher, "", call, lambda *_: None).run()
         counter.check(30, 1)
-        assert len(call.response.settled) == 30
+        assert len(call.settled) == 30
 
     monkeypatch.setattr(consume, "SLICE_S", 0)
     run(play())

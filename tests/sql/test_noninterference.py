@@ -133,7 +133,7 @@ def _set_live_rows(copy: DirectCopy, hidden: str, count: int) -> None:
 
     rows = [about("mail_a", 1), about(hidden, count), about("mail", count)]
     for table in ("leases", "consumers", "metrics"):
-        copy.observe[table] = [dict(row) for row in rows]
+        copy.live_rows[table] = [dict(row) for row in rows]
 
 
 @pytest.fixture(scope="module")

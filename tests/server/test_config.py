@@ -115,6 +115,21 @@ def test_http_origins_are_parsed_and_normalized(tmp_path: Path) -> None:
     assert load({}, {"Z4_PEER_ID": "p"}).http_origins == ()
 
 
+def test_archive_location_is_rejected_when_its_scheme_is_unsupported() -> None:
+    for location in (
+        "archive",
+        "/var/archive",
+        "file:///archive",
+        "s3://bucket/path?region=x",
+        "gs://bucket",
+    ):
+        assert load({"peer_id": "p"}, {"Z4_ARCHIVE_LOCATION": location}).archive_location == location
+    for location in ("ftp://ann:hunter2@host/archive", "https://host/archive", "s3a://bucket", "://bucket"):
+        with pytest.raises(ConfigError, match=r"Z4_ARCHIVE_LOCATION: .*unsupported URL scheme") as caught:
+            load({"peer_id": "p"}, {"Z4_ARCHIVE_LOCATION": location})
+        assert "hunter2" not in str(caught.value)
+
+
 def test_tags_are_words_or_keys_with_one_value(tmp_path: Path) -> None:
     file = tmp_path / "z4.toml"
     file.write_text('peer_id = "p"\ntags = ["zone=a", "reader"]\n')

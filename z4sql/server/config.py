@@ -235,6 +235,10 @@ def _parse_path(text: object) -> Path:
 def _parse_archive_location(text: object) -> str:
     if is_ambiguous(str(text)):
         raise ValueError("percent-encode /, ?, # and @ in the credentials, and @ in the path and query")
+    # Arrow opens the location only at the first query, which is too late to report a typing error.
+    scheme, separator, _ = str(text).partition("://")
+    if separator and scheme not in ("file", "s3", "gs", "gcs", "abfs", "abfss", "hdfs", "viewfs"):
+        raise ValueError("unsupported URL scheme; use a directory, or an s3://, gs:// or abfss:// URL")
     return str(text)
 
 

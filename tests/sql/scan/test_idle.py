@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -138,6 +138,21 @@ async def test_concurrent_first_queries_are_fresh_and_share_one_unverified_check
         assert await world.query(COUNT, Consistency.LINEARIZABLE) == [(5,)]
     assert world.peer.verified == [True, False]
     await world.wait_idle()
+
+
+async def test_query_waits_for_the_replica_when_it_arrives_during_startup(tmp_path: Path) -> None:
+    async with running(tmp_path, idle_after_s=0) as world:
+        world.add(3)
+        starting = SqlReplica(tmp_path / "feed", None, idle_after_s=0)
+        with closing(QueryService(starting, engine(), Z4Catalog())) as service:
+            query = asyncio.create_task(run_query(service, COUNT, StatementContext(NOW_US)))
+            await until(lambda: query.done() or starting.activity.idle_s == 0)
+            following = asyncio.create_task(starting.run())
+            try:
+                assert await query == [(3,)]
+            finally:
+                following.cancel()
+                await asyncio.gather(following, return_exceptions=True)
 
 
 async def test_health_checks_report_the_state_of_the_peer_without_waking_the_replica(world: World) -> None:

@@ -29,6 +29,9 @@ from z4sql.client import Outcome as Told
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
+_Outbox = list[tuple[pb.Ack | pb.Nack, asyncio.Future[bool]]]
+"""Acks and nacks that wait for a `Lease` call, each with a future for whether the leader applied it."""
+
 LEASE = timedelta(seconds=1.5)
 _CLIENT_TIMEOUT_S = 3.0
 _MAX_TRIES = 8
@@ -259,41 +262,53 @@ class Actors:
         )
 
     async def call(self, name: str) -> None:
-        """Lease tasks with sequential unary `Lease` calls while `consuming` is True."""
+        """Lease tasks with sequential unary `Lease` calls while `consuming` is True.
+
+        From cluster version 4 on, half of the tasks are acked or nacked by one of these calls.
+        """
         generator, loop = self.generator(name), asyncio.get_running_loop()
         session, calls = generator.randbytes(16), itertools.count(1)
         handling: set[asyncio.Task[None]] = set()
         held: set[int] = set()
         """The tokens of unsettled leases, including those that this consumer has abandoned."""
+        outbox: _Outbox = []
         async with self.client(generator) as client:
-            while self.consuming:
+            while self.consuming or handling:
+                sending, outbox[:] = outbox[:], []
                 request = pb.LeaseRequest(
                     namespaces=[self.namespace],
                     consumer=name,
                     lease_ms=LEASE // timedelta(milliseconds=1),
-                    max_tasks=generator.randint(1, 8),
+                    max_tasks=generator.randint(1, 8) if self.consuming else 0,
                     wait_ms=300,
                     session=session,
                     session_call=next(calls),
                     held=held,
+                    acks=[message for message, _ in sending if isinstance(message, pb.Ack)],
+                    nacks=[message for message, _ in sending if isinstance(message, pb.Nack)],
                 )
                 try:
                     reply = await client._connection.call(
                         Rpc.LEASE, request, pb.LeaseResponse, _CLIENT_TIMEOUT_S
                     )
-                except Z4Error:
+                except Z4Error as error:
+                    for _, is_done in sending:
+                        is_done.set_exception(error)
                     await asyncio.sleep(0.05)
                     continue
+                statuses = {one.lease_token: one.status for one in reply.settled}
+                for message, is_done in sending:
+                    is_done.set_result(statuses[message.lease_token] == 0)
                 for one in reply.deliveries:
                     task = Task.from_message(one.task)
                     delivery = _UnaryDelivery(client, held, task, one.lease_token, loop.time())
+                    if self.has_version_4 and generator.random() < 0.5:
+                        delivery.outbox = outbox
                     self._record_delivery(name, delivery)
                     handled = asyncio.create_task(self._handle(name, delivery, generator.random()))
                     held.add(delivery.token)
                     handling.add(handled)
                     handled.add_done_callback(handling.discard)
-            if handling:
-                await asyncio.wait(handling)
 
     async def _handle(self, name: str, delivery: Delivery, chance: float) -> None:
         """Ack, nack, dead-letter, extend or abandon a delivered task.
@@ -367,7 +382,10 @@ def _instant(at_us: int | None) -> datetime | None:
 
 
 class _UnaryDelivery(Delivery):
-    """A delivery from a `Lease` call, which is settled with `Settle` calls instead of on a stream."""
+    """A delivery from a `Lease` call, which is settled with unary calls instead of on a stream."""
+
+    outbox: _Outbox | None = None
+    """If set, the consumer's next `Lease` call sends the ack or nack. Otherwise a `Settle` call does."""
 
     def __init__(
         self, client: AsyncClient, held: set[int], task: Task, token: int, received_s: float
@@ -387,7 +405,12 @@ class _UnaryDelivery(Delivery):
 
     async def _settle(self, message: pb.Ack | pb.Nack) -> Told:
         is_ack = isinstance(message, pb.Ack)
-        is_done = await self._send(**{"acks" if is_ack else "nacks": [message]})
+        if self.outbox is None:
+            is_done = await self._send(**{"acks" if is_ack else "nacks": [message]})
+        else:
+            sent: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+            self.outbox.append((message, sent))
+            is_done = await sent
         self._held.discard(self.token)
         if is_done:
             return Told.DONE

@@ -723,9 +723,7 @@ class SqlReplica:
             raise
         if not generation.is_ready and time.monotonic() > generation.ready_by_s:
             generation.failed = True
-            raise FeedProtocolError(
-                "the SQL copy of the tasks that was loaded from disk did not catch up in time"
-            )
+            raise FeedProtocolError("the SQL replica that was loaded from disk did not catch up in time")
         self._write_handover_file(generation)
         self._pause_s = _INITIAL_BACKOFF_S
         if self.lag == 0:

@@ -104,7 +104,11 @@ class Deployment:
         wait_for(self._has_current_sql_replicas, _TIMEOUT_S, "the SQL replicas catch up")
 
     def _create(self, story: str, *times: datetime) -> list[tuple[str, str, str]]:
-        """Create a task for each cluster, namespace and time. Return (cluster, namespace, ID) tuples."""
+        """Create one task for every combination of cluster, namespace and delivery time in `times`.
+
+        `story` describes what the test does to the tasks, and is stored in their metadata. Return a (cluster,
+        namespace, task ID) tuple for each task.
+        """
         tasks = [
             (name, namespace, cluster.client.create(namespace, deliver_at=time, metadata={"story": story}))
             for name, cluster in self._clusters.items()
@@ -165,12 +169,15 @@ def run_deployment(*archives: Archive) -> Iterator[Deployment]:
 
 
 def parse_rows(rows: Iterable[Sequence[Any]]) -> Counter[Row]:
-    """Convert an engine's rows, whose last column is the metadata as JSON text."""
+    """Convert the result of a query to a multiset of `Row` objects.
+
+    The last column of each row must hold the task's metadata as JSON text.
+    """
     return Counter(Row(*row[:-1], json.loads(row[-1])["story"]) for row in rows)
 
 
 def split_statements(script: str) -> list[str]:
-    """Return the statements of an SQL script in which no string contains a semicolon."""
+    """Split an SQL script into statements. Its string literals must not contain semicolons."""
     return [statement for statement in map(str.strip, script.split(";")) if statement]
 
 

@@ -64,7 +64,10 @@ def run_s3(directory: Path) -> Iterator[str]:
 
 
 class Trino:
-    """A client of a Trino server's HTTP API, whose sessions are not in UTC."""
+    """A client for Trino's HTTP API.
+
+    It sets the session time zone to Asia/Tokyo, so that tests detect incorrect time zone conversions.
+    """
 
     def __init__(self, port: int, log: Path) -> None:
         self.log = log

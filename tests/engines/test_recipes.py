@@ -170,7 +170,10 @@ def test_trino_returns_each_task_once_from_s3(deployment: Deployment, trino: Tri
 
 
 def test_trino_passes_a_range_relative_to_now_to_z4(deployment: Deployment, trino: Trino) -> None:
-    """z4 would reject the query if Trino did not send the range."""
+    """Trino pushes a ``deliver_at`` condition that uses ``now()`` down to z4.
+
+    z4 rejects a query that has no time range, so the query succeeds only if Trino sends the condition.
+    """
     recent = deployment.read_recipe("trino-recent.sql")
     assert trino.query(f"SELECT count(*) FROM eu.z4.tasks WHERE namespace = 'empty' AND {recent}") == [(0,)]
 

@@ -2,35 +2,40 @@
 
 The invariants are:
 
-- I1 *No task is lost.* Every acknowledged task is on every peer at the end. A finished task has a cause:
-  done requires an ack, dead requires a last attempt or a consumer's request, canceled requires a cancel, and
-  expired requires an `expire_at` in the past. A confirmed ack, dead or cancel determines the final state.
+- I1 *No task is lost.* Every acknowledged task is on every peer at the end. Every finished task has a
+  cause. A done task was acked, and a dead task used up its attempts or was marked dead by a consumer. A
+  canceled task had a cancel request, and an expired task has an `expire_at` in the past. If the cluster
+  confirmed a request to ack a task, cancel it or mark it dead, the task's final state matches that request.
 - I2 *No task is fabricated.* Every delivered or stored task was requested, with the same content.
 - I3 *A request ID creates one task*, regardless of how often it was sent and which peer responded.
-- I4 *Settlements are final.* A confirmed ack, dead, nack or cancel invalidates the lease. A finished task is
-  not leased again, a lease is not settled twice, and a lease that was superseded cannot be settled.
+- I4 *Settlements are final.* A lease is invalid once the cluster has confirmed a request to ack, nack or
+  cancel its task or to mark it dead. A finished task is not leased again, a lease is not settled twice, and
+  a lease that was superseded cannot be settled.
 - I5 *No task is early.* A task is not leased before `deliver_at`, before the delay of a confirmed nack has
   elapsed, or at or after `expire_at`. This is checked with the leader's timestamps and the consumer's clock.
   A callback is not leased for the first time while an acknowledged member of its batch is unfinished.
 - I6 *A task has one owner at a time.* It is leased again only if the previous lease expired (counting its
   confirmed extensions), its consumer released it, or the cluster saw the consumer disconnect. Each case has a
   recorded reason. Tokens never repeat, and the attempt number increases with the token. An attempt timeout
-  also ends a lease. It does so neither early nor, unless there is a fault, much later.
+  also ends a lease. The timeout never takes effect early. Unless there is a fault, it takes effect at most
+  `Limits.order_us` late.
 - I7 *Tasks are delivered in order.* The tasks that one command leases to a consumer are ordered by due time.
-  Of two first attempts whose tasks have both existed for a while, the one that is due clearly earlier is
-  leased first. This holds within a group, and among tasks of one priority without a group or a limit key.
+  Across commands, first attempts start in order of due time, with a tolerance of `Limits.order_us`. A task
+  may be overtaken until that long after its creation was confirmed. This order applies within a group, and
+  among tasks of one priority without a group or a limit key.
 - I8 *No task is stuck.* After the last fault, every due task finishes within `Limits.patience_us`.
 - I9 *SQL counts are correct.* On every peer, SQL reports the stored number of tasks in each state.
 - I10 *Replicas agree.* They have the same hash and the same tasks, and every store is internally consistent.
 - I11 *A unique key has one task at a time.* No task is created while an unfinished task holds its key, unless
-  it replaces a running task. A create returns a task that has the key and had not finished. Replaced content
-  remains until a newer request replaces it. A change by key selects the task that took the key last.
+  it replaces a running task. A create request returns a task that has the key and had not finished before the
+  request. If a request replaces a task's content, the new content remains until a newer request replaces it.
+  A request that identifies a task by its key affects the task that acquired the key most recently.
 - I12 *Each occurrence of a schedule creates one task*, from the first occurrence to the end of the run.
   If the schedule skips occurrences, each one either creates a task or is counted as skipped, exactly once.
 - I13 *Concurrency limits are enforced.* At most one task of a group is leased at a time, and at most
   `MAX_RUNNING_PER_KEY` tasks of a limit key.
-- I14 *The highest priority goes first.* While a task that has long existed and long been due is waiting, only
-  one in ten starts goes to a lower priority.
+- I14 *The highest priority goes first.* While a due task is waiting, at most about one in ten of the tasks
+  that start have a lower priority. This applies once the task has existed and been due for `Limits.order_us`.
 - I15 *Progress and results are durable.* Each attempt and the stored task have the last confirmed progress
   report, or an unconfirmed one that could have followed it. A done task has the result of its ack.
 - I16 *Dead tasks have a separate retention.* Each finished task is deleted after the retention for its state,
@@ -82,7 +87,7 @@ class Limits:
         behind_us: How far the cluster's clock, which timestamps leases, may lag behind the other clocks. A
             new leader catches up gradually.
         aftermath_us: How long after a fault streams may still break.
-        order_us: The difference that counts as "clearly earlier" in I7, and the maximum delay of a schedule.
+        order_us: The tolerance for delays, such as in timeouts (I6), ordering (I7, I14) and schedules (I12).
         patience_us: The time within which due tasks must finish after the last fault (I8).
     """
 

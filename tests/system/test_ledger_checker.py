@@ -360,7 +360,7 @@ def test_checker_allows_a_replacement_when_the_lease_event_was_dropped() -> None
 
 
 def test_checker_allows_a_replacement_that_was_applied_after_a_newer_lease() -> None:
-    """The leader may propose a lease after it timestamps a create request but before it proposes it."""
+    """The leader may propose a lease between timestamping a create request and proposing that request."""
     case = good()
     move_creation(case, "beside it", 1.9, 2.15)
     assert case.found == []

@@ -188,7 +188,11 @@ async def test_wiped_host_rejoins_every_shard_with_a_new_id(tmp_path: Path) -> N
 async def test_leader_obtains_a_replica_whose_invitation_was_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A host is a learner of a shard that never invited it, and it becomes the leader of the first shard."""
+    """A host that leads the first shard can still join another shard after a lost invitation.
+
+    The host is added to the other shard as a learner, but never receives the invitation. It then becomes the
+    leader of the first shard, and must eventually become a voter of the other shard.
+    """
 
     async def lose_invitation(*_: object) -> None:
         pass

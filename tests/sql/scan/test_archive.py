@@ -68,7 +68,10 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TaskMachine]:
 
 @pytest.fixture(scope="module")
 def rows(machine: TaskMachine) -> list[Row]:
-    """Return the stored tasks with finish times, which may precede `deliver_at` as for a canceled task."""
+    """Return the stored tasks as rows, each with a random finish time.
+
+    Some tasks finish before their `deliver_at`, as a canceled task can.
+    """
     ranges = tuple(TimeRange(name, MIN_TIMESTAMP_US, MAX_TIMESTAMP_US) for name in NAMESPACES)
     batches, rng = TaskSource(machine.store).scan(ScanRequest(ranges, tuple(SCHEMA.names))), random.Random(2)
     return [
@@ -259,7 +262,10 @@ async def test_bounds_grants_and_limits_apply(service: QueryService, tmp_path: P
 async def test_reads_do_not_depend_on_values_in_other_namespaces(
     machine: TaskMachine, rows: list[Row], search: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise, a user could guess another tenant's values, one character at a time, by timing queries."""
+    """A search reads the same data whether or not it matches a value in another namespace.
+
+    Otherwise, a user could guess another tenant's values, one character at a time, by timing queries.
+    """
     own = rows[0] | {"namespace": "shop.a", "metadata": "{}"}
     other = own | {"namespace": "shop.b", "metadata": '{"user_id": "private"}', "group_name": "private"}
     write_deltalake(tmp_path, pa.Table.from_pylist([other, own, other], SCHEMA))

@@ -337,7 +337,10 @@ def test_search_misses_no_task_after_writes_restarts_and_crashes(
 def test_index_is_reused_after_a_restart_and_after_idling(
     tmp_path: Path, engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A saved index is reused, except for changed key ranges or if the engine's version has changed."""
+    """A saved index is reused for the key ranges that have not changed.
+
+    It is not reused at all if the engine's version has changed.
+    """
     machine, cache = start_process(tmp_path, NO_COLUMNS)
     for name in "ab":
         add_tasks(machine, [NewTask(name, {"user": f"u{n}"}, b"", FIRST_US + n) for n in range(1_600)])

@@ -228,7 +228,10 @@ class DeltaDestination(Destination):
             return count
 
     def _append(self, archive: pb.Archive, table: DeltaTable) -> None:
-        """Commit the rows and position of the temporary file `archive.file`, unless already committed."""
+        """Commit the rows of the temporary file `archive.file`, together with the new archive position.
+
+        Do nothing if the table has already reached that position.
+        """
         position = archive.after.ljust(_POSITION.size, b"\0")
         if position <= _read_position(table, archive.namespace, archive.cluster_id):
             return

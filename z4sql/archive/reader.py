@@ -27,7 +27,7 @@ _LOG_PRECISION_US: Final = 1_000
 
 
 class ArchiveFile(NamedTuple):
-    """A Parquet file of an archive, and the facts about it that are known without opening it.
+    """A Parquet file in an archive, with the metadata that is available without opening the file.
 
     Attributes:
         files: The file system that holds the file.

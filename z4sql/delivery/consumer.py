@@ -140,10 +140,10 @@ class Subscription:
         )
 
     def select(self, wanted: str) -> Sequence[str]:
-        """Return the namespace names and patterns in this subscription.
+        """Return the subscription's namespace names and patterns, optionally filtered by ``wanted``.
 
-        If ``wanted`` is not empty, return only that name or pattern, or nothing if it is not in the
-        subscription.
+        If ``wanted`` is empty, return all of them. Otherwise, return only the one that equals ``wanted``, if
+        there is one.
         """
         if not wanted:
             return (*self._names, *self.patterns)

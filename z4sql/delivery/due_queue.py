@@ -278,9 +278,10 @@ class DueQueues:
         return found
 
     def _offer(self, parts: Sequence[bytes]) -> None:
-        """Add namespaces that may have just been created to the wildcard subscriptions that match them.
+        """Match namespaces against the wildcard subscriptions, and subscribe the matching consumers.
 
-        ``parts`` holds the namespace names, each preceded by a length byte.
+        This is how a wildcard subscription discovers new namespaces. ``parts`` holds the namespace names,
+        each preceded by a length byte.
         """
         if not parts:
             return
@@ -475,7 +476,7 @@ class DueQueue:
 
     @property
     def leasing(self) -> bool:
-        """True if this queue has proposed leases that the Raft log has not applied yet."""
+        """True if this queue has proposed a lease command and is still waiting for its result."""
         return self._rounds > 0
 
     def wake(self) -> None:

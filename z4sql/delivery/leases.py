@@ -495,7 +495,7 @@ class LeaseTable:
                 self._drop_unsettled(lease)
 
     def survey(self) -> None:
-        """Report how long consumers took to ack their tasks, for the acks since the last call, as metrics."""
+        """Record the latency of each ack since the last call in the metrics."""
         if self._acked_s:
             latencies_s, self._acked_s = self._acked_s, []
             self._context.observer.record_ack_latency(latencies_s)

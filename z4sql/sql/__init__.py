@@ -1,4 +1,4 @@
-"""The SQL process: a read-only MySQL server over a copy of its peer's tasks.
+"""The SQL process: a read-only MySQL server over a replica of its peer's tasks.
 
 The subpackages are layers. From the bottom up they are `values`, `parser`, `catalog`, `binder`, `planner`,
 `lowering`, `engine`, `scan`, `executor`, `statements` and `wire`. Each may import only the layers below it

@@ -18,8 +18,8 @@ from z4sql.sql.values.types import Collation, TableDefinition
 class Consistency(Enum):
     """The read consistency level of a query.
 
-    ``LOCAL`` reads the local copy of the tasks, which may be stale. ``LINEARIZABLE`` first waits until the
-    copy includes every write that was committed before the query started.
+    ``LOCAL`` reads the SQL replica, which may be stale. ``LINEARIZABLE`` first waits until the replica
+    includes every write that was committed before the query started.
     """
 
     LOCAL = "local"
@@ -43,9 +43,9 @@ class ResourceLimits:
 
 
 class ReplicaPosition(Protocol):
-    """The replication progress of the SQL process, which holds a copy of the tasks.
+    """The replication progress of the SQL replica.
 
-    It provides the index of the last applied log entry, and the copy's lag behind the cluster.
+    It provides the index of the last applied log entry, and the replica's lag behind the cluster.
     """
 
     @property
@@ -56,7 +56,7 @@ class ReplicaPosition(Protocol):
 
 
 class FixedPosition(NamedTuple):
-    """A constant `ReplicaPosition`, for statements that run without a copy of the tasks."""
+    """A constant `ReplicaPosition`, for statements that run without a SQL replica."""
 
     applied_index: int = 0
     lag_ms: int = 0

@@ -143,7 +143,7 @@ class TimedOut(SqlError):
 
 
 class ReplicaUnavailable(SqlError):
-    """The local copy of the tasks is unavailable or did not catch up in time. Retrying is safe."""
+    """The SQL replica is unavailable or did not catch up in time. Retrying is safe."""
 
     code, state = 1205, "HY000"
     text = "{}; try restarting transaction"

@@ -1,4 +1,4 @@
-"""Runs the SQL process: a copy of the peer's state, the query engine and the MySQL listener.
+"""Runs the SQL process: the SQL replica, the query engine and the MySQL listener.
 
 SQL runs in a separate process so that no query can delay consensus or task delivery. The process has a lower
 CPU priority and a memory limit, and it exits when its peer does.
@@ -73,7 +73,8 @@ class ProcessOptions:
         json_socket: The Unix socket on which to accept the queries that the peer forwards for its HTTP
             clients, or None to disable it.
         memory_limit_mb: The engine's memory limit, shared by all running queries.
-        idle_seconds: The time without queries after which the copy stops following the peer, or 0 for never.
+        idle_seconds: The time without queries after which the SQL replica stops following the peer, or 0 for
+            never.
         preview_rows: The largest LIMIT with which a query may read tasks without a filter.
         archive_location: The directory or URL of the archive to serve as ``archived_tasks``, or "" for none.
     """

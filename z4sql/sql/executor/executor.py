@@ -397,7 +397,7 @@ class QueryService:
         }
 
     async def _catch_up(self, context: StatementContext, limits: QueryLimits) -> None:
-        """Wait until the local replica of the tasks is recent enough for the query.
+        """Wait until the SQL replica is recent enough for the query.
 
         Replication is resumed if it was paused for lack of queries. A linearizable read also waits until the
         replica has applied every write that was acknowledged before this call.

@@ -1,4 +1,4 @@
-"""Maintains the process's copy of the tasks and reads key ranges from it as Arrow batches.
+"""Maintains the SQL replica and reads key ranges from it as Arrow batches.
 
 `follower.SqlReplica` applies the peer's change feed. `store_scan.TaskSource` reads from the store,
 `cached_scan.CachedSource` reads through the `column_cache.SegmentCache`, and `nearest.NearestSource` serves

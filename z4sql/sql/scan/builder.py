@@ -64,8 +64,8 @@ class BuilderSettings:
         max_wait_s: How long to wait for running queries before reading one segment anyway.
         pause_s: How long to sleep after a visit that found no work.
         save_after_s: How long a segment must be unchanged before it is saved to disk.
-        flush_s: The interval between flushes of a store that is being written to. Flushing keeps the copy on
-            disk recent enough for the next process to catch up from the Raft log.
+        flush_s: The interval between flushes of a store that is being written to. Flushing keeps the replica
+            on disk recent enough for the next process to catch up from the Raft log.
     """
 
     settled_s: float = 2.0
@@ -99,7 +99,7 @@ class _Pass:
 
 
 class ReplicaSource(Protocol):
-    """A provider of the current copy of the tasks, which it keeps open while a caller reads it."""
+    """A provider of the current SQL replica, which it keeps open while a caller reads it."""
 
     def acquire(self) -> AbstractContextManager[ReplicaView]: ...
 

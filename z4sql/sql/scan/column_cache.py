@@ -119,7 +119,7 @@ class SegmentSettings:
     """Size limits of the column cache.
 
     Attributes:
-        max_bytes: The memory budget, in bytes, for all segments of one copy of the tasks.
+        max_bytes: The memory budget, in bytes, for all segments of one SQL replica.
         max_rows: The maximum number of rows in a segment.
         small_rows: A segment with fewer rows is merged with adjacent rows, to keep the number of segments
             low.

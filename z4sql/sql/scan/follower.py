@@ -1,16 +1,16 @@
-"""Maintains the SQL process's copy of the peer's state.
+"""Maintains the SQL replica, which holds the peer's state in the SQL process.
 
-The copy starts from a checkpoint. Every entry that the peer applies is then applied to the copy by the same
-state machine, so the copy is always at a known applied index.
+The SQL replica starts from a checkpoint. Every entry that the peer applies is then applied to the SQL replica
+by the same state machine, so it is always at a known applied index.
 
-If the copy cannot continue, it restarts from a new checkpoint. This happens if the peer's replica was
-replaced, the log was compacted, the copy no longer matches the peer after a reconnect, or the store failed.
-Queries that hold the old copy finish reading it. After a restart, the next SQL process reuses the copy and
-the columns saved in it (see `z4sql.sql.scan.saved_columns`).
+If the SQL replica cannot continue, it restarts from a new checkpoint. This happens if the peer's own replica
+was replaced, the log was compacted, the SQL replica no longer matches the peer after a reconnect, or the
+store failed. Queries that hold the old SQL replica finish reading it. After a restart, the next SQL process
+reuses the SQL replica and the columns saved in it (see `z4sql.sql.scan.saved_columns`).
 
-If no query reads the copy for a while, the follower becomes *idle*. It pauses the change feed and deletes the
-copy, but retains the column cache. The next query wakes it. The follower then starts from a new checkpoint,
-and evicts the cached data of the buckets of tasks that have changed.
+If no query reads the SQL replica for a while, the follower becomes *idle*. It pauses the change feed and
+deletes the replica, but retains the column cache. The next query wakes the follower, which then starts from a
+new checkpoint and evicts the cached data of the buckets of tasks that have changed.
 """
 
 from __future__ import annotations
@@ -75,9 +75,9 @@ _log = structlog.get_logger()
 
 @dataclass(slots=True, eq=False)
 class _Generation:
-    """One local copy of the task store, made of a checkpoint and the log entries applied since then.
+    """One generation of the SQL replica, made of a checkpoint and the log entries applied since then.
 
-    After a newer copy replaces it, this copy stays open until the last query has finished reading it.
+    After a newer generation replaces it, this one stays open until the last query has finished reading it.
     """
 
     machine: TaskMachine
@@ -88,25 +88,25 @@ class _Generation:
     readers: int = 0
     replaced: bool = False
     failed: bool = False
-    """Whether the store or state machine failed. The copy can still be read but no longer updated."""
+    """Whether the store or state machine failed. The replica can still be read but no longer updated."""
     ready_from: int = 0
-    """The log index that the copy must have applied before queries may read it.
+    """The log index that the replica must have applied before queries may read it.
 
     Clients may already have seen the data at this index, for example through the previous SQL process.
     Serving an older state would make their reads go back in time.
     """
     ready_by_s: float = math.inf
     is_handover_written: bool = False
-    """Whether this copy's location has been written to the handover file.
+    """Whether this replica's location has been written to the handover file.
 
-    The next SQL process reads that file to find a copy to reuse.
+    The next SQL process reads that file to find a replica to reuse.
     """
     keep_files: bool = False
-    """Whether to leave the copy's files on disk for the next SQL process."""
+    """Whether to leave the replica's files on disk for the next SQL process."""
 
     @property
     def is_ready(self) -> bool:
-        """Whether the copy has caught up far enough for queries to read it."""
+        """Whether the replica has caught up far enough for queries to read it."""
         return self.machine.applied_index >= self.ready_from
 
 
@@ -136,7 +136,7 @@ class _ContactReport:
 
 
 class SqlReplica:
-    """A local copy of the peer's task store, kept up to date from the peer's change feed.
+    """The SQL process's replica of the task store, kept up to date from the peer's change feed.
 
     It runs on a single event loop, but `acquire` may be called from any thread.
     """
@@ -144,21 +144,21 @@ class SqlReplica:
     def __init__(
         self, socket_path: Path, handover_file: Path | None = None, *, idle_after_s: float = 0
     ) -> None:
-        """Create a follower. It has no copy until `run` is called.
+        """Create a follower. It has no replica until `run` is called.
 
         Args:
             socket_path: The Unix socket of the peer's change feed.
-            handover_file: The handover file, which lets the next SQL process reuse the copy. If it is None,
-                the copy is deleted when `run` exits.
+            handover_file: The handover file, which lets the next SQL process reuse the replica. If it is
+                None, the replica is deleted when `run` exits.
             idle_after_s: The time without queries after which the follower becomes idle, or 0 for never.
         """
         self.activity = QueryActivity()
-        """The tracker of queries that are reading the copy.
+        """The tracker of queries that are reading the replica.
 
         A query must register here before it calls `wake`.
         """
         self.is_idle = False
-        """Whether the follower has paused the change feed because no query reads the copy."""
+        """Whether the follower has paused the change feed because no query reads the replica."""
         self._idle_after_s = idle_after_s or math.inf
         self._started_s = time.monotonic()
         self._is_waking = False
@@ -193,10 +193,10 @@ class SqlReplica:
 
     @property
     def applied_index(self) -> int:
-        """The index of the last log entry applied to the local copy of the tasks, or 0 if there is no copy.
+        """The index of the last log entry applied to the SQL replica, or 0 if there is no replica.
 
         While replication is paused for lack of queries, this is the last index that the peer reported. The
-        copy will include that entry once replication resumes.
+        replica will include that entry once replication resumes.
         """
         generation = self._generation
         if generation is not None:
@@ -205,16 +205,16 @@ class SqlReplica:
 
     @property
     def lag(self) -> int:
-        """The number of entries by which the copy trails the peer's last reported applied index."""
+        """The number of entries by which the SQL replica trails the peer's last reported applied index."""
         return max(0, self._peer_applied - self.applied_index)
 
     @property
     def lag_ms(self) -> int:
-        """The maximum staleness of the copy, in milliseconds.
+        """The maximum staleness of the SQL replica, in milliseconds.
 
-        This is the time since the copy was last caught up with its peer, or the time since the peer last had
-        contact with the cluster, whichever is longer. Contact means contact with the leader or, for the
-        leader, with a quorum. The value is 0 while the copy is caught up and the peer is in contact.
+        This is the time since the replica was last caught up with its peer, or the time since the peer last
+        had contact with the cluster, whichever is longer. Contact means contact with the leader or, for the
+        leader, with a quorum. The value is 0 while the replica is caught up and the peer is in contact.
 
         An idle follower counts as caught up, because the next query will read a new checkpoint.
         """
@@ -224,15 +224,15 @@ class SqlReplica:
 
     @property
     def connected(self) -> bool:
-        """Whether the copy is currently connected to the peer's change feed."""
+        """Whether the replica is currently connected to the peer's change feed."""
         return self._writer is not None
 
     @contextmanager
     def acquire(self) -> Iterator[ReplicaView]:
-        """Yield the current copy, and keep it open for the duration of the `with` block.
+        """Yield the current replica, and keep it open for the duration of the `with` block.
 
         Raises:
-            ReplicaUnavailable: If there is no copy or it has not caught up yet.
+            ReplicaUnavailable: If there is no replica or it has not caught up yet.
         """
         with self._lock:
             generation = self._generation
@@ -246,9 +246,9 @@ class SqlReplica:
                 self._dispose(generation)
 
     def _release(self, generation: _Generation) -> _Generation | None:
-        """Record that one reader has finished with the store copy `generation`.
+        """Record that one reader has finished with the replica `generation`.
 
-        Return the copy if it can now be closed, because it has been replaced and has no readers left.
+        Return the replica if it can now be closed, because it has been replaced and has no readers left.
         Otherwise return None.
         """
         with self._lock:
@@ -288,7 +288,7 @@ class SqlReplica:
             await asyncio.gather(*self._disposals)
 
     async def wait_ready(self) -> None:
-        """Wait until a copy exists and is ready for queries."""
+        """Wait until a replica exists and is ready for queries."""
         while not self._is_ready:
             self._progress.clear()
             await self._progress.wait()
@@ -298,12 +298,13 @@ class SqlReplica:
         return self._generation is not None and self._generation.is_ready
 
     async def wake(self, timeout_s: float) -> None:
-        """Resume replication if it was paused for lack of queries, and wait until the copy is ready.
+        """Resume replication if it was paused for lack of queries, and wait until the replica is ready.
 
-        The copy is also not ready shortly after startup. Concurrent callers share one checkpoint.
+        This also waits for a replica that is not ready yet after startup. Concurrent callers share one
+        checkpoint.
 
         Raises:
-            ReplicaUnavailable: If the peer has no task data, or the copy is not ready within `timeout_s`
+            ReplicaUnavailable: If the peer has no task data, or the replica is not ready within `timeout_s`
                 seconds.
         """
         if self.is_idle:
@@ -334,7 +335,7 @@ class SqlReplica:
             self._writer.write(frame(FrameType.RESUME, self._hello().encode()))
 
     def _pause_if_unused(self, writer: asyncio.StreamWriter) -> None:
-        """Pause replication from the peer if no query has read the copy for the configured time."""
+        """Pause replication from the peer if no query has read the replica for the configured time."""
         generation = self._generation
         unused_s = min(self.activity.idle_s, time.monotonic() - self._started_s)
         if generation is None or not generation.is_ready or unused_s < self._idle_after_s:
@@ -345,7 +346,7 @@ class SqlReplica:
         writer.write(frame(FrameType.PAUSE))
 
     def _on_paused(self) -> None:
-        """Handle a PAUSED frame by deleting the copy and retaining its cached columns."""
+        """Handle a PAUSED frame by deleting the replica and retaining its cached columns."""
         if self._generation is not None:
             self._idle_cache = self._generation.segments.detach()
             if self._handover_file is not None:
@@ -355,7 +356,7 @@ class SqlReplica:
         self._behind_since_s = None
 
     async def wait_for(self, index: int, timeout_s: float) -> None:
-        """Wait until the log entry `index` has been applied to the copy.
+        """Wait until the log entry `index` has been applied to the replica.
 
         Raises:
             ReplicaUnavailable: If this takes longer than `timeout_s` seconds.
@@ -514,14 +515,14 @@ class SqlReplica:
         )
 
     def _on_absent(self, reason: bytes) -> None:
-        """Discard the local copy after the peer reports, in an ABSENT frame, that it has no task data."""
+        """Discard the SQL replica after the peer reports, in an ABSENT frame, that it has no task data."""
         self._unavailable_reason = reason.decode()
         self._dispose_later(self._replace(None))
 
     def _on_checkpoint(self, body: bytes) -> None:
-        """Replace the local copy with the checkpoint that the peer announces in a CHECKPOINT frame.
+        """Replace the SQL replica with the checkpoint that the peer announces in a CHECKPOINT frame.
 
-        Cached columns that are still valid are carried over to the new copy.
+        Cached columns that are still valid are carried over to the new replica.
         """
         reply = decode_object(body)
         try:
@@ -543,9 +544,9 @@ class SqlReplica:
         _log.info("sql_replica_started", index=index, cached_segments=len(generation.segments))
 
     def _open_generation(self, path: Path, cluster: str, replica: int) -> _Generation:
-        """Open the copy of the task store at `path`.
+        """Open the replica of the task store at `path`.
 
-        If copies are reused across restarts of the SQL process, also load the column cache saved in the copy.
+        If replicas are reused across restarts of the SQL process, also load the replica's saved column cache.
 
         Raises:
             StorageError: If the store cannot be opened or read.
@@ -563,7 +564,7 @@ class SqlReplica:
         return _Generation(machine, segments, path, cluster, replica)
 
     async def _adopt_previous_replica(self) -> None:
-        """Reuse the copy that a previous SQL process left behind, if there is one.
+        """Reuse the replica that a previous SQL process left behind, if there is one.
 
         Queries cannot read it until the peer confirms that the change feed can continue from it.
         """
@@ -586,10 +587,10 @@ class SqlReplica:
         self._replace(generation)
 
     def _open_previous_replica(self, handover_file: Path) -> _Generation:
-        """Open the store copy that the previous SQL process named in `handover_file`. Delete the file."""
+        """Open the replica that the previous SQL process named in `handover_file`. Delete the file."""
         response = decode_object(handover_file.read_bytes())
-        # Delete the file first, so that if the copy crashes this process, the next one starts with a new
-        # copy.
+        # Delete the file first, so that if the replica crashes this process, the next process starts with a
+        # new replica.
         handover_file.unlink()
         path = Path(response["path"])
         if response["release"] != RELEASE or not path.is_dir():
@@ -597,7 +598,7 @@ class SqlReplica:
         return self._open_generation(path, str(response["cluster"]), int(response["replica"]))
 
     def _on_tail(self, body: bytes) -> None:
-        """Handle a TAIL frame, which confirms that the peer will resume the feed from the current copy."""
+        """Handle a TAIL frame, which confirms that the peer will resume the feed from the current replica."""
         generation = self._generation
         if generation is None:
             raise FeedProtocolError("received a TAIL frame before a checkpoint")
@@ -613,9 +614,9 @@ class SqlReplica:
         self._write_handover_file(generation)
 
     def _write_handover_file(self, generation: _Generation) -> None:
-        """Record a store copy's location in a file, so that the next SQL process can reuse the copy.
+        """Record a replica's location in a file, so that the next SQL process can reuse the replica.
 
-        Nothing is written if the copy is damaged or has not caught up yet.
+        Nothing is written if the replica is damaged or has not caught up yet.
         """
         is_usable = generation.is_ready and generation.machine.store.damage is None
         if self._handover_file is None or generation.is_handover_written or not is_usable:
@@ -635,7 +636,7 @@ class SqlReplica:
         generation.is_handover_written = True
 
     def _fail_if_corrupt(self) -> bool:
-        """Mark the copy as failed if a read has found corruption, and return True in that case."""
+        """Mark the replica as failed if a read has found corruption, and return True in that case."""
         generation = self._generation
         if generation is None or (damage := generation.machine.store.damage) is None:
             return False
@@ -647,7 +648,7 @@ class SqlReplica:
         return True
 
     async def _scrub(self, generation: _Generation) -> None:
-        """Verify the checksums of a store copy left by the previous SQL process, without blocking queries."""
+        """Verify the checksums of a replica left by the previous SQL process, without blocking queries."""
         store, path = generation.machine.store, generation.path / "scrub"
         with self._lock:
             generation.readers += 1
@@ -665,17 +666,17 @@ class SqlReplica:
             self._dispose_later(self._release(generation))
 
     def _dispose_later(self, unused: _Generation | None) -> None:
-        """Close an unused store copy in a worker thread, so that its flush does not block queries."""
+        """Close an unused replica in a worker thread, so that its flush does not block queries."""
         if unused is not None:
             disposal = asyncio.get_running_loop().run_in_executor(None, self._dispose, unused)
             self._disposals.add(disposal)
             disposal.add_done_callback(self._disposals.discard)
 
     def _replace(self, generation: _Generation | None) -> _Generation | None:
-        """Make `generation` the store copy that new queries read.
+        """Make `generation` the replica that new queries read.
 
-        Return the previous copy if no query is reading it, so that the caller can close it. Otherwise return
-        None.
+        Return the previous replica if no query is reading it, so that the caller can close it. Otherwise
+        return None.
         """
         with self._lock:
             previous, self._generation = self._generation, generation
@@ -690,9 +691,9 @@ class SqlReplica:
         return unused
 
     def _dispose(self, generation: _Generation) -> None:
-        """Close a copy that has no readers, and delete its files unless the next process will reuse them.
+        """Close a replica that has no readers, and delete its files unless the next process will reuse them.
 
-        Call this once per copy, from any thread.
+        Call this once per replica, from any thread.
         """
         try:
             generation.machine.close()
@@ -743,7 +744,7 @@ class SqlReplica:
 async def _apply_slice(machine: TaskMachine, entries: list[Entry]) -> None:
     while True:
         try:
-            # A peer that was behind this copy when it reconnected resends entries that are already applied.
+            # If the peer was behind the SQL replica on reconnect, it resends already applied entries.
             machine.apply([entry for entry in entries if entry.index > machine.applied_index])
             if machine.applied_index >= entries[-1].index:
                 return

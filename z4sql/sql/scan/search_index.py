@@ -250,11 +250,11 @@ class SearchIndex:
             self.changing(written or ())
 
     def adopt(self, segments: Iterable[IndexSegment], changed: Collection[bytes]) -> None:
-        """Fill this empty index from the `segments` of an earlier copy of the store, omitting outdated ones.
+        """Fill this empty index from the `segments` of an earlier SQL replica, omitting outdated ones.
 
         Args:
-            changed: The key prefixes, without the first byte, of the tasks that were written since that copy
-                was closed.
+            changed: The key prefixes, without the first byte, of the tasks that were written since that
+                replica was closed.
         """
         self.segments = [replace(old, written=set(old.written), is_saved=False) for old in segments]
         for prefix in changed:

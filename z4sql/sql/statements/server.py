@@ -83,7 +83,7 @@ class Front:
         now_us: A function that returns the current UTC time in microseconds.
         limits: The server's resource limits for queries.
         users: The users and their current permissions. By default, every user may read.
-        position: The replication position of the local copy of the tasks. See `StatementContext`.
+        position: The replication position of the SQL replica. See `StatementContext`.
         facts: Values of system variables that are specific to this server, such as its port.
     """
 

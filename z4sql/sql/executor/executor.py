@@ -369,7 +369,9 @@ class QueryService:
         limits: QueryLimits,
         namespaces: pa.Table | None = None,
     ) -> CompiledQuery:
-        """Acquire a query slot, and then bind and plan a query in a thread, where the engine may be used.
+        """Acquire a query slot, and then bind and plan a query in a worker thread.
+
+        Planning may call the engine to evaluate constant expressions.
 
         Raises:
             NamespacesNeeded: If the plan depends on which namespaces exist and ``namespaces`` is None.

@@ -641,7 +641,7 @@ class _SingleTableQuery:
 
     @property
     def preview_rows(self) -> int | None:
-        """The row count (LIMIT plus OFFSET) if the query lists rows without filtering or sorting, or None."""
+        """LIMIT plus OFFSET if the query lists rows without filtering or sorting, and None otherwise."""
         if self._limit is None or not self.streams or self.is_ordered or self._arguments.get("where"):
             return None
         return self._limit + (self._offset or 0)

@@ -88,12 +88,12 @@ class ScanRequest:
         descending: Whether to return the newest rows first.
         batch_rows: The number of rows in the first batch. A small value lets a query with LIMIT stop early.
             Later batches grow to the scan's normal size.
-        first: If set, the caller needs only the first N rows in this order, although the scan may return
-            more.
-        finished_us: The half-open range of ``finished_at`` outside of which the caller needs no rows. Only a
-            scan of the archive uses it, to skip the files of other days.
-        search: The clauses to look up in the search index. The scan may omit any row that does not match all
-            of them.
+        first: If set, the caller needs only the first ``first.count`` rows when sorted by ``first.column``.
+            The scan may return more.
+        finished_us: The half-open range of ``finished_at`` values that the caller needs. Only a scan of the
+            archive uses it, to skip the files of days outside the range.
+        search: The clauses to look up in the search index. The scan may omit a row unless it matches every
+            clause.
     """
 
     ranges: tuple[TimeRange, ...]

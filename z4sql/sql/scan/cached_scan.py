@@ -94,10 +94,13 @@ Items = Iterator[bytes] | Iterator[Item]
 def is_selective(request: ScanRequest) -> bool:
     """Return True if `request` is best served by filtering a cached column and then fetching records by key.
 
-    This applies to ORDER BY ... LIMIT requests. It also applies to requests with a metadata filter that need
-    a large column, such as the payload, or that start with a small batch. Such a scan cannot return
-    individual metadata keys as columns. The result is also True for a request that has search terms and needs
-    a column that is never cached, such as the payload.
+    This applies to three kinds of request:
+
+    - An ORDER BY ... LIMIT request.
+    - A request that has a metadata filter, and either needs a large column or starts with a small batch.
+    - A request that has search terms and needs a column that is never cached, such as the payload.
+
+    A selective scan cannot return individual metadata keys as columns.
     """
     if request.search and not _UNCACHED.isdisjoint(request.columns):
         return True
@@ -578,7 +581,10 @@ class CachedSource(TaskSource):
             yield batch.num_rows
 
     def _open_late_range(self, scan_state: ScanState, entry: TimeRange) -> OpenedRange:
-        """Open a range that was not opened at the start of the scan, because the scan has too many."""
+        """Open the range `entry` when the scan reaches it, without using cached columns.
+
+        A scan opens a limited number of ranges when it starts. This method opens each of the remaining ones.
+        """
         with self._cache.reading():
             return self._open_range(scan_state, entry, cached=False)
 

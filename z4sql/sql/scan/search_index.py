@@ -216,9 +216,12 @@ class SearchIndex:
         self._write_pending()
 
     def start_build(self) -> _KeyRange | None:
-        """Choose the key range to index next, and record writes until `finish_build` is called.
+        """Return the key range to index next, or None if there is no work.
 
-        Gaps between segments are filled first, as far as memory permits. Return None if there is no work.
+        Ranges without a segment come first, unless the index is larger than `_MAX_INDEX_BYTES`. Otherwise the
+        segment with the most written tasks is rebuilt, if enough writes have accumulated.
+
+        If a range is returned, the index tracks the keys of written tasks until `finish_build` is called.
         """
         starts = [TASK, *(segment.hi for segment in self.segments)]
         ends = [*map(_LO, self.segments), TASK + _AFTER_KEYS]

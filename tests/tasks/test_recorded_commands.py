@@ -244,13 +244,13 @@ def apply_schedule_skips(history: History, witness: TaskMachine, number: int) ->
 @pytest.mark.parametrize("release", [release.name for release in RELEASES])
 def test_recorded_commands_produce_same_results_and_state(tmp_path: Path, release: str) -> None:
     machine = opened(tmp_path / "state")
-    parts = [Part(**ns_prefix) for ns_prefix in json.loads((RECORDED / f"{release}.json").read_text())]
+    parts = [Part(**part) for part in json.loads((RECORDED / f"{release}.json").read_text())]
     assert len(parts) == PARTS
-    for number, ns_prefix in enumerate(parts, start=1):
-        data = zlib.decompress(b85decode("".join(ns_prefix.entries)))
-        entries, end = decode_entries(memoryview(data), 0, ns_prefix.count)
+    for number, part in enumerate(parts, start=1):
+        data = zlib.decompress(b85decode("".join(part.entries)))
+        entries, end = decode_entries(memoryview(data), 0, part.count)
         assert end == len(data)
-        assert play(machine, entries) == (ns_prefix.results, ns_prefix.state), (
+        assert play(machine, entries) == (part.results, part.state), (
             f"part {number}: a replica of {release} would have another result or state. {__doc__}"
         )
     machine.close()
@@ -258,5 +258,5 @@ def test_recorded_commands_produce_same_results_and_state(tmp_path: Path, releas
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as temporary:
-        created = [asdict(ns_prefix) for ns_prefix in recorded(Path(temporary))]
+        created = [asdict(part) for part in recorded(Path(temporary))]
     (RECORDED / f"{RELEASE}.json").write_text(json.dumps(created, indent=0) + "\n")

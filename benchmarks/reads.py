@@ -5,16 +5,19 @@
 Each query is measured in four situations:
 
 - first: The first run, a few seconds after the tasks were loaded.
-- shifted: Repeated runs whose range ends at a different time, as in a dashboard with a relative time range.
+- shifted: Repeated runs that each use a slightly different upper bound on ``deliver_at``, as a dashboard
+  with a relative time range does.
 - repeated: Repeated runs with identical text.
 - restarted: The first query after a restart of the SQL process, or of MySQL with an empty buffer pool. The
   files of both servers are still in the page cache.
 
-CPU time is what the SQL process or MySQL used for one run. Wall time also depends on the machine's load.
+The reported CPU time is per run, and covers the SQL process or MySQL. Wall time also depends on the
+machine's load.
 
-``--stored N`` and ``--idle-stored N`` instead check that narrow queries do not slow down as tasks accumulate.
-The former measures warm queries with N/10 and with N tasks. The latter measures the first query on a peer
-whose SQL replica is idle.
+Two options instead check that queries over a short time range do not slow down as tasks accumulate:
+
+- ``--stored N`` measures queries with warm caches, first with N/10 tasks and then with N tasks.
+- ``--idle-stored N`` measures the first query on a peer that has N tasks and whose SQL replica is idle.
 
 `benchmarks.search` measures searches by metadata value among many more tasks.
 """

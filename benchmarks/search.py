@@ -80,7 +80,7 @@ def list_user_tasks(count: int) -> list[tuple[str, datetime]]:
 
 
 def measure_warm(server: Server, name: str, queries: dict[str, str]) -> None:
-    """Print the median time of each query. Every run has a different text, so no cached result is used."""
+    """Print the median duration of each query. Each run varies the SQL text to bypass result caches."""
     with server.connect() as connection:
         for title, query in queries.items():
             runs = [run_once(server, connection, shift_range_end(query, n)) for n in range(WARM_RUNS)]
@@ -90,7 +90,7 @@ def measure_warm(server: Server, name: str, queries: dict[str, str]) -> None:
 
 
 def measure_first(server: Server, name: str, title: str, since_s: float) -> None:
-    """Print the time of the first query, and the total time since `since_s` on the monotonic clock."""
+    """Print the duration of the first query, and the time elapsed since `since_s` (a monotonic time)."""
     with server.connect() as connection:
         run, rows = run_once(server, connection, ONE_USER)
     assert rows == USER_TASKS, f"expected {USER_TASKS} rows, got {rows}"

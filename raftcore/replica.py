@@ -1,8 +1,8 @@
 """The I/O-free layer above the Raft core that batches commands and completes each client call exactly once.
 
 The host drives a `Replica` in a loop. It sets the time with ``observe``, passes messages to ``step``, runs
-the timers with ``expire``, and calls ``actions`` until it returns None. Between turns, the host reports
-completed work through ``persisted``, ``applied`` and ``loaded``.
+the timers with ``expire``, and calls ``actions`` until it returns None. Between iterations, the host
+reports completed work through ``persisted``, ``applied`` and ``loaded``.
 
 Queued commands are batched into one entry as soon as fewer than ``max_rounds_in_flight`` of this leader's
 entries are uncommitted. A single command is therefore proposed immediately. Under load, a batch holds the
@@ -759,7 +759,10 @@ class PendingTable:
         return count
 
     def lose_leadership(self, leader_term: Term | None, now: Instant) -> None:
-        """Start the timeout of the pending entries if this replica is no longer the leader of their term.
+        """Set a deadline on the pending entries if this replica has lost leadership since proposing them.
+
+        The next leader may still commit these entries. If an entry's outcome is not known by the deadline,
+        its commands fail with `OutcomeUnknown`.
 
         Args:
             leader_term: The term in which this replica is the leader, or None if it is not the leader.

@@ -71,15 +71,20 @@ class BatchDelay:
 
 
 class OpenBatch:
-    """A timer that decides when a batch of commands is complete and should be proposed.
+    """A timer that decides when to propose a batch of commands.
 
-    The caller stores the commands. It calls `add` for each new command, and `complete` when a command has its
-    result. The batch is complete when its delay expires. It completes earlier if the number of outstanding
-    commands reaches its recent peak, because no more commands are expected then. Up to half of the
-    outstanding commands may belong to earlier batches, so that two batches can alternate.
+    The caller stores the commands. It calls `add` for each new command, and `complete` when the command
+    succeeds or fails. Between these two calls, the command is *outstanding*.
+
+    A batch is proposed when its delay expires, or earlier if both of these conditions hold:
+
+    - The number of outstanding commands has reached its recent peak. All active senders are then probably
+      waiting for a result, so no more commands are expected.
+    - The batch holds at least half of the outstanding commands. The rest may belong to earlier batches, so
+      one batch can fill while another is being replicated.
 
     Args:
-        propose: Called on the event loop each time a batch is complete.
+        propose: Called on the event loop each time a batch is ready to be proposed.
         delay: Computes the delay of each batch. By default it depends on the thread's CPU utilization.
     """
 

@@ -104,11 +104,11 @@ def syncs_while_applying(machine: StateMachine) -> bool:
 
 @runtime_checkable
 class DirectoryMachine(Protocol):
-    """A `StateMachine` that stores its state in a `raftcore.host.states.state_directory`.
+    """A `StateMachine` that stores its state in a directory on disk.
 
-    The host uses the directory's path to find and delete data left by former replicas. The host also uses the
-    path to detect that the wrong disk is mounted: in that case, the directory is missing and another host's
-    data is present.
+    The path must come from `raftcore.host.states.state_directory`. The host uses it to find and delete the
+    data of replicas that it no longer runs. The host also uses the path to detect that the wrong disk is
+    mounted: in that case, the directory is missing and another host's data is present.
     """
 
     @property

@@ -386,7 +386,9 @@ def _check_condition(database: duckdb.DuckDBPyConnection, condition: str) -> Non
         raise ArchiveError(f"invalid condition: {error}") from None
     # DuckDB would treat a number, such as a user ID on its own, as true for every row.
     if [str(kind) for kind in types] != ["BOOLEAN"]:
-        raise ArchiveError("invalid condition: it must be true or false, such as metadata->>'user' = '42'")
+        raise ArchiveError(
+            "invalid condition: expected a Boolean expression, such as metadata->>'user' = '42'"
+        )
 
 
 def _delete_rows(table: DeltaTable, day: date, keys: pa.Table) -> None:

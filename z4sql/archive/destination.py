@@ -58,7 +58,8 @@ class Destination:
         self.location = strip_credentials(location)
         if is_ambiguous(location):
             raise ArchiveError(
-                "invalid URL: percent-encode /, ?, # and @ in the credentials, and @ in the path and query"
+                "invalid URL: percent-encode any '/', '?', '#' or '@' in the credentials, "
+                "and any '@' in the path or query string"
             )
         try:
             self.files, root = pyarrow.fs.FileSystem.from_uri(location)

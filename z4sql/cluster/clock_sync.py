@@ -66,10 +66,13 @@ class ClockSynchronizer:
     def check_leadership(self) -> None:
         """Let a newly elected leader start accepting writes, if it does not need to compare clocks first.
 
-        Call this when the peer's Raft role or state changes. No comparison is needed if the leader is certain
-        of the cluster time, or if it is the only voter and the cluster's clock needs no correction.
-        Otherwise, writes wait until `run` has compared the voters' clocks. On a slow network, a new leader is
-        never certain of the cluster time.
+        Call this when the peer's Raft role or state changes. No comparison is needed in these cases:
+
+        - The leader's cluster time is reliable (see `ClusterTime.is_uncertain`), and the peer is not
+          configured for a slow network.
+        - The leader is the only voter, and the cluster's clock needs no correction.
+
+        Otherwise, writes wait until `run` has compared the voters' clocks.
         """
         machine = self._state.machine
         if machine is None or self._leadership.is_ready_leader:

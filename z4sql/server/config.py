@@ -234,7 +234,10 @@ def _parse_path(text: object) -> Path:
 
 def _parse_archive_location(text: object) -> str:
     if is_ambiguous(str(text)):
-        raise ValueError("percent-encode /, ?, # and @ in the credentials, and @ in the path and query")
+        raise ValueError(
+            "percent-encode any '/', '?', '#' or '@' in the credentials, "
+            "and any '@' in the path or query string"
+        )
     # Arrow opens the location only at the first query, which is too late to report a typing error.
     scheme, separator, _ = str(text).partition("://")
     if separator and scheme not in ("file", "s3", "gs", "gcs", "abfs", "abfss", "hdfs", "viewfs"):
@@ -367,7 +370,7 @@ class Settings:
     sql_preview_rows: int = _setting(
         _parse_preview_rows,
         "0",
-        f"largest LIMIT that a query on `tasks` may have if it has no filter, from 0 to {_MAX_PREVIEW_ROWS}",
+        f"maximum LIMIT for an unfiltered query on `tasks`, from 0 to {_MAX_PREVIEW_ROWS}",
         details="Many SQL tools preview a table with `SELECT * FROM tasks LIMIT n`. By default, z4 rejects "
         "this query. See [Previewing a table](../how-to/connect-sql-clients.md#previewing-a-table).",
     )

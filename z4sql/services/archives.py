@@ -64,7 +64,8 @@ class Archives:
         if update.file and not is_partial_file(update.namespace, update.file):
             raise invalid(
                 "file",
-                f"must be empty or match {format_folder_name(update.namespace)}/day=YYYY-MM-DD/_*.part",
+                "must be empty or a path of the form "
+                f"{format_folder_name(update.namespace)}/day=YYYY-MM-DD/_*.part",
             )
         # Before the call is forwarded, because a leader that runs 0.2.0 would store the credentials.
         update.location = strip_credentials(update.location)
@@ -97,7 +98,7 @@ class Archives:
     async def read(self, data: bytes, context: Context) -> bytes:
         """Return the next page of finished tasks. All tasks in a page finished on the same UTC day.
 
-        The tasks are encoded directly from their stored records, as deliveries are, and have no events.
+        Like deliveries, the tasks are encoded directly from their stored records and omit their events.
         """
         request = parse(pb.ReadFinishedRequest, data)
         if request.page_size > MAX_PAGE_SIZE:

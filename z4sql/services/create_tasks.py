@@ -107,7 +107,7 @@ class TaskCreates:
         Args:
             data: An encoded CreateTaskRequest.
             headers: The headers of the call, which hold its deadline.
-            method: The label under which the task is counted.
+            method: The value of the ``method`` label in the metric that counts created tasks.
             respond: Called once with an encoded CreateTaskResponse or an error.
 
         Raises:

@@ -163,7 +163,10 @@ class Leasing:
         return pb.SettleResponse(settled=await self._apply(message, context)).SerializeToString()
 
     async def _apply(self, message: pb.ConsumeRequest, context: Context) -> list[pb.Settlement]:
-        """Process `message` on the leader as a one-message Consume stream, and return the outcomes.
+        """Apply the acks, nacks and lease extensions in `message`, and return the outcome of each.
+
+        This method runs on the leader. It reuses `ConsumeStream` by passing `message` as the only request of
+        a stream.
 
         Raises:
             CallError: If the message is invalid, or its outcome is unknown.

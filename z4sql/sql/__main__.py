@@ -65,7 +65,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "--preview-rows",
         type=int,
         default=0,
-        help="largest LIMIT with which a query may read tasks without a filter (default: 0)",
+        help="maximum LIMIT for an unfiltered query on the tasks table (default: 0)",
     )
     parser.add_argument("--debug", action="store_true", help="log at debug level")
     parser.add_argument(

@@ -75,7 +75,7 @@ class ProcessOptions:
         memory_limit_mb: The engine's memory limit, shared by all running queries.
         idle_seconds: The time without queries after which the SQL replica stops following the peer, or 0 for
             never.
-        preview_rows: The largest LIMIT with which a query may read tasks without a filter.
+        preview_rows: The maximum LIMIT for an unfiltered query on ``tasks``.
         archive_location: The directory or URL of the archive to serve as ``archived_tasks``, or "" for none.
     """
 

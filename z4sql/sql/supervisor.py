@@ -57,7 +57,7 @@ class SqlSupervisor:
             host: The address on which to listen for MySQL clients.
             port: The port for MySQL clients, or 0 to pick a free port.
             idle_s: The time without queries after which the replica becomes idle, or 0 for never.
-            preview_rows: The largest LIMIT with which a query may read tasks without a filter.
+            preview_rows: The maximum LIMIT for an unfiltered query on ``tasks``.
             archive_location: The directory or URL of the archive to serve as ``archived_tasks``, if any.
             debug: Whether the process logs at debug level.
             security: Additional command-line flags for authentication and TLS.

@@ -267,7 +267,7 @@ def read_namespace(options: argparse.Namespace, specified: str | None = None) ->
     """Return the namespace from the positional argument `specified`, or else from the ``-ns`` flag.
 
     Raises:
-        CommandError: The command line has no namespace.
+        CommandError: If the command line specifies no namespace.
     """
     name = specified or options.namespace or options.queue
     if not name:

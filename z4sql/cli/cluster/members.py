@@ -90,7 +90,9 @@ def add_kv_raft_commands(commands: Commands, prefix: str) -> None:
         commands: The subcommands of the parent parser.
         prefix: The words that precede these commands on a command line, such as ``z4t kv``.
     """
-    add_command(commands, "ping", _ping, "same as health, but print pong", example=f"{prefix} ping")
+    add_command(
+        commands, "ping", _ping, "check that a peer is healthy, and print pong", example=f"{prefix} ping"
+    )
     peer_id = {"dest": "member_id", "metavar": "NAME", "help": "ID of the peer"}
     add_command(
         commands,

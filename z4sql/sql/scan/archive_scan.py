@@ -88,7 +88,10 @@ class ArchiveSource:
             _log.error(
                 "archive_read_failed", last_file=path, reason=self._archive.redactor.redact(str(error))
             )
-            raise mysql_error(1030, "cannot read the archive; see archive_read_failed in the log") from None
+            raise mysql_error(
+                1030,
+                "cannot read the archive; for the cause, see the archive_read_failed event in the peer's log",
+            ) from None
 
     def _scan_file(
         self, file: ArchiveFile, selection: _Selection, columns: tuple[str, ...]

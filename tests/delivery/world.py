@@ -34,7 +34,7 @@ from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask, Task, id_key
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import FLAG_BY_CLOCK, read_header
+from z4sql.tasks.record import FLAG_BY_CLOCK, Interruptions, read_header
 from z4sql.tasks.table import RevokedLeases
 
 EPOCH_US = 1_700_000_000_000_000
@@ -411,8 +411,11 @@ class Worker:
         if world.acked[task.id]:
             world.failures.append(f"{task.id} came again after it was done")
         world.sent[task.id] += 1
-        if task.id not in world.hurried and not world.deposed and task.attempts != world.sent[task.id]:
-            # The counts may differ only after a failover, which hides sends, or a redrive, which resets them.
+        # An attempt may be refunded if its worker was lost. Otherwise, the counts may differ only after a
+        # failover, which hides sends, or a redrive, which resets them.
+        refunds = world.sent[task.id] - task.attempts
+        losses = Interruptions.from_record(delivery.record).losses
+        if task.id not in world.hurried and not world.deposed and not 0 <= refunds <= losses:
             world.failures.append(f"{task.id} came {world.sent[task.id]} times, at attempt {task.attempts}")
         world.holders[task.id] = (self, header.lease_until_us)
         self._open.add(delivery.token)

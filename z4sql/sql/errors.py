@@ -71,7 +71,12 @@ class Unsupported(SqlError):
 
 
 def unsupported(feature: str, by: str = "z4") -> Unsupported:
-    """Create error 1235, which reports that ``feature`` is not supported by the product named in ``by``."""
+    """Create MySQL error 1235, which reports an unsupported feature.
+
+    Args:
+        feature: The description of the feature.
+        by: The product that the message names as lacking the feature, such as "z4" or "MySQL".
+    """
     return Unsupported(f"This version of {by} doesn't yet support '{feature}'")
 
 

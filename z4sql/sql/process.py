@@ -70,12 +70,12 @@ class ProcessOptions:
 
     Attributes:
         feed: The Unix socket on which the peer serves its change feed.
-        json_socket: The Unix socket on which to accept the queries that the peer forwards for its HTTP
-            clients, or None to disable it.
+        json_socket: The Unix socket on which the process accepts queries from HTTP clients, which the peer
+            forwards to it. If None, the process does not accept such queries.
         memory_limit_mb: The engine's memory limit, shared by all running queries.
-        idle_seconds: The time without queries after which the SQL replica stops following the peer, or 0 for
-            never.
-        preview_rows: The maximum LIMIT for an unfiltered query on ``tasks``.
+        idle_seconds: The time without queries after which replication from the peer is paused, or 0 to never
+            pause it.
+        preview_rows: The largest LIMIT allowed in a query that reads tasks without a filter.
         archive_location: The directory or URL of the archive to serve as ``archived_tasks``, or "" for none.
     """
 

@@ -56,14 +56,15 @@ class SqlSupervisor:
             socket_path: The Unix socket of the peer's change feed.
             host: The address on which to listen for MySQL clients.
             port: The port for MySQL clients, or 0 to pick a free port.
-            idle_s: The time without queries after which the replica becomes idle, or 0 for never.
-            preview_rows: The maximum LIMIT for an unfiltered query on ``tasks``.
+            idle_s: The time without queries after which replication to the SQL process is paused, or 0 to
+                never pause it.
+            preview_rows: The largest LIMIT allowed in a query that reads tasks without a filter.
             archive_location: The directory or URL of the archive to serve as ``archived_tasks``, if any.
             debug: Whether the process logs at debug level.
             security: Additional command-line flags for authentication and TLS.
             command: A command to run instead of ``python -m z4sql.sql``.
-            on_counts: A callback that receives the client activity since the previous call. See
-                `z4sql.sql.statements.metering.Meter.take`.
+            on_counts: A callback that receives statistics on client activity since its previous call. See
+                `z4sql.sql.statements.metering.Meter.take` for the format.
         """
         self._on_counts = on_counts
         self.feed_socket = socket_path

@@ -126,8 +126,9 @@ class TableReference(_Shared):
     """One entry of a FROM clause: a catalog table, a CTE, a derived table or a JSON_TABLE call.
 
     Attributes:
-        result_blocks: All SELECTs that can produce the table's rows.
-        arms: The SELECTs to whose output a filter on this table can be pushed down.
+        result_blocks: For a CTE or a derived table, all SELECTs that can produce its rows.
+        arms: The SELECTs in `result_blocks` into which a filter on this table can be pushed down. A SELECT is
+            left out if, for example, it is part of a UNION that has a LIMIT.
     """
 
     alias: str
@@ -527,16 +528,18 @@ class _Binder:
         outer: _NameScope | None,
         result_blocks: list[QueryBlock],
     ) -> list[QueryBlock]:
-        """Bind a SELECT, a set operation or a parenthesized query.
+        """Resolve the names in a SELECT, a set operation or a parenthesized query.
 
         Args:
             node: The query.
             known: The CTEs that are in scope.
-            outer: The enclosing scope, if any.
-            result_blocks: A list to which every query block that can produce result rows is appended.
+            outer: The scope of the enclosing query, if any.
+            result_blocks: An output list. Every SELECT that can produce rows of the result is appended to it.
 
         Returns:
-            The query blocks to whose output a filter on the result can be pushed down.
+            The SELECTs into which a filter on the query's result can be pushed down. A set operation or a
+            parenthesized query with LIMIT or OFFSET has none, because filtering earlier would change which
+            rows it returns.
         """
         with_ = node.args.get("with_")
         if with_ is not None:

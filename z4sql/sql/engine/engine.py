@@ -94,7 +94,10 @@ class Engine:
             yield MemberExtractor(cursor)
 
     def evaluate(self, sql: str, rows: pa.Table) -> pa.ChunkedArray:
-        """Run an internal query that reads ``rows`` as the table ``input``, and return its first column."""
+        """Run the internal query ``sql`` and return the first column of its result.
+
+        The query can refer to ``rows`` by the table name ``input``.
+        """
         with self._cursor() as cursor:
             cursor.register("input", rows)
             return cursor.sql(sql).to_arrow_table().column(0)

@@ -171,10 +171,12 @@ class CompiledQuery:
         return [use.table for one in self._runnable.values() for use in one.lowered.sources.values()]
 
     def pin_namespaces(self, rows: pa.Table) -> None:
-        """Record that the plan was derived from ``rows``, the current contents of the `namespaces` table.
+        """Make the query use ``rows`` as the contents of the `namespaces` table.
 
-        The query must then read these same rows, because a newer row could select a namespace that the plan
-        does not scan. Neither the query nor its result can be cached.
+        Call this if the planner used ``rows`` to choose the namespaces to scan. If the query read the table
+        again when it runs, it could find a newer namespace whose tasks the plan does not scan.
+
+        This also disables caching of the compiled query and of its result.
         """
         self.namespaces = rows
         self.keeps = False

@@ -61,10 +61,15 @@ class _SingleTableCatalog:
 
 
 class Evaluation:
-    """Evaluates the constant expressions of one query in the engine, subject to the query's ``limits``.
+    """An evaluator that runs the constant expressions of one query in the engine during planning.
 
-    ``namespaces`` holds the rows of the `namespaces` table that the user may read, if they have been loaded.
-    Use an instance from one thread. Only `stop` may be called from other threads.
+    An instance is not thread-safe, except that `stop` may be called from any thread.
+
+    Args:
+        engine: The query engine.
+        limits: The query's resource limits, which also apply to the evaluation.
+        namespaces: The rows of the `namespaces` table that the user may read, or None if they have not been
+            loaded.
     """
 
     def __init__(self, engine: Engine, limits: QueryLimits, namespaces: pa.Table | None = None) -> None:

@@ -73,7 +73,10 @@ SystemRows = Callable[[TableDefinition], pa.Table]
 
 
 class QueryReplica(ReplicaSource, Protocol):
-    """The data that queries read: a `SqlReplica`, or a substitute that reads a store directly."""
+    """The interface through which queries access the task data.
+
+    `SqlReplica` implements it. Another implementation may read a store directly instead of replicating it.
+    """
 
     activity: QueryActivity
 
@@ -369,9 +372,10 @@ class QueryService:
         limits: QueryLimits,
         namespaces: pa.Table | None = None,
     ) -> CompiledQuery:
-        """Acquire a query slot, and then bind and plan a query in a worker thread.
+        """Bind and plan a query in a worker thread.
 
-        Planning may call the engine to evaluate constant expressions.
+        Planning may call the engine to evaluate constant expressions. It therefore counts toward the limit on
+        concurrent queries, and waits if that limit has been reached.
 
         Raises:
             NamespacesNeeded: If the plan depends on which namespaces exist and ``namespaces`` is None.

@@ -44,13 +44,14 @@ class Cte:
 
 @dataclass(slots=True, frozen=True)
 class Grouped:
-    """An expression in a GROUP BY clause.
+    """An expression in a GROUP BY clause, together with its translations to DuckDB SQL.
 
     Attributes:
-        node: The expression in the syntax tree.
-        raw: Its translation, evaluated for each input row.
-        after_grouping: The translation that replaces it in clauses that are evaluated after grouping.
-        rolled_up: With WITH ROLLUP, the grouping key, which is NULL in super-aggregate rows.
+        node: The expression in the MySQL syntax tree.
+        raw: The translation that is evaluated for each input row, before grouping.
+        after_grouping: The translation to use in clauses that are evaluated after grouping, such as HAVING.
+        rolled_up: The grouping key if the query uses WITH ROLLUP, and None otherwise. The key is NULL in the
+            subtotal and total rows that ROLLUP adds.
     """
 
     node: exp.Expression

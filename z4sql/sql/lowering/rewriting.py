@@ -69,9 +69,11 @@ def _time_format(node: object) -> str | None:
 
 
 def _counts_rows(query: exp.Expression) -> bool:
-    """Return whether ``query`` can run on deduplicated input instead of on individual rows.
+    """Return whether ``query`` can be computed from the distinct input rows and their counts.
 
-    In deduplicated input, identical rows are merged into one row that records how many there were.
+    If it can, a scan may merge identical rows into one row with a count. This applies to a SELECT that uses
+    DISTINCT or aggregates, if it has no window functions, no variables, and no aggregates other than COUNT,
+    SUM, AVG, MIN and MAX.
     """
     if not isinstance(query, exp.Select) or not (aggregates(query) or query.args.get("distinct")):
         return False

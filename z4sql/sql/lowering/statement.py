@@ -190,10 +190,10 @@ def _lower_set_operation(lowering: Lowering, query: exp.Expression) -> LoweredQu
 
 
 def _comparison_keys(names: Sequence[str], types: Sequence[SqlType]) -> list[Node]:
-    """Return the expressions by which MySQL compares rows that have these column names and types.
+    """Return one expression per column, for testing rows for equality under MySQL's rules.
 
-    Some columns, such as case-insensitive strings, must be converted before they are compared. Return an
-    empty list if no column needs a conversion.
+    ``names`` and ``types`` describe the columns. Some values, such as case-insensitive strings, must be
+    normalized before they are compared. Return an empty list if all columns can be compared as they are.
     """
     cells = [Typed(Column("", name), type_) for name, type_ in zip(names, types, strict=True)]
     keys = [group_key(cell) for cell in cells]
@@ -201,9 +201,14 @@ def _comparison_keys(names: Sequence[str], types: Sequence[SqlType]) -> list[Nod
 
 
 def _match_rows(sides: Sequence[Node], keys: Sequence[Node], *, is_except: bool, distinct: bool) -> Node:
-    """Build an INTERSECT or EXCEPT of two queries, comparing their rows by the expressions ``keys``.
+    """Build a query that computes the INTERSECT or EXCEPT of two queries.
 
-    Unless ``distinct`` is true, each row of the second query matches at most one row of the first.
+    Args:
+        sides: The left and the right query.
+        keys: The expressions that must be equal for two rows to match.
+        is_except: True for EXCEPT, and False for INTERSECT.
+        distinct: If false, each right row matches at most one left row, as in INTERSECT ALL and EXCEPT ALL.
+            If true, a right row matches all equal left rows.
     """
     parts = keys if distinct else [*keys, clause("row_number() over (partition by {})", comma_list(keys))]
     left, right = (clause("(select *, row({}) as key_ from ({}))", comma_list(parts), each) for each in sides)
@@ -226,14 +231,17 @@ def side(
     also: Node | None = None,
     step: str = "",
 ) -> Node:
-    """Build one operand of a set operation, with its columns converted and named ``c0``, ``c1``, etc.
+    """Build the SELECT for one operand of a set operation, such as UNION.
+
+    The SELECT converts the operand's columns to ``types`` and names them ``c0``, ``c1`` and so on.
 
     Args:
         lowering: The state of the translation.
-        lowered: The operand.
-        types: The column types of the set operation.
+        lowered: The operand, already translated to DuckDB SQL.
+        types: The column types of the set operation's result.
         also: An extra expression to append to the select list.
-        step: The name of the operand's extra last column, if any, which ``also`` may refer to.
+        step: In a recursive CTE, the name of the extra last column in which the operand tracks the recursion
+            depth, or "" if it has none. ``also`` may refer to this column.
     """
     cells, names = [], []
     for at, (own, type_) in enumerate(zip(lowering.types.columns(lowered.query), types, strict=True)):
@@ -532,9 +540,13 @@ class _Select:
         return condition
 
     def _filters(self, where: Node | None, having: Node | None) -> tuple[Operand, Operand]:
-        """Return the clauses that apply the WHERE and HAVING conditions, before and after grouping.
+        """Translate the WHERE and HAVING conditions into a pair of SQL clauses.
 
-        Without grouping, HAVING filters the rows that satisfy WHERE, before any window function sees them.
+        The first clause goes before GROUP BY and the second goes after it. Either may be empty.
+
+        In a query without aggregation, MySQL applies HAVING after WHERE but before any window function. If
+        such a query has window functions, the HAVING condition is therefore added to the WHERE clause.
+
         MySQL manual: SELECT Statement; Window Function Concepts and Syntax.
         """
         after: Operand = ""
@@ -678,13 +690,18 @@ def _recursive(lowering: Lowering, table: CommonTable) -> tuple[list[Node], Cte]
 
 
 def _without_duplicates(first: Node, rest: Node, name: str, types: Sequence[SqlType]) -> tuple[Node, Node]:
-    """Make both parts of the recursive CTE ``name`` omit rows that are duplicates under their collation.
+    """Rewrite both parts of a recursive CTE so that they remove duplicate rows under MySQL's rules.
+
+    For example, strings that differ only in case are duplicates if their collation is case-insensitive.
 
     Args:
         first: The nonrecursive part.
         rest: The recursive part.
         name: The name of the CTE in the generated SQL.
         types: The column types of the CTE.
+
+    Returns:
+        The rewritten ``first`` and ``rest``.
     """
     names = [f"c{position}" for position in range(len(types))]
     keys = _comparison_keys(names, types)

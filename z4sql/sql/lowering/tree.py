@@ -322,12 +322,14 @@ def _as_atom(operand: Node | str | int) -> str:
 
 
 class Pattern:
-    """A parsed SQL pattern with ``{}`` placeholders. Instances are cached by their text.
+    """A parsed SQL template with ``{}`` placeholders for operands. Instances are cached by their text.
 
     Attributes:
-        placeholders: For each placeholder, the index of its operand, whether it is already delimited by
-            brackets or commas, and the text that follows it.
-        function: The name of the function if the pattern is just a call on its operands, or an empty string.
+        placeholders: One tuple per placeholder, with three items. The first is the index of the operand to
+            insert. The second is True if the placeholder is already delimited by brackets or commas, so that
+            the operand needs no parentheses. The third is the text that follows the placeholder.
+        function: The function name if the whole template is one call such as ``f({}, {})``, and an empty
+            string otherwise.
     """
 
     __slots__ = ("function", "is_atom", "placeholders", "shape", "start", "text")

@@ -533,7 +533,10 @@ def to_local(instant: Node, zone: tzinfo) -> Node:
 
 
 def to_utc(local_time: Node, zone: tzinfo) -> Node:
-    """Convert ``local_time`` from ``zone`` to UTC, by the rules of `to_utc_us`."""
+    """Return an expression that converts ``local_time`` from the time zone ``zone`` to UTC.
+
+    See `to_utc_us` for the handling of local times that are ambiguous or do not exist.
+    """
     offset = fixed_offset_us(zone)
     return (
         call("my_from_zone", local_time, constant(str(zone)))

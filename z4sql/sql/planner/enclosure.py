@@ -689,12 +689,12 @@ _Within = tuple[TableReference | None, ...]
 
 @dataclass(slots=True, frozen=True)
 class Values:
-    """Determines the possible values of the columns and subqueries of one query.
+    """An analyzer that determines which values the columns and subqueries of one query can have.
 
     Attributes:
-        read: The ranges that will be scanned, for each table that has already been planned.
-        can_list_namespaces: Whether the names of the existing namespaces may be looked up. The lookup is slow
-            and its result cannot be reused by a later run of the query.
+        read: The namespaces and time ranges that will be scanned, for each table that is already planned.
+        can_list_namespaces: Whether the analyzer may look up which namespaces currently exist. The lookup is
+            slow, and a plan that depends on it cannot be reused when the query runs again.
     """
 
     folder: ConstantFolder
@@ -770,9 +770,10 @@ class Values:
         )
 
     def _list_namespaces(self, table: TableReference) -> frozenset[str] | None:
-        """Return the namespace names that a query may read through a reference to the `namespaces` table.
+        """Return the names of the namespaces that the query may select from ``table``.
 
-        Only conditions that depend on no other table are applied, so the result may include too many names.
+        ``table`` is a reference to the `namespaces` table. Conditions that involve another table or a
+        subquery are ignored, so the result may include namespaces that the query later filters out.
         """
         # On the nullable side of an outer join, a row that fails a condition can still affect the result.
         usable = [] if table.optional else [node for node in conditions(table) if _reads_only(node, table)]

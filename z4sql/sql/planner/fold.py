@@ -438,9 +438,9 @@ class ConstantFolder:
         ``condition`` is an expression over the columns of the `namespaces` table. Return None if it cannot be
         evaluated. Results are cached.
 
-        The result always includes a placeholder name, which is too long for a real namespace and is never
-        scanned. The result is therefore never empty, so whether the planner accepts a query does not depend
-        on which namespaces exist.
+        A placeholder name is always added, so that the set is never empty. This ensures that the planner
+        accepts or rejects a query regardless of which namespaces exist. The placeholder is too long to be the
+        name of a real namespace, and it is never scanned.
         """
         if self._engine is not None and condition not in self._namespaces:
             names = self._engine.find_namespaces(condition, self._context)

@@ -155,7 +155,10 @@ class Plan:
 
 
 class Planner:
-    """Plans one query. Call `replan` to replan it after the literals in its comparisons have changed."""
+    """The planner for one query, which determines the rows that each table scan must read.
+
+    Call `plan` first. To run the same query with different literals in its comparisons, call `replan`.
+    """
 
     def __init__(
         self, bound: BoundQuery, text: str, context: StatementContext, engine: Evaluator = NO_ENGINE
@@ -260,10 +263,12 @@ class Planner:
         return _SingleTableQuery(block).preview_rows
 
     def _plan_preview(self, rows: int, references: list[UnboundedReference]) -> dict[str, TablePlan | None]:
-        """Plan a query that lists the first ``rows`` rows of a table that the user may read.
+        """Plan a table preview, which returns the first ``rows`` rows of a table without filtering them.
+
+        The plan covers all times in every namespace that the user may read.
 
         Raises:
-            Unbounded: If the server does not allow a preview of that many rows (1104).
+            Unbounded: If ``rows`` exceeds the server's limit for previews (MySQL error 1104).
         """
         allowed_rows = self._context.limits.preview_rows
         if rows > allowed_rows:
@@ -314,7 +319,11 @@ class Planner:
     def _bound_finished_at(
         self, table: TableReference, table_conditions: list[exp.Expression]
     ) -> tuple[int, int]:
-        """Return the half-open range to which the conditions restrict the finish time of archived tasks."""
+        """Return the range of ``finished_at`` values that ``table_conditions`` allow.
+
+        The range is ``[start, end)``, in microseconds. It is unrestricted unless ``table`` refers to
+        ``archived_tasks``.
+        """
         column = table.column("finished_at")
         if column is None or table.definition is not ARCHIVED_TASKS:
             return ANY_TIME
@@ -335,9 +344,13 @@ class Planner:
     def _analyze(
         self, table: TableReference, table_conditions: list[exp.Expression], roles: _Roles
     ) -> tuple[Predicates, list[Bounds]]:
-        """Return an analyzer for conditions on ``table``, and the bounds of each of ``table_conditions``.
+        """Determine which namespaces, times and task IDs each condition on ``table`` can match.
 
-        The existing namespaces are looked up only if the conditions do not name the namespaces to read.
+        If the conditions alone do not identify the namespaces to read, the analysis is repeated with a lookup
+        of the namespaces that currently exist.
+
+        Returns:
+            The `Predicates` object that did the analysis, and one `Bounds` for each of ``table_conditions``.
         """
 
         def role(node: exp.Column) -> tuple[str, bool] | None:
@@ -641,7 +654,10 @@ class _SingleTableQuery:
 
     @property
     def preview_rows(self) -> int | None:
-        """LIMIT plus OFFSET if the query lists rows without filtering or sorting, and None otherwise."""
+        """The sum of LIMIT and OFFSET, if the query only lists rows without filtering or sorting them.
+
+        The value is None for any other query, and for a query without LIMIT.
+        """
         if self._limit is None or not self.streams or self.is_ordered or self._arguments.get("where"):
             return None
         return self._limit + (self._offset or 0)

@@ -320,7 +320,7 @@ class Predicates:
         return UNKNOWN
 
     def _is(self, node: exp.Expression, negated: bool) -> Bounds:
-        """Return the bounds for IS NULL, IS TRUE or IS FALSE."""
+        """Return the `Bounds` of the rows that can satisfy an IS NULL, IS TRUE or IS FALSE condition."""
         if isinstance(node.expression, exp.Null) and _is_never_null(strip_parentheses(node.this)):
             return TRUE if negated else NEVER_TRUE
         if isinstance(node.expression, exp.Boolean) and not negated:
@@ -381,10 +381,11 @@ class Predicates:
         return self._can_hold("=", node, self._values.times(query, at=at))
 
     def _like(self, node: exp.Expression) -> Bounds:
-        """Return the bounds that a LIKE condition implies.
+        """Return the `Bounds` of the rows that can satisfy a LIKE condition.
 
-        A pattern on the namespace selects the matching namespaces. A pattern on a time selects the times that
-        start with the pattern's literal prefix.
+        If the condition tests the namespace, the bounds contain the namespaces that match the pattern. If it
+        tests a timestamp, they contain the times whose text starts with the part of the pattern before the
+        first wildcard. For example, ``deliver_at LIKE '2026-03%'`` limits the scan to March 2026.
         """
         pattern = self._folder.fold(node.expression)
         if node.args.get("escape") or not isinstance(pattern, Text):
@@ -398,12 +399,12 @@ class Predicates:
         return self._match_namespaces(node) if found is UNKNOWN else found
 
     def _matches(self, node: exp.Expression) -> Bounds:
-        """Return the bounds that a REGEXP_LIKE condition implies.
+        """Return the `Bounds` of the rows that can satisfy a REGEXP_LIKE condition.
 
-        A pattern on the namespace selects the matching namespaces. A pattern on a time selects the times that
-        start with the pattern's literal prefix.
-
-        A prefix is used only if the pattern has no alternatives and the call has no flags.
+        If the condition tests the namespace, the bounds contain the namespaces that match the pattern. If it
+        tests a timestamp, they contain the times whose text starts with the pattern's literal prefix, such as
+        ``2026-03`` in ``^2026-03``. The prefix is used only if the pattern contains no ``|`` and the call has
+        no flags argument.
         """
         arguments = node.expressions
         pattern = self._folder.fold(arguments[1]) if len(arguments) == 2 else None
@@ -412,9 +413,10 @@ class Predicates:
         return self._match_namespaces(node) if found is UNKNOWN else found
 
     def _match_namespaces(self, condition: exp.Expression) -> Bounds:
-        """Return bounds that contain the existing namespaces for which ``condition`` is TRUE.
+        """Evaluate ``condition`` for each existing namespace, and return `Bounds` with those that match.
 
-        Return `UNKNOWN` if the condition depends on any column other than the namespace.
+        Return `UNKNOWN`, which excludes no rows, if the condition cannot be evaluated from the namespace
+        alone or if namespaces may not be looked up.
         """
         if not self._values.can_list_namespaces or condition.find(exp.Query) is not None:
             return UNKNOWN

@@ -62,9 +62,10 @@ class SearchTerm(NamedTuple):
     """A string to look up in the search index.
 
     Attributes:
-        text: A metadata value, the value of one of `INDEXED_COLUMNS`, or the end of a task ID. A value is cut
-            off before the first character that JSON escapes.
-        is_in_error: If True, `text` is instead a part of the task's last error, in lowercase ASCII.
+        text: The string to find. It is a metadata value, the value of one of `INDEXED_COLUMNS`, or the last
+            characters of a task ID. If a value contains a character that JSON escapes, such as a double
+            quote, `text` is only the part before the first such character.
+        is_in_error: If True, `text` is instead a lowercase ASCII substring to find in the task's last error.
     """
 
     text: str
@@ -80,20 +81,20 @@ class ScanRequest:
     """A request to read rows from a table that is scanned by namespace and time range.
 
     Attributes:
-        ranges: The ranges to read, which are disjoint and sorted.
+        ranges: The namespaces and time ranges to read. They are sorted and do not overlap.
         columns: The columns to return, in order. The scan builds no other columns.
-        needles: Byte strings that must all occur in a row's stored metadata. This prefilter can let
-            non-matching rows through, so the predicate is evaluated afterward.
+        needles: Byte strings that must all occur in a row's stored metadata. A row can contain them without
+            satisfying the query, so the query's conditions must still be evaluated afterward.
         ids: If set, only rows with these IDs are read.
         descending: Whether to return the newest rows first.
         batch_rows: The number of rows in the first batch. A small value lets a query with LIMIT stop early.
             Later batches grow to the scan's normal size.
         first: If set, the caller needs only the first ``first.count`` rows when sorted by ``first.column``.
             The scan may return more.
-        finished_us: The half-open range of ``finished_at`` values that the caller needs. Only a scan of the
-            archive uses it, to skip the files of days outside the range.
-        search: The clauses to look up in the search index. The scan may omit a row unless it matches every
-            clause.
+        finished_us: The half-open range of ``finished_at`` values that the caller needs. It applies only to
+            the archive, which is divided by day. The scan skips the files for days outside this range.
+        search: Sets of terms to look up in the search index. The caller needs only the rows that contain at
+            least one term from every set. The scan may return other rows as well.
     """
 
     ranges: tuple[TimeRange, ...]

@@ -1,9 +1,12 @@
 """Derives search terms from a query's conditions, so that a scan can use the search index.
 
-A search term is a string to look up in the index. Every task that satisfies a condition contains the
-condition's terms, but a task that contains them may still fail the condition. No terms are derived if a task
-could satisfy the condition without containing them. For example, ``metadata->>'$.n' = 7`` yields none,
-because the strings '7.0' and '7 days' both equal 7 in a numeric comparison.
+A *search term* is a string to look up in the index. A *search clause* is a set of alternative terms, and a
+task matches the clause if it contains at least one of them. For example, the condition
+``metadata->>'$.user' IN ('ana', 'bob')`` yields one clause with the terms 'ana' and 'bob'.
+
+A clause is derived only if every task that satisfies the condition matches it. For example,
+``metadata->>'$.n' = 7`` yields no clause, because the strings '7.0' and '7 days' both equal 7 in a numeric
+comparison. The reverse is not guaranteed: a task that matches all clauses may still fail the condition.
 """
 
 from __future__ import annotations
@@ -36,11 +39,14 @@ _NOT_PLAIN_ASCII: Final = re.compile(r"[^ -~]|[%_\\]")
 
 
 def find_search_clauses(condition: exp.Expression, table: TableReference) -> list[SearchClause]:
-    """Return the clauses that every task must match in order to satisfy ``condition``.
+    """Convert ``condition`` to clauses that can be looked up in the search index.
+
+    Each clause is a set of strings. A task can satisfy the condition only if it contains at least one string
+    from every clause.
 
     Args:
         condition: A condition of the query.
-        table: The reference to the `tasks` table that is scanned.
+        table: The query's reference to the `tasks` table that is being scanned.
 
     Returns:
         The clauses, or an empty list if the search index cannot rule out any task.
@@ -58,7 +64,10 @@ def find_search_clauses(condition: exp.Expression, table: TableReference) -> lis
 
 
 class _TermFinder:
-    """Derives search clauses from individual predicates, such as = and LIKE, on one table reference."""
+    """A converter from single predicates, such as = and LIKE, to lookups in the search index.
+
+    It considers only predicates on the columns of ``table``.
+    """
 
     def __init__(self, table: TableReference) -> None:
         self._table = table
@@ -110,7 +119,10 @@ class _TermFinder:
         return []
 
     def _is_member(self, arguments: Sequence[exp.Expression]) -> bool:
-        """Return whether ``arguments`` are the task's metadata and the JSON path of one top-level key."""
+        """Return whether the arguments of a JSON function select one top-level key of the task's metadata.
+
+        For example, this is true for the arguments of ``JSON_EXTRACT(metadata, '$.user')``.
+        """
         if len(arguments) != 2 or self._column_name(arguments[0]) != "metadata":
             return False
         path = _string(arguments[1])
@@ -122,7 +134,7 @@ class _TermFinder:
         return self._column_name(document) == "metadata"
 
     def _column_name(self, node: exp.Expression) -> str:
-        """Return the name of the scanned table's column that ``node`` refers to, or "" if there is none."""
+        """Return the column name if ``node`` refers to a column of the scanned table, and "" otherwise."""
         column = table_column(strip_parentheses(node), self._table)
         return column.name if column is not None and column.table is self._table else ""
 
@@ -138,9 +150,10 @@ def _any_of(values: Sequence[str | None]) -> list[SearchClause]:
 
 
 def _json_strings(node: exp.Expression) -> list[str | None]:
-    """Return the strings that a JSON document must include if it contains the JSON value ``node``.
+    """Return the string values in ``node``, which is the value that a JSON_CONTAINS call searches for.
 
-    The list has None in place of each value that is not a string literal.
+    A document can contain that value only if it includes all of these strings. If the value is built by
+    JSON_QUOTE or JSON_OBJECT from something other than a string literal, the list has None in its place.
     """
     node = strip_parentheses(node)
     if function_name(node) == "JSON_QUOTE":

@@ -70,11 +70,15 @@ class UnboundedReference:
 def unbounded(
     references: Sequence[UnboundedReference], text: str, *, allowed_preview_rows: int | None = None
 ) -> Unbounded:
-    """Return the error (1104) for a statement that lacks a required namespace or time filter.
+    """Create MySQL error 1104 for a statement that lacks a required namespace or time filter.
 
-    The message describes what each of ``references`` is missing and, if possible, suggests a corrected
-    version of the statement ``text``. If the statement is a table preview, pass the largest preview that the
-    server allows as ``allowed_preview_rows``.
+    The message lists the missing filters and, if possible, suggests a corrected statement.
+
+    Args:
+        references: The table references that lack a filter.
+        text: The text of the statement.
+        allowed_preview_rows: The largest LIMIT that the server allows in a query without filters. Pass it if
+            the statement was rejected for exceeding this limit, so that the message mentions it.
     """
     first = references[0]
     message = f"Query on {first.display_name} requires a filter on {' and '.join(first.missing)}"

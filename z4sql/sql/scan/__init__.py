@@ -1,10 +1,15 @@
 """Maintains the SQL replica and reads key ranges from it as Arrow batches.
 
-`follower.SqlReplica` applies the peer's change feed. `store_scan.TaskSource` reads from the store,
-`cached_scan.CachedSource` reads through the `column_cache.SegmentCache`, and `nearest.NearestSource` serves
-the views. The `search_index.SearchIndex` lets a scan skip tasks. `builder.SegmentBuilder` fills the cache and
-the index in the background.
+The main classes are:
 
-This package may import `errors`, `context`, `values`, `catalog` and `planner.requests`, as well as the
-store, the task records and the change feed.
+- `follower.SqlReplica` keeps the replica up to date by applying the peer's change feed.
+- `store_scan.TaskSource` reads tasks directly from the replica's store.
+- `cached_scan.CachedSource` reads tasks through the column cache, `column_cache.SegmentCache`.
+- `nearest.NearestSource` produces the rows of the SQL views, which list the tasks closest to the current
+  time.
+- `search_index.SearchIndex` lets a scan skip tasks that cannot match the query.
+- `builder.SegmentBuilder` fills the column cache and the search index in the background.
+
+This package may import `errors`, `context`, `values`, `catalog` and `planner.requests`, as well as the store,
+the task records and the change feed.
 """

@@ -2,9 +2,12 @@
 
 The query engine has no access to files. It receives Arrow batches, as it does for live tasks.
 
-A scan skips data at three levels. It skips files by their namespace and day, and row groups by their
-statistics. In each remaining row group, it first reads only the columns that select rows, and reads the other
-columns only if a row is selected.
+A scan avoids reading data in three ways:
+
+1. It skips files whose namespace or day is not requested.
+2. It skips Parquet row groups whose minimum and maximum values rule out a match.
+3. In each remaining row group, it first reads only the columns that the filters need. It reads the other
+   columns only if at least one row passes the filters.
 """
 
 from __future__ import annotations
@@ -65,11 +68,11 @@ class ArchiveSource:
     def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
         """Yield the requested tasks in no particular order. No file is accessed until iteration starts.
 
-        Only the selected rows count toward the query's row limit, because a file may also hold the tasks of
-        namespaces that the user is not allowed to see.
+        Rows that the request's filters reject do not count toward the query's limit on scanned rows. A file
+        may also hold tasks of namespaces that the user is not allowed to read, and those must not be counted.
 
         Raises:
-            SqlError: If a query limit is reached, or if the archive cannot be read (1030).
+            SqlError: If a query limit is reached, or if the archive cannot be read (MySQL error 1030).
         """
         if not request.ranges:
             return
@@ -108,7 +111,11 @@ class ArchiveSource:
 
 
 class _RowGroup:
-    """One row group of an archive file. Its methods take the column names of ``archived_tasks``."""
+    """A reader for one Parquet row group of an archive file.
+
+    Column names that are passed to its methods refer to the SQL table ``archived_tasks``, whose columns can
+    differ from those stored in the file.
+    """
 
     def __init__(self, parquet: ParquetFile, index: int, namespace: str, limits: QueryLimits) -> None:
         """Wrap the row group at ``index``. ``namespace`` is used if the file has no namespace column."""
@@ -121,7 +128,10 @@ class _RowGroup:
         self.row_count: int = self._metadata.num_rows
 
     def may_mix_namespaces(self) -> bool:
-        """Return whether the rows may belong to several namespaces, as in a compacted Delta table."""
+        """Return whether the rows may belong to more than one namespace.
+
+        This can happen if the archive is a Delta Lake table whose files have been merged by compaction.
+        """
         bounds = self.min_max("namespace")
         return not self._namespace and (bounds is None or bounds[0] != bounds[1])
 
@@ -140,11 +150,13 @@ class _RowGroup:
         return (statistics.min_raw, statistics.max_raw) if is_usable else None
 
     def read(self, rows: NDArray[np.int64], columns: Sequence[str]) -> Iterator[pa.RecordBatch]:
-        """Yield batches of the Parquet data needed for ``columns``. Pass each batch to `column`.
+        """Read the given rows from the file, and yield them in batches.
+
+        The batches contain the stored Parquet columns. Call `column` to get a SQL column from a batch.
 
         Args:
             rows: The indexes of the rows to return, in ascending order.
-            columns: The names of the columns that the caller needs.
+            columns: The names of the SQL columns that the caller needs.
         """
         needed = {stored for name in columns for stored in _STORED_COLUMNS.get(name, (name,))}
         batch_rows = _LONG_BATCH_ROWS if needed & {"payload", "result"} else _BATCH_ROWS
@@ -161,7 +173,10 @@ class _RowGroup:
             rows = rows[count:] - len(batch)
 
     def column(self, batch: pa.RecordBatch, name: str) -> pa.Array:
-        """Convert a batch from `read` to the SQL column ``name``, formatted as in the table `tasks`."""
+        """Return the values of the SQL column ``name`` for a batch that `read` yielded.
+
+        The values have the same format as in the table `tasks`.
+        """
         if name == "namespace":
             stored = next((batch[key] for key in _STORED_COLUMNS[name] if key in self._positions), None)
             return pa.repeat(self._namespace, len(batch)) if stored is None else stored
@@ -201,7 +216,11 @@ class _Selection:
             self._sorted_values["id"] = sorted(task_id.encode() for task_id in request.ids)
 
     def may_match_file(self, file: ArchiveFile) -> bool:
-        """Return False if the file's day or its range of ``deliver_at`` rules out all of its tasks."""
+        """Return whether ``file`` may contain requested tasks.
+
+        The check uses the day on which the file's tasks finished and the range of their ``deliver_at``
+        values.
+        """
         if (day := file.day) is not None:
             start_us, (from_us, to_us) = (day - EPOCH.date()).days * DAY_US, self._request.finished_us
             if start_us >= to_us or start_us + DAY_US <= from_us:
@@ -224,14 +243,22 @@ class _Selection:
         return self._overlaps(group.min_max("deliver_at"))
 
     def _overlaps(self, deliver_at_us: tuple[int, int] | None) -> bool:
-        """Return whether a requested range may overlap these inclusive bounds. None means unknown bounds."""
+        """Return whether any requested time range may overlap ``deliver_at_us``.
+
+        ``deliver_at_us`` holds the minimum and maximum ``deliver_at`` of a file or row group. If it is None,
+        these values are unknown and the result is True.
+        """
         return deliver_at_us is None or any(
             edges[0] <= deliver_at_us[1] and deliver_at_us[0] < edges[-1]
             for edges in self._namespaces_by_edges
         )
 
     def _tests(self, group: _RowGroup) -> Iterable[tuple[Sequence[str], Callable[[pa.RecordBatch], Any]]]:
-        """Yield each row filter together with the columns that it reads, the most selective first."""
+        """Yield the row filters for ``group`` in the order in which they should be applied.
+
+        Each item is a pair of the columns to read and a function that returns a mask of the matching rows in
+        a batch. Selective filters come first, so that later filters test fewer rows.
+        """
         if group.may_mix_namespaces():
             # If other tenants' rows were searched, the query's duration would reveal whether they match.
             names = pa.array(self.namespaces)
@@ -261,10 +288,14 @@ def _has_needle(needle: str, batch: pa.RecordBatch) -> NDArray[np.bool_]:
 
 @lru_cache(maxsize=16)
 def _plan_search(clause: SearchClause) -> tuple[list[str], list[str]]:
-    """Return the columns that a search clause covers, and the substrings to look for in them.
+    """Convert a search clause to a substring search, because the archive has no search index.
 
-    Each substring is the longest ASCII part of a term, in lowercase. An ASCII value that matches the term
-    contains that substring, whatever the collation.
+    Each term of the clause is reduced to its longest run of printable ASCII characters, in lowercase and
+    without trailing spaces. Under any collation, an ASCII value can match the term only if it contains that
+    substring, ignoring case.
+
+    Returns:
+        The names of the columns to search, and the substrings to search for.
     """
     has_id_suffix = any(len(term.text) == ID_SUFFIX_CHARACTERS for term in clause)
     texts = {max(_NOT_ASCII.split(term.text), key=len).rstrip(" ").lower() for term in clause}
@@ -297,5 +328,5 @@ def _contains_any(values: pa.Array, texts: Sequence[str]) -> NDArray[np.bool_]:
 
 
 def _concatenate(values: pa.Array) -> bytes:
-    """Return bytes that contain the UTF-8 encoding of every string in ``values``."""
+    """Return the data buffer of the string array ``values``, which holds its strings in UTF-8."""
     return bytes(values.buffers()[2] or b"")

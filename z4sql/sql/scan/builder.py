@@ -1,9 +1,14 @@
-"""Fills the column cache in the background, so that a first query finds its columns in memory.
+"""Fills the column cache in the background, so that even the first query finds its columns in memory.
 
-The builder reads recently queried namespaces first, then the largest ones. It pauses as soon as a query
-starts and slows down while the store is being written to. It never evicts segments that queries cached, and
-it stops when its share of the cache is full. Segments that have been unchanged for a while are saved to disk
-for the next SQL process. The builder also builds, refreshes and saves the search index.
+The builder reads recently queried namespaces first, and then the largest ones. It pauses as soon as a query
+starts, and it slows down while the store is being written to. It may use only part of the cache and stops
+when that part is full, so it never evicts data that queries have cached.
+
+A *segment* is a cache entry that holds the columns of one range of tasks. Segments that have not changed for
+`BuilderSettings.save_after_s` seconds are saved to disk, so that the SQL process can reload them after a
+restart.
+
+The builder also builds, refreshes and saves the search index.
 """
 
 from __future__ import annotations
@@ -55,17 +60,19 @@ class BuilderSettings:
     """Tuning parameters of `SegmentBuilder`. All durations are in seconds.
 
     Attributes:
-        settled_s: How long a time bucket must go without writes before it is read.
+        settled_s: How long a `deliver_at` range must go without writes before the builder caches it.
         quiet_s: How long to wait after the last query before resuming work.
-        max_rows: The number of rows after which a visit stops. A visit pins files of the store.
+        max_rows: The number of rows after which one call of `SegmentBuilder.visit` stops. Calls are kept
+            short because an open scan prevents the store from deleting obsolete files.
         busy_writes_per_s: The write rate, in tasks per second, above which only recently queried namespaces
             are read.
         rest: The fraction of time that the builder sleeps while the store is being written to.
-        max_wait_s: How long to wait for running queries before reading one segment anyway.
-        pause_s: How long to sleep after a visit that found no work.
-        save_after_s: How long a segment must be unchanged before it is saved to disk.
-        flush_s: The interval between flushes of a store that is being written to. Flushing keeps the replica
-            on disk recent enough for the next process to catch up from the Raft log.
+        max_wait_s: How long to wait for running queries to finish. After this time, the builder reads one
+            cache segment even though queries are still running.
+        pause_s: How long to sleep after a call of `SegmentBuilder.visit` that found no work.
+        save_after_s: How long a cache segment must be unchanged before it is saved to disk.
+        flush_s: The interval between flushes of the store while it is being written to. Flushing keeps the
+            SQL replica on disk recent enough to catch up from the Raft log after the SQL process restarts.
     """
 
     settled_s: float = 2.0
@@ -99,7 +106,10 @@ class _Pass:
 
 
 class ReplicaSource(Protocol):
-    """A provider of the current SQL replica, which it keeps open while a caller reads it."""
+    """The interface for obtaining the current SQL replica.
+
+    `acquire` returns a context manager that keeps the replica open until the `with` block exits.
+    """
 
     def acquire(self) -> AbstractContextManager[ReplicaView]: ...
 
@@ -129,10 +139,11 @@ class _BackgroundLimits(QueryLimits):
 
 
 class SegmentBuilder:
-    """A background worker that fills the column cache, the state index and the search index.
+    """A background worker that fills the column cache and builds the SQL replica's indexes.
 
-    It runs in a dedicated thread between `start` and `stop`. Each call of `visit` does one bounded unit of
-    work.
+    The indexes are the `StateIndex`, which finds tasks by state, and the `SearchIndex`, which finds them by
+    values such as metadata. Between `start` and `stop`, a dedicated thread calls `visit` repeatedly. Each
+    call does a limited amount of work.
     """
 
     def __init__(
@@ -231,9 +242,10 @@ class SegmentBuilder:
                 self._stopped.wait(elapsed_s * self.settings.rest / (1 - self.settings.rest))
 
     def _save(self, store: Store, cache: SegmentCache) -> bool:
-        """Save the search index and the cached columns that have not changed recently to disk.
+        """Save the search index and the column cache to disk, and return True if anything was saved.
 
-        Flush the store if needed, and return True if anything was saved.
+        Cached columns that changed recently are skipped. The store is flushed after a save, and at intervals
+        of `BuilderSettings.flush_s` while it is being written to.
         """
         disk = shutil.disk_usage(store.path)
         if disk.free < disk.total // _MIN_FREE_DISK_DIVISOR:

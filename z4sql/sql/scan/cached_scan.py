@@ -92,15 +92,17 @@ Items = Iterator[bytes] | Iterator[Item]
 
 
 def is_selective(request: ScanRequest) -> bool:
-    """Return True if `request` is best served by filtering a cached column and then fetching records by key.
+    """Return True if `request` should be executed as a selective scan.
 
-    This applies to three kinds of request:
+    A selective scan first identifies the matching rows, using a cached column, and then fetches only their
+    records by key. It is used for three kinds of request:
 
-    - An ORDER BY ... LIMIT request.
-    - A request that has a metadata filter, and either needs a large column or starts with a small batch.
+    - A request for the first rows in some order, as in ORDER BY ... LIMIT.
+    - A request that filters on metadata, if it also needs a column with large values or specifies a small
+      first batch (`ScanRequest.batch_rows`).
     - A request that has search terms and needs a column that is never cached, such as the payload.
 
-    A selective scan cannot return individual metadata keys as columns.
+    A selective scan cannot return the virtual columns that hold the values of individual metadata keys.
     """
     if request.search and not _UNCACHED.isdisjoint(request.columns):
         return True
@@ -292,12 +294,14 @@ class ScanState:
 
 
 class RawBatch:
-    """A batch of up to `count` rows read from a store iterator, held in ascending key order.
+    """A batch of undecoded rows from a store iterator, in ascending key order.
 
-    The constructor reads the rows and checks `limits`, which may abort or pause the scan.
+    The constructor reads up to `count` rows. While reading, it checks the query's `limits`, which may abort
+    or pause the scan.
 
     Attributes:
-        suffixes: The concatenated 16-byte key suffixes of the rows.
+        suffixes: The last 16 bytes of each row's key, concatenated. They encode the task's `deliver_at` and
+            its sequence number.
         records: The concatenated records, or None if the batch is empty or only keys were read.
         ended: Whether the iterator is exhausted.
     """
@@ -581,9 +585,10 @@ class CachedSource(TaskSource):
             yield batch.num_rows
 
     def _open_late_range(self, scan_state: ScanState, entry: TimeRange) -> OpenedRange:
-        """Open the range `entry` when the scan reaches it, without using cached columns.
+        """Prepare the time range `entry` for scanning, after the scan has already started.
 
-        A scan opens a limited number of ranges when it starts. This method opens each of the remaining ones.
+        A scan opens only a limited number of its time ranges at the start. It calls this method for each
+        remaining range when it reaches that range. These ranges are read without the column cache.
         """
         with self._cache.reading():
             return self._open_range(scan_state, entry, cached=False)
@@ -612,9 +617,10 @@ class CachedSource(TaskSource):
         return OpenedRange(entry.namespace, found, self._store.snapshot())
 
     def _search(self, scan_state: ScanState, lo: bytes, hi: bytes) -> Candidates | None:
-        """Look up candidate tasks in the key range ``[lo, hi)`` in the search index.
+        """Use the search index to find the tasks in the key range ``[lo, hi)`` that may match the query.
 
-        Return None if the index excludes too few tasks to be worth using.
+        Return None if the scan does not use the index, or if the index excludes too few tasks to be faster
+        than a sequential read.
         """
         if scan_state.search is None:
             return None
@@ -692,9 +698,10 @@ class CachedSource(TaskSource):
     def _fetch_selected(
         self, scan_state: ScanState, opened: OpenedRange, piece: CachedPiece, rows: NDArray[np.int64]
     ) -> Iterator[Item]:
-        """Fetch the tasks at the indexes `rows` of a cached segment, and yield the key and record of each.
+        """Fetch selected tasks from the store, and yield the key and record of each.
 
-        The records are read from the store snapshot that was taken when the range was opened.
+        `rows` holds the positions of the tasks in the cache entry `piece.segment`, which supplies their keys.
+        The records are read from the store snapshot that was taken when the scan opened the time range.
         """
         self._limits.check(piece.last - piece.first)
         self._cache.rows_found += piece.last - piece.first
@@ -826,7 +833,7 @@ class CachedSource(TaskSource):
     def _emit_records(
         self, scan_state: ScanState, opened: OpenedRange, items: list[Item]
     ) -> Generator[pa.RecordBatch, None, None]:
-        """Yield batches for the (key, record) pairs in `items`, which were read from the range `opened`."""
+        """Convert `items`, the (key, record) pairs read from the time range `opened`, to Arrow batches."""
         return self._batches(scan_state.request, opened.namespace, items, scan_state.clock, opened.view)
 
     def _emit(

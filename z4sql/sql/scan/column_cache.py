@@ -116,17 +116,18 @@ A longer search would cost more than the cached result saves.
 
 @dataclass(slots=True, frozen=True)
 class SegmentSettings:
-    """Size limits of the column cache.
+    """Size limits of the column cache and of its entries, which are called segments.
 
     Attributes:
         max_bytes: The memory budget, in bytes, for all segments of one SQL replica.
         max_rows: The maximum number of rows in a segment.
-        small_rows: A segment with fewer rows is merged with adjacent rows, to keep the number of segments
-            low.
-        min_cached_rows: A range with fewer rows is not cached, because reading it is as fast as a cache
-            lookup.
-        max_selected_rows: The maximum number of matching rows to fetch individually, or 1/32 of all rows if
-            that is more. With more matches, the range is read sequentially.
+        small_rows: The number of rows below which a segment is merged with an adjacent one. Merging keeps the
+            number of segments low.
+        min_cached_rows: The minimum number of rows that a key range must have to be cached. Reading a smaller
+            range from the store is as fast as a cache lookup.
+        max_selected_rows: The maximum number of matching rows that a scan fetches individually by key. If
+            1/32 of the rows in the range is a larger number, that number is the limit instead. If more rows
+            match, the scan reads the whole range sequentially.
     """
 
     max_bytes: int = 256 << 20
@@ -228,7 +229,11 @@ class _Change(NamedTuple):
 
 
 class CacheContents(NamedTuple):
-    """The cached columns and the indexes, which stay in memory when an idle SQL replica is deleted."""
+    """The cached columns and indexes of a SQL replica.
+
+    A replica is deleted when replication is paused for lack of queries. These contents stay in memory, so
+    that the next replica can reuse them.
+    """
 
     segments: list[Segment]
     states: StateIndex
@@ -306,12 +311,13 @@ class SegmentCache:
 
     @contextmanager
     def changing(self, task_keys: Collection[bytes]) -> Iterator[None]:
-        """Invalidate cached data for the tasks that the caller writes inside the `with` block.
+        """Return a context manager that invalidates the cached data of tasks that are about to be written.
 
-        This is part of the `ChangeObserver` interface that the task state machine calls.
+        The task state machine writes the tasks inside the `with` block, during which the cache is locked.
+        This method is part of the `ChangeObserver` interface.
 
         Args:
-            task_keys: The keys of the tasks, without their first byte.
+            task_keys: The store keys of the tasks, without the one-byte prefix that all task keys share.
         """
         with self._lock:
             if self._spaces or self._cache_fills:
@@ -451,13 +457,15 @@ class SegmentCache:
     def put_rows(
         self, cache_fill: CacheFill, lo: bytes, hi: bytes, suffixes: bytes, columns: Mapping[str, pa.Array]
     ) -> None:
-        """Add the rows that a scan read from ``[lo, hi)`` to the cache.
+        """Add the rows that a scan read from the key range ``[lo, hi)`` to the cache.
 
-        Nothing is cached if the range changed during the scan or the scan has used up its share of the cache.
+        Nothing is cached if a task in the range was written during the scan, or if the scan has already added
+        the maximum amount of data that one scan may add.
 
         Args:
-            cache_fill: The handle from `fill`, whose range must include ``[lo, hi)``.
-            suffixes: The concatenated 16-byte key suffixes of the rows.
+            cache_fill: The object returned by `fill`, which tracks writes during the scan. Its key range must
+                include ``[lo, hi)``.
+            suffixes: The last 16 bytes of each row's key, concatenated.
             columns: The decoded columns, by name.
         """
         require(cache_fill.lo <= lo < hi <= cache_fill.hi, "cached rows must be within the tracked range")

@@ -1,16 +1,22 @@
-"""Maintains the SQL replica, which holds the peer's state in the SQL process.
+"""Maintains the SQL replica, the copy of the peer's task store that the SQL process queries.
 
-The SQL replica starts from a checkpoint. Every entry that the peer applies is then applied to the SQL replica
-by the same state machine, so it is always at a known applied index.
+The SQL replica starts as a checkpoint of the peer's store. The peer then sends each Raft log entry that it
+applies over the change feed, and the SQL process applies the entry with the same state machine. The SQL
+replica therefore always corresponds to a known log index.
 
-If the SQL replica cannot continue, it restarts from a new checkpoint. This happens if the peer's own replica
-was replaced, the log was compacted, the SQL replica no longer matches the peer after a reconnect, or the
-store failed. Queries that hold the old SQL replica finish reading it. After a restart, the next SQL process
-reuses the SQL replica and the columns saved in it (see `z4sql.sql.scan.saved_columns`).
+The SQL replica is replaced with a new checkpoint in any of these cases:
 
-If no query reads the SQL replica for a while, the follower becomes *idle*. It pauses the change feed and
-deletes the replica, but retains the column cache. The next query wakes the follower, which then starts from a
-new checkpoint and evicts the cached data of the buckets of tasks that have changed.
+- The peer's own replica was replaced.
+- The log entries that it needs were removed by log compaction.
+- It no longer matches the peer after a reconnect.
+- Its store failed.
+
+Running queries finish on the old SQL replica. When the SQL process restarts, it reuses the existing SQL
+replica and the cached columns that were saved in it (see `z4sql.sql.scan.saved_columns`).
+
+If no query reads the SQL replica for a configured time, `SqlReplica` becomes *idle*. It pauses the change
+feed and deletes the replica, but retains the column cache. The next query resumes replication from a new
+checkpoint. Cached data is then evicted for each namespace and time interval in which tasks have changed.
 """
 
 from __future__ import annotations
@@ -75,9 +81,10 @@ _log = structlog.get_logger()
 
 @dataclass(slots=True, eq=False)
 class _Generation:
-    """One generation of the SQL replica, made of a checkpoint and the log entries applied since then.
+    """One instance of the SQL replica, which consists of a checkpoint and the log entries applied to it.
 
-    After a newer generation replaces it, this one stays open until the last query has finished reading it.
+    Each new checkpoint starts a new generation. The previous generation stays open until the last query has
+    finished reading it.
     """
 
     machine: TaskMachine
@@ -144,13 +151,14 @@ class SqlReplica:
     def __init__(
         self, socket_path: Path, handover_file: Path | None = None, *, idle_after_s: float = 0
     ) -> None:
-        """Create a follower. It has no replica until `run` is called.
+        """Configure replication from the peer. No data is available until `run` is called.
 
         Args:
             socket_path: The Unix socket of the peer's change feed.
-            handover_file: The handover file, which lets the next SQL process reuse the replica. If it is
-                None, the replica is deleted when `run` exits.
-            idle_after_s: The time without queries after which the follower becomes idle, or 0 for never.
+            handover_file: The file in which to record the replica's location, so that the SQL process can
+                reuse the replica after a restart. If it is None, the replica is deleted when `run` exits.
+            idle_after_s: The time without queries after which replication is paused and the replica is
+                deleted, or 0 to never pause.
         """
         self.activity = QueryActivity()
         """The tracker of queries that are reading the replica.
@@ -210,13 +218,16 @@ class SqlReplica:
 
     @property
     def lag_ms(self) -> int:
-        """The maximum staleness of the SQL replica, in milliseconds.
+        """An upper bound on the staleness of the SQL replica, in milliseconds.
 
-        This is the time since the replica was last caught up with its peer, or the time since the peer last
-        had contact with the cluster, whichever is longer. Contact means contact with the leader or, for the
-        leader, with a quorum. The value is 0 while the replica is caught up and the peer is in contact.
+        It is the longer of two durations:
 
-        An idle follower counts as caught up, because the next query will read a new checkpoint.
+        - The time since the replica was last caught up with its peer.
+        - The time since the peer last had contact with the leader or, if it is the leader, with a quorum.
+
+        The value is 0 while the replica is caught up and the peer is in contact. While replication is paused
+        for lack of queries, the replica counts as caught up, because the next query will read a new
+        checkpoint.
         """
         since_s, now_s = self._behind_since_s, time.monotonic()
         behind_s = 0.0 if since_s is None else now_s - since_s
@@ -298,10 +309,11 @@ class SqlReplica:
         return self._generation is not None and self._generation.is_ready
 
     async def wake(self, timeout_s: float) -> None:
-        """Resume replication if it was paused for lack of queries, and wait until the replica is ready.
+        """Wait until the replica is ready for queries, resuming replication first if it is paused.
 
-        This also waits for a replica that is not ready yet after startup. Concurrent callers share one
-        checkpoint.
+        Replication pauses when there are no queries. Resuming it requires a new checkpoint from the peer,
+        which is requested only once even if several callers are waiting. After startup, this method waits for
+        the replica to catch up.
 
         Raises:
             ReplicaUnavailable: If the peer has no task data, or the replica is not ready within `timeout_s`
@@ -346,7 +358,10 @@ class SqlReplica:
         writer.write(frame(FrameType.PAUSE))
 
     def _on_paused(self) -> None:
-        """Handle a PAUSED frame by deleting the replica and retaining its cached columns."""
+        """Handle a PAUSED frame, with which the peer confirms that it has paused the change feed.
+
+        The replica is deleted, but its cached columns stay in memory for reuse when the feed resumes.
+        """
         if self._generation is not None:
             self._idle_cache = self._generation.segments.detach()
             if self._handover_file is not None:
@@ -389,7 +404,9 @@ class SqlReplica:
         return index
 
     async def fetch_rows(self, table: str, timeout_s: float) -> list[dict[str, object]]:
-        """Fetch from the peer the rows of a table that is not part of the replicated state.
+        """Request the rows of `table` from the peer.
+
+        This is for tables whose data is not stored in the SQL replica.
 
         Returns:
             One dictionary per row, keyed by column name.
@@ -587,7 +604,10 @@ class SqlReplica:
         self._replace(generation)
 
     def _open_previous_replica(self, handover_file: Path) -> _Generation:
-        """Open the replica that the previous SQL process named in `handover_file`. Delete the file."""
+        """Open the replica that the previous SQL process left behind.
+
+        The replica's location is read from `handover_file`, and that file is then deleted.
+        """
         response = decode_object(handover_file.read_bytes())
         # Delete the file first, so that if the replica crashes this process, the next process starts with a
         # new replica.
@@ -598,7 +618,10 @@ class SqlReplica:
         return self._open_generation(path, str(response["cluster"]), int(response["replica"]))
 
     def _on_tail(self, body: bytes) -> None:
-        """Handle a TAIL frame, which confirms that the peer will resume the feed from the current replica."""
+        """Handle a TAIL frame, with which the peer confirms that the existing replica can still be used.
+
+        The peer then sends the log entries that the replica is missing, instead of a new checkpoint.
+        """
         generation = self._generation
         if generation is None:
             raise FeedProtocolError("received a TAIL frame before a checkpoint")
@@ -666,7 +689,10 @@ class SqlReplica:
             self._dispose_later(self._release(generation))
 
     def _dispose_later(self, unused: _Generation | None) -> None:
-        """Close an unused replica in a worker thread, so that its flush does not block queries."""
+        """Close a replica that is no longer in use. Do nothing if `unused` is None.
+
+        Closing flushes the store to disk, so it runs in a worker thread to avoid blocking queries.
+        """
         if unused is not None:
             disposal = asyncio.get_running_loop().run_in_executor(None, self._dispose, unused)
             self._disposals.add(disposal)

@@ -88,9 +88,10 @@ class NearestSource:
         return self._tasks.schema(columns)
 
     def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
-        """Return the view's rows as Arrow batches, closest to now first.
+        """Return the view's rows as Arrow batches, starting with the task closest to the current time.
 
-        If the view omits tasks, the query receives warning 1265.
+        A view returns at most `MAX_VIEW_ROWS` tasks. If it omits any matching tasks, the query receives MySQL
+        warning 1265 (data truncated).
 
         Raises:
             SqlError: If a query limit is reached or the store cannot be read.
@@ -108,9 +109,13 @@ class NearestSource:
         yield from self._tasks.to_batches(request, found, clock, snapshot)
 
     def _nearest(self) -> tuple[list[Item], ClockSteps, StoreSnapshot]:
-        """Return the keys and records of the view's tasks, closest to now first.
+        """Find the tasks that the view returns.
 
-        Also return the clock adjustments and a store snapshot from the moment at which the tasks were read.
+        Returns:
+            A tuple of three items. The first lists the (key, record) pairs of the tasks, starting with the
+            task closest to the current time. The second is the history of clock changes, which is needed to
+            convert stored times to wall-clock time. The third is a snapshot of the store. All three reflect
+            the same moment.
         """
         parts = 0
         while parts < _MAX_INDEX_CHUNKS and self._segments.load_state_index(self._store):

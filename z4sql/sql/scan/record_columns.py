@@ -126,7 +126,10 @@ def join_key_suffixes(keys: Sequence[bytes]) -> bytes:
 
 
 def decode_timestamps(suffixes: bytes) -> NDArray[np.int64]:
-    """Return the `deliver_at`, in microseconds, of each 16-byte key suffix in `suffixes`."""
+    """Decode the `deliver_at` values, in microseconds, from a sequence of task keys.
+
+    `suffixes` holds the last 16 bytes of each key, concatenated.
+    """
     times = np.frombuffer(suffixes, ">u8")[::2]
     return (times.astype(np.uint64) ^ np.uint64(BIAS)).view(np.int64)
 
@@ -170,10 +173,11 @@ class Rows:
     """A batch of stored tasks that can be converted to Arrow columns with vectorized operations.
 
     Args:
-        namespace: The namespace of all tasks, or one namespace per task.
-        suffixes: The concatenated last 16 bytes of the tasks' keys.
+        namespace: The namespace that all of the tasks belong to, or a sequence with one namespace per task.
+        suffixes: The last 16 bytes of each task's key, concatenated.
         records: The tasks' records. May be None if only `KEY_COLUMNS` will be requested.
-        clock: The clock adjustments with which stored times are converted to wall-clock time.
+        clock: The history of changes to the cluster's clock. Records store monotonic times, and this history
+            is needed to convert them to wall-clock time.
     """
 
     def __init__(
@@ -505,7 +509,11 @@ MEMBER_TYPE: Final = pa.dictionary(pa.int32(), pa.string())
 
 
 class ExtractorSource(Protocol):
-    """The part of the query engine that scans use to derive values from tasks."""
+    """The query engine methods that scans depend on.
+
+    Scans call `members` to extract the values of metadata keys, and `evaluate` to compute the hashes that the
+    search index stores.
+    """
 
     def members(self) -> AbstractContextManager[Extractor]: ...
 

@@ -116,11 +116,13 @@ class SavedColumns:
         self._pending_deletes.append(key)
 
     def delete_pending(self) -> None:
-        """Delete the saved segments that `mark_deleted` has marked. Call this before changing any task.
+        """Delete from the store the saved cache segments that were passed to `mark_deleted`.
+
+        Call this before writing any task, so that an outdated segment cannot be loaded after a restart.
 
         Raises:
-            StorageError: If the deletion fails. The segments are still stored, so their tasks must not be
-                changed.
+            StorageError: If the deletion fails. The segments are then still stored, so the caller must not
+                change the tasks that they cover.
         """
         if self._pending_deletes:
             self._write(Batch())

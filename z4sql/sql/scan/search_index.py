@@ -1,16 +1,19 @@
 """The search index, which lets a scan skip the tasks that cannot have a given metadata value.
 
-The index divides the task keys into *segments*, and each segment into *blocks* of 16 consecutive tasks. For
-each block, it stores a digest of every *term*. Terms are the strings in the metadata, the values of
-`INDEXED_COLUMNS` and the end of the task ID. They are folded to ignore case, accents and trailing spaces, so
-strings that are equal under any collation have the same digest. The index only rules blocks out. The engine
-still evaluates the query's conditions on every task that the scan reads.
+The index divides the task keys into contiguous ranges called *segments*, and each segment into *blocks* of 16
+consecutive tasks. For each block, it stores a hash, or *digest*, of every *term* in the block's tasks. The
+terms of a task are the strings in its metadata, the values of `INDEXED_COLUMNS`, and the last characters of
+its ID. Terms are normalized to ignore case, accents and trailing spaces, so strings that are equal under any
+collation have the same digest.
 
-A write does not invalidate a segment. The segment remembers the written key, and searches read that task
-until the segment is rebuilt. Key ranges without a segment are read in full.
+A lookup can return false positives. The engine therefore still evaluates the query's conditions on every task
+that the scan reads.
 
-A segment contains tasks of only one namespace, so the cost of a search reveals nothing about other
-namespaces.
+Writing a task does not invalidate its segment. Instead, the segment records the task's key, and every search
+reads that task until the segment is rebuilt. Key ranges without a segment are read in full.
+
+A segment contains tasks of only one namespace, so the duration of a search reveals nothing about the data in
+other namespaces.
 """
 
 from __future__ import annotations
@@ -92,10 +95,14 @@ _KeyRange = tuple[bytes, bytes]
 class IndexSegment:
     """The part of the search index that covers one contiguous range of task keys.
 
+    The tasks in the range are divided into numbered blocks of 16 consecutive tasks.
+
     Attributes:
         bounds: The key at which each block starts, followed by the key at which the last block ends.
-        entries: The sorted entries. Each combines the digest of a term with the number of a block.
-        errors: The distinct errors of the tasks as one folded string, or None if that would be too long.
+        entries: A sorted array of 32-bit integers. Each combines the hash of an indexed string with the
+            number of a block that contains the string.
+        errors: The distinct ``last_error`` values of the tasks, concatenated and normalized to ignore case
+            and accents. It is None if the string would be longer than `_MAX_ERROR_CHARACTERS`.
         is_full: Whether the segment reached its maximum size.
         written: The keys of the tasks that were created, changed or deleted after the segment was built.
         is_saved: Whether the segment has been saved in the store.
@@ -115,12 +122,12 @@ class IndexSegment:
 
     @classmethod
     def build(cls, lo: bytes, hi: bytes, items: Iterable[_Item], engine: ExtractorSource) -> IndexSegment:
-        """Index the tasks at the start of the key range ``[lo, hi)``.
+        """Build one index segment that starts at the key `lo` and extends at most to the key `hi`.
 
         The segment ends before `hi` if it becomes full or reaches the end of a namespace.
 
         Args:
-            items: The keys and records of the tasks in the range, in key order.
+            items: The keys and records of the tasks in ``[lo, hi)``, in key order.
         """
         keys: list[bytes] = []
         records: list[bytes] = []
@@ -168,9 +175,9 @@ class IndexSegment:
 
 
 class SearchIndex:
-    """The segments of the search index for one store.
+    """The search index of one store, held as a list of segments that each cover a range of task keys.
 
-    The index is not thread-safe. The column cache owns it, and its lock must be held during every call.
+    The index is not thread-safe. It belongs to the column cache, and callers must hold the cache's lock.
 
     Attributes:
         segments: The segments in key order. They do not overlap, but there may be gaps between them.
@@ -192,10 +199,14 @@ class SearchIndex:
         return [segment for segment in found if segment.hi > lo]
 
     def changing(self, task_keys: Collection[bytes]) -> None:
-        """Record that tasks are about to be written. `task_keys` holds their keys without the first byte.
+        """Record that tasks are about to be written, so that searches do not skip them.
 
-        The saved index is updated before the tasks are written. A crash can lose only the most recent writes
-        to the store, so every task write that survives is also recorded in the saved index.
+        The keys are also added to the copy of the index that is saved in the store, before the tasks are
+        written. A crash can lose only the most recent writes to the store. If a write to a task survives a
+        crash, the earlier update of the saved index therefore survives too.
+
+        Args:
+            task_keys: The store keys of the tasks, without the one-byte prefix that all task keys share.
 
         Raises:
             StorageError: If the saved index cannot be updated. The tasks must not be written in that case.
@@ -216,12 +227,15 @@ class SearchIndex:
         self._write_pending()
 
     def start_build(self) -> _KeyRange | None:
-        """Return the key range to index next, or None if there is no work.
+        """Choose the next key range to index and return it, or return None if there is no work.
 
-        Ranges without a segment come first, unless the index is larger than `_MAX_INDEX_BYTES`. Otherwise the
-        segment with the most written tasks is rebuilt, if enough writes have accumulated.
+        A range that is not indexed yet is chosen first. If there is none, or if the index is already larger
+        than `_MAX_INDEX_BYTES`, the segment with the most modified tasks is chosen to be rebuilt. A segment
+        is rebuilt only after enough writes have accumulated (see `_TOLERATED_WRITES` and
+        `_MIN_REBUILD_WRITES`).
 
-        If a range is returned, the index tracks the keys of written tasks until `finish_build` is called.
+        If a range is returned, the caller must build the segment and then call `finish_build`. Until then,
+        the index records which tasks are written.
         """
         starts = [TASK, *(segment.hi for segment in self.segments)]
         ends = [*map(_LO, self.segments), TASK + _AFTER_KEYS]
@@ -253,11 +267,14 @@ class SearchIndex:
             self.changing(written or ())
 
     def adopt(self, segments: Iterable[IndexSegment], changed: Collection[bytes]) -> None:
-        """Fill this empty index from the `segments` of an earlier SQL replica, omitting outdated ones.
+        """Initialize this empty index with the index segments of a previous SQL replica.
+
+        Segments that cover changed tasks are discarded.
 
         Args:
-            changed: The key prefixes, without the first byte, of the tasks that were written since that
-                replica was closed.
+            segments: The segments of the previous replica's index.
+            changed: Key prefixes that cover every task written since that replica was closed. They omit the
+                one-byte prefix that all task keys share.
         """
         self.segments = [replace(old, written=set(old.written), is_saved=False) for old in segments]
         for prefix in changed:
@@ -265,7 +282,9 @@ class SearchIndex:
                 self._drop(segment)
 
     def restore(self, store: Store) -> None:
-        """Load the index that an earlier process saved in `store`, and make `save` write to that store.
+        """Load the index that a previous SQL process saved in `store`.
+
+        Later calls of `save` write to the same store.
 
         Raises:
             StorageError: If the store cannot be read.
@@ -284,10 +303,12 @@ class SearchIndex:
             self._drop(segment)
 
     def save(self) -> bool:
-        """Save one segment in the store for the next SQL process. Return False if there is none to save.
+        """Write one unsaved segment to the store, so that the SQL process can reload it after a restart.
+
+        Return False if there is no segment to save.
 
         Raises:
-            StorageError: If the write fails. The next write to the saved index then includes the segment.
+            StorageError: If the write fails. It is retried as part of the next update of the saved index.
         """
         segment = next((segment for segment in self.segments if not segment.is_saved), None)
         if segment is None or self._store is None:
@@ -320,11 +341,12 @@ class SearchIndex:
 
 
 class Candidates(NamedTuple):
-    """The tasks of a key range that the search index could not rule out.
+    """The result of a search index lookup: the tasks in a key range that may match the query.
 
     Attributes:
         items: The keys and records of the tasks in scan order, as they were at the time of the search.
-        share: The fraction of the range's indexed blocks that must be read.
+        share: The fraction of the indexed part of the range that must be read, from 0 to 1. A lower value
+            means that the index excluded more tasks.
     """
 
     items: Generator[_Item, None, None]
@@ -332,7 +354,11 @@ class Candidates(NamedTuple):
 
 
 class IndexSearch:
-    """One scan's lookup in the search index, which finds the tasks that may match all of `clauses`."""
+    """A lookup in the search index on behalf of one scan.
+
+    Each of `clauses` is a set of search terms. The lookup finds the tasks that may contain at least one term
+    from every set.
+    """
 
     def __init__(self, clauses: Sequence[SearchClause], engine: ExtractorSource, *, descending: bool) -> None:
         self._clauses = clauses
@@ -341,7 +367,11 @@ class IndexSearch:
 
     @cached_property
     def _lookups(self) -> list[tuple[NDArray[np.uint32], list[str]]]:
-        """For each clause, the digests of its exact-match terms and the substrings to find in errors."""
+        """The values to look up in the index, as one pair for each search clause.
+
+        A pair holds the hashes of the terms that must match a whole value, and the substrings to find in the
+        tasks' ``last_error``.
+        """
         lookups = []
         for clause in self._clauses:
             texts = pa.array([term.text for term in clause if not term.is_in_error], pa.string())
@@ -350,9 +380,10 @@ class IndexSearch:
         return lookups
 
     def open(self, index: SearchIndex, store: Store, lo: bytes, hi: bytes) -> Candidates | None:
-        """Search the key range ``[lo, hi)``. No task may be written during this call.
+        """Return the tasks in the key range ``[lo, hi)`` that may match the search clauses.
 
-        Return None if the index covers too few tasks of the range to be useful.
+        Return None if so few tasks of the range are indexed that reading it directly is faster. The caller
+        must block writes to tasks for the duration of this call.
 
         Raises:
             StorageError: If the store cannot be read.
@@ -375,15 +406,23 @@ class IndexSearch:
         return Candidates(self._read(store.cursor(), clipped), matches / total)
 
     def _sorted_ranges(self, bounds: pa.Array, blocks: list[int], keys: list[bytes]) -> Iterator[_KeyRange]:
-        """Yield a key range for each of a segment's `blocks` and for each of `keys`, in scan order."""
+        """Yield the key ranges to read from one index segment, sorted in the direction of the scan.
+
+        Args:
+            bounds: The keys at which the segment's blocks start and end. See `IndexSegment.bounds`.
+            blocks: The numbers of the blocks to read. Each yields one range.
+            keys: The keys of individual tasks to read. Each yields a range that contains only that key.
+        """
         ranges = [(bounds[block].as_py(), bounds[block + 1].as_py()) for block in blocks]
         ranges += [(key, key + b"\0") for key in keys]
         yield from sorted(ranges, key=itemgetter(int(self._descending)), reverse=self._descending)
 
     def _read(self, cursor: StoreCursor, ranges: Iterable[_KeyRange]) -> Generator[_Item, None, None]:
-        """Yield the tasks in `ranges`, which are in scan order but may be empty or overlap.
+        """Yield the key and record of each task in the key ranges `ranges`.
 
-        The cursor never moves back, so it returns each task once and skips each deleted task only once.
+        The ranges must be sorted in the direction of the scan. They may be empty or overlap. The cursor moves
+        in one direction only, so no task is returned twice, and the store does not repeat the work of
+        skipping deleted tasks.
         """
         item: _Item | None = (_AFTER_KEYS if self._descending else b"", b"")
         step = cursor.previous if self._descending else cursor.next

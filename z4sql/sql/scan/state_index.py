@@ -92,10 +92,14 @@ class StateIndex:
         """Whether the index is incomplete because older tasks were evicted to limit its size."""
 
     def changing(self, task_keys: Collection[bytes]) -> None:
-        """Invalidate each time range that is cached as empty if a task is about to be written in it.
+        """Discard each recorded `Gap` that contains a task that is about to be written.
+
+        A gap is a `deliver_at` range that searches skip, because no task in it is waiting for its first
+        attempt. After the write, that may no longer be true.
 
         Args:
-            task_keys: The keys of the tasks about to be created or modified, without their first byte.
+            task_keys: The store keys of the tasks about to be created or modified, without the one-byte
+                prefix that all task keys share.
         """
         gaps = self.gaps
         if not gaps:

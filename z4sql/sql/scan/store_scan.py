@@ -69,13 +69,16 @@ _Item = tuple[bytes, bytes]
 class TaskSource:
     """A `TableSource` that reads tasks directly from one store, for one query.
 
-    The first `MAX_OPEN_RANGES` ranges of a scan are read as of the time when `scan` is called. Any further
-    ranges are opened as the scan reaches them. Scans that start with no write between them see the same
-    state. A payload that is stored under a separate key is read as of the same time as its task.
+    A scan reads its first `MAX_OPEN_RANGES` time ranges as they were when `scan` was called. It opens each
+    further range only when it reaches that range, so those ranges may include later writes. Two scans see the
+    same data if no write occurs between their starts.
+
+    Some payloads are stored separately from the task's record. Such a payload is always read from the same
+    state of the store as the record.
 
     Args:
-        cache: The store's column cache, whose lock blocks writes while a scan opens its iterators and
-            snapshots. It is required if another thread writes to the store.
+        cache: The store's column cache. A scan holds the cache's lock to block writes while it opens its
+            iterators and snapshots. This argument is required if another thread writes to the store.
     """
 
     def __init__(
@@ -181,7 +184,7 @@ class TaskSource:
         return False
 
     def _open(self, time_range: TimeRange, request: ScanRequest) -> tuple[Scan | Keys, StoreSnapshot]:
-        """Return an iterator over the tasks in `time_range`, and a snapshot that sees the same state."""
+        """Return an iterator over the tasks in `time_range`, and a store snapshot from the same moment."""
         keys_only = KEY_COLUMNS.issuperset(request.columns) and not request.needles
         bounds = task_bounds(time_range.namespace, time_range.from_us, time_range.to_us)
         iterator = self._store.keys if keys_only else self._store.scan
@@ -295,11 +298,15 @@ class TaskSource:
     def to_batches(
         self, request: ScanRequest, found: Sequence[_Item], clock: ClockSteps, snapshot: StoreSnapshot
     ) -> Generator[pa.RecordBatch, None, None]:
-        """Convert (key, record) pairs from any namespaces to Arrow batches, preserving their order.
+        """Convert the (key, record) pairs in `found` to Arrow batches, preserving their order.
+
+        The tasks may belong to different namespaces.
 
         Args:
-            clock: The clock adjustments with which to convert timestamps.
-            snapshot: The state from which the records were read. It supplies the separately stored payloads.
+            clock: The history of changes to the cluster's clock, used to convert stored times to wall-clock
+                time.
+            snapshot: A snapshot of the store from the moment at which the records were read. Payloads that
+                are stored separately from their records are read from it.
 
         Raises:
             RaftError: If the store cannot be read.
@@ -309,7 +316,10 @@ class TaskSource:
             yield from self._batches(request, None, found[start : start + MAX_BATCH_ROWS], clock, snapshot)
 
     def _find(self, snapshot: StoreSnapshot, namespace: str, task_id: str) -> list[_Item]:
-        """Return a list with the key and record of a task, or an empty list if `snapshot` lacks it."""
+        """Look up a task by its ID in `snapshot`.
+
+        Return a list with one (key, record) pair, or an empty list if the task does not exist.
+        """
         try:
             deliver_at_us, sequence = parse_id(task_id)
             suffix = encode_suffix(deliver_at_us, sequence)
@@ -335,10 +345,13 @@ class TaskSource:
     ) -> Generator[pa.RecordBatch, None, None]:
         """Convert the (key, record) pairs in `found` to Arrow batches.
 
-        The result is normally one batch. It is split if payloads that are stored under separate keys would
-        make it too large. If `namespace` is None, each task's namespace is taken from its key.
+        The result is normally one batch. Some payloads are stored separately from their records, and the
+        batch is split if loading them would make it too large.
 
-        Those payloads are read from `snapshot`, which must see the state from which the records were read.
+        Args:
+            namespace: The namespace of all of the tasks, or None to take each task's namespace from its key.
+            snapshot: The snapshot from which to read the separately stored payloads. It must be from the
+                moment at which the records were read.
         """
         names = namespace or [key[_NAME_OFFSET:-SUFFIX_BYTES].decode() for key, _ in found]
         with_payloads = "payload" in request.columns

@@ -79,11 +79,11 @@ class Front:
 
     Args:
         runner: The service that executes queries.
-        connections: The server's connections. Administrators can list and kill those of every user.
+        connections: The server's open connections. Administrators can list and kill any user's connections.
         now_us: A function that returns the current UTC time in microseconds.
         limits: The server's resource limits for queries.
-        users: The users and their current permissions. By default, every user may read.
-        position: The replication position of the SQL replica. See `StatementContext`.
+        users: The user accounts and their current permissions. By default, every user has read access.
+        position: The object that reports the SQL replica's last applied log index and its replication lag.
         facts: Values of system variables that are specific to this server, such as its port.
     """
 

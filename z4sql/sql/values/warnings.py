@@ -102,12 +102,13 @@ def warn_once(code: int, message: str) -> None:
 
 
 def query_sequence(call_number: int, create: Callable[[], Iterator[float]]) -> Iterator[float]:
-    """Return the random number generator for one RAND() call in this thread's query.
+    """Return the random number generator for one RAND() expression of the current thread's query.
 
-    The same generator is returned for every row, so that a seeded call continues its sequence.
+    The same generator is returned for every row, so that RAND(seed) produces successive numbers of one
+    sequence instead of starting over.
 
     Args:
-        call_number: The position of the call in the statement.
+        call_number: The number that identifies the RAND() expression within its statement.
         create: A function that creates the generator on first use.
     """
     found = {} if _current.warnings is None else _current.warnings.sequences

@@ -228,12 +228,13 @@ def _random_series(seed: int) -> Iterator[float]:
 
 @in_python("my_next_random", warns=True)
 def next_random(call_number: int, seed: int, _row: float) -> float:
-    """Return the next random number for a RAND(seed) call.
+    """Return the next random number for a RAND(seed) expression.
+
+    Each RAND(seed) expression in a statement has a separate generator, which advances once per row.
 
     Args:
-        call_number: The number that identifies the call within its statement, starting at 1. Each call has a
-            separate generator that continues from row to row. Pass 0 if the seed varies by row, to get the
-            first number of a new generator.
+        call_number: The number that identifies the expression within its statement, starting at 1. Pass 0 if
+            the seed varies by row. The function then creates a new generator and returns its first number.
         seed: The seed of the generator.
         _row: An unused value that varies by row, so that DuckDB does not treat the call as a constant.
     """

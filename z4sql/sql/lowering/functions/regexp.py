@@ -104,9 +104,9 @@ def _compile(pattern: str, mode: str, name: str) -> regex.Pattern[str]:
 
 
 def _translate_dots(pattern: str) -> str:
-    """Rewrite each ``.`` in a regular expression so that it does not match any line terminator.
+    """Rewrite each ``.`` wildcard in a regular expression so that it does not match a line terminator.
 
-    For example, a carriage return counts as a line terminator.
+    The line terminators are line feed, vertical tab, form feed, carriage return, U+0085, U+2028 and U+2029.
     """
     return _ESCAPED_OR_DOT.sub(lambda found: _NOT_LINE_END if found[0] == "." else found[0], pattern)
 

@@ -48,7 +48,10 @@ class AttemptMonitor:
             self._checking.cancel()
 
     def notify(self, consumers: Iterable[Consumer]) -> None:
-        """Notify each of ``consumers`` of any of its leases that were revoked since the last call."""
+        """Notify consumers of the leases that were revoked since the last call.
+
+        Each consumer in ``consumers`` is notified only of its own leases.
+        """
         if tokens := self._context.state.revoked().take_new():
             for consumer in consumers:
                 # A consumer may hold a lease of an earlier leader, which only its claim lists.

@@ -140,10 +140,11 @@ class Subscription:
         )
 
     def select(self, wanted: str) -> Sequence[str]:
-        """Return the subscription's namespace names and patterns, optionally filtered by ``wanted``.
+        """Return the namespace names and wildcard patterns of this subscription.
 
-        If ``wanted`` is empty, return all of them. Otherwise, return only the one that equals ``wanted``, if
-        there is one.
+        Args:
+            wanted: A filter on the result. If it is not empty, only a name or pattern that is equal to it is
+                returned.
         """
         if not wanted:
             return (*self._names, *self.patterns)
@@ -157,9 +158,10 @@ class Subscription:
         return is_new
 
     def add_all(self, known: Subscription) -> None:
-        """Add all namespaces that the subscription ``known`` has matched so far to this subscription.
+        """Copy the namespace names of the subscription ``known`` into this subscription.
 
-        Both subscriptions must have the same wildcard patterns.
+        This saves matching every existing namespace against the wildcard patterns again. Both subscriptions
+        must have the same patterns.
         """
         self._names |= known._names
 
@@ -178,23 +180,26 @@ class ConsumerListener(Protocol):
 
 
 class ConsumerOwner(Protocol):
-    """The callbacks through which a `Consumer` reaches the component that assigns tasks to consumers."""
+    """The interface through which a `Consumer` calls the dispatcher, which assigns tasks to consumers."""
 
     def on_credit(self, consumer: Consumer, /) -> None:
         """Called when ``consumer`` has become able to accept more tasks."""
 
     def find_leases_of_process(self, consumer: Consumer) -> list[TaskLease]:
-        """Return the leases of all tasks that were sent to the client process in which ``consumer`` runs.
+        """Return the leases that are held by the client process in which ``consumer`` runs.
 
-        One process can run several consumers, and the result covers all of them.
+        A process can run several consumers, and the result includes the leases of all of them. A lease is
+        omitted if its task has not been sent to the client yet.
         """
 
     def on_left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
         """Called when ``consumer`` disconnects.
 
-        ``leases`` are the leases that its client can reclaim by reconnecting. A consumer that polls with
-        unary RPCs keeps its leases after the RPC returns, so this method is called a second time when the
-        last of those leases ends.
+        ``leases`` are the leases that remain valid, so that the client can resume them if it reconnects.
+
+        This method can be called twice for a consumer that polls with unary RPCs, because such a consumer
+        keeps its leases after its RPC returns. The first call occurs when the RPC returns. The second occurs
+        when the consumer's last lease ends, and ``leases`` is then empty.
         """
 
 
@@ -277,7 +282,8 @@ class Consumer:
     def add_credit(self, count: int) -> None:
         """Record that the client has requested ``count`` more tasks.
 
-        The number of held and requested tasks together is capped at `MAX_CREDIT`.
+        The request is reduced if necessary, so that the consumer's leases and its outstanding requests total
+        at most `MAX_CREDIT` tasks.
         """
         self.credit = min(self.credit + count, MAX_CREDIT - min(len(self.held), MAX_CREDIT))
         self.peak_credit = max(self.peak_credit, self.credit)
@@ -345,10 +351,10 @@ class Consumer:
         return bool(self._ready)
 
     def take(self, max_count: int, max_bytes: int) -> list[Delivery]:
-        """Remove and return the next tasks to send to the client, with their current records.
+        """Remove the next tasks from this consumer's send queue, and return them for sending to the client.
 
-        A task is skipped if its lease ended while it was waiting. The consumer may then receive another task
-        in its place.
+        Each task is read from the store at this point, so its data is current. If a task's lease ended while
+        the task was in the queue, the task is dropped, and the consumer becomes eligible for another one.
 
         Args:
             max_count: The maximum number of tasks to return.
@@ -417,8 +423,9 @@ class Consumer:
 
         Return None if the task's stored ``record`` shows that the lease has ended.
 
-        If the task is suspected of crashing workers and the client process is already running such a task,
-        the task is held back. The result is then a placeholder, and the lease is not marked as sent.
+        A client process may run only one task at a time that is suspected of crashing workers. If this task
+        would be a second one, it is set aside to be sent later. In that case, the lease is not marked as
+        sent, and the result is a placeholder that the caller must not send.
         """
         header, task_key = read_header(record), lease.task_key
         if header.state != State.LEASED or header.lease_token != lease.token:
@@ -444,7 +451,8 @@ class Consumer:
     def _is_running_suspect(self) -> bool:
         """Return True if the client process is running a task that is suspected of crashing workers.
 
-        A task is ignored once it has run for longer than its isolation period (see `_ISOLATION_S`).
+        A suspected task counts only for a limited time after it was sent, so that a long-running task does
+        not block other suspected tasks indefinitely. `_ISOLATION_S` defines that time.
         """
         now_s = self._loop.time()
         return any(
@@ -460,11 +468,11 @@ class Consumer:
             self._isolation_timer = self._loop.call_later(_ISOLATION_POLL_S, self._retry_withheld)
 
     def _retry_withheld(self) -> None:
-        """Retry sending the tasks that were held back because they are suspected of crashing workers.
+        """Check whether the tasks that were set aside on suspicion of crashing workers can be sent now.
 
-        A client process runs only one suspected task at a time. If it is still running one, this method
-        schedules another retry. If it is not, or if the lease of a held-back task has ended, the tasks return
-        to the send queue.
+        A client process runs only one suspected task at a time, so the others have to wait. They all return
+        to the send queue when the process is no longer running a suspected task, or when one of their leases
+        has ended. Until then, this method schedules itself to run again.
         """
         self._isolation_timer = None
         if self.closed:
@@ -557,9 +565,10 @@ class Consumer:
         self.is_stalled, self._last_contact_s = False, self._loop.time()
 
     def _schedule_renewal(self, at_us: int) -> None:
-        """Schedule a check for leases that need automatic renewal at the cluster time ``at_us``.
+        """Set the timer that checks whether this consumer's leases need to be renewed automatically.
 
-        Do nothing if an earlier check is already scheduled.
+        The timer fires at ``at_us``, in monotonic cluster time. If it is already set to fire earlier, it is
+        left unchanged.
         """
         wait_s = max((at_us - self._context.builder.stamp_us()) / 1e6, _MIN_RENEWAL_DELAY_S)
         if self._renewal_timer is not None:
@@ -619,7 +628,7 @@ class Consumer:
             self._listener.on_lost(lease)
 
     def adopt(self, lease: TaskLease) -> None:
-        """Transfer a lease from the client's previous connection to this consumer after a reconnect."""
+        """Make this consumer the holder of ``lease``, which its client obtained before it reconnected."""
         lease.consumer, lease.sent_s = self, self._loop.time()
         lease.timeout_ms, lease.companions = self.claim.timeout_ms, ()
         self.held[lease.token] = lease
@@ -627,12 +636,13 @@ class Consumer:
     def leave(self, *, broken: bool = False) -> None:
         """Close the consumer after its client has disconnected, and release or retain its leases.
 
-        If the client may still be working on the tasks that it received, their leases are retained. This
-        applies after a unary RPC returns, and when a stream that has a session breaks.
+        The leases of tasks that were sent to the client are retained if the client may still be working on
+        them. This is the case if the client polls with unary RPCs, or if its stream broke and it has a
+        session that it can resume.
 
-        All other leases are released immediately. Releasing a task that was never sent does not use up an
-        attempt. Neither does releasing a task that was not started, if the client reports starts and
-        disconnected cleanly. For any other task, the worker is treated as lost (see `LeaseTable.release`).
+        All other leases are released immediately. A release does not count as an attempt if the task was
+        never sent. It also does not count if the client disconnected cleanly and is known not to have started
+        the task. Otherwise, the release is treated as a worker crash (see `LeaseTable.release`).
 
         Args:
             broken: True if the stream ended without a clean shutdown by the client.

@@ -59,10 +59,11 @@ class ReplicatedState(Protocol):
         """
 
     def take_insertions(self) -> Mapping[bytes, bytes]:
-        """Return the sections of the due-time index that have gained entries since the last call.
+        """Return the positions at which entries were added to the due-time index since the last call.
 
-        The index has separate sections for each namespace and priority. The result maps the key prefix of
-        each changed section to an index position that precedes all of its new entries.
+        The index orders tasks by the time at which they are due. It has separate sections for each namespace
+        and priority. The result has one item for each section that gained entries. Its key is the section's
+        key prefix, and its value is a position from which a scan finds all of the new entries.
         """
 
 

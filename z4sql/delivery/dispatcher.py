@@ -96,7 +96,7 @@ class Dispatcher:
     def consumers(self) -> list[Consumer]:
         """The consumers that this leader serves, or an empty list if this peer is a follower.
 
-        The list includes polling consumers that hold leases but have no RPC in progress.
+        A consumer that polls with unary RPCs stays in the list between two polls if it still holds leases.
         """
         leadership = self._leadership
         return [] if leadership is None else [*leadership.queues.consumers, *leadership.between_calls]
@@ -269,9 +269,10 @@ class _Leadership:
             self._retention.on_level_insert(levels)
 
     def find_leases_of_process(self, consumer: Consumer) -> list[TaskLease]:
-        """Return the leases of all tasks that were sent to the client process in which ``consumer`` runs.
+        """Return the leases that are held by the client process in which ``consumer`` runs.
 
-        One process can run several consumers, and the result covers all of them.
+        A process can run several consumers, and the result includes the leases of all of them. A lease is
+        omitted if its task has not been sent to the client yet.
         """
         consumers = {consumer: None}
         if process_id := consumer.claim.process_id:

@@ -31,7 +31,7 @@ MAX_WAIT_S: Final = 1.0
 
 @dataclass(slots=True)
 class _Backlog:
-    """The cached count of a namespace's due tasks, used if counting on every request would be too slow."""
+    """The cached number of due tasks in a namespace that has too many to count on every request."""
 
     due_tasks: int = 0
     """The number of due tasks that the last complete scan found.

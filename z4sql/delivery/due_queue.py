@@ -218,11 +218,13 @@ class DueQueues:
     def share(self, queue: DueQueue, consumer: Consumer) -> int:
         """Return the maximum number of tasks that ``queue`` may lease to ``consumer`` now.
 
-        A consumer that subscribes to several namespaces should receive equally many tasks from each namespace
-        that has tasks waiting. Part of its capacity is therefore reserved for the other queues.
+        A consumer that subscribes to several namespaces should receive the same number of tasks from each
+        namespace that has tasks waiting. One queue may therefore use only part of the consumer's capacity,
+        and the rest is reserved for the other queues.
 
-        A namespace that has supplied fewer tasks than the others gets a larger share until it catches up. Its
-        deficit is capped at `Consumer.peak_credit` tasks.
+        If the consumer has received fewer tasks from this namespace than from the others, the queue gets a
+        larger part until the numbers are even. The shortfall that a queue may make up in this way is limited
+        to `Consumer.peak_credit` tasks.
         """
         wants, served = consumer.wants, consumer.served
         waiting = islice(self._scheduled, _MAX_COMPARED_QUEUES)
@@ -248,11 +250,13 @@ class DueQueues:
             queue.reset()
 
     def applied(self, entries: Iterable[Entry]) -> IndexInsertions | None:
-        """Wake the queues whose tasks or settings were changed by newly applied log entries.
+        """Wake the delivery queues that are affected by the newly applied Raft log entries in ``entries``.
+
+        A queue is affected if the entries changed the tasks or the settings of its namespace.
 
         Returns:
-            A summary of the tasks that the log entries added to the due-time index. If there are no queues
-            and no wildcard subscriptions, the log entries are not examined, and the result is None.
+            A summary of the tasks that the entries added to the due-time index, or None if the entries were
+            not examined. They are not examined if there are no queues and no wildcard subscriptions.
         """
         if not self._queues and not self._by_pattern:
             self._known.clear()
@@ -278,10 +282,11 @@ class DueQueues:
         return found
 
     def _offer(self, parts: Sequence[bytes]) -> None:
-        """Match namespaces against the wildcard subscriptions, and subscribe the matching consumers.
+        """Subscribe consumers to the namespaces in ``parts`` that match their wildcard patterns.
 
-        This is how a wildcard subscription discovers new namespaces. ``parts`` holds the namespace names,
-        each preceded by a length byte.
+        This is how a consumer that subscribed to ``mail.*`` starts to receive tasks from a namespace that is
+        created later. Each item of ``parts`` is a namespace's storage key prefix, which is a length byte
+        followed by the name.
         """
         if not parts:
             return
@@ -294,10 +299,11 @@ class DueQueues:
             self._join_soon(consumer, namespaces)
 
     def on_level_insert(self, levels: Mapping[bytes, bytes]) -> None:
-        """Notify the queues of new tasks that have a priority, a group or a limit key.
+        """Notify the delivery queues of new tasks that have a priority, a group or a limit key.
 
-        Such tasks are stored in separate sections of the due-time index. ``levels`` maps the key prefix of
-        each changed section to an index position that precedes its new entries.
+        Such tasks are listed in separate sections of the due-time index, called levels. ``levels`` has one
+        item for each section that gained entries. Its key is the section's key prefix, and its value is a
+        position from which a scan finds all of the new entries.
         """
         for level, cursor in levels.items():
             queue = self._by_prefix.get(namespace_of_level(level))
@@ -332,7 +338,7 @@ class DueQueues:
         return None if queue is None else queue.cursor
 
     async def idle(self) -> None:
-        """Wait until every Raft command that the queues proposed to lease tasks has completed."""
+        """Wait until none of the delivery queues has a Raft command in flight that leases tasks."""
         while not self.context.ended and any(queue.leasing for queue in self._queues.values()):
             self._round_finished.clear()
             await self._round_finished.wait()
@@ -352,7 +358,10 @@ class DueQueues:
             self._loop.call_soon(self._run)
 
     def _run(self) -> None:
-        """Run the waiting queues in order, yielding to the event loop after `_SLICE_S` seconds."""
+        """Run the delivery queues that are scheduled to run, in the order in which they were scheduled.
+
+        After `_SLICE_S` seconds, any remaining queues are left for the next event loop iteration.
+        """
         self._running = False
         until_s = self._loop.time() + _SLICE_S
         try:
@@ -471,7 +480,7 @@ class DueQueue:
 
     @property
     def asleep(self) -> bool:
-        """True if the queue has no due tasks and is sleeping. It wakes automatically when a task is due."""
+        """True if the queue has no due tasks and is waiting for the next task to become due."""
         return self._asleep_before is not None
 
     @property
@@ -748,14 +757,16 @@ class DueQueue:
 class NextDue:
     """Finds the time at which a namespace's next task is due, without rescanning deleted index entries.
 
-    A leased task is indexed under its lease deadline, which is usually minutes in the future. Acknowledging
-    the task deletes that entry and leaves a tombstone. A busy namespace has many tombstones, and a scan takes
-    a microsecond to skip each one.
+    The due-time index lists a leased task under its lease deadline, which is usually minutes in the future.
+    When the task is acked, its entry is deleted, and RocksDB leaves a deletion marker (a tombstone) in its
+    place. In a busy namespace, a search for the next due task must therefore skip many tombstones, at a cost
+    of a microsecond each.
 
-    This class remembers which part of the index it has scanned, and does not scan that part again. The caller
-    must therefore report new index entries by calling `note`.
+    To avoid repeating that work, this class remembers which part of the index it has scanned, and does not
+    scan that part again. The caller must therefore report new index entries by calling `note`.
 
-    ``namespace`` is the name in UTF-8, without a length prefix.
+    ``namespace`` is the name of the namespace, encoded in UTF-8. Unlike in storage keys, it is not preceded
+    by a length byte.
     """
 
     def __init__(self, due: DueReader, namespace: bytes) -> None:
@@ -781,10 +792,18 @@ class NextDue:
             self._marks.clear()
 
     def next_us(self, now_us: int, cursor: bytes) -> int | None:
-        """Return the time at which the next task is due, or None if no task follows ``cursor`` in the index.
+        """Return the time at which the namespace's next task is due, in monotonic cluster time.
 
-        The result is occasionally too early, but never too late. ``cursor`` is a position in the due-time
-        index, and must be past all tasks that are already due at ``now_us``.
+        The result may be earlier than the actual time, for example if a task was deleted, but it is never
+        later.
+
+        Args:
+            now_us: The current time.
+            cursor: The position in the due-time index at which the search starts. It must come after all
+                tasks that are already due at ``now_us``.
+
+        Returns:
+            The due time, or None if the index has no task after ``cursor``.
         """
         marks, now = self._marks, time_bytes(now_us)
         while marks and marks[0] <= now:
@@ -848,15 +867,17 @@ class IndexInsertions:
 def find_insertions(
     entries: Iterable[Entry], reader: TaskReader, clock: ClockSteps = NEVER_SET
 ) -> IndexInsertions:
-    """Find out where the Raft log entries in ``entries`` added tasks to the due-time index.
+    """Return the positions at which the Raft log entries in ``entries`` added tasks to the due-time index.
 
-    A delivery queue scans the index in one direction. It would miss a task that is inserted into the part
-    that it has already scanned, such as a task created with a due time in the past. The result tells the
-    queue how far to rewind. Computing it requires decoding every command again, which costs about 0.1
-    microseconds per created task.
+    A delivery queue scans the index from earlier to later due times. It would miss a task that is inserted
+    into the part that it has already scanned, such as a task created with a due time in the past. The queue
+    uses the result to move its scan position back far enough to find such tasks.
 
-    The returned index positions are based on monotonic cluster time, so callers must discard them if the
-    cluster's wall clock is changed. ``reader`` and ``clock`` must reflect the current state.
+    This function decodes every command in ``entries``, which costs about 0.1 microseconds per created task.
+
+    ``reader`` and ``clock`` must reflect the current state. Callers must discard the result if the cluster's
+    wall clock is changed. The positions are expressed in monotonic cluster time, and a clock change moves the
+    tasks that are scheduled for a wall-clock time.
     """
     found = IndexInsertions()
     for entry in entries:
@@ -896,12 +917,14 @@ def _note_command(
 def _note_created(create: pb.CreateTasks, index: int, found: IndexInsertions, clock: ClockSteps) -> None:
     """Record in ``found`` where a scan of the due-time index must start to find newly created tasks.
 
-    Tasks that are due at the same time are ordered by sequence number. New tasks take their sequence numbers
-    from ``index``, the Raft log index of the command ``create``, so they sort after older tasks. The recorded
-    position uses this fact to skip the older tasks.
+    ``create`` is the command that created the tasks, and ``index`` is its position in the Raft log.
 
-    The older tasks are not skipped if the command uses unique keys. A new task may then replace an older task
-    and inherit its sequence number.
+    Tasks that are due at the same time are ordered by sequence number, which is derived from the log
+    position. A new task therefore sorts after all older tasks with the same due time, and the scan can start
+    after those tasks.
+
+    If the command uses unique keys, the scan must include the older tasks, because a new task may replace one
+    of them and inherit its sequence number.
     """
     task_keys = create.task_keys
     if not task_keys:

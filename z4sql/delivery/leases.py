@@ -186,11 +186,13 @@ class TaskLease:
 
     @property
     def is_blameless(self) -> bool:
-        """True if the loss of the worker should not be counted as a failed attempt of this task.
+        """True if this task should not be charged a failed attempt when its worker crashes or disconnects.
 
-        A task is not blamed if the loss may have another cause: either the leader changed, or the worker
-        process was also running another task. However, a task that is already suspected of crashing workers
-        is excused by another task only if that task is suspected too.
+        The task is not charged if something else may have caused the failure. This is the case if the leader
+        has changed, or if the worker process was running another task at the same time.
+
+        A stricter rule applies to a task that is already suspected of crashing workers. Another task in the
+        same process counts as a possible cause only if it is also suspected.
         """
         return not self.sent_s or any(
             other is not self and not other.settling and (other.is_suspect or not self.is_suspect)
@@ -317,11 +319,13 @@ class LeaseTable:
         result: bytes = b"",
         progress: bytes | None = None,
     ) -> None:
-        """Ack, nack or extend the lease ``token``, or end it in another way, depending on ``kind``.
+        """Apply the operation ``kind``, such as an ack, a nack or an extension, to the lease ``token``.
 
-        ``namespaces`` are the namespaces that the caller may access. A lease in any other namespace is
-        reported as stale, because tokens are easy to guess. See `z4sql.delivery.consumer.Consumer.settle` for
-        the other arguments.
+        ``namespaces`` are the namespaces that the caller may access. Tokens are easy to guess, so a token
+        alone does not authorize the operation. If the lease belongs to any other namespace, the outcome is
+        ``STALE``, as it is for a lease that has ended.
+
+        See `z4sql.delivery.consumer.Consumer.settle` for the other arguments.
         """
         lease = self._leases.get(token) or self._find_revoked(token) or self._log.find(token)
         is_finished = lease is not None and lease.acknowledged and kind is not SettleKind.ACK
@@ -393,12 +397,13 @@ class LeaseTable:
         return Interruptions() if record is None else Interruptions.from_record(record)
 
     def _count_loss(self, lease: TaskLease) -> pb.AttemptEnd | None:
-        """Build the record of an attempt that ended because the task's worker was lost.
+        """Build the `AttemptEnd` message for an attempt whose worker crashed or disconnected.
 
-        The record increments the task's count of lost workers. It also states whether the attempt is exempt
-        from ``max_attempts``, which is possible if something else may have caused the loss.
+        The message increments the number of workers that were lost while running the task. It also specifies
+        whether the attempt counts toward ``max_attempts``. The attempt may be exempt if something other than
+        this task could have caused the failure (see `TaskLease.is_blameless`).
 
-        Return None if the cluster version is below 4, because older versions do not support such records.
+        Return None if the cluster version is below 4, because older versions do not support this message.
         """
         if self._context.builder.cluster_version() < 4:
             return None
@@ -487,15 +492,15 @@ class LeaseTable:
     def drop_lost(self, ended_before_us: int) -> None:
         """Remove the leases that expired before ``ended_before_us`` from the in-memory table.
 
-        This cleans up the leases of tasks that were canceled or deleted. Expired leases are normally found
-        through the due-time index, but these tasks are no longer in that index.
+        The leader normally removes an expired lease when it finds the task in the due-time index. A task that
+        was canceled or deleted is no longer in that index, so its lease would otherwise stay in the table.
         """
         for lease in [lease for lease in self._leases.values() if lease.until_us < ended_before_us]:
             if not lease.settling:
                 self._drop_unsettled(lease)
 
     def survey(self) -> None:
-        """Record the latency of each ack since the last call in the metrics."""
+        """Update the ack latency metric with the acks that have completed since the last call."""
         if self._acked_s:
             latencies_s, self._acked_s = self._acked_s, []
             self._context.observer.record_ack_latency(latencies_s)
@@ -565,7 +570,10 @@ class LeaseTable:
         self._settlements.add(item, ended)
 
     def _expire(self, due: Due) -> None:
-        """Add a task whose ``expire_at`` time has passed to the next batch of tasks to mark as expired."""
+        """Queue a task to be marked as expired, because its ``expire_at`` time has passed.
+
+        The queued tasks are proposed to the Raft log in batches.
+        """
         if not self._expiring:
             self._loop.call_soon(self._retire_expiring)
         self._expiring[due.task_key] = due.next_attempt_at_us
@@ -743,10 +751,12 @@ class LeaseLog:
         """A cache of the leases found in recently read log entries, keyed by log index and then by token."""
 
     def find(self, token: int) -> TaskLease | None:
-        """Look up the lease ``token`` in the Raft log, and return it if it is active or ended with an ack.
+        """Reconstruct the lease ``token`` from the Raft log.
 
-        Otherwise, return None. None is also returned if the log entry that granted the lease has been
-        compacted, or if the rate limit for log reads has been reached.
+        Returns:
+            The lease, if it is still active or its task was acked. The result is None for any other token. It
+            is also None if the log entry that granted the lease has been compacted, or if the rate limit for
+            log reads has been reached.
         """
         index = token >> SEQUENCE_BITS
         if not 0 < index <= self._state.applied_index():

@@ -1,12 +1,15 @@
 """Selects the next tasks to deliver in a namespace that uses priorities, groups or limit keys.
 
-The due-time index is divided by priority into sections, called levels. The leader keeps one scan position per
-level.
+A group is a set of tasks that run one at a time. A limit key is a label under which tasks share a concurrency
+limit and a rate limit.
 
-Tasks that share a group or a limit key wait in a separate queue, called a lane (see `z4sql.tasks.lanes`).
-Only the first tasks of a lane, called its heads, appear in the due-time index. The leader reads further tasks
-from a lane only if the index has too few tasks to satisfy the consumers. It keeps no state per lane in
-memory.
+The due-time index, which orders tasks by the time at which they are due, is divided by priority into sections
+called *levels*. The leader keeps one scan position per level.
+
+The tasks of each group or limit key wait in a separate queue, called a *lane* (see `z4sql.tasks.lanes`). Only
+the tasks at the front of a lane, called its *heads*, appear in the due-time index. The leader reads further
+tasks from a lane only if the index has fewer tasks than the consumers have requested. It keeps no state per
+lane in memory.
 """
 
 from __future__ import annotations
@@ -224,15 +227,15 @@ class Levels:
     ) -> Iterator[list[Due]]:
         """Find up to ``count`` more due tasks that share a limit key with the tasks in ``heads``.
 
-        A limit key is a label that subjects tasks to a common concurrency or rate limit. The due-time index
-        contains only the first few tasks for each limit key, and ``heads`` holds the tasks that were selected
-        from the index. This method reads the tasks that wait behind them. It divides ``count`` evenly among
-        the limit keys, as far as their limits allow.
+        A limit key is a label under which tasks share a concurrency limit and a rate limit. The due-time
+        index contains only the first few tasks of each limit key, and ``heads`` holds the tasks that were
+        selected from that index. This method reads the tasks that are next in line. It divides ``count``
+        evenly among the limit keys, as far as their limits allow.
 
         Yields:
-            One list of tasks per limit key. If the list needs sorting, it also includes the matching tasks
-            from ``heads``. Tasks are listed in the order in which they should start, because the limit may
-            admit only the first few.
+            One list of additional tasks per limit key. If ``heads`` has several tasks with that key, the list
+            includes them too, and is sorted by priority. The order matters because the key's limits may allow
+            only the first few tasks to start.
         """
         lanes: defaultdict[bytes, dict[bytes, _Candidate]] = defaultdict(dict)
         for due, record in heads:
@@ -285,13 +288,13 @@ class Levels:
 
 
 def _order_by_priority(candidates: list[_Candidate]) -> list[_Candidate]:
-    """Sort tasks by descending priority, but occasionally move one lower-priority task forward.
+    """Sort the tasks of one limit key by descending priority, with an exception that prevents starvation.
 
-    All of the tasks share one limit key. To prevent starvation, about one task in ten should come from a
-    lower priority.
+    One lower-priority task may be moved ahead of tasks that have a higher priority. The aim is that about one
+    in ten of the tasks that start has a lower priority.
 
-    The new position of the moved task is derived from a hash instead of a counter. Limit keys are served in
-    rotation, so a shared counter could select the same limit key every time.
+    The new position of that task is derived from a hash. A counter of started tasks would not work, because
+    limit keys are served in rotation, and every tenth start could go to the same limit key.
     """
     ordered = sorted(candidates, key=lambda candidate: candidate[0], reverse=True)
     lower = [candidate for candidate in ordered if candidate[0] < ordered[0][0]]

@@ -113,10 +113,10 @@ class Retention:
         self._expiring.clear()
 
     def on_insert(self, found: IndexInsertions | None) -> None:
-        """Rewind the saved positions in the due-time index so that scans find the new tasks in ``found``.
+        """Move the saved scan positions back, so that later scans of the due-time index find new tasks.
 
-        If ``found`` is None, it is unknown where tasks were added, so scans restart from the beginning of the
-        index.
+        ``found`` describes where tasks were added to the index. None means that this is unknown, in which
+        case later scans start from the beginning of the index.
         """
         if found is None:
             self._floors.clear()
@@ -195,9 +195,10 @@ class Retention:
         self._leases.drop_lost(self._context.builder.stamp_us() - _LEASE_GRACE_US)
 
     async def _measure_quotas(self) -> None:
-        """Continue counting the existing tasks toward any new quota whose initial usage is not known yet.
+        """Continue to compute the initial usage of each new quota.
 
-        The SetQuota RPC starts this count, but the RPC can return or fail before the count is complete.
+        When a quota is created, the tasks that already exist must be counted toward it. The SetQuota RPC
+        starts this count, but the RPC can return or fail before the count is complete.
         """
         context, started_s = self._context, self._loop.time()
         names = [quota.name.decode() for quota in context.reader.quotas() if quota.cursor]
@@ -224,9 +225,10 @@ class Retention:
                 break
 
     def _step(self, name: str, settings: NamespaceSettings) -> bool:
-        """Scan the next batch of a namespace's due tasks, and propose any expirations that are needed.
+        """Scan the next batch of a namespace's due tasks for expired leases and expired tasks.
 
-        Both leases and tasks can expire. Return True if the scan has not reached the last due task yet.
+        Propose the Raft commands that record those expirations. Return True if more due tasks remain to be
+        scanned.
         """
         context = self._context
         now_us = context.builder.stamp_us()
@@ -263,10 +265,10 @@ class Retention:
         )
 
     async def _check_lanes(self, ns_prefix: bytes, settings: NamespaceSettings) -> None:
-        """Bring the stored state of a namespace's task groups and limit keys up to date.
+        """Update the stored state of each group and limit key in a namespace, if that state is out of date.
 
-        This method proposes a Raft command for the groups and limit keys that are out of date. The command
-        applies changed concurrency and rate limits, and deletes state that is no longer in use.
+        The update is a Raft command. It applies any changes to the namespace's concurrency and rate limits,
+        and deletes the state of groups and limit keys that are no longer in use.
         """
         context = self._context
         after, ended = b"", False
@@ -312,10 +314,12 @@ class Retention:
             _log.warning("retention_waits_for_archive", namespace=name, location=archive.location)
 
     async def _check_missed(self, name: str) -> None:
-        """Search for due tasks that a namespace's delivery queue has skipped because of a bug.
+        """Search for due tasks that a namespace's delivery queue has skipped, as a safeguard against bugs.
 
-        If there are any, log an error and rewind the queue so that it delivers them. The search regularly
-        yields to the event loop, because tombstones left by recent deliveries can make it slow.
+        If there are any, log an error and move the queue's scan position back so that it delivers them.
+
+        The search can be slow, because it must skip the deletion markers that recently delivered tasks have
+        left in the index. It therefore yields to the event loop regularly.
         """
         context = self._context
         self._queues.reload_levels(name)

@@ -55,17 +55,21 @@ _log = structlog.get_logger()
 
 @dataclass(slots=True, order=True)
 class _DueSchedule:
-    """A due schedule whose tasks have not been created yet. Instances that sort first are handled first.
+    """An entry in the scheduler's priority queue, for a due schedule whose tasks have not been created yet.
+
+    Entries are handled in ascending order of ``attempts``, then ``rank``, then ``due_us``.
 
     Attributes:
-        attempts: How often the scheduler has handled the schedule since it became due. A schedule that was
-            already late when it was found starts at 1, so that punctual schedules go first.
-        rank: The number of schedules in the same namespace that were already waiting when this one was found.
-            Sorting by rank serves the namespaces round-robin.
+        attempts: The number of times that the scheduler has handled the schedule since it became due. It
+            starts at 1 instead of 0 if the schedule was already late when it was queued, so that schedules
+            that are on time go first.
+        rank: The number of schedules of the same namespace that were already waiting when this one was
+            queued. Sorting by rank serves the namespaces round-robin.
         due_us: The time at which the schedule became due.
         key: The storage key of the schedule.
         namespace: The namespace of the schedule.
-        logged: The last problem that was logged, which is not logged again on a retry.
+        logged: The kind of problem that was last logged for the schedule. It is saved so that retries do not
+            log the same problem again.
     """
 
     attempts: int
@@ -138,7 +142,10 @@ class Scheduler:
         return min(wait_s, self._propose_queued(now_us))
 
     def _read_index(self, now_us: int) -> float:
-        """Queue the schedules that have become due, and return how many seconds to wait before rechecking."""
+        """Find the schedules that have become due, and add them to the scheduler's queue.
+
+        Return the number of seconds to wait before calling this method again.
+        """
         deadline_s = time.perf_counter() + _SLICE_S
         if self._cursor is None:
             oldest_us, _ = next(scan_occurrences(self._context.store), (now_us, b""))

@@ -94,13 +94,16 @@ class Sessions:
     def begin(self, consumer: Consumer) -> None:
         """Start or resume the session of a consumer that has just connected.
 
-        The consumer takes over each earlier session with the same ID, provided that the consumer subscribes
-        to all of that session's namespaces. Leases that the client reports as still held are transferred to
-        the consumer. The session's other leases are released.
+        A session lets a client keep its leases when it reconnects. The consumer resumes an earlier session if
+        it has the same session ID and subscribes to all of that session's namespaces. Several earlier
+        sessions can match.
+
+        When it connects, the client lists the leases that it still holds. Those leases are transferred to the
+        consumer, and the other leases of the resumed sessions are released.
 
         Raises:
-            SessionTakenOver: If this stream is outdated, because a stream with an equal or higher sequence
-                number has already connected with the same session ID and namespaces.
+            SessionTakenOver: If the consumer's stream is outdated. A client numbers its streams, and a stream
+                with an equal or higher number has already connected with the same session ID and namespaces.
         """
         claim, scope = consumer.claim, consumer.namespaces.scope
         if not claim.session:
@@ -135,7 +138,10 @@ class Sessions:
                 self._leases.release(lease)
 
     def left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
-        """Keep a disconnected consumer's ``leases`` in its session, and start the reconnect timer."""
+        """Save the ``leases`` of a disconnected consumer in its session, so that its client can resume them.
+
+        Also start the timer that limits how long the client has to reconnect.
+        """
         name, scope = consumer.claim.session, consumer.namespaces.scope
         session = self._sessions.get(name, {}).get(scope)
         if session is not None and session.consumer is consumer:
@@ -164,7 +170,11 @@ class Sessions:
         return [lease for lease in session.leases if lease in self._leases and not lease.settling]
 
     async def _recover(self) -> None:
-        """Rebuild the consumer sessions and leases that previous leaders recorded in the recent Raft log."""
+        """Restore consumer sessions and their leases after this peer has become the leader.
+
+        They are rebuilt from the lease commands that previous leaders wrote to the Raft log. Only the most
+        recent entries, at most `MAX_ENTRIES`, are read.
+        """
         context = self._context
         end = context.state.applied_index() + 1
         try:

@@ -1,4 +1,4 @@
-"""Assertions on the stable parts of an API error: its reason and its field."""
+"""Assertions on the `reason` and `field` of an API error, which stay the same if its message is reworded."""
 
 from __future__ import annotations
 

@@ -35,10 +35,11 @@ PROCESS_EVENTS = frozenset({"os.fork", "os.forkpty", "os.posix_spawn", "os.syste
 
 @pytest.fixture
 async def stall_free_clock(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[None]:
-    """Make the event loop's clock skip stalls, so that it advances by at most 50 ms between two readings.
+    """Hide pauses of the test process, which occur on a busy machine, from the event loop's clock.
 
-    Use this fixture if a client and a server share the test's event loop, and a short timeout must not expire
-    early. Code that reads `time.monotonic` still sees the stalls.
+    The clock advances by at most 50 ms between two readings, however much time has really passed. Use this
+    fixture if a client and a server share the test's event loop, and a pause must not cause a short timeout
+    to expire. `time.monotonic` is not affected.
     """
     now_s = last_read_s = time.monotonic()
 

@@ -34,7 +34,10 @@ NUMBERS = itertools.count(1)
 
 
 def stage(root: Path, *users: str, namespace: str = "n", at: datetime = PAST) -> pb.Archive:
-    """Write a temporary file with one task for each user, and return an archive record that refers to it."""
+    """Write a temporary Parquet file that contains one task for each of `users`, without committing it.
+
+    Return the `Archive` message that names the file, which a test can use to commit it to the table.
+    """
     number, destination = next(NUMBERS), DeltaDestination(str(root))
     destination.check()
     tasks = [
@@ -61,7 +64,10 @@ def read_users(root: Path) -> list[str]:
 
 
 def find_secret(root: Path) -> list[Path]:
-    """Return every file below `root` that contains the secret, whether or not the table uses the file."""
+    """Return every file below `root` that contains the string `SECRET`.
+
+    The search includes files that are not part of the current version of the Delta Lake table.
+    """
 
     def read(path: Path) -> str:
         data = path.read_bytes()
@@ -117,7 +123,11 @@ def test_compaction_deletes_replaced_files_after_their_retention(
 
 
 def test_erasure_leaves_no_trace_in_any_file(tmp_path: Path) -> None:
-    """Erasure removes a secret from current files, files that compaction replaced and failed writes."""
+    """After rows are erased, their data must not remain in any file of the archive.
+
+    This includes the table's current files, the old files that compaction replaced, and the files that failed
+    writes left behind.
+    """
     append(tmp_path, "ann", SECRET)
     append(tmp_path, SECRET, "bob", namespace="other")
     append(tmp_path, SECRET, at=PAST + timedelta(days=1))

@@ -116,7 +116,11 @@ def test_unary_lease_and_settle_work_through_any_peer(cluster: LocalCluster, nam
 
 
 def test_lease_applies_acks_and_nacks_through_any_peer(cluster: LocalCluster, namespace: str) -> None:
-    """A lease that the request acks or nacks must not be released, even though `held` omits it."""
+    """Every peer applies the acks and nacks that are included in a `Lease` request.
+
+    The leader normally releases the session's leases that are missing from the request's `held` list. It must
+    not release a lease that the same request acks or nacks.
+    """
 
     def lease(peer: PeerProcess, **fields: Any) -> pb.LeaseResponse:
         def attempt() -> bytes:

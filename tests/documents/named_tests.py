@@ -16,11 +16,14 @@ A document may not cite this test as the only evidence for a specific guarantee.
 
 
 def validate_test_names(cell: str) -> None:
-    """Validate the test names in the Markdown table cell `cell`.
+    """Validate the test names in `cell`, which is a cell of a Markdown table in the documentation.
+
+    At least one of the named tests must run as part of `make test`. The general simulation test
+    `RANDOM_WORLDS` does not satisfy this requirement.
 
     Raises:
-        AssertionError: If the cell is malformed, a named test does not exist, or the cell has no test other
-            than `RANDOM_WORLDS` that `make test` runs.
+        AssertionError: If the cell is malformed, a named test does not exist, or no test satisfies the
+            requirement above.
     """
     names = re.findall(r"`([^`]+)`", cell)
     assert names and "<br>".join(f"`{name}`" for name in names) == cell, cell

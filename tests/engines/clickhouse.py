@@ -1,4 +1,7 @@
-"""Runs the guide's ClickHouse recipe in chDB, which is ClickHouse as a library."""
+"""Runs the ClickHouse examples of ``docs/how-to/query-several-clusters.md``.
+
+The examples run in chDB, which is ClickHouse packaged as a library.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,11 @@ FROM all_tasks(namespace = '{}', since = '2026-01-01', until = '2026-02-01')
 
 
 def check_clickhouse_recipe(deployment: Deployment, archive_recipe: str) -> None:
-    """Assert that ``all_tasks`` has the expected rows when `archive_recipe` defines the view ``archive``."""
+    """Run the documented ClickHouse examples, and assert that they return the expected tasks.
+
+    The examples create the view ``all_tasks``, which combines live and archived tasks. `archive_recipe` is
+    the SQL that creates the view ``archive``, from which the archived tasks are read.
+    """
     clusters, view, query = (
         deployment.read_recipe(f"clickhouse-{part}.sql") for part in ("clusters", "view", "query")
     )

@@ -1,4 +1,8 @@
-"""Two clusters and their archives, with tasks at every stage between creation and deletion by retention."""
+"""Sets up two clusters and their archives to test the guide ``docs/how-to/query-several-clusters.md``.
+
+The clusters have tasks at every stage of their life cycle. Some are unfinished, some are finished but not yet
+archived, some are in both a cluster and its archive, and some remain only in the archive.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,10 @@ _TIMEOUT_S = 300
 
 
 class Row(NamedTuple):
-    """A row of ``all_tasks``. Times are in microseconds since the Unix epoch."""
+    """A row of the view ``all_tasks``, which combines the live and archived tasks of both clusters.
+
+    Times are in microseconds since the Unix epoch.
+    """
 
     cluster: str
     namespace: str
@@ -53,7 +60,10 @@ class Archive(NamedTuple):
 
 
 class Deployment:
-    """The clusters ``eu`` and ``us`` of the guide, and the rows that its recipes must return for them."""
+    """Two test clusters, ``eu`` and ``us``, on which the code examples in `GUIDE` can run.
+
+    This class also tracks the tasks that it creates, so that it can provide the examples' expected results.
+    """
 
     def __init__(self, clusters: dict[str, TestCluster], archives: Sequence[Archive]) -> None:
         self._clusters = clusters
@@ -61,18 +71,28 @@ class Deployment:
         self._rows: dict[tuple[str, str, str], Row] = {}
 
     def get_rows(self) -> Counter[Row]:
-        """Return the latest state of each task in the guide's range, as the gRPC API reported it."""
+        """Return the expected row for each task whose delivery time is from `SINCE` up to `UNTIL`.
+
+        Each row holds the latest state that the gRPC API reported for the task.
+        """
         return Counter(
             row for row in self._rows.values() if _to_us(SINCE) <= row.deliver_at_us < _to_us(UNTIL)
         )
 
     def count_by_state(self) -> list[tuple[str, str, int]]:
-        """Return the expected result of the guide's example queries, in sorted order."""
+        """Return the number of tasks in the namespace ``emails``, as sorted (cluster, state, count) tuples.
+
+        This is the expected result of the example queries in `GUIDE`.
+        """
         counts = Counter((row.cluster, row.state) for row in self.get_rows() if row.namespace == "emails")
         return sorted((*key, count) for key, count in counts.items())
 
     def read_recipe(self, title: str, replacements: dict[str, str] | None = None) -> str:
-        """Return the guide's code block named `title`, with the real addresses and `replacements` applied."""
+        """Return the code block that has the given `title` in `GUIDE`, adapted to run in a test.
+
+        Each key of `replacements` is replaced with its value, and the example addresses are replaced with the
+        addresses of the test clusters.
+        """
         pattern = rf'^```\w+ title="{re.escape(title)}"\n(.*?)^```'
         (code,) = re.findall(pattern, GUIDE.read_text(), re.MULTILINE | re.DOTALL)
         for example, actual in (replacements or {}).items():
@@ -120,7 +140,10 @@ class Deployment:
     def _change(
         self, tasks: list[tuple[str, str, str]], method: str, *arguments: Any
     ) -> list[tuple[str, str, str]]:
-        """Call a client method on each of `tasks`, record the resulting rows, and return `tasks`."""
+        """Call the client method named `method` on each of `tasks`, and return `tasks`.
+
+        After each call, the task's new state is saved as its expected row.
+        """
         for key in tasks:
             client = self._clusters[key[0]].client
             getattr(client, method)(*key[1:], *arguments)
@@ -132,7 +155,7 @@ class Deployment:
         return tasks
 
     def _archive(self) -> None:
-        """Run the guide's archivers once for each of the archives."""
+        """Write the finished tasks to every archive, using the ``z4 archive`` commands in `GUIDE`."""
         for archive in self._archives:
             for line in self.read_recipe("archive.sh", {ARCHIVE_ROOT: archive.root}).splitlines():
                 *command, location = shlex.split(line)
@@ -182,7 +205,11 @@ def split_statements(script: str) -> list[str]:
 
 
 def _try_archiver(arguments: list[str]) -> bool:
-    """Run ``z4 archive``. Return False if the cluster did not respond in time, as on a busy machine."""
+    """Run ``z4 archive``, and return True if it succeeds.
+
+    Return False if the cluster did not respond in time, which can happen on a busy machine. Any other error
+    fails the test.
+    """
     done = run_cli(*arguments)
     assert done.returncode in (OK, UNAVAILABLE), done.stderr
     return done.returncode == OK

@@ -26,7 +26,10 @@ _START_TIMEOUT_S = 300
 
 
 def build_environment() -> dict[str, str]:
-    """Return the environment of an engine. Its time zone is not UTC, which reveals wrong conversions."""
+    """Return the environment variables for the process of a query engine or server.
+
+    The time zone is deliberately not UTC, so that tests detect incorrect time zone conversions.
+    """
     return {**os.environ, "TZ": "America/New_York", "LC_ALL": "C.UTF-8", "JAVA_HOME": str(JAVA_HOME)}
 
 
@@ -120,7 +123,10 @@ def run_trino(directory: Path, java_options: list[str], catalogs: dict[str, str]
 
 @contextmanager
 def _run_server(command: list[str | Path], directory: Path, is_ready: Callable[[], bool]) -> Iterator[None]:
-    """Run `command` in `directory`, and wait until `is_ready` returns True instead of raising `OSError`."""
+    """Start the server `command` in `directory`, wait until it is ready, and kill it when the block exits.
+
+    The server is ready when `is_ready` returns True. If `is_ready` raises `OSError`, the wait continues.
+    """
     log = directory / "log"
     with log.open("wb") as output:
         process = subprocess.Popen(

@@ -1,4 +1,7 @@
-"""Tests the guide's ClickHouse recipe on two clusters whose archives are in a local directory."""
+"""Tests the ClickHouse examples of ``docs/how-to/query-several-clusters.md``.
+
+The examples query two clusters whose archives are in a local directory.
+"""
 
 from __future__ import annotations
 

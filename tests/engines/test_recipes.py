@@ -1,7 +1,7 @@
-"""Tests the guide's recipes with Spark, Trino and an S3-compatible server.
+"""Tests the examples of ``docs/how-to/query-several-clusters.md`` that need additional software.
 
-`make test-engines` installs these programs. The tests change only the addresses, paths and credentials in the
-guide's code.
+`make test-engines` installs that software: Spark, Trino and an S3-compatible server. The tests run the code
+from the document, and change only its addresses, paths and credentials.
 """
 
 from __future__ import annotations
@@ -76,9 +76,9 @@ def archive_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def deployment(s3_address: str, archive_directory: Path) -> Iterator[Deployment]:
-    """Provide two clusters that are archived in both formats, to a local directory and to S3.
+    """Provide two clusters whose tasks are archived both to a local directory and to S3.
 
-    Each archive is named after its format.
+    Each location has a Parquet archive and a Delta Lake archive, in folders that are named after the format.
     """
     bucket = f"s3://{ACCESS_KEY}:{SECRET_KEY}@company"
     url_query = f"?endpoint_override={s3_address}&scheme=http&region=us-east-1"

@@ -21,10 +21,13 @@ pytestmark = pytest.mark.fast
 
 
 def test_no_valid_election_timeout_lets_a_consumer_outlast_its_session() -> None:
-    """A consumer of a deposed leader must give up its tasks before the new leader releases them.
+    """The configuration rejects Raft timeouts that are long enough to let two consumers run the same task.
 
-    The old leader can confirm contact until it steps down, an election timeout and a heartbeat after it lost
-    its quorum. Another peer may have a much shorter election timeout, and replace it almost immediately.
+    After a failover, a consumer that is still connected to the old leader must give up its tasks before the
+    new leader releases them to other consumers. The consumer does not notice the failover while the old
+    leader keeps responding. That can last for an election timeout plus a heartbeat interval after the old
+    leader loses its quorum. Meanwhile, a peer with a much shorter election timeout can become the new leader
+    almost immediately.
     """
     slack_s = FAILOVER_RECONNECT_TIMEOUT_S - stream._CONTACT_S - stream._RECONNECT_S
     for name in ("election_timeout", "heartbeat_interval"):

@@ -219,7 +219,11 @@ class Final:
         return 0 < len(self.steps) < MAX_EVENTS
 
     def was_leased(self, from_us: int, to_us: int) -> bool:
-        """Return True if the task was leased at any time in the range, or if its events were dropped."""
+        """Return True if the task may have been under a lease at any time from `from_us` to `to_us`.
+
+        The cluster stores a limited number of events per task. If the events that would show the task's state
+        at `from_us` were dropped, the result is True.
+        """
         before = [step.kind for step in self.steps if step.at_us < from_us]
         candidates = before[-1:] + [step.kind for step in self.steps if from_us <= step.at_us <= to_us]
         is_unknown = len(before) == 1 and not self.has_all_events
@@ -253,15 +257,18 @@ class Ending:
 
 @dataclass(slots=True)
 class History:
-    """All client operations and injected faults of one run.
+    """All client operations and injected faults of one test run.
+
+    A run has two recurring schedules. The first creates a task for every occurrence. The second may skip an
+    occurrence if its previous task has not finished.
 
     Attributes:
         max_attempts: The namespace's maximum number of attempts per task.
         faults_ended_us: The time when the last fault ended.
-        first_occurrence_us: The time of the schedule's first occurrence, or `NEVER_US` if the cluster does
+        first_occurrence_us: The time at which the first schedule starts, or `NEVER_US` if the cluster does
             not support schedules.
-        first_skippable_us: The time of the first occurrence of the schedule that skips occurrences, or
-            `NEVER_US` if the cluster does not count them.
+        first_skippable_us: The time at which the second schedule starts, or `NEVER_US` if the cluster does
+            not count skipped occurrences.
         timeout_us: The namespace's attempt timeout, or `NEVER_US` if the cluster does not support timeouts.
     """
 

@@ -262,9 +262,10 @@ class Actors:
         )
 
     async def call(self, name: str) -> None:
-        """Lease tasks with sequential unary `Lease` calls while `consuming` is True.
+        """Run a consumer that polls for tasks with one `Lease` RPC at a time, while `consuming` is True.
 
-        From cluster version 4 on, half of the tasks are acked or nacked by one of these calls.
+        If the cluster version is 4 or later, the consumer sends about half of its acks and nacks as part of
+        the next `Lease` request. It sends the others with the `Settle` RPC.
         """
         generator, loop = self.generator(name), asyncio.get_running_loop()
         session, calls = generator.randbytes(16), itertools.count(1)
@@ -382,7 +383,7 @@ def _instant(at_us: int | None) -> datetime | None:
 
 
 class _UnaryDelivery(Delivery):
-    """A delivery from a `Lease` call, which is settled with unary calls instead of on a stream."""
+    """A task received from a `Lease` RPC, which is acked or nacked with unary RPCs instead of a stream."""
 
     outbox: _Outbox | None = None
     """If set, the consumer's next `Lease` call sends the ack or nack. Otherwise a `Settle` call does."""

@@ -1,28 +1,32 @@
-"""Checks a recorded history against the task guarantees. The checker performs no I/O.
+"""Checks the recorded history of a test run against z4's guarantees for tasks. The checker performs no I/O.
 
-The invariants are:
+A request is *confirmed* if the client received a successful response. A *fault* is a failure that the test
+injects, such as a crash. The invariants are:
 
-- I1 *No task is lost.* Every acknowledged task is on every peer at the end. Every finished task has a
-  cause. A done task was acked, and a dead task used up its attempts or was marked dead by a consumer. A
-  canceled task had a cancel request, and an expired task has an `expire_at` in the past. If the cluster
-  confirmed a request to ack a task, cancel it or mark it dead, the task's final state matches that request.
-- I2 *No task is fabricated.* Every delivered or stored task was requested, with the same content.
+- I1 *No task is lost.* Every task whose creation was confirmed is on every peer at the end. Every finished
+  task has a reason for its state. A done task was acked, and a dead task used up its attempts or was marked
+  dead by a consumer. A canceled task had a cancel request, and an expired task has an `expire_at` in the
+  past. If the cluster confirmed a request to ack a task, cancel it or mark it dead, the task's final state
+  matches that request.
+- I2 *No task is fabricated.* Every delivered or stored task was requested by a client, with the same content.
 - I3 *A request ID creates one task*, regardless of how often it was sent and which peer responded.
-- I4 *Settlements are final.* A lease is invalid once the cluster has confirmed a request to ack, nack or
-  cancel its task or to mark it dead. A finished task is not leased again, a lease is not settled twice, and
-  a lease that was superseded cannot be settled.
+- I4 *A lease ends only once.* A lease is invalid once the cluster has confirmed a request to ack, nack or
+  cancel its task or to mark it dead. A finished task is not leased again. A lease cannot be acked or nacked
+  twice, or after its task has been leased again.
 - I5 *No task is early.* A task is not leased before `deliver_at`, before the delay of a confirmed nack has
   elapsed, or at or after `expire_at`. This is checked with the leader's timestamps and the consumer's clock.
-  A callback is not leased for the first time while an acknowledged member of its batch is unfinished.
-- I6 *A task has one owner at a time.* It is leased again only if the previous lease expired (counting its
-  confirmed extensions), its consumer released it, or the cluster saw the consumer disconnect. Each case has a
-  recorded reason. Tokens never repeat, and the attempt number increases with the token. An attempt timeout
-  also ends a lease. The timeout never takes effect early. Unless there is a fault, it takes effect at most
-  `Limits.order_us` late.
-- I7 *Tasks are delivered in order.* The tasks that one command leases to a consumer are ordered by due time.
-  Across commands, first attempts start in order of due time, with a tolerance of `Limits.order_us`. A task
-  may be overtaken until that long after its creation was confirmed. This order applies within a group, and
-  among tasks of one priority without a group or a limit key.
+  A task that waits for a batch is not leased for the first time while a confirmed task of that batch is
+  unfinished.
+- I6 *A task has one owner at a time.* It is leased again only if the previous lease has ended. A lease ends
+  if it expires (taking confirmed extensions into account), its consumer releases it, its consumer
+  disconnects, or the attempt times out. The task's events record the reason. Lease tokens never repeat, and
+  the attempt number increases with the token. A timeout never takes effect early. Unless there is a fault, it
+  takes effect at most `Limits.order_us` late.
+- I7 *Tasks are delivered in order.* The tasks that one Raft command leases to a consumer are ordered by due
+  time. Across commands, first attempts start in order of due time, with a tolerance of `Limits.order_us`. A
+  new task may also be overtaken for up to `Limits.order_us` after its creation was confirmed. This order
+  applies within a group, and among tasks of one priority that have no group or limit key. The order across
+  commands is not checked during faults (see below).
 - I8 *No task is stuck.* After the last fault, every due task finishes within `Limits.patience_us`.
 - I9 *SQL counts are correct.* On every peer, SQL reports the stored number of tasks in each state.
 - I10 *Replicas agree.* They have the same hash and the same tasks, and every store is internally consistent.
@@ -30,16 +34,23 @@ The invariants are:
   it replaces a running task. A create request returns a task that has the key and had not finished before the
   request. If a request replaces a task's content, the new content remains until a newer request replaces it.
   A request that identifies a task by its key affects the task that acquired the key most recently.
-- I12 *Each occurrence of a schedule creates one task*, from the first occurrence to the end of the run.
-  If the schedule skips occurrences, each one either creates a task or is counted as skipped, exactly once.
-- I13 *Concurrency limits are enforced.* At most one task of a group is leased at a time, and at most
-  `MAX_RUNNING_PER_KEY` tasks of a limit key.
-- I14 *The highest priority goes first.* While a due task is waiting, at most about one in ten of the tasks
-  that start have a lower priority. This applies once the task has existed and been due for `Limits.order_us`.
-- I15 *Progress and results are durable.* Each attempt and the stored task have the last confirmed progress
-  report, or an unconfirmed one that could have followed it. A done task has the result of its ack.
-- I16 *Dead tasks have a separate retention.* Each finished task is deleted after the retention for its state,
-  and not after the retention for the other state.
+- I12 *Each occurrence of a schedule creates one task*, from the first occurrence to the end of the run. If a
+  schedule is allowed to skip occurrences, each occurrence either creates one task or is counted once as
+  skipped.
+- I13 *Concurrency limits are enforced.* At most one task of a group is leased at a time. At most
+  `MAX_RUNNING_PER_KEY` tasks with the same limit key are leased at a time.
+- I14 *The highest priority goes first.* While a due task is waiting, tasks with a lower priority make up at
+  most about one tenth of the tasks that start. The check begins `Limits.order_us` after the waiting task
+  became due or its creation was confirmed, whichever is later. This invariant is not checked during faults
+  (see below).
+- I15 *Progress and results are durable.* Every delivery of a task, and the stored task, contain the last
+  confirmed progress report. They may instead contain an unconfirmed report that could have been applied after
+  it. A done task has the result that was sent with its ack.
+- I16 *Dead tasks have a separate retention period.* Dead tasks are deleted according to the namespace's
+  `dead_retention` setting, and done tasks according to its `retention` setting.
+
+I14 and the order across commands in I7 are not checked for a task if a fault was active at any time while the
+task was waiting for delivery. A fault counts as active until `Limits.aftermath_us` after it ends.
 """
 
 from __future__ import annotations
@@ -82,12 +93,15 @@ _ENDS = {LeaseAction.ACK: "done", LeaseAction.DEAD: "dead"}
 class Limits:
     """The checker's timing tolerances, in microseconds.
 
+    Labels such as I6 refer to the invariants in the module docstring.
+
     Attributes:
         skew_us: The maximum difference between any two clocks.
-        behind_us: How far the cluster's clock, which timestamps leases, may lag behind the other clocks. A
-            new leader catches up gradually.
-        aftermath_us: How long after a fault streams may still break.
-        order_us: The tolerance for delays, such as in timeouts (I6), ordering (I7, I14) and schedules (I12).
+        behind_us: How far the cluster's clock, which timestamps leases, may lag behind the other clocks. It
+            can lag after a failover, because a new leader corrects it gradually.
+        aftermath_us: How long the effects of a fault, such as broken streams, may last after the fault ends.
+        order_us: How late an event may be before the checker reports it. This applies, for example, to
+            timeouts (I6), the order of deliveries (I7, I14) and the tasks of schedules (I12).
         patience_us: The time within which due tasks must finish after the last fault (I8).
     """
 
@@ -551,11 +565,12 @@ class _Ledger:
                 yield f"I10: {peer}: {difference}"
 
     def _applied_by_us(self, task: Final) -> int:
-        """Return the latest time at which the creation of `task` can have taken effect.
+        """Return an upper bound for the time at which `task` was actually created.
 
-        The leader timestamps a create request when it arrives, but may propose other commands first, so the
-        request can take effect after its timestamp. It must have taken effect by the time of its response or
-        of the task's next event, whichever is earlier.
+        The task's own creation timestamp can be too early. The leader assigns it when the request arrives,
+        but may propose other commands before it proposes the request. The task certainly existed once a
+        create request returned it, or once its next event was recorded. The result is the earlier of those
+        times.
         """
         responses_us = [one.ended_us for one in self._history.creates if one.task_id == task.task_id]
         return min([NEVER_US, *responses_us, *(step.at_us for step in task.steps[1:])])

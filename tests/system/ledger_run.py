@@ -174,9 +174,10 @@ async def run(
 ) -> History:
     """Run the producers and consumers while injecting `faults`, and return the recorded history.
 
-    There are `calm_s` seconds between faults. The workload continues until at least `min_deliveries` tasks
-    have been delivered, and then waits for all tasks to finish. Each of these two waits is limited to
-    `PATIENCE_S` seconds.
+    The faults are injected one at a time, `calm_s` seconds apart. After the last fault, the producers
+    continue until at least `min_deliveries` tasks have been delivered in total. The function then stops the
+    producers and waits for all tasks to finish. The wait for deliveries and the wait for tasks to finish are
+    each limited to `PATIENCE_S` seconds.
     """
     addresses = [peer.service_address for peer in cluster.members]
     actors = Actors(addresses, "ledger", MAX_ATTEMPTS, seed)

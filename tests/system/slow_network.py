@@ -31,10 +31,14 @@ _IFF_TUN_NO_PI = 0x1001
 
 
 def start_mirror() -> None:
-    """Make `_DISTANT` an alias of this machine that delays each packet by `DELAY_S`.
+    """Set up `_DISTANT` as an IP address that reaches this machine with a delay of `DELAY_S` per packet.
 
-    A TUN device returns every packet with its source and destination swapped, which preserves the checksums.
-    Unlike a proxy, this also delays TCP handshakes, and it needs no netem support in the kernel.
+    Packets for that address go to a virtual network interface (a TUN device). A background thread sends each
+    packet back after the delay, with its source and destination addresses swapped. The swap leaves the
+    checksums valid.
+
+    Unlike a TCP proxy, this method also delays TCP handshakes. It does not need the kernel's network
+    emulator, netem.
     """
     device = os.open("/dev/net/tun", os.O_RDWR)
     fcntl.ioctl(device, _TUNSETIFF, struct.pack("16sH22x", b"mirror", _IFF_TUN_NO_PI))
@@ -54,7 +58,7 @@ def start_mirror() -> None:
 
 
 class DistantCluster(FaultyCluster):
-    """Three peers with different election timeouts, connected through the delaying TUN device."""
+    """Three peers with different election timeouts, whose traffic to each other is delayed by `DELAY_S`."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -91,7 +95,10 @@ def report(step: str) -> None:
 
 
 def run(cluster: DistantCluster) -> None:
-    """Form the cluster, and check writes, leases, a crash of the leader, a restart and membership changes."""
+    """Start the cluster, and check that it works despite the network delay.
+
+    The checks cover writes, leases, a crash of the leader, a restart and membership changes.
+    """
     first, second, third = cluster.members
     report("form the cluster")
     for peer in cluster.members:

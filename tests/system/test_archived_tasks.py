@@ -1,4 +1,7 @@
-"""Tests that a real peer serves the tasks that ``z4 archive`` wrote, and no other files."""
+"""Tests that SQL clients of a real peer can query the tasks that ``z4 archive`` wrote.
+
+The tests also check that a query cannot read a file directly by its path.
+"""
 
 from __future__ import annotations
 

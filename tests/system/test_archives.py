@@ -1,6 +1,7 @@
-"""Tests that an archive has exactly one row for each time a task finished, despite crashes.
+"""Tests that an archive gains exactly one row each time a task finishes, even if the archiver crashes.
 
-The tests read plain Parquet files with DuckDB, and a Delta Lake table with the query engine of its library.
+The tests read Parquet archives with DuckDB, and Delta Lake archives with the query engine of the
+``deltalake`` package.
 """
 
 from __future__ import annotations
@@ -215,7 +216,12 @@ def test_erased_rows_do_not_return_when_archiving_is_enabled_again(
 def test_stalled_archiver_does_not_delete_the_file_of_its_successor(
     cluster: TestCluster, tmp_path: Path, kind: str
 ) -> None:
-    """An archiver stalls after its first update, and a second one records a file but does not publish it."""
+    """An archiver that resumes after a stall must not delete the temporary file of its replacement.
+
+    The first archiver stalls just after it registers with the cluster. A second archiver takes over, writes a
+    temporary file and records it in the cluster, but is killed before it moves the file into the archive. The
+    task in that file must still be archived exactly once.
+    """
     name = f"rivals-{kind}"
     task_id = finish(cluster, name)
 

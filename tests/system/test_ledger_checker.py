@@ -360,7 +360,11 @@ def test_checker_allows_a_replacement_when_the_lease_event_was_dropped() -> None
 
 
 def test_checker_allows_a_replacement_that_was_applied_after_a_newer_lease() -> None:
-    """The leader may propose a lease between timestamping a create request and proposing that request."""
+    """The checker accepts a task that replaces a running task, even if its timestamp precedes the lease.
+
+    This history is valid because the leader timestamps a create request when it arrives. The leader may lease
+    the existing task before it proposes that request.
+    """
     case = good()
     move_creation(case, "beside it", 1.9, 2.15)
     assert case.found == []
@@ -599,7 +603,10 @@ def a_store_contradicts_itself(case: Case) -> None:
 
 
 def move_creation(case: Case, name: str, created_s: float, responded_s: float) -> None:
-    """Change when the task `name` was timestamped, and when its creation was confirmed."""
+    """Change the times at which the history in `case` records the creation of the task `name`.
+
+    The request is sent and the task is timestamped at `created_s`. The response arrives at `responded_s`.
+    """
     create = find_create(case, name)
     create.invoked_us, create.ended_us = at(created_s), at(responded_s)
     for found in case.finals(name):

@@ -53,10 +53,10 @@ def calls(batch_number: int, headers: bytes, body: bytes) -> bytes:
 
 
 def questions(batch_number: int, path: bytes, requested: bytes) -> bytes:
-    """Return the HTTP/2 frames for batch number `batch_number` of a flood of stream messages.
+    """Return one batch of the HTTP/2 frames with which a test floods a streaming RPC.
 
-    Batch 0 opens authenticated streams to the method `path`. Every later batch sends many copies of the
-    message `requested` on each stream.
+    If `batch_number` is 0, the frames open authenticated streams to the RPC method `path`. Otherwise, they
+    send many copies of the message `requested` on each of those streams.
     """
     numbers = range(1, 2 * STREAMS, 2)
     if not batch_number:

@@ -188,10 +188,10 @@ async def test_wiped_host_rejoins_every_shard_with_a_new_id(tmp_path: Path) -> N
 async def test_leader_obtains_a_replica_whose_invitation_was_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A host that leads the first shard can still join another shard after a lost invitation.
+    """A host obtains its replica of a shard even if the message that invites it to the shard is lost.
 
-    The host is added to the other shard as a learner, but never receives the invitation. It then becomes the
-    leader of the first shard, and must eventually become a voter of the other shard.
+    The test adds the host to the shard `CHILD` as a learner, and drops the invitation. It then makes the host
+    the leader of the shard `FIRST`. The host must still become a voter of `CHILD` eventually.
     """
 
     async def lose_invitation(*_: object) -> None:

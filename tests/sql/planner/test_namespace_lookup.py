@@ -1,4 +1,8 @@
-"""Tests for queries that select namespaces by pattern or by subquery, table previews and view warnings."""
+"""Tests for queries that do not list the namespaces that they read.
+
+Such a query may select namespaces with a pattern or a subquery, or preview a table with a small ``LIMIT``. It
+may also read a view, which must warn if it omits tasks.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tests for the table ``archived_tasks``: its rows, the files that it skips, its grants and its limits."""
+"""Tests for the table ``archived_tasks``.
+
+They cover query results, the skipping of files that cannot match a query, permissions and resource limits.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +52,7 @@ def to_us(time: datetime) -> int:
 
 @pytest.fixture(scope="module")
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TaskMachine]:
-    """Provide a store with 300 tasks that are due in the five days from `START`."""
+    """Provide a store with 300 tasks whose delivery times are spread over the five days after `START`."""
     opened, rng = open_machine(tmp_path_factory.mktemp("state")), random.Random(1)
     tasks = [
         NewTask(
@@ -82,7 +85,10 @@ def rows(machine: TaskMachine) -> list[Row]:
 
 
 def write_archive(root: Path, kind: str, rows: list[Row]) -> None:
-    """Write `rows` in one of `FORMATS`, in row groups that are small enough for many to be skipped."""
+    """Write `rows` to an archive in `root`, in the format `kind`, which is one of `FORMATS`.
+
+    The Parquet row groups are small, so that a query with a filter can skip many of them.
+    """
     if kind == "delta":
         days = pa.array([row["finished_at"].date() for row in rows])
         table = pa.Table.from_pylist(rows, SCHEMA).append_column("day", days)

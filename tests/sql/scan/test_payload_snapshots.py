@@ -1,4 +1,7 @@
-"""Tests that every kind of scan reads a task and its separately stored payload from the same state."""
+"""Tests that every kind of scan reads a task and its payload from the same snapshot of the store.
+
+A large payload is stored separately from its task, so a write could otherwise occur between the two reads.
+"""
 
 from __future__ import annotations
 
@@ -87,7 +90,11 @@ async def test_query_returns_the_payload_of_the_record_that_it_read(
     query: str,
     cached: str,
 ) -> None:
-    """The payload is removed or replaced between the reads of the record and the payload."""
+    """A query returns a task's original payload even if the payload changes while the query runs.
+
+    The test removes or replaces the payload after the query has read the task's record, but before it has
+    read the payload.
+    """
     service, _ = create_service(tasks.machine)
     sql = QUERIES[query].format(id=tasks.id)
     convert, take_snapshot = TaskSource._batches, Store.snapshot

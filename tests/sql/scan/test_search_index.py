@@ -109,9 +109,10 @@ def build_index(machine: TaskMachine, engine: Engine) -> None:
 def tricky(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, engine: Engine
 ) -> Iterator[TaskMachine]:
-    """Provide an indexed store in which no two of `VALUES` share an index block.
+    """Provide a store with a search index, in which each string in `VALUES` is in a different index block.
 
-    Otherwise, a block that matches one value could conceal a failed lookup of another.
+    A search reads whole blocks of tasks. If two values shared a block, a search could find one of them
+    through a match on the other, and the test would miss a faulty lookup.
     """
     machine, _ = start_process(tmp_path_factory.mktemp("tricky"), getattr(request, "param", NO_COLUMNS))
     tasks = []
@@ -197,7 +198,11 @@ async def test_results_are_exact_for_many_queries_with_and_without_cached_column
 
 
 async def compare_random_queries(machine: TaskMachine, seed: int, count: int) -> int:
-    """Check `count` random queries, and return how many found tasks without reading a whole namespace."""
+    """Assert that `count` random queries return the same rows with and without the search index.
+
+    Return the number of queries that the index helped, meaning that they found tasks without scanning a whole
+    namespace.
+    """
     choose, (service, _) = random.Random(seed), create_service(machine)
     found_by_index = 0
     for _ in range(count):
@@ -285,7 +290,10 @@ def to_rows(batches: Iterator[pa.RecordBatch]) -> list[dict[str, str]]:
 def test_search_misses_no_task_after_writes_restarts_and_crashes(
     tmp_path: Path, engine: Engine, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    """Searches stay complete while random commands change the store, even during an index build."""
+    """A search finds every matching task while random commands change the store.
+
+    Some of the commands are applied while the search index is being built.
+    """
     sizes = {"_BLOCK_ROWS": 2, "_MAX_SEGMENT_ROWS": 12, "_MAX_WRITES": 8, "_TOLERATED_WRITES": 10}
     for name, size in {**sizes, "_MIN_REBUILD_WRITES": 2, "_MIN_SEARCHED_BLOCKS": 0}.items():
         monkeypatch.setattr(search_index, name, size)
@@ -337,9 +345,9 @@ def test_search_misses_no_task_after_writes_restarts_and_crashes(
 def test_index_is_reused_after_a_restart_and_after_idling(
     tmp_path: Path, engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A saved index is reused for the key ranges that have not changed.
+    """A saved search index is reused instead of rebuilt, except for the key ranges that have changed.
 
-    It is not reused at all if the engine's version has changed.
+    If the DuckDB version has changed, the whole index is discarded.
     """
     machine, cache = start_process(tmp_path, NO_COLUMNS)
     for name in "ab":

@@ -9,5 +9,9 @@ import pytest
 
 @pytest.fixture
 def exact_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Do not deduct the parse time from a statement's timeout, because that time depends on the load."""
+    """Give each statement its full timeout, so that tests can assert the exact value.
+
+    The server normally subtracts a long parsing time from the timeout, and that time depends on the machine's
+    load.
+    """
     monkeypatch.setattr("z4sql.sql.statements.session._READ_SOON_MS", math.inf)

@@ -159,7 +159,11 @@ def test_binary_rows_match_a_reference_encoder(drawn: tuple[Any, list[SqlType]],
 
 @pytest.mark.parametrize("repeats", [1, binary_rows.FEW_ROWS])
 def test_binary_rows_encode_a_union_of_signed_and_unsigned_integers(repeats: int) -> None:
-    """DuckDB returns such a union as decimals. Trino's query for table statistics contains one."""
+    """An integer column is encoded correctly even if DuckDB returns its values as decimals.
+
+    DuckDB does so for a ``UNION`` of signed and unsigned integers. Trino sends such a query to read table
+    statistics.
+    """
     values, types = [-(2**63), None, 2**63 - 1] * repeats, [SqlType(Kind.INT)]
     wide, narrow = (batch_of(n=pa.array(values, type_)) for type_ in (pa.decimal128(38), pa.int64()))
     assert joined(encode_binary_rows(wide, types, 0)) == expected(binary_payloads(narrow, types), 0)

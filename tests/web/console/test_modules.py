@@ -34,7 +34,11 @@ def module_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def run_script(module_dir: Path, module: str, script: str, provided: object) -> object:
-    """Run ``script`` in Node.js with ``module`` and ``provided`` in scope, and return its result."""
+    """Run the JavaScript function body ``script`` in Node.js, and return its result.
+
+    The script can access the exports of the file ``module`` through the variable ``module``, and the value
+    ``provided`` through the variable ``given``.
+    """
     whole = f"""
         Object.defineProperty(globalThis, "localStorage", {{ value: {{ getItem: () => null }} }});
         const module = await import("./{module}");

@@ -27,10 +27,11 @@ LINES = [
 
 
 def _differences(ours: Z4Runner, forms: list[str], responses: dict[str, str | int | None]) -> list[str]:
-    """Evaluate the SQL expressions ``forms`` in z4, and return those whose results differ from ``responses``.
+    """Evaluate the SQL expressions ``forms`` in z4, and return a message for each unexpected result.
 
-    The expressions run together in one query. If that query fails, they are split in halves to locate the
-    error.
+    ``responses`` maps each expression to its expected value or error code. All expressions are evaluated in
+    one query. If that query fails, each half of the list is retried separately to find the expressions that
+    fail.
     """
     found = ours.run_query("SELECT " + ", ".join(f"{form} AS c{at}" for at, form in enumerate(forms)))
     if isinstance(found, str):

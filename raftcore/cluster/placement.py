@@ -612,8 +612,8 @@ class _ReplicaPlanner:
         """
 
         def rank(name: str) -> tuple[bool, int, int, str]:
-            count_with_same_tag = self._hosts.count_with_same_tag(name, voting, self._desired.spread)
-            return name not in self._desired.voters, count_with_same_tag, self._counts[name], name
+            same_tag_count = self._hosts.count_with_same_tag(name, voting, self._desired.spread)
+            return name not in self._desired.voters, same_tag_count, self._counts[name], name
 
         return sorted(names, key=rank)
 

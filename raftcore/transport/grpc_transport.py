@@ -794,14 +794,14 @@ class _PeerStream:
             await self._wanted.wait()
             client = self._transport.client(self._address)
             started_s = loop.time()
-            on_stable: asyncio.TimerHandle | None = None
+            stable_timer: asyncio.TimerHandle | None = None
             try:
                 async with asyncio.timeout(connect_timeout_s):
                     call = await client.call(
                         f"/{SERVICE}/{self._method}", self._transport.metadata(self._address), self.write
                     )
                 self._call = call
-                on_stable = loop.call_later(_STEADY_S, self._contact.on_stable)
+                stable_timer = loop.call_later(_STEADY_S, self._contact.on_stable)
                 self.write()
                 await call.ended.wait()
                 self._contact.on_lost("" if call.status is None else call.status.details)
@@ -814,8 +814,8 @@ class _PeerStream:
                 # The stream must reconnect after any error.
                 self._contact.on_lost(repr(error))
             finally:
-                if on_stable is not None:
-                    on_stable.cancel()
+                if stable_timer is not None:
+                    stable_timer.cancel()
                 self._call = None
                 client.close()
             self._drop()

@@ -174,8 +174,8 @@ class TaskChanges:
         except QuotaExceeded as violation:
             raise quota_exceeded(violation) from None
         if changed.problem is ChangeProblem.UNIQUE_KEY_HELD and changed.task_key is not None:
-            key_holder = format_id(*decode_suffix(changed.task_key[-SUFFIX_BYTES:]))
-            raise unique_key_held(key_holder, StatusCode.FAILED_PRECONDITION)
+            holder_id = format_id(*decode_suffix(changed.task_key[-SUFFIX_BYTES:]))
+            raise unique_key_held(holder_id, StatusCode.FAILED_PRECONDITION)
         if changed.problem is not None or changed.task_key is None:
             raise self._rejection_error(request, change.kind, changed.problem or ChangeProblem.NOT_FOUND)
         if change.kind is ChangeKind.REMOVE:

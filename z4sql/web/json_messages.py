@@ -315,10 +315,10 @@ def _describe_type(ref: _FieldRef) -> str:
     if kind is not None and kind.GetOptions().map_entry:
         return "an object with string values"
     if kind is not None and kind.full_name == _TIMESTAMP:
-        item = "an RFC 3339 timestamp such as 2026-12-24T18:00:00Z"
+        description = "an RFC 3339 timestamp such as 2026-12-24T18:00:00Z"
     else:
-        item = _TYPE_NAMES[field.cpp_type]
-    return f"a list in which each element is {item}" if field.is_repeated else item
+        description = _TYPE_NAMES[field.cpp_type]
+    return f"a list in which each element is {description}" if field.is_repeated else description
 
 
 def _from_base64(value: object) -> bytes:

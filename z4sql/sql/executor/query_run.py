@@ -202,7 +202,7 @@ class QueryRun:
         Returns:
             Whether the query has finished, and its error if it failed.
         """
-        started = 0
+        batch_count = 0
         try:
             with collect_warnings(self.warnings), cancellation_scope(lambda: self._limits.stopped):
                 if self._produced is None:
@@ -214,8 +214,8 @@ class QueryRun:
                         continue
                     self._capacity.acquire(blocking=False)
                     self._queue.put_nowait(batch)
-                    started += 1
-                    if started == _MAX_QUEUED_BATCHES:
+                    batch_count += 1
+                    if batch_count == _MAX_QUEUED_BATCHES:
                         return False, None
         except SqlError as error:
             return True, self._limits.stopped or (self._failures[0] if self._failures else error)

@@ -269,20 +269,20 @@ class Lowering:
         for name, value in node.args.items():
             if value and name not in reads:
                 raise unsupported(f"{node.key} with {name}")
-        ungrouped = len(self.scopes[-1].ungrouped) if groups else 0
+        ungrouped_count = len(self.scopes[-1].ungrouped) if groups else 0
         self.depth += 1
         if self.depth > _MAX_DEPTH:
             raise SqlError("The expression is nested too deeply", code=1436)
-        build = handler(self, node)
+        result = handler(self, node)
         self.depth -= 1
-        lowered = build if isinstance(build, Typed) else Typed(build, self.result_type)
+        lowered = result if isinstance(result, Typed) else Typed(result, self.result_type)
         if _is_scalar_call(node) or compares_huge_values(node, self.operands):
             lowered = self.long_values.guard_call(node, lowered, self.operands)
         for grouped in groups:
             # This is a GROUP BY expression spelled differently, such as with a table prefix or in another
             # case.
             if lowered.node == grouped.raw:
-                del self.scopes[-1].ungrouped[ungrouped:]
+                del self.scopes[-1].ungrouped[ungrouped_count:]
                 return grouped.after_grouping
         return lowered
 

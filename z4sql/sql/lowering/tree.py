@@ -359,8 +359,8 @@ _PLACEHOLDER: Final = re.compile(r"\{(\d*)\}")
 _CALL: Final = re.compile(r"(\w+)\(\{\}(?:, *\{\})*\)")
 
 
-def _is_enclosed(before: str, trailing: str) -> bool:
-    return before.rstrip()[-1:] in ("(", ",", "[") and trailing.lstrip()[:1] in (")", ",", "]")
+def _is_enclosed(before: str, after: str) -> bool:
+    return before.rstrip()[-1:] in ("(", ",", "[") and after.lstrip()[:1] in (")", ",", "]")
 
 
 _QUOTED_TEXT: Final = re.compile(r"'(?:[^']|'')*'")

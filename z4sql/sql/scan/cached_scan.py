@@ -465,8 +465,8 @@ class CachedSource(TaskSource):
         """Return True if the column cache can speed up `request`."""
         if request.ids is not None or (request.first is not None and request.first.is_by_time):
             return False  # The store finds these rows directly by key.
-        is_selective = bool(request.needles or request.search) or request.first is not None
-        return is_selective or _UNCACHED.isdisjoint(request.columns)
+        has_filter_or_limit = bool(request.needles or request.search) or request.first is not None
+        return has_filter_or_limit or _UNCACHED.isdisjoint(request.columns)
 
     def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
         """Return the requested rows as Arrow batches, using and filling the column cache.

@@ -249,17 +249,17 @@ class Rows:
             case _ if name in _EXTRAS:
                 return self._extra(name)
             case _:
-                decode_timestamps = self._timestamps(name)
-                return pa.array(decode_timestamps, mask=decode_timestamps == NONE).view(_TIMESTAMP)
+                timestamps_us = self._timestamps(name)
+                return pa.array(timestamps_us, mask=timestamps_us == NONE).view(_TIMESTAMP)
 
     def _timestamps(self, name: str) -> NDArray[np.int64]:
         """Return the timestamp column `name` as wall-clock time, in microseconds."""
-        decode_timestamps: NDArray[np.int64] = np.ascontiguousarray(self._header[f"{name}_us"])
+        timestamps_us: NDArray[np.int64] = np.ascontiguousarray(self._header[f"{name}_us"])
         if not self._clock or name == "expire_at":
-            return decode_timestamps
-        wall_us = self._clock.to_wall_clock_array(decode_timestamps)
+            return timestamps_us
+        wall_us = self._clock.to_wall_clock_array(timestamps_us)
         if name == "next_attempt_at":
-            return np.where(self._header["flags"] & FLAG_BY_CLOCK, decode_timestamps, wall_us)
+            return np.where(self._header["flags"] & FLAG_BY_CLOCK, timestamps_us, wall_us)
         return wall_us
 
     @property
@@ -481,8 +481,8 @@ class SmallRowBatch:
                 # An empty string means NULL.
                 return [getattr(record, name) or None for record in self._records]
             case _:
-                decode_timestamps = [getattr(record, f"{name}_us") for record in self._records]
-                return [None if us == NONE else us for us in decode_timestamps]
+                timestamps_us = [getattr(record, f"{name}_us") for record in self._records]
+                return [None if us == NONE else us for us in timestamps_us]
 
     @cached_property
     def _original_deliver_at(self) -> Sequence[int]:

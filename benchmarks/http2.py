@@ -185,7 +185,7 @@ async def run_unary_load(
     """
     headers = encode_headers(path)
     done = asyncio.get_running_loop().create_future()
-    active, responses = callers, 0
+    active, response_count = callers, 0
 
     def on_end(_stream: int, started_s: float) -> None:
         nonlocal active
@@ -197,8 +197,8 @@ async def run_unary_load(
             done.set_result(None)
 
     def on_data(_stream: int, _data: bytes) -> None:
-        nonlocal responses
-        responses += 1
+        nonlocal response_count
+        response_count += 1
 
     connection = await connect(address, on_end, on_data)
     measurement = Measurement(seconds)
@@ -207,8 +207,10 @@ async def run_unary_load(
     await asyncio.wait_for(done, seconds + 60)
     connection.close()
     # A failed call has trailers but no message.
-    if responses < measurement.total_units:
-        raise CallFailed(f"{measurement.total_units - responses} of {measurement.total_units} calls failed")
+    if response_count < measurement.total_units:
+        raise CallFailed(
+            f"{measurement.total_units - response_count} of {measurement.total_units} calls failed"
+        )
     return measurement
 
 

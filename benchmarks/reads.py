@@ -403,15 +403,15 @@ def wait_for_last_task(server: Server, last: datetime) -> None:
 
 def measure_stored(directory: Path, count: int, *, z4_only: bool) -> None:
     """Measure narrow queries with a tenth of `count` tasks stored, and again with all of them."""
-    first = count // 10
-    interval, parts = task_interval(first), (range(first), range(first, count))
+    initial_count = count // 10
+    interval, parts = task_interval(initial_count), (range(initial_count), range(initial_count, count))
     with LocalCluster(directory, free_ports(3)) as cluster:
         cluster.form()
         for numbers in parts:
             uvloop.run(create_tasks(cluster.peers[0].service_address, build_tasks(numbers, interval)))
             server = z4_server(cluster)
             wait_for_last_task(server, START + (numbers.stop - 1) * interval)
-            measure_narrow(server, first, f"z4       {numbers.stop:>9} stored")
+            measure_narrow(server, initial_count, f"z4       {numbers.stop:>9} stored")
     found = None if z4_only else server_program()
     if found is None:
         return
@@ -420,7 +420,7 @@ def measure_stored(directory: Path, count: int, *, z4_only: bool) -> None:
         reference.create()
         for numbers in parts:
             reference.load(build_mysql_rows(numbers, interval), directory)
-            measure_narrow(mysql_server(reference), first, f"{'MySQL':<8} {numbers.stop:>9} stored")
+            measure_narrow(mysql_server(reference), initial_count, f"{'MySQL':<8} {numbers.stop:>9} stored")
     finally:
         reference.stop()
 

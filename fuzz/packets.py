@@ -117,8 +117,8 @@ async def _run_session(sent: bytes, choice: int) -> None:
     try:
         if choice & 32:
             greeting = await client.greeting()
-            result = native_response(b"", greeting.nonce)
-            client.send(login(answer=result, capabilities=PLAIN | extra), 1)
+            auth_response = native_response(b"", greeting.nonce)
+            client.send(login(answer=auth_response, capabilities=PLAIN | extra), 1)
         else:
             await client.log_in(capabilities=PLAIN | extra)
         writer.write(sent)

@@ -130,15 +130,15 @@ def test_z4_access_prints_valid_access_file_table(
     monkeypatch.setattr("sys.stdin", io.StringIO("s3cret\n"))
     arguments = ["user", "add", "who", "--role", "read", "--namespace", "a_*", "--password", "--token"]
     assert z4.main(arguments) == 0
-    status = capsys.readouterr()
+    captured = capsys.readouterr()
     path = tmp_path / "access.toml"
-    path.write_text(status.out)
-    token = status.err.strip().rsplit(" ", 1)[1]
+    path.write_text(captured.out)
+    token = captured.err.strip().rsplit(" ", 1)[1]
     user = UserStore(path).by_token(token)
     assert user is not None
     assert user.passwords == (password_hashes("s3cret"),)
-    assert "s3cret" not in status.out + status.err
-    assert token not in status.out
+    assert "s3cret" not in captured.out + captured.err
+    assert token not in captured.out
 
 
 @pytest.mark.long

@@ -53,8 +53,8 @@ def run(cluster: TestCluster, capsys: pytest.CaptureFixture[str], monkeypatch: p
             code = z4t.main(list(arguments))
         except SystemExit as ended:
             code = int(ended.code or 0)
-        message = capsys.readouterr()
-        return code, message.out, message.err
+        captured = capsys.readouterr()
+        return code, captured.out, captured.err
 
     return run_it
 

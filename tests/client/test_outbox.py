@@ -120,8 +120,10 @@ def test_each_committed_row_creates_one_task_when_the_relay_is_killed_at_any_ste
         ((error,),) = database.execute("SELECT error FROM z4_outbox").fetchall()
         assert error.startswith("payload: has 1048577 bytes")
         database.execute("DELETE FROM z4_outbox")
-    created_ids = Counter(task.payload.decode() for task in cluster.client.list("mails", with_payload=True))
-    assert created_ids == {f"{step} {number}": 1 for step in range(STEPS) for number in range(2)}
+    payload_counts = Counter(
+        task.payload.decode() for task in cluster.client.list("mails", with_payload=True)
+    )
+    assert payload_counts == {f"{step} {number}": 1 for step in range(STEPS) for number in range(2)}
 
 
 def test_relay_creates_no_duplicates_after_a_long_outage(address: str, cluster: TestCluster) -> None:
@@ -176,8 +178,8 @@ def test_problem_row_does_not_block_other_rows(address: str, cluster: TestCluste
         finish(address, cluster)
         ((error,),) = database.execute("DELETE FROM z4_outbox RETURNING error").fetchall()
         assert error.startswith("payload: is too large")
-    created_ids = [task.metadata for task in cluster.client.list("odd")]
-    assert created_ids == [{"customer": "42", "a": "null", "b": '{"c": "d"}'}, {"customer": "42"}, {}]
+    stored_metadata = [task.metadata for task in cluster.client.list("odd")]
+    assert stored_metadata == [{"customer": "42", "a": "null", "b": '{"c": "d"}'}, {"customer": "42"}, {}]
 
 
 def test_relay_accepts_either_a_text_or_a_binary_payload(address: str, cluster: TestCluster) -> None:
@@ -189,8 +191,8 @@ def test_relay_accepts_either_a_text_or_a_binary_payload(address: str, cluster: 
         with pytest.raises(psycopg.errors.CheckViolation):
             database.execute(insert, (text, b"both"))
         finish(address, cluster)
-    created_ids = [task.payload for task in cluster.client.list("payloads", with_payload=True)]
-    assert created_ids == [text.encode(), b"\xff\\"]
+    stored_payloads = [task.payload for task in cluster.client.list("payloads", with_payload=True)]
+    assert stored_payloads == [text.encode(), b"\xff\\"]
 
 
 def test_relay_passes_on_the_options_of_each_row(address: str, cluster: TestCluster) -> None:

@@ -61,18 +61,18 @@ def test_restart_during_a_handler_does_not_use_an_attempt(
     caplog.set_level(logging.INFO, "z4.worker")
     namespace = f"restarted_{crash}"
     worker = Worker(cluster.address, timeout_s=30)
-    started_s, restarted = threading.Event(), threading.Event()
+    started, restarted = threading.Event(), threading.Event()
 
     @worker.handler(namespace)
     def handle(_: Task) -> None:
-        started_s.set()
+        started.set()
         assert restarted.wait(60)
 
     at, task_id = cluster.clock.now(), cluster.client.create(namespace)
     running = threading.Thread(target=worker.run)
     running.start()
     try:
-        assert started_s.wait(60)
+        assert started.wait(60)
         cluster.restart(crash=crash)
         restarted.set()
         deadline = time.monotonic() + 60

@@ -30,9 +30,7 @@ def test_ports_are_free_distinct_and_not_ephemeral() -> None:
 def test_port_in_use_is_not_allocated(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", ports.free_ports(1)[0])) as server:
         taken = server.getsockname()[1]
-        monkeypatch.setattr(
-            ports, "_choose_candidates", lambda _read_ephemeral_range: range(taken, taken + 1)
-        )
+        monkeypatch.setattr(ports, "_choose_candidates", lambda _ephemeral_range: range(taken, taken + 1))
         monkeypatch.setattr(ports, "_reserved", set())
         with pytest.raises(ports.NoFreePort, match=str(taken)):
             ports.free_ports(1)
@@ -53,7 +51,7 @@ ports._choose_candidates = lambda _ephemeral: {some}
 print(*ports.free_ports(8), flush=True)
 input()
 """
-    monkeypatch.setattr(ports, "_choose_candidates", lambda _read_ephemeral_range: some)
+    monkeypatch.setattr(ports, "_choose_candidates", lambda _ephemeral_range: some)
     with subprocess.Popen(
         [sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as other:

@@ -407,17 +407,17 @@ def test_coroutine_returned_by_a_sync_handler_is_awaited(cluster: TestCluster) -
 def test_task_is_acked_when_its_handler_suppresses_cancellation_and_returns(cluster: TestCluster) -> None:
     client = cluster.client
     worker = Worker(cluster.address, grace_s=0.1)
-    started_s = threading.Event()
+    started = threading.Event()
 
     @worker.handler("hurried")
     async def handle(_: Task) -> None:
-        started_s.set()
+        started.set()
         with contextlib.suppress(asyncio.CancelledError):
             await asyncio.sleep(60)
 
     task_id = client.create("hurried")
     with running(worker):
-        assert started_s.wait(60)
+        assert started.wait(60)
     assert state(client, "hurried", task_id) == "done"
 
 
@@ -490,7 +490,7 @@ def test_worker_error_lists_the_endpoints_when_the_cluster_is_unreachable() -> N
 def test_client_works_under_gevent_or_explains_the_required_patching(
     cluster: TestCluster, patch: str
 ) -> None:
-    run_program = f"""
+    program = f"""
 import sys
 from gevent import monkey
 monkey.patch_all({patch})
@@ -512,7 +512,7 @@ for begin in (in_process, lambda: Client(sys.argv[1]), lambda: AsyncClient(sys.a
     except RuntimeError as problem:
         print(problem)
 """
-    argv = [sys.executable, "-c", run_program, cluster.address]
+    argv = [sys.executable, "-c", program, cluster.address]
     ended = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=True)
     assert "Exception in thread" not in ended.stderr
     works = patch == "thread=False, select=False"
@@ -560,14 +560,14 @@ def test_sigterm_finishes_running_tasks_and_leases_no_more(cluster: TestCluster,
     ids = [client.create("drained", payload=b"3") for _ in range(4)]
     with run_program(cluster, 20, tmp_path) as process:
         assert process.stdout is not None
-        started_s = {process.stdout.readline().split()[1] for _ in range(2)}
+        started_ids = {process.stdout.readline().split()[1] for _ in range(2)}
         process.send_signal(signal.SIGTERM)
         output, _ = process.communicate(timeout=60)
     assert process.returncode == 0
-    assert sorted(output.split()) == sorted(["ended", "ended", *started_s])
+    assert sorted(output.split()) == sorted(["ended", "ended", *started_ids])
     states = {one: client.get("drained", one, linearizable=True) for one in ids}
-    assert {one for one, task in states.items() if task.state == "done"} == started_s
-    assert {task.attempts for one, task in states.items() if one not in started_s} == {0}
+    assert {one for one, task in states.items() if task.state == "done"} == started_ids
+    assert {task.attempts for one, task in states.items() if one not in started_ids} == {0}
     client.change_tasks("drained", "purge")
 
 
@@ -579,8 +579,8 @@ def test_running_tasks_are_released_when_the_grace_period_expires(
     stuck = client.create("drained-threads")
     with run_program(cluster, 0.3, tmp_path) as process:
         assert process.stdout is not None
-        started_s = {process.stdout.readline().split()[1] for _ in range(2)}
-        assert started_s == {slow, stuck}
+        started_ids = {process.stdout.readline().split()[1] for _ in range(2)}
+        assert started_ids == {slow, stuck}
         process.send_signal(signal.SIGTERM)
         process.wait(60)
     assert process.returncode == 0
@@ -621,39 +621,39 @@ worker.run()
 def worker_with_processes(cluster: TestCluster) -> Iterator[tuple[subprocess.Popen[str], Callable[[], str]]]:
     """Start the worker, and yield it with a function that waits for the next started task's label."""
     argv = [sys.executable, "-c", IN_PROCESSES, cluster.address]
-    with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as run_program:
-        output = run_program.stdout
+    with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        output = process.stdout
         assert output is not None
         try:
-            yield run_program, lambda: output.readline().split()[1]
+            yield process, lambda: output.readline().split()[1]
         finally:
-            run_program.kill()
+            process.kill()
 
 
 def test_handler_process_is_reused_and_stops_with_its_lease_or_worker(
     cluster: TestCluster,
 ) -> None:
     client = cluster.client
-    with worker_with_processes(cluster) as (run_program, started_s):
-        assert run_program.stdout is not None
-        first = run_program.stdout.readline().split()
+    with worker_with_processes(cluster) as (process, read_started):
+        assert process.stdout is not None
+        first = process.stdout.readline().split()
         client.create("processes", payload=b"second")
-        second = run_program.stdout.readline().split()
+        second = process.stdout.readline().split()
         assert (first[1], second[1]) == ("first", "second") and first[2] == second[2], "it is used again"
         lost = client.create("extended")
-        assert started_s() == lost
+        assert read_started() == lost
         client.cancel("extended", lost)
         assert client.wait("processes", client.create("processes", payload=b"third")), (
             "a client must work in the handler's process"
         )
-        assert started_s() == "third"
+        assert read_started() == "third"
         next_one = client.create("extended")
-        assert started_s() == next_one
+        assert read_started() == next_one
         held = client.create("processes", payload=b"endless")
-        assert started_s() == "endless"
-        run_program.kill()
+        assert read_started() == "endless"
+        process.kill()
         # This returns only once no child holds the worker's output open, and so none holds its connections.
-        run_program.communicate(timeout=60)
+        process.communicate(timeout=60)
     wait_for(lambda: state(client, "processes", held) == "scheduled")
     client.change_tasks("processes", "purge")
     client.change_tasks("extended", "purge")
@@ -661,9 +661,9 @@ def test_handler_process_is_reused_and_stops_with_its_lease_or_worker(
 
 def test_worker_exits_with_an_error_when_it_can_no_longer_start_processes(cluster: TestCluster) -> None:
     client = cluster.client
-    with worker_with_processes(cluster) as (run_program, started_s):
-        assert started_s() == "first"
+    with worker_with_processes(cluster) as (process, read_started):
+        assert read_started() == "first"
         orphan = client.create("processes", payload=b"orphan")
-        _, problems = run_program.communicate(timeout=60)
-    assert run_program.returncode == 1 and "restart the worker" in problems
+        _, problems = process.communicate(timeout=60)
+    assert process.returncode == 1 and "restart the worker" in problems
     assert state(client, "processes", orphan) == "done"

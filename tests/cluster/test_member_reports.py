@@ -131,9 +131,9 @@ def test_disk_is_low_when_inodes_run_out(tmp_path: Path, monkeypatch: pytest.Mon
         (100, 5, False, False),
         (100, 4, True, True),
     ):
-        reported = {"f_frsize": 1, "f_blocks": 10**9, "f_bfree": 10**9, "f_bavail": 10**9}
-        reported |= {"f_files": inodes, "f_favail": left}
-        monkeypatch.setattr(os, "statvfs", lambda _, reported=reported: SimpleNamespace(**reported))
+        disk_stats = {"f_frsize": 1, "f_blocks": 10**9, "f_bfree": 10**9, "f_bavail": 10**9}
+        disk_stats |= {"f_files": inodes, "f_favail": left}
+        monkeypatch.setattr(os, "statvfs", lambda _, disk_stats=disk_stats: SimpleNamespace(**disk_stats))
         free_space = disks.tightest()
         assert (free_space.is_low, free_space.lacks_inodes) == (is_low, lacks_inodes), (inodes, left)
 

@@ -294,8 +294,8 @@ def test_limits_hold_across_failovers(tmp_path: Path) -> None:
         await world.configure("n", SettingsChange(max_concurrency_per_key=3, max_concurrency=5))
         await world.create(numbered(30, limit_key="a") + numbered(30, group="b") + numbered(30))
         hands = RecordingWorker(world, credit=20, work_s=0.3)
-        for ns_prefix in range(1, 7):
-            await hands.wait_for_tasks(10 * ns_prefix)
+        for step in range(1, 7):
+            await hands.wait_for_tasks(10 * step)
             world.depose()
             await world.dispatcher.wait_for_session_recovery()
             hands.connect()

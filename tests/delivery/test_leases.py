@@ -442,7 +442,7 @@ def test_lease_call_waits_for_first_due_task(channel: grpc.Channel, namespace: s
 
 
 def test_lease_calls_draw_from_all_requested_namespaces(channel: grpc.Channel, namespace: str) -> None:
-    names = [f"{namespace} {ns_prefix}" for ns_prefix in "ab"]
+    names = [f"{namespace} {suffix}" for suffix in "ab"]
     for name in names:
         create_many(channel, name, 20)
     taken = [lease(channel, *names)[0].task.namespace for _ in range(20)]

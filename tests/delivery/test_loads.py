@@ -103,12 +103,12 @@ def test_burst_of_due_tasks_is_delivered_without_an_election(cluster: LocalClust
     contact_gap_s, missed = heartbeats.longest_contact_gap_s(), heartbeats.missed()
     # A heartbeat passes through three processes, and the OS may delay each of them.
     late_s = 3 * idle.latest_s()
-    reported = (
+    failure_details = (
         f"{missed} silences, the longest {contact_gap_s} s; late by the machine's own fault: {late_s} s"
     )
     # The metric is a one-minute maximum, so it may include the cluster's startup.
-    assert 0 < contact_gap_s < max(ELECTION_TIMEOUT_S + late_s, 1.01 * former_contact_gap_s), reported
-    assert elections(cluster) == before or late_s > ELECTION_TIMEOUT_S, reported
+    assert 0 < contact_gap_s < max(ELECTION_TIMEOUT_S + late_s, 1.01 * former_contact_gap_s), failure_details
+    assert elections(cluster) == before or late_s > ELECTION_TIMEOUT_S, failure_details
 
 
 @pytest.mark.long
@@ -230,8 +230,8 @@ def test_metrics_count_sql_connections_statements_and_rows(cluster: LocalCluster
         def grown(name: str) -> float:
             return metrics(peer).get(name, 0) - before.get(name, 0)
 
-        rejected = 'z4_sql_statements_total{outcome="refused",verb="select"}'
-        wait_for(lambda: grown(rejected) == 1, 10, "the unbounded one was refused")
+        rejected_metric = 'z4_sql_statements_total{outcome="refused",verb="select"}'
+        wait_for(lambda: grown(rejected_metric) == 1, 10, "the unbounded one was refused")
         assert grown('z4_sql_statements_total{outcome="refused",verb="other"}') == 1
         assert grown('z4_sql_statements_total{outcome="ok",verb="select"}') >= 1
         assert grown("z4_sql_scanned_rows_total") == 3

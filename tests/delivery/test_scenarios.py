@@ -60,9 +60,9 @@ def create_many(channel: grpc.Channel, requests: list[pb.CreateTaskRequest]) -> 
 
 
 def stamp(at: datetime) -> Timestamp:
-    created = Timestamp()
-    created.FromDatetime(at.replace(tzinfo=None))
-    return created
+    timestamp = Timestamp()
+    timestamp.FromDatetime(at.replace(tzinfo=None))
+    return timestamp
 
 
 def test_f11_edge_times_are_the_same_in_the_api_and_in_sql(peer: PeerProcess, namespace: str) -> None:

@@ -352,8 +352,8 @@ def test_failing_or_late_schedule_is_reported_and_can_be_changed(
         assert [(line["event"], line["schedule"]) for line in logs] == [
             ("schedule_failed" if field else "schedule_late", "n")
         ]
-        displayed = await calls.get()
-        assert displayed.error.partition(":")[0] == field and displayed.lateness_ms > 86_000_000
+        schedule_state = await calls.get()
+        assert schedule_state.error.partition(":")[0] == field and schedule_state.lateness_ms > 86_000_000
         assert world.observed.schedule_lateness_s > 86_000
         async with asyncio.timeout(5):
             await (calls.set() if change == "set" else calls.change(change))

@@ -249,8 +249,8 @@ async def started_lease_is_renewed_through_repeated_stalls(world: World) -> None
     await deliver(world, own, count=4, received=4)
     *tokens, last = own.tokens.values()
     await other.connect(100)
-    for ns_prefix in (0.05, 0.4, 0.5):
-        await asyncio.sleep(LEASE_MS / 1000 * ns_prefix - 1)
+    for fraction in (0.05, 0.4, 0.5):
+        await asyncio.sleep(LEASE_MS / 1000 * fraction - 1)
         own.consumer.begin([tokens.pop()])
     for _ in range(3):
         await asyncio.sleep(LEASE_MS / 1000 * 0.45)

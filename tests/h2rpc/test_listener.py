@@ -389,9 +389,9 @@ async def test_every_phase_of_a_request_has_a_timeout() -> None:
 
     listener = Listener(application, "127.0.0.1", 0, config=ListenerConfig(client_timeout_s=2.0))
     await listener.start()
-    pending, keeper = await asyncio.open_connection("127.0.0.1", listener.port)
+    keeper_reader, keeper = await asyncio.open_connection("127.0.0.1", listener.port)
     keeper.write(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
-    await pending.readuntil(b"\r\n0\r\n\r\n")
+    await keeper_reader.readuntil(b"\r\n0\r\n\r\n")
     head = b"POST / HTTP/1.1\r\nHost: a\r\n"
     chunked = head + b"Transfer-Encoding: chunked\r\n\r\n"
     nothing_s, *others_s = await asyncio.gather(
@@ -413,7 +413,9 @@ async def test_every_phase_of_a_request_has_a_timeout() -> None:
     )
     writer.close()
     keeper.write(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
-    assert await pending.read(15) == b"HTTP/1.1 200 OK", "between requests a connection is kept for long"
+    assert await keeper_reader.read(15) == b"HTTP/1.1 200 OK", (
+        "between requests a connection is kept for long"
+    )
     keeper.close()
     await listener.stop(0)
 
@@ -692,14 +694,14 @@ async def test_authenticated_requests_take_priority_over_an_unauthenticated_floo
     """
     grpc_app = GrpcApp()
     grpc_app.add_generic_rpc_handlers((HANDLERS,))
-    mark_responded: list[str] = []
+    served_paths: list[str] = []
 
     async def application(scope: Scope, receive: Receive, send: Send) -> None:
         if scope["http_version"] == "2":
             await grpc_app(scope, receive, send)
         else:
             await describe_request(scope, receive, send)
-        mark_responded.append(scope["path"])
+        served_paths.append(scope["path"])
 
     def is_authenticated(headers: Iterable[tuple[bytes, bytes]]) -> bool:
         return (b"authorization", b"Bearer right") in headers
@@ -716,7 +718,7 @@ async def test_authenticated_requests_take_priority_over_an_unauthenticated_floo
         )
         assert b"200" in await response_to(listener.port, known)
         assert await calling == b"x"
-    assert mark_responded.count("/crowd") < 800, "a few in each turn of the loop, and not all 8000 before"
+    assert served_paths.count("/crowd") < 800, "a few in each turn of the loop, and not all 8000 before"
     for writer in crowd:
         writer.close()
     await listener.stop(0)

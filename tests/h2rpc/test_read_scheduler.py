@@ -245,21 +245,21 @@ async def test_unexpectedly_slow_steps_do_not_run_in_one_iteration(clock: Clock)
 
 async def test_many_subtasks_of_one_call_do_not_block_a_new_call(clock: Clock) -> None:
     """A new call is not delayed by the many subtasks of another call, even if those were queued first."""
-    shared, mark_responded = ReadScheduler(), 0
+    shared, response_count = ReadScheduler(), 0
 
     async def part() -> None:
-        nonlocal mark_responded
+        nonlocal response_count
         clock.now_s += 20 * PART_S
-        mark_responded += 1
+        response_count += 1
 
     async def respond() -> None:
         await asyncio.gather(*(call_task(part()) for _ in range(300)))
 
     flooding = asyncio.ensure_future(Metered(shared, Share(is_authenticated=True), respond()))
-    while mark_responded < 100:
+    while response_count < 100:
         await asyncio.sleep(0)
     await Metered(shared, Share(is_authenticated=True), part())
-    assert mark_responded < 110
+    assert response_count < 110
     flooding.cancel()
 
 

@@ -58,10 +58,10 @@ def test_listing_keys_requires_read_access_to_whole_prefix(file: Path, method: s
 
 
 def _call(guard: Guard, path: str, data: bytes = b"", token: str = TOKEN, **metadata: str) -> None:
-    status = [*metadata.items()]
+    headers = [*metadata.items()]
     if token:
-        status.append(("authorization", f"Bearer {token}"))
-    admitted = guard.admit(path, status, _CLIENT)
+        headers.append(("authorization", f"Bearer {token}"))
+    admitted = guard.admit(path, headers, _CLIENT)
     if admitted is not None:
         admitted.check(data)
 
@@ -261,9 +261,9 @@ def test_undecodable_request_is_rejected_by_every_scoped_method(tmp_path: Path, 
 def test_revoking_permissions_terminates_open_streams(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("z4sql.access.users._POLL_S", 0.0)
     guard = Guard(UserStore(file))
-    status = [("authorization", f"Bearer {TOKEN}")]
-    consuming = guard.admit("/z4.Queue/Consume", status, _CLIENT)
-    pulling = guard.admit("/z4.Queue/Pull", [*status, ("queue", "billing")], _CLIENT)
+    headers = [("authorization", f"Bearer {TOKEN}")]
+    consuming = guard.admit("/z4.Queue/Consume", headers, _CLIENT)
+    pulling = guard.admit("/z4.Queue/Pull", [*headers, ("queue", "billing")], _CLIENT)
     forwarded = guard.admit(
         "/z4.Queue/Consume", [(FORWARDED, "1"), ("authorization", "Bearer between peers")], _CLIENT
     )
@@ -322,8 +322,8 @@ async def test_unauthenticated_call_is_rejected_before_body_is_received(file: Pa
     """
     methods = Methods(Guard(UserStore(file)))
 
-    def begin(data: bytes, _headers: CallHeaders, response: ResponseCallback) -> None:
-        response(data)
+    def begin(data: bytes, _headers: CallHeaders, respond: ResponseCallback) -> None:
+        respond(data)
 
     methods.unary_direct(_CREATE, begin)
     application = GrpcApp(admit=make_admission_check(methods))
@@ -353,7 +353,7 @@ async def test_unauthenticated_request_is_not_decompressed(
     A few compressed kilobytes could block the event loop while they expand to megabytes.
     """
     methods = Methods(Guard(UserStore(file)))
-    methods.unary_direct(_CREATE, lambda data, _headers, response: response(data))
+    methods.unary_direct(_CREATE, lambda data, _headers, respond: respond(data))
     services, application = Services(methods), GrpcApp(admit=make_admission_check(methods))
     services.add_to(application)
     listener = Listener(application, "127.0.0.1", 0, direct=direct_calls(methods) if is_direct else {})
@@ -405,12 +405,12 @@ async def test_login_token_is_invalidated_by_password_change_or_expiry(
     bearer = [("authorization", f"Bearer {token}")]
     assert guard.authenticate(bearer, _CLIENT) == user
     assert await guard.sign_in(bearer, _CLIENT) == (user, None)
-    for status in (
+    for headers in (
         *(basic("grafana", "Secret"), basic("grafana", ""), basic("mailer", ""), basic("nobody", "secret")),
         *([("authorization", "Basic ?")], [("authorization", "Basic")], []),
     ):
         with pytest.raises(CallError) as rejection:
-            await guard.sign_in(status, _CLIENT)
+            await guard.sign_in(headers, _CLIENT)
         assert rejection.value.code is StatusCode.UNAUTHENTICATED
     # A password is valid only for logging in, and cannot authenticate other calls.
     with pytest.raises(CallError):

@@ -24,10 +24,10 @@ pytestmark = pytest.mark.fast
 @pytest.mark.parametrize("retry_ms", [1, 999, 1000, 61_500])
 def test_retry_delay_of_any_length_is_encoded_correctly(retry_ms: int) -> None:
     error = CallError(StatusCode.UNAVAILABLE, "not now", retry_ms=retry_ms)
-    reported = RetryInfo()
-    assert error.as_message().details[1].Unpack(reported)
-    assert reported.retry_delay.ToMilliseconds() == retry_ms
-    assert reported.retry_delay.nanos < 1_000_000_000
+    retry_info = RetryInfo()
+    assert error.as_message().details[1].Unpack(retry_info)
+    assert retry_info.retry_delay.ToMilliseconds() == retry_ms
+    assert retry_info.retry_delay.nanos < 1_000_000_000
     assert error_response(error).status_code == 503
 
 

@@ -320,8 +320,8 @@ def test_create_returns_same_etag_as_read(peers: Peers, namespace: str, role: st
     assert [one.etag for one in batch(channel, requested).results] == ["", ""]
     for one in created:
         request = pb.GetTaskRequest(namespace=namespace, task_id=one.id, linearizable=True)
-        count_stored = pb.Task.FromString(call_with_retry(channel, "Collection/GetTask", request))
-        assert one.etag and one.etag == count_stored.etag
+        stored_task = pb.Task.FromString(call_with_retry(channel, "Collection/GetTask", request))
+        assert one.etag and one.etag == stored_task.etag
 
 
 def test_new_task_is_immediately_readable_on_follower(peers: Peers, namespace: str) -> None:
@@ -344,10 +344,8 @@ def test_metrics_count_each_created_task_of_a_batch(peers: Peers, namespace: str
     five = pb.CreateTasksRequest(request_id=f"{namespace}-{role}", tasks=[task(other)] * 5)
     requests = [five, pb.CreateTasksRequest()]
     assert len(list(stream(iter([one.SerializeToString() for one in requests]), timeout=60))) == 2
-    count_created = {
-        labels: value for labels, value in peers.count_created(role).items() if namespace in labels[1]
-    }
-    assert count_created == {
+    counts = {labels: value for labels, value in peers.count_created(role).items() if namespace in labels[1]}
+    assert counts == {
         ("CreateTasks", namespace): 9,
         ("CreateTasks", other): 1,
         ("CreateTasksStream", other): 5,
@@ -361,19 +359,19 @@ def test_keys_are_written_read_and_watched_at_any_peer(peers: Peers, namespace: 
     """
     at, elsewhere = peers.channel("follower"), peers.channel("leader")
     watching = elsewhere.stream_stream("/z4.KeyValue/WatchKeys")
-    read_term = watching(iter([pb.WatchKeysRequest(prefix=namespace).SerializeToString()]), timeout=60)
+    watch_stream = watching(iter([pb.WatchKeysRequest(prefix=namespace).SerializeToString()]), timeout=60)
     kinds: list[str] = []
     while len(kinds) < 2:
-        kinds += [change.kind for change in pb.WatchKeysResponse.FromString(next(read_term)).changes]
+        kinds += [change.kind for change in pb.WatchKeysResponse.FromString(next(watch_stream)).changes]
     assert kinds == ["begin", "ready"]
     request = pb.SetKeyRequest(request_id=namespace, key=namespace, value=b"1")
     first = pb.WriteKeysResponse.FromString(call(at, "KeyValue/SetKey", request))
     assert pb.WriteKeysResponse.FromString(call(elsewhere, "KeyValue/SetKey", request)) == first
     found = pb.Key.FromString(call(at, "KeyValue/GetKey", pb.GetKeyRequest(key=namespace)))
     assert (found.value, found.version) == (b"1", first.version)
-    (change,) = pb.WatchKeysResponse.FromString(next(read_term)).changes
+    (change,) = pb.WatchKeysResponse.FromString(next(watch_stream)).changes
     assert (change.key, change.value, change.version) == (namespace, b"1", first.version)
-    read_term.cancel()
+    watch_stream.cancel()
     late = pb.SetKeyRequest(key=namespace, value=b"2", expected_version=0)
     for role in ("leader", "follower"):
         with pytest.raises(grpc.RpcError) as rejection:

@@ -193,8 +193,8 @@ def test_kubernetes_service_link_variables_are_ignored(service: str) -> None:
 
 
 def test_service_port_is_ignored_when_service_host_is_set() -> None:
-    reported = {"Z4_PEER_ID": "p", "Z4_SERVICE_HOST": "10.0.0.7", "Z4_SERVICE_PORT": "3306"}
-    assert load({}, reported).service_port == 6355
+    environment = {"Z4_PEER_ID": "p", "Z4_SERVICE_HOST": "10.0.0.7", "Z4_SERVICE_PORT": "3306"}
+    assert load({}, environment).service_port == 6355
 
 
 def test_unknown_variable_is_reported_with_closest_setting() -> None:

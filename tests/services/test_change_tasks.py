@@ -313,9 +313,9 @@ def test_f20_reading_settings_does_not_create_namespace(channel: grpc.Channel, n
         wait_for(lambda: consumer.started, 20, "started")
         assert call_for_error(channel, "Admin/GetNamespace", request)[0] is StatusCode.NOT_FOUND
     update = pb.UpdateNamespaceRequest(namespace=namespace, ack_deadline_seconds=7)
-    created = pb.Namespace.FromString(call(channel, "Admin/UpdateNamespace", update))
-    assert (created.id, created.ack_deadline_seconds, created.max_attempts) == (namespace, 7, 20)
-    assert pb.Namespace.FromString(call(channel, "Admin/GetNamespace", request)) == created
+    updated = pb.Namespace.FromString(call(channel, "Admin/UpdateNamespace", update))
+    assert (updated.id, updated.ack_deadline_seconds, updated.max_attempts) == (namespace, 7, 20)
+    assert pb.Namespace.FromString(call(channel, "Admin/GetNamespace", request)) == updated
 
 
 @pytest.mark.parametrize("name", ["a\x01b", "\n\x06legacy \x1e", "tab\t", "\x7f", "\x85"])

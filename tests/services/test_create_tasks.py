@@ -111,8 +111,8 @@ def test_archive_with_invalid_position_or_oversized_field_is_rejected(channel: g
     """
     create(channel)
 
-    def set_archive(**status: object) -> pb.Archive:
-        archive = pb.Archive(**({"namespace": "api", "location": "/a"} | status))  # type: ignore[arg-type]
+    def set_archive(**fields: object) -> pb.Archive:
+        archive = pb.Archive(**({"namespace": "api", "location": "/a"} | fields))  # type: ignore[arg-type]
         return pb.Archive.FromString(
             call(channel, "Archives/SetArchive", pb.SetArchiveRequest(archive=archive))
         )

@@ -126,7 +126,7 @@ class Corpus:
 
 def _judge_result(case: dict[str, Any], sql: str, cursor: pymysql.cursors.Cursor) -> Verdict:
     expected = case["bin"]
-    displayed = (
+    expected_text = (
         f"errno {expected['errno']}" if "errno" in expected else f"{expected['n']} rows {expected['head']}"
     )
     try:
@@ -134,17 +134,17 @@ def _judge_result(case: dict[str, Any], sql: str, cursor: pymysql.cursors.Cursor
     except pymysql.err.MySQLError as error:
         code, message = error.args
         outcome = "right" if code == expected.get("errno") else "error"
-        return Verdict(case["id"], sql, outcome, displayed, f"error {code}: {message}")
+        return Verdict(case["id"], sql, outcome, expected_text, f"error {code}: {message}")
     got = f"{len(rows)} rows {rows[:2]}"
     if "errno" in expected:
-        return Verdict(case["id"], sql, "wrong", displayed, got)
+        return Verdict(case["id"], sql, "wrong", expected_text, got)
     right = _digest(rows, ordered=case["ordered"]) == expected["sha"]
     if right and names != expected["names"]:
         got = f"names {names} instead of {expected['names']}"
         right = False
     if not right and case.get("loose") and len(rows) == expected["n"]:
         right = True
-    return Verdict(case["id"], sql, "right" if right else "wrong", displayed, got)
+    return Verdict(case["id"], sql, "right" if right else "wrong", expected_text, got)
 
 
 def _run_query(cursor: pymysql.cursors.Cursor, sql: str) -> QueryResult:

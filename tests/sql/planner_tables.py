@@ -88,8 +88,8 @@ def _engine() -> Engine:
 
 def only(sql: str, **settings: object) -> TablePlan:
     """Plan the query ``sql``, which must refer to `tasks` exactly once, and return the plan for that scan."""
-    created, _ = planned(sql, **settings)  # type: ignore[arg-type]  # the settings of `planned`
-    (table,) = created.references.values()
+    query_plan, _ = planned(sql, **settings)  # type: ignore[arg-type]  # the settings of `planned`
+    (table,) = query_plan.references.values()
     return table
 
 
@@ -99,8 +99,8 @@ def ranges(sql: str, **settings: object) -> list[tuple[str, int, int]]:
 
 def every_range(sql: str) -> dict[str, list[tuple[str, int, int]]]:
     """Return the planned ranges of ``sql`` by table alias."""
-    created, _ = planned(sql)
+    query_plan, _ = planned(sql)
     return {
         table.alias: [(one.namespace, one.from_us, one.to_us) for one in table.ranges]
-        for table in created.references.values()
+        for table in query_plan.references.values()
     }

@@ -215,9 +215,9 @@ async def _assert_same_results(servers: tuple[Server, Server], statements: list[
     one, other = servers
     wrong = []
     for sql in ("SET timestamp = 1700000000", *statements):
-        outcome = await one.observe(sql), await other.observe(sql)
-        if outcome[0] != outcome[1]:
-            wrong.append(f"{sql}: {outcome[0]!r} but {outcome[1]!r}")
+        observations = await one.observe(sql), await other.observe(sql)
+        if observations[0] != observations[1]:
+            wrong.append(f"{sql}: {observations[0]!r} but {observations[1]!r}")
     assert wrong == []
 
 

@@ -111,19 +111,19 @@ async def drain(result: Result) -> tuple[tuple[ResultColumn, ...], Rows] | None:
 
 async def record_result(front: Front, statement: Statement) -> Statement:
     """Run ``statement`` in a new session and return a copy with the actual result."""
-    outcome = Statement(statement.sql, "ok", statement.before)
+    recorded = Statement(statement.sql, "ok", statement.before)
     try:
         found = await drain(await front.execute(await session_for(front, statement), statement.sql))
     except SqlError as error:
-        outcome.outcome = error.code
-        return outcome
+        recorded.outcome = error.code
+        return recorded
     if found is not None:
-        outcome.outcome, outcome.columns, outcome.rows = (
+        recorded.outcome, recorded.columns, recorded.rows = (
             "rows",
             [column.name for column in found[0]],
             found[1],
         )
-    return outcome
+    return recorded
 
 
 def shorten_result(now: Statement, later: Statement) -> Statement:
@@ -146,11 +146,11 @@ async def _write() -> None:
             # Run one extra statement, so that results with statement counters differ and are not recorded.
             await record_result(later, Statement("SELECT 1", "rows"))
             for tool in TOOLS:
-                outcome = [
+                records = [
                     shorten_result(await record_result(front, one), await record_result(later, one))
                     for one in statements(tool)
                 ]
-                (FOLDER / f"{tool}.jsonl").write_text("".join(one.written() + "\n" for one in outcome))
+                (FOLDER / f"{tool}.jsonl").write_text("".join(one.written() + "\n" for one in records))
 
 
 if __name__ == "__main__":

@@ -193,14 +193,14 @@ class _Ledger:
             for peer, finals in self._finals.items():
                 if create.task_id not in finals:
                     yield f"I1: {peer} lost {create.task_id}, acknowledged for {create.request_id}"
-        lease_request = defaultdict(list)
+        requests_by_task = defaultdict(list)
         for one in self._history.lease_requests:
-            lease_request[one.task_id].append(one)
+            requests_by_task[one.task_id].append(one)
         for task_id, final in self._one_peer.items():
-            actions = {one.action for one in lease_request[task_id] if one.outcome is not Outcome.FAIL}
+            actions = {one.action for one in requests_by_task[task_id] if one.outcome is not Outcome.FAIL}
             kept = {
                 _ENDS[one.action]
-                for one in lease_request[task_id]
+                for one in requests_by_task[task_id]
                 if one.action in _ENDS and one.outcome is Outcome.OK
             }
             cancels = [one.outcome for one in self._history.cancels if one.may_have_canceled(final)]
@@ -433,7 +433,7 @@ class _Ledger:
 
     def _end_without_reason(self, kind: str, at_us: int, detail: str, delivery: Delivered) -> Iterator[str]:
         skew_us = self._limits.skew_us + self._limits.behind_us
-        lease_request = {
+        requested_actions = {
             one.action
             for one in self._lease_requests.get(delivery.token, [])
             if one.outcome is not Outcome.FAIL
@@ -446,9 +446,9 @@ class _Ledger:
                 yield f"{name} timed out after only {at_us - delivery.leased_us} us"
         elif kind == "released":
             yield f"{name} was released as undelivered, although it was delivered"
-        elif kind == "acked" and LeaseAction.ACK not in lease_request:
+        elif kind == "acked" and LeaseAction.ACK not in requested_actions:
             yield f"{name} was recorded as acknowledged, but no consumer sent an ack"
-        elif kind == "nacked" and detail not in _DISCONNECTED and LeaseAction.NACK not in lease_request:
+        elif kind == "nacked" and detail not in _DISCONNECTED and LeaseAction.NACK not in requested_actions:
             yield f"{name} was recorded as nacked, but no consumer sent a nack"
         elif kind == "nacked" and detail in _DISCONNECTED:
             left = self._disconnects.get(delivery.consumer, NEVER_US) <= at_us + skew_us
@@ -523,11 +523,11 @@ class _Ledger:
             for later in fresh[position + 1 :]:
                 waited = later.task_due_us + order_us < former.task_due_us
                 known = confirmed_us[later.task_id] + order_us < former.leased_us
-                check_replicas = later.leased_us > former.leased_us + order_us
+                is_clearly_later = later.leased_us > former.leased_us + order_us
                 if (
                     waited
                     and known
-                    and check_replicas
+                    and is_clearly_later
                     and self._lane(former) == self._lane(later)
                     and not self._history.had_fault(
                         later.task_due_us, later.leased_us, self._limits.aftermath_us

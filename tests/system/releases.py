@@ -20,11 +20,11 @@ COMMITS = {"0.2.0": "5cdcf85"}
 
 def source_of(release: str, directory: Path) -> Path:
     """Extract `release` under `directory` and return its path. Skip the test if Git lacks the commit."""
-    created = directory / f"z4 {release}"
-    if not created.exists():
+    source_directory = directory / f"z4 {release}"
+    if not source_directory.exists():
         with tarfile.open(fileobj=BytesIO(_archive(COMMITS[release]))) as archive:
-            archive.extractall(created, filter="data")
-    return created
+            archive.extractall(source_directory, filter="data")
+    return source_directory
 
 
 @cache

@@ -74,8 +74,8 @@ def test_keys_are_linearizable_while_all_peers_are_replaced(tmp_path: Path) -> N
                         run_z4t("leader", "move", old.name)
                     run_z4t("-id", old.name, "remove-peer")
                     old.stop()
-                started = len(history)
-                wait_for(lambda: len(history) > started + 10 * KEYS, 30, "calls to the new peers")
+                count_before = len(history)
+                wait_for(lambda: len(history) > count_before + 10 * KEYS, 30, "calls to the new peers")
             finally:
                 is_over.set()
             for one in using:

@@ -129,16 +129,16 @@ def test_leader_reports_its_load_and_member_lag(cluster: LocalCluster) -> None:
     with grpc.insecure_channel(leader.service_address) as channel:
         while True:
             response = channel.unary_unary("/z4.Admin/GetClusterInfo")(b"", timeout=60)
-            z4t_output = pb.ClusterInfo.FromString(response)
-            if z4t_output.host.log_last_index >= 20 and not z4t_output.host.queued_commands:
+            cluster_info = pb.ClusterInfo.FromString(response)
+            if cluster_info.host.log_last_index >= 20 and not cluster_info.host.queued_commands:
                 break
-            assert time.monotonic() < deadline, z4t_output
+            assert time.monotonic() < deadline, cluster_info
             time.sleep(0.05)
-    host = z4t_output.host
+    host = cluster_info.host
     assert 0 <= host.raft_loop_ratio + host.applying_ratio <= 1.1 and 0 <= host.flushing_ratio <= 1.1
     assert host.max_queued_commands > 1000 and not host.state_stalled
     assert 1 <= host.log_first_index <= host.log_last_index and host.log_bytes > 0
-    for member in z4t_output.members:
+    for member in cluster_info.members:
         assert member.lag_entries <= host.log_last_index and not member.needs_snapshot
         assert member.last_contact_ms < 5000
     with urllib.request.urlopen(f"http://127.0.0.1:{leader.ports.metrics}/metrics", timeout=60) as responded:
@@ -390,8 +390,8 @@ def test_removed_peer_can_rejoin_under_the_same_name(cluster: LocalCluster) -> N
     assert (added.returncode, added.stdout) == (0, "peer added\n"), added
     cluster.wait_healthy(peer)
     assert len(info(peer)["members"]) == 3  # type: ignore[arg-type]
-    z4t_output = [json.loads(line) for line in leader.log.read_text().splitlines() if '"audit"' in line]
-    assert [event["action"] for event in z4t_output if event.get("member") == peer.name][-2:] == [
+    audit_events = [json.loads(line) for line in leader.log.read_text().splitlines() if '"audit"' in line]
+    assert [event["action"] for event in audit_events if event.get("member") == peer.name][-2:] == [
         "remove_member",
         "add_member",
     ]

@@ -64,10 +64,10 @@ def replay(history: History, machine: TaskMachine, chance: random.Random) -> Non
     """Apply the log of ``history`` in chunks of random size, and reopen ``machine`` at random points."""
     at, entries = 0, history.log.entries
     while at < len(entries):
-        subset = entries[at : at + chance.choice((1, 2, 5, 30))]
-        for position, results in enumerate(machine.apply(subset), start=at):
+        batch = entries[at : at + chance.choice((1, 2, 5, 30))]
+        for position, results in enumerate(machine.apply(batch), start=at):
             history.check(position, results)
-        at += len(subset)
+        at += len(batch)
         if chance.random() < 0.1:
             machine.close()
             machine.open()

@@ -124,9 +124,11 @@ def test_missing_or_truncated_payload_raises_error(tmp_path: Path) -> None:
 def test_documented_record_layout_matches_header() -> None:
     manual = (Path(__file__).parents[2] / "docs" / "concepts" / "storage.md").read_text()
     rows = re.findall(r"^\| (\d+) \| (\w[\w ]*) \| ([ui])(\d+) \|", manual, re.MULTILINE)
-    reported = [(int(at), name.replace(" ", "_"), kind, int(bits) // 8) for at, name, kind, bits in rows]
+    documented_fields = [
+        (int(at), name.replace(" ", "_"), kind, int(bits) // 8) for at, name, kind, bits in rows
+    ]
     header = np.dtype(Header)
-    assert reported == [
+    assert documented_fields == [
         (header.fields[name][1], name.removesuffix("_us"), header[name].kind, header[name].itemsize)
         for name in header.names
     ]

@@ -71,7 +71,7 @@ class Part:
 def play(machine: TaskMachine, entries: Sequence[Entry]) -> tuple[str, str]:
     """Apply the entries and return the hashes of their results and of the state."""
     results = blake2b(digest_size=16)
-    for result in (result for subset in machine.apply(entries) for result in subset):
+    for result in (result for entry_results in machine.apply(entries) for result in entry_results):
         results.update(len(result).to_bytes(4, "big") + result)
     return results.hexdigest(), TaskReader(machine.store).state_hash()
 

@@ -54,8 +54,8 @@ def times(plan: pb.Schedule, after: str, count: int) -> list[str]:
     found = []
     while len(found) < count and (next_us := calendar.after(at_us)) is not None:
         at_us = next_us
-        displayed = datetime.fromtimestamp(at_us // 1_000_000, ZoneInfo(plan.time_zone or "UTC"))
-        found.append(displayed.strftime("%m-%d %H:%M %z"))
+        local_time = datetime.fromtimestamp(at_us // 1_000_000, ZoneInfo(plan.time_zone or "UTC"))
+        found.append(local_time.strftime("%m-%d %H:%M %z"))
     return found
 
 

@@ -118,8 +118,8 @@ class World:
         return leased
 
     def settle(self, task_id: str, kind: SettleKind) -> None:
-        reported = self.leases.pop(task_id)._replace(kind=kind, at_us=self.log.now_us + MINUTE_US)
-        assert not any(self.log.execute_command(self.machine, self.life.settle([reported])))
+        settlement = self.leases.pop(task_id)._replace(kind=kind, at_us=self.log.now_us + MINUTE_US)
+        assert not any(self.log.execute_command(self.machine, self.life.settle([settlement])))
 
     def request_create(self) -> None:
         """Create random tasks and compare the results with the model."""

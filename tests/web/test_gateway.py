@@ -206,9 +206,9 @@ async def test_call_interrupted_by_shutdown_reports_unknown_outcome(version: str
     else:
         lines = b"".join(b"%b: %b\r\n" % field for field in ((b"host", b"a"), *fields))
         sent = b"POST %b HTTP/1.1\r\n%b\r\n{}" % (PATH.encode(), lines)
-    responder = asyncio.ensure_future(response_to(listener.port, sent))
+    response_task = asyncio.ensure_future(response_to(listener.port, sent))
     async with asyncio.timeout(WAIT_S):
         await started.wait()
         await listener.stop(0.1)
-        assert b'"code": "unavailable"' in (response := await responder)
+        assert b'"code": "unavailable"' in (response := await response_task)
     assert b'"reason": "OUTCOME_UNKNOWN"' in response

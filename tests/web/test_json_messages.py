@@ -237,11 +237,11 @@ def test_number_of_values_in_request_is_bounded(
     values.
     """
     monkeypatch.setattr(json_messages, "MAX_VALUES", 100_000)
-    read_values = 0
+    value_count = 0
 
     def count() -> None:
-        nonlocal read_values
-        read_values += 1
+        nonlocal value_count
+        value_count += 1
 
     numbers, tasks = b"1," * 50_000 + b"1", b"{}," * 50_000 + b"{}"
     lists = b"[%b]," % numbers[:16_001] * 50 + b"[]"
@@ -252,10 +252,10 @@ def test_number_of_values_in_request_is_bounded(
         (b'{"tasks":[{"metadata":{%b}}]}' % names, 10_003),
         (b'{"tasks":[%b]}' % lists, 100_000),
     ):
-        read_values = 0
+        value_count = 0
         with raises_api_error(CallError, "MALFORMED", match="smaller requests"):
             read_message(text, pb.CreateTasksRequest(), count)
-        assert read_values == most
+        assert value_count == most
 
 
 def test_parsing_can_be_aborted_before_any_value() -> None:
@@ -263,17 +263,17 @@ def test_parsing_can_be_aborted_before_any_value() -> None:
 
     The server also uses this callback to let other threads run.
     """
-    read_values = 0
+    value_count = 0
 
     def leave() -> None:
-        nonlocal read_values
-        read_values += 1
-        if read_values == 100:
+        nonlocal value_count
+        value_count += 1
+        if value_count == 100:
             raise ConnectionError
 
     with pytest.raises(ConnectionError):
         read_message(b'{"states":[%b1]}' % (b"1," * 9_000), pb.ListTasksRequest(), leave)
-    assert read_values == 100
+    assert value_count == 100
 
 
 def test_error_messages_stay_short_for_huge_input() -> None:

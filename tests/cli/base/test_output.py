@@ -331,8 +331,8 @@ def test_confirmation_prompt_reads_the_answer_from_a_terminal(
     else:
         with pytest.raises(CommandError, match="aborted"):
             confirm("purge 3 tasks?", yes=False)
-    message = capsys.readouterr()
-    assert (message.out, message.err) == ("", "purge 3 tasks? [y/N] ")
+    captured = capsys.readouterr()
+    assert (captured.out, captured.err) == ("", "purge 3 tasks? [y/N] ")
 
 
 def completed(shell: str, tmp_path: Path, line: str) -> set[str]:

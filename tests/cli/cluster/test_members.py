@@ -131,10 +131,10 @@ def test_check_reports_only_the_unreachable_member(
             assert z4t.main(["-t", first.service_address, "check"]) == 4
     finally:
         second.send_signal(signal.SIGCONT)
-    message = capsys.readouterr()
-    state_of_first = next(line for line in message.out.splitlines() if line.startswith(first.name))
+    captured = capsys.readouterr()
+    state_of_first = next(line for line in captured.out.splitlines() if line.startswith(first.name))
     assert len(state_of_first.split()) == 3, "a name, an index and a hash"
-    assert second.name in message.err and first.name not in message.err
+    assert second.name in captured.err and first.name not in captured.err
 
 
 _CHANGES: Final = (
@@ -224,16 +224,16 @@ def test_quorum_error_names_the_member_that_lost_its_data(
         assert z4t.main(["-t", survivor.members[0].service_address, "member", "list"]) == 0
         for server in servers:
             server.stop(0)
-    message = capsys.readouterr()
-    assert f"two ({address}) restarted without data, and a quorum needs 2 of 2" in message.err
-    assert "without data" in message.out
+    captured = capsys.readouterr()
+    assert f"two ({address}) restarted without data, and a quorum needs 2 of 2" in captured.err
+    assert "without data" in captured.out
 
 
 def test_status_marks_an_sql_port_that_is_not_served(capsys: pytest.CaptureFixture[str]) -> None:
     info = pb.ClusterInfo(server_id="one", leader_id="one", version="0.2.0")
-    for name, is_permanent in (("one", True), ("two", False)):
+    for name, is_sql_down in (("one", True), ("two", False)):
         member = info.members.add(id=name, voter=True, sql_address=f"{name}:3306")
-        member.report.sql_down = is_permanent
+        member.report.sql_down = is_sql_down
     status.print_status(info, [])
     message = capsys.readouterr().out
     assert "one:3306 (down)" in message and "two:3306" in message and message.count("(down)") == 1
@@ -258,9 +258,9 @@ def test_members_fails_when_a_new_peer_knows_no_members_yet(capsys: pytest.Captu
     """
     with responding({"GetClusterInfo": pb.ClusterInfo(server_id="peer4").SerializeToString()}) as address:
         assert z4t.main(["-t", address, "member", "list"]) == 4
-    message = capsys.readouterr()
-    assert "peer4 has only just joined and does not know the other members yet" in message.err
-    assert not message.out
+    captured = capsys.readouterr()
+    assert "peer4 has only just joined and does not know the other members yet" in captured.err
+    assert not captured.out
 
 
 def test_shards_fails_when_the_peer_has_no_shard_information(capsys: pytest.CaptureFixture[str]) -> None:

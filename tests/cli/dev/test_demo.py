@@ -37,6 +37,6 @@ def test_demo_creates_and_delivers_tasks_on_an_existing_cluster() -> None:
 
 
 def test_demo_rejects_local_cluster_options_when_a_target_is_given() -> None:
-    response = run_cli("z4", "demo", "-t", f"127.0.0.1:{free_ports(1)[0]}", "--once")
-    assert response.returncode == 2
-    assert "cannot be combined with -t" in response.stderr
+    result = run_cli("z4", "demo", "-t", f"127.0.0.1:{free_ports(1)[0]}", "--once")
+    assert result.returncode == 2
+    assert "cannot be combined with -t" in result.stderr

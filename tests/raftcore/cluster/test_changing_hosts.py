@@ -103,8 +103,8 @@ async def test_keys_stay_linearizable_while_all_hosts_of_their_shard_are_replace
         for number, host in enumerate(former):
             await cluster.add(f"new{number}")
             await cluster.remove(host)
-        started = len(cluster.operations)
-        await until(lambda: len(cluster.operations) > started + 40)
+        count_before = len(cluster.operations)
+        await until(lambda: len(cluster.operations) > count_before + 40)
         cluster.is_over = True
         await asyncio.gather(*clients)
         assert {host.config.name for host in cluster.hosts} == {"new0", "new1", "new2"}

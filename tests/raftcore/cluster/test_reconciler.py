@@ -177,8 +177,8 @@ async def test_wiped_host_rejoins_every_shard_with_a_new_id(tmp_path: Path) -> N
         former = hosts[2].status(CHILD).node
         await hosts[2].stop()
         shutil.rmtree(tmp_path / "peer3")
-        placements = [host.config.address for host in hosts]
-        hosts[2] = again = host_at(tmp_path, "peer3", placements[2], placements)
+        host_addresses = [host.config.address for host in hosts]
+        hosts[2] = again = host_at(tmp_path, "peer3", host_addresses[2], host_addresses)
         await again.start()
         await until(lambda: again.status(CHILD) is not None)
         assert again.status(CHILD).node > former
@@ -325,17 +325,17 @@ async def test_partially_replicated_shard_follows_host_changes_and_keeps_its_dat
         desired = replace(desired, replace_after_us=600_000_000)
         want(replace(wanted, replica_count=1))
         await until(lambda: any(placed({name}) for name in left))
-        location = next(host for host in live_hosts() if is_leader(host, sessions))
-        if is_leader(location, FIRST):
-            await hand_over(live_hosts(), next(host for host in live_hosts() if host is not location))
-        await let_go(location.config.name, live_hosts(), shards)
-        await until(lambda: any(placed({name}) for name in left - {location.config.name}))
-        other = next(host for host in live_hosts() if host is not location)
+        shard_leader = next(host for host in live_hosts() if is_leader(host, sessions))
+        if is_leader(shard_leader, FIRST):
+            await hand_over(live_hosts(), next(host for host in live_hosts() if host is not shard_leader))
+        await let_go(shard_leader.config.name, live_hosts(), shards)
+        await until(lambda: any(placed({name}) for name in left - {shard_leader.config.name}))
+        other = next(host for host in live_hosts() if host is not shard_leader)
         assert await buses[other].propose(sessions, b"1", 20) == b"5"
         want(DesiredShard("sessions", is_deleted=True))
         await until(lambda: all(host.status(sessions) is None for host in live_hosts()))
         # The files are deleted shortly afterward. A removed host may retain them until it is added again.
-        absent = {gone.config.name, location.config.name}
+        absent = {gone.config.name, shard_leader.config.name}
         await until(lambda: {each.parent.name for each in tmp_path.glob("*/state-4-*")} <= absent)
 
 
@@ -364,10 +364,10 @@ async def test_new_leader_does_not_remove_a_host_that_a_leaderless_shard_needs(t
         desired = replace(desired, hosts=calm)
         last = next(host for host in hosts if host.config.name == unresponsive)
         others = [host for host in hosts if host is not last]
-        location = ShardPlacement(unresponsive, tuple(sorted((heir, unresponsive))))
-        recorded = {sessions: location}
+        placement = ShardPlacement(unresponsive, tuple(sorted((heir, unresponsive))))
+        recorded = {sessions: placement}
         # Wait until former leaders have discarded the placement that they observed.
-        while shards[last].placements().get(sessions) != location or any(
+        while shards[last].placements().get(sessions) != placement or any(
             shards[host].placements() for host in others
         ):
             await hand_over(hosts, last)

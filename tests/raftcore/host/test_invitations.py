@@ -53,9 +53,9 @@ async def test_members_in_contact_with_each_other_reject_invitations(peers: list
         assert rejection.code() is grpc.StatusCode.FAILED_PRECONDITION
         assert re.search("still|invalid replica ID", rejection.details())
     after = [await peer.call("status") for peer in peers]
-    retained = ("node", "role", "term", "leader", "voters")
-    assert [[each[key] for key in retained] for each in after] == [
-        [each[key] for key in retained] for each in before
+    stable_fields = ("node", "role", "term", "leader", "voters")
+    assert [[each[key] for key in stable_fields] for each in after] == [
+        [each[key] for key in stable_fields] for each in before
     ]
     await propose(peers[0], 300, 500)
     await assert_same_state(peers)

@@ -44,8 +44,8 @@ def Delete(key: bytes, expected_version: int | None = None) -> pb.Delete:
 
 
 def Batch(*operations, conditions=()) -> pb.Batch:
-    created = [pb.Operation(**{type(each).__name__.lower(): each}) for each in operations]
-    return pb.Batch(operations=created, conditions=conditions)
+    wrapped_operations = [pb.Operation(**{type(each).__name__.lower(): each}) for each in operations]
+    return pb.Batch(operations=wrapped_operations, conditions=conditions)
 
 
 def Lease(name: bytes, ttl_ms: int) -> pb.Lease:
@@ -78,8 +78,8 @@ class Driver:
         return [WriteResult.FromString(response) for response in responses]
 
     def do(self, operation, stamp_us: int = 0, request_id: bytes = b"") -> WriteResult:
-        (created,) = self.entry(Command(stamp_us, request_id, operation))
-        return created
+        (write_result,) = self.entry(Command(stamp_us, request_id, operation))
+        return write_result
 
 
 @pytest.fixture(params=TABLES)
@@ -149,10 +149,12 @@ class Model:
         known = {request_id: rest for request_id, *rest in self.remembered}.get(command.request_id)
         if known is not None:
             return known[1] if known[0] == operation else result(False, 0, self.index, reused=True)
-        created = self.operate(operation)
+        operation_result = self.operate(operation)
         if command.request_id:
-            self.remembered = [*self.remembered, (command.request_id, operation, created)][-BOUNDS.requests :]
-        return created
+            self.remembered = [*self.remembered, (command.request_id, operation, operation_result)][
+                -BOUNDS.requests :
+            ]
+        return operation_result
 
     def operate(self, operation) -> WriteResult:
         match operation:

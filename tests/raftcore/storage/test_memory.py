@@ -41,9 +41,9 @@ def test_synced_batches_survive_any_crash() -> None:
 
 def test_sync_covers_only_batches_written_before_it_started() -> None:
     store = store_with_batches(2)
-    started = store.written_count
+    written_count = store.written_count
     store.write([(SHARD, NODE, write_of(entries_in(4, 5, 1)))])
-    store.sync_to(started)
+    store.sync_to(written_count)
     assert store.durable_image(SHARD, NODE).last_index == 3
     assert store.image(SHARD, NODE).last_index == 4
 

@@ -102,9 +102,9 @@ def test_keys_are_consistent_across_system_tables() -> None:
         ("deliver", "deliver_at"),
     ]
     columns = rows("information_schema", "columns")
-    outcome = [(row["TABLE_NAME"], row["COLUMN_NAME"]) for row in columns if row["COLUMN_KEY"] == "PRI"]
+    key_columns = [(row["TABLE_NAME"], row["COLUMN_NAME"]) for row in columns if row["COLUMN_KEY"] == "PRI"]
     used = [(row["TABLE_NAME"], row["COLUMN_NAME"]) for row in rows("information_schema", "key_column_usage")]
-    assert sorted(outcome) == sorted(used)
+    assert sorted(key_columns) == sorted(used)
     constraints = [
         (row["TABLE_NAME"], row["CONSTRAINT_NAME"]) for row in rows("information_schema", "table_constraints")
     ]
@@ -120,24 +120,24 @@ def test_keywords_match_mysql() -> None:
 
 def test_column_lengths_match_mysql() -> None:
     """The length, precision and scale that z4 reports for each column match those of MySQL 9.7."""
-    outcome = {
+    lengths = {
         (row["TABLE_NAME"], row["COLUMN_NAME"]): (
             *(row["CHARACTER_MAXIMUM_LENGTH"], row["CHARACTER_OCTET_LENGTH"]),
             *(row["NUMERIC_PRECISION"], row["NUMERIC_SCALE"], row["DATETIME_PRECISION"]),
         )
         for row in rows("information_schema", "columns")
     }
-    assert outcome["tasks", "namespace"] == (255, 1020, None, None, None)
-    assert outcome["tasks", "last_error"] == (65_535, 65_535, None, None, None)
-    assert outcome["tasks", "payload"] == (4_294_967_295, 4_294_967_295, None, None, None)
-    assert outcome["tasks", "metadata"] == (None, None, None, None, None)
-    assert outcome["tasks", "attempts"] == (None, None, 10, 0, None)
-    assert outcome["tasks", "lateness_ms"] == (None, None, 19, 0, None)
-    assert outcome["tasks", "lease_token"] == (None, None, 20, 0, None)
-    assert outcome["namespaces", "backoff_multiplier"] == (None, None, 22, None, None)
-    assert outcome["tasks", "deliver_at"] == (None, None, None, None, 6)
-    assert outcome["TABLES", "TABLE_NAME"] == (64, 192, None, None, None)
-    assert outcome["TABLES", "TABLE_TYPE"] == (11, 33, None, None, None)
+    assert lengths["tasks", "namespace"] == (255, 1020, None, None, None)
+    assert lengths["tasks", "last_error"] == (65_535, 65_535, None, None, None)
+    assert lengths["tasks", "payload"] == (4_294_967_295, 4_294_967_295, None, None, None)
+    assert lengths["tasks", "metadata"] == (None, None, None, None, None)
+    assert lengths["tasks", "attempts"] == (None, None, 10, 0, None)
+    assert lengths["tasks", "lateness_ms"] == (None, None, 19, 0, None)
+    assert lengths["tasks", "lease_token"] == (None, None, 20, 0, None)
+    assert lengths["namespaces", "backoff_multiplier"] == (None, None, 22, None, None)
+    assert lengths["tasks", "deliver_at"] == (None, None, None, None, 6)
+    assert lengths["TABLES", "TABLE_NAME"] == (64, 192, None, None, None)
+    assert lengths["TABLES", "TABLE_TYPE"] == (11, 33, None, None, None)
 
 
 def test_system_tables_show_processes_variables_and_privileges() -> None:

@@ -66,8 +66,8 @@ def _run(name: str, peer: MatrixPeer, *arguments: str, text: str = "", code: int
 def test_mysql_client_logs_in_and_reports_tls_version(
     peer: MatrixPeer, options: tuple[str, ...], version: str
 ) -> None:
-    outcome = _run("mysql", peer, *options, "--batch", "-N", "-e", "SHOW STATUS LIKE 'Ssl_version'")
-    assert outcome.splitlines()[-1] == f"Ssl_version\t{version}"
+    output = _run("mysql", peer, *options, "--batch", "-N", "-e", "SHOW STATUS LIKE 'Ssl_version'")
+    assert output.splitlines()[-1] == f"Ssl_version\t{version}"
 
 
 def test_wrong_password_and_unknown_database_are_rejected(peer: MatrixPeer) -> None:

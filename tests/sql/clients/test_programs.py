@@ -202,9 +202,7 @@ def test_a_driver_browses_queries_and_survives_errors(
     assert output["columns"][:5] == ["namespace", "id", "deliver_at", "metadata", "payload"]
     assert output["answered"] == ["welcome_emails"]
     assert output["refused"] == ["1104", "1104"]
-    assert [outcome.lower() for outcome in output["refusal"]] == ["true", "true"], (
-        "the message names the column"
-    )
+    assert [flag.lower() for flag in output["refusal"]] == ["true", "true"], "the message names the column"
     assert output["prepared"] == [cell for user in USERS for cell in (user, _PARAMETER)]
     assert output["null"] == ["NULL"]
     assert output["json"] == ['{"user_id": "newuser@example.com"}']

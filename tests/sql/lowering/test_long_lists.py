@@ -68,10 +68,10 @@ async def test_conversions_between_zones_may_be_nested(front: Front) -> None:
     """CONVERT_TZ calls can be nested, with each call converting from one time zone to the next."""
     sql, expected = "deliver_at", datetime(2022, 4, 16, 0, 0)
     for link in range(CHAIN):
-        here, remote = (ZONES[(link + step) % len(ZONES)] for step in (0, 1))
-        sql = f"CONVERT_TZ({sql}, '{here}', '{remote}')"
+        from_zone, to_zone = (ZONES[(link + step) % len(ZONES)] for step in (0, 1))
+        sql = f"CONVERT_TZ({sql}, '{from_zone}', '{to_zone}')"
         expected = (
-            expected.replace(tzinfo=ZoneInfo(here)).astimezone(UTC).astimezone(ZoneInfo(remote))
+            expected.replace(tzinfo=ZoneInfo(from_zone)).astimezone(UTC).astimezone(ZoneInfo(to_zone))
         ).replace(tzinfo=None)
     ((displayed,),) = await rows(front, f"SELECT {sql} FROM tasks WHERE {BOUND} ORDER BY deliver_at LIMIT 1")
     assert str(displayed) == f"{expected:%Y-%m-%d %H:%M:%S}"

@@ -30,8 +30,8 @@ pytestmark = pytest.mark.fast
 )
 def test_explain_describes_scan_bounds(where: str, scanned: str) -> None:
     sql = f"SELECT * FROM tasks WHERE namespace = 'a' AND {where}"
-    created, _ = planned(sql)
-    steps = explain_plan(created, StatementContext(NOW_US))
+    query_plan, _ = planned(sql)
+    steps = explain_plan(query_plan, StatementContext(NOW_US))
     assert [step for step in steps if step[0] == "scan tasks"] == [
         ("scan tasks", f"namespace = 'a', {scanned}")
     ]

@@ -136,13 +136,13 @@ def test_ranges_contain_every_timestamp_that_matches_the_condition(zone: tzinfo,
     at = timestamps()[data.draw(st.integers(0, 5)) :: 6]
     try:
         holds = evaluate_condition(f"SELECT id FROM tasks WHERE {where}", at, zone)
-        created, _ = planned(f"SELECT id FROM tasks WHERE namespace = 'a' AND {where}", zone=zone)
+        query_plan, _ = planned(f"SELECT id FROM tasks WHERE namespace = 'a' AND {where}", zone=zone)
     except Unbounded:
         return
     except SqlError:
         assume(False)
         return
-    (table,) = created.references.values()
+    (table,) = query_plan.references.values()
     left_out = [
         at[int(str(position))]
         for position in holds

@@ -51,12 +51,12 @@ def test_metadata_equality_produces_needles(predicate: str, needles: list[bytes]
 
 
 def test_outer_join_condition_filters_only_the_nullable_side() -> None:
-    created, _ = planned(
+    query_plan, _ = planned(
         "SELECT 1 FROM tasks x LEFT JOIN tasks y ON y.namespace = 'a' AND y.deliver_at < '2022-04-16' "
         "AND x.metadata->'$.k' = 'v' AND y.metadata->'$.l' = 'w' "
         "WHERE x.namespace = 'a' AND x.deliver_at < '2022-04-16'"
     )
-    assert {table.alias: table.needles for table in created.references.values()} == {
+    assert {table.alias: table.needles for table in query_plan.references.values()} == {
         "x": (),
         "y": (b'"l": "w"',),
     }
@@ -79,10 +79,10 @@ def test_outer_join_condition_filters_only_the_nullable_side() -> None:
     ],
 )
 def test_key_order_satisfies_order_by_with_limit(order: str, expected: tuple[bool, bool, bool]) -> None:
-    created, _ = planned(f"SELECT id, deliver_at FROM tasks {WHERE} {order}")
-    (table,) = created.references.values()
-    assert (created.sorted, table.descending, created.sorted_by_id) == expected
-    assert (table.batch_rows == 128) == created.sorted
+    query_plan, _ = planned(f"SELECT id, deliver_at FROM tasks {WHERE} {order}")
+    (table,) = query_plan.references.values()
+    assert (query_plan.sorted, table.descending, query_plan.sorted_by_id) == expected
+    assert (table.batch_rows == 128) == query_plan.sorted
 
 
 @pytest.mark.parametrize(
@@ -99,9 +99,9 @@ def test_key_order_satisfies_order_by_with_limit(order: str, expected: tuple[boo
     ],
 )
 def test_sort_is_retained_when_key_order_is_insufficient(sql: str) -> None:
-    created, query = planned(sql)
-    assert not created.sorted
-    assert all(not table.descending for table in created.references.values())
+    query_plan, query = planned(sql)
+    assert not query_plan.sorted
+    assert all(not table.descending for table in query_plan.references.values())
     assert query.args.get("order") is not None
 
 
@@ -132,8 +132,8 @@ def test_a_limit_without_order_reads_a_small_first_batch() -> None:
 def test_count_min_and_max_are_computed_from_keys(
     select_list: str, facts: tuple[KeyAggregate, ...] | None
 ) -> None:
-    created, _ = planned(f"SELECT {select_list} FROM tasks {WHERE}")
-    assert (created.shortcut.facts if created.shortcut else None) == facts
+    query_plan, _ = planned(f"SELECT {select_list} FROM tasks {WHERE}")
+    assert (query_plan.shortcut.facts if query_plan.shortcut else None) == facts
 
 
 @pytest.mark.parametrize(
@@ -150,8 +150,8 @@ def test_count_min_and_max_are_computed_from_keys(
     ],
 )
 def test_key_shortcut_is_not_used_with_other_predicates(sql: str) -> None:
-    created, _ = planned(sql)
-    assert created.shortcut is None
+    query_plan, _ = planned(sql)
+    assert query_plan.shortcut is None
 
 
 def test_ids_bound_the_time_and_are_looked_up() -> None:

@@ -254,10 +254,10 @@ def inside(row: Row, plan: TablePlan) -> bool:
 
 def plan_of(sql: str, zone: ZoneInfo) -> dict[str, TablePlan] | None:
     try:
-        created, _ = planned(sql, zone=zone)
+        query_plan, _ = planned(sql, zone=zone)
     except Unbounded:
         return None
-    return {table.alias: table for table in created.references.values()}
+    return {table.alias: table for table in query_plan.references.values()}
 
 
 @examples(300)

@@ -35,14 +35,14 @@ def _options(program: str, data: Path) -> list[str]:
 
 def initialized_data(program: str, shared: Path) -> Path:
     """Return an empty MySQL data directory, initialized once for all processes that use ``shared``."""
-    data, created = shared / "mysql-data", shared / "mysql-data.made"
+    data, marker = shared / "mysql-data", shared / "mysql-data.made"
     with (shared / "mysql-data.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not created.exists():
+        if not marker.exists():
             shutil.rmtree(data, ignore_errors=True)
             command = [*_options(program, data), "--initialize-insecure"]
             subprocess.run(command, check=True, capture_output=True, timeout=180)
-            created.touch()
+            marker.touch()
     return data
 
 

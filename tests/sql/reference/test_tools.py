@@ -169,9 +169,9 @@ def test_tool_statements_match_mysql(reference: Reference, tool: str) -> None:
         if NOT_COMPARED.match(one.sql) or theirs.outcome == 1298:
             continue
         compared += 1
-        outcome = difference(one, theirs)
-        if outcome is not None:
-            wrong.append(f"{one.sql}: {outcome}")
+        mismatch = difference(one, theirs)
+        if mismatch is not None:
+            wrong.append(f"{one.sql}: {mismatch}")
     assert wrong == []
     assert compared
 

@@ -64,14 +64,14 @@ def difference(ours: Z4Runner, theirs: MySqlRunner, sql: str) -> str | None:
     expected = theirs.run_query(sql)
     if found == "error" or isinstance(expected, str):
         return None
-    outcome, wanted = (
+    actual, wanted = (
         sorted(one[:2] for one in ours.warnings.conditions),
         sorted(one for one in theirs.warnings() if one[0] not in DEPRECATED),
     )
     if " OVER " in sql:
         # Both evaluate window keys repeatedly and warn each time. MySQL does so for every comparison.
-        outcome, wanted = sorted(set(outcome)), sorted(set(wanted))
-    return None if outcome == wanted else f"{sql}: {outcome[:3]} instead of {wanted[:3]}"
+        actual, wanted = sorted(set(actual)), sorted(set(wanted))
+    return None if actual == wanted else f"{sql}: {actual[:3]} instead of {wanted[:3]}"
 
 
 @pytest.mark.parametrize("form", FORMS)

@@ -225,5 +225,7 @@ def statements_of_zone(program: str, name: str) -> list[str]:
     if tool is None:
         pytest.skip("mysql_tzinfo_to_sql is neither beside the server nor on the path")
     path = next(path for folder in TZPATH if (path := Path(folder) / name).exists())
-    created = subprocess.run([tool, str(path), name], check=True, capture_output=True, timeout=60, text=True)
-    return [one for one in created.stdout.split(";\n") if one.startswith(("INSERT", "SET @time_zone_id"))]
+    completed = subprocess.run(
+        [tool, str(path), name], check=True, capture_output=True, timeout=60, text=True
+    )
+    return [one for one in completed.stdout.split(";\n") if one.startswith(("INSERT", "SET @time_zone_id"))]

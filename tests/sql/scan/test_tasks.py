@@ -322,10 +322,10 @@ def test_scan_uses_the_clock_offset_from_its_start(machine: TaskMachine) -> None
     source, request = TaskSource(machine.store), ScanRequest(whole("a"), ("created_at",), batch_rows=1)
     events = EventSource(source).scan(ScanRequest(whole("a"), ("at",), batch_rows=1))
     batches = source.scan(request)
-    displayed = [next(batches), next(events)]
+    read_batches = [next(batches), next(events)]
     batch = Batch()
     batch.put(CLOCK_KEY, ClockSteps((0,), (7_000_000,)).encode())
     machine.store.write(batch)
     assert rows(source, request) == [{"created_at": instant(CREATED_US + 7_000_000)}] * 3
-    displayed += [*batches, *events]
-    assert [at for one in displayed for at in one.column(0).to_pylist()] == [instant(CREATED_US)] * 6
+    read_batches += [*batches, *events]
+    assert [at for one in read_batches for at in one.column(0).to_pylist()] == [instant(CREATED_US)] * 6

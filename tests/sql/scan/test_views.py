@@ -69,7 +69,7 @@ async def test_view_matches_its_query_over_all_namespaces(
         # Each query caches information that the next one uses.
         await run_query(service, "SELECT * FROM due_next", StatementContext(witness.clock_us))
     context = StatementContext(witness.clock_us)
-    displayed = 0
+    row_count = 0
     for (name, view), (naming, bounds) in product(VIEWS.items(), NAMING.items()):
         columns = "v.*" if " n " in naming else "*"
         found = await run_query(service, f"SELECT {columns} FROM {name} {naming}", context)
@@ -84,8 +84,8 @@ async def test_view_matches_its_query_over_all_namespaces(
         assert sorted(map(distance, found)) == [distance(row) for row in expected], (name, naming, seed)
         everything = await run_query(service, bounded.partition(" limit ")[0], context)
         assert set(map(repr, found)) <= set(map(repr, everything)), (name, seed)
-        displayed += len(found)
-    assert displayed > 10, "the history says something"
+        row_count += len(found)
+    assert row_count > 10, "the history says something"
     service.close()
     machine.close()
     witness.close()

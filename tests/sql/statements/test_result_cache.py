@@ -349,7 +349,7 @@ async def test_cached_result_is_encoded_like_an_uncached_one(
 
 
 async def test_full_cache_evicts_least_recently_used_results() -> None:
-    responses, dependencies = ResultCache(), Dependencies((), SegmentCache(), 0)
+    cache, dependencies = ResultCache(), Dependencies((), SegmentCache(), 0)
     batch = pa.RecordBatch.from_pydict({"payload": [b"x" * (16 << 10)]})
     context = StatementContext(START_US)
 
@@ -357,9 +357,9 @@ async def test_full_cache_evicts_least_recently_used_results() -> None:
         return True
 
     for n in range(2_000):
-        responses.keep(f"SELECT {n}", context, CachedResult((), (batch,), dependencies))
-        await responses.find("SELECT 0", context, is_current)
-    assert 100 < len(responses) < 600
-    assert await responses.find("SELECT 0", context, is_current) is not None
-    assert await responses.find("SELECT 1", context, is_current) is None
-    assert await responses.find("SELECT 1999", context, is_current) is not None
+        cache.keep(f"SELECT {n}", context, CachedResult((), (batch,), dependencies))
+        await cache.find("SELECT 0", context, is_current)
+    assert 100 < len(cache) < 600
+    assert await cache.find("SELECT 0", context, is_current) is not None
+    assert await cache.find("SELECT 1", context, is_current) is None
+    assert await cache.find("SELECT 1999", context, is_current) is not None

@@ -117,12 +117,12 @@ async def test_status_reports_whether_the_connection_is_encrypted() -> None:
     encrypted = front.open_session(
         1, "root", "localhost", "z4", {SSL_CIPHER: "TLS_AES_256_GCM_SHA384", SSL_VERSION: "TLSv1.3"}
     )
-    outcome = {}
+    rows_by_scope = {}
     for scope in ("SESSION", "GLOBAL"):
         result = await front.execute(encrypted, f"SHOW {scope} STATUS LIKE 'Ssl\\_%'")
         assert isinstance(result, ResultSet)
-        outcome[scope] = await rows_of(result)
-    assert outcome == {
+        rows_by_scope[scope] = await rows_of(result)
+    assert rows_by_scope == {
         "SESSION": [("Ssl_cipher", "TLS_AES_256_GCM_SHA384"), ("Ssl_version", "TLSv1.3")],
         "GLOBAL": [("Ssl_cipher", ""), ("Ssl_version", "")],
     }
@@ -238,11 +238,11 @@ async def test_show_column_names_match_mysql(sql: str, expected: list[str]) -> N
 
 
 async def test_show_create_database_matches_the_requested_form() -> None:
-    outcome = {
+    results = {
         sql: (await FrontDriver().rows(sql))[0][1]
         for sql in ("SHOW CREATE DATABASE IF NOT EXISTS z4", "SHOW CREATE DATABASE information_schema")
     }
-    assert list(outcome.values()) == [
+    assert list(results.values()) == [
         "CREATE DATABASE /*!32312 IF NOT EXISTS*/ `z4` /*!40100 DEFAULT CHARACTER SET utf8mb4 "
         "COLLATE utf8mb4_0900_ai_ci */ /*!80016 DEFAULT ENCRYPTION='N' */",
         "CREATE DATABASE `information_schema` /*!40100 DEFAULT CHARACTER SET utf8mb3 */ "

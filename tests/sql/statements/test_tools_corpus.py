@@ -40,10 +40,10 @@ async def front(machine: TaskMachine) -> AsyncIterator[Front]:
 
 async def difference(front: Front, statement: Statement) -> str | None:
     """Run ``statement`` and describe how its result differs from the recorded one, or return None."""
-    outcome = await record_result(front, statement)
-    if outcome.rows is not None and statement.count is not None:
-        outcome.count, outcome.rows = len(outcome.rows), None
-    return None if outcome == statement else f"{outcome.written()} instead of {statement.written()}"
+    actual = await record_result(front, statement)
+    if actual.rows is not None and statement.count is not None:
+        actual.count, actual.rows = len(actual.rows), None
+    return None if actual == statement else f"{actual.written()} instead of {statement.written()}"
 
 
 @pytest.mark.parametrize("tool", TOOLS)

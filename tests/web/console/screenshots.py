@@ -69,8 +69,8 @@ def main() -> None:
     with TestCluster() as cluster:
         begin = cluster.clock.now()
         cluster.client.create_many(tasks(begin, rng))
-        run_worker = worker(cluster, rng, begin + STEP * FAILS_FROM)
-        thread = threading.Thread(target=run_worker.run, daemon=True)
+        demo_worker = worker(cluster, rng, begin + STEP * FAILS_FROM)
+        thread = threading.Thread(target=demo_worker.run, daemon=True)
         thread.start()
         for step in range(1, PAST + 1):
             cluster.clock.advance_to(begin + STEP * step)
@@ -85,7 +85,7 @@ def main() -> None:
             page.get_by_text("2 alerts").wait_for(timeout=120_000)
             SCREENSHOT.write_bytes(webp(page))
             browser.close()
-        run_worker.stop()
+        demo_worker.stop()
         thread.join(10)
 
 

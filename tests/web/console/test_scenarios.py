@@ -952,8 +952,8 @@ def test_search_matches_arbitrary_values_and_errors_literally(
     ]
     generated = ["".join(rng.choices(PIECES, k=rng.randrange(1, 9))).strip() for _ in range(60)]
     texts = [text for text in dict.fromkeys(known + generated) if text]
-    values = env.client.create_many([NewTask("odd", metadata={text: text}) for text in texts])
-    errors = env.client.create_many([NewTask("odd_errors", payload=text.encode()) for text in texts])
+    metadata_task_ids = env.client.create_many([NewTask("odd", metadata={text: text}) for text in texts])
+    error_task_ids = env.client.create_many([NewTask("odd_errors", payload=text.encode()) for text in texts])
 
     def work(task: Task) -> None:
         raise ConnectionError(task.payload.decode())
@@ -981,7 +981,10 @@ def test_search_matches_arbitrary_values_and_errors_literally(
           }
           return missed;
         }""",
-        [[text, value, error] for text, value, error in zip(texts, values, errors, strict=True)],
+        [
+            [text, value, error]
+            for text, value, error in zip(texts, metadata_task_ids, error_task_ids, strict=True)
+        ],
     )
     assert missed == [], seed
 

@@ -185,11 +185,11 @@ class Recorder:
         async with KvClient(endpoints, TIMEOUTS_S[0], attempt_s=0.8) as client:
             while self.running:
                 try:
-                    retained = await client.keep_lease(b"owner", OWNER_TTL_MS)
-                    assert number in (0, retained), "the lease of a living owner ended"
+                    lease_number = await client.keep_lease(b"owner", OWNER_TTL_MS)
+                    assert number in (0, lease_number), "the lease of a living owner ended"
                     if not number:
                         assert (await client.set(b"owned", b"v", lease=b"owner")).done
-                        number = retained
+                        number = lease_number
                     assert await client.get(b"owned") is not None, "a key of a living owner ended"
                 except (KvError, OutcomeUnknown):
                     self.counts["refused"] += 1

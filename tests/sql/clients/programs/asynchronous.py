@@ -40,13 +40,13 @@ async def main():
             await cursor.execute(sql, parameters)
             return await cursor.fetchall()
 
-    async def fails(name, outcome):
+    async def fails(name, label):
         try:
             await rows(STATEMENTS[name])
         except errors.MySQLError as error:
-            report(outcome, error.args[0])
+            report(label, error.args[0])
             return error.args[1]
-        report(outcome, "no error")
+        report(label, "no error")
         return ""
 
     for name in ("databases", "tables", "columns", "answered"):

@@ -72,13 +72,13 @@ def main():
         cursor.execute(STATEMENTS[name])
         return cursor.fetchall()
 
-    def fails(name, outcome):
+    def fails(name, label):
         try:
             rows(name)
         except failures as error:
-            report(outcome, code_of(error))
+            report(label, code_of(error))
             return str(error)
-        report(outcome, "no error")
+        report(label, "no error")
         return ""
 
     for name in ("databases", "tables", "columns"):

@@ -59,9 +59,9 @@ def test_function_matches_recorded_results_and_warnings(ours: Z4Runner, line: st
     for argument, (expected, *warnings) in case["answers"].items():
         expression = case["form"].replace("{}", argument)
         found = evaluate(ours, expression)
-        outcome = sorted([condition.code, condition.message] for condition in ours.warnings.conditions)
-        if not assert_same_result(ours, found, expected) or (warnings and outcome != warnings[0]):
-            wrong.append((expression, found, outcome, "instead of", expected, *warnings))
+        our_warnings = sorted([condition.code, condition.message] for condition in ours.warnings.conditions)
+        if not assert_same_result(ours, found, expected) or (warnings and our_warnings != warnings[0]):
+            wrong.append((expression, found, our_warnings, "instead of", expected, *warnings))
     assert wrong == []
 
 

@@ -27,14 +27,14 @@ def _words(message: str) -> str:
 
 
 def test_invalid_json_errors_match_mysql(ours: Z4Runner) -> None:
-    outcome = []
+    mismatches = []
     for line in LINES:
         sql, code, message = json.loads(line)
         ours.run_query("SELECT " + sql)
         assert ours.error is not None, sql
         if (ours.error.code, _words(ours.error.message)) != (code, _words(message)):
-            outcome.append(f"{sql}: {ours.error.code} {ours.error.message} instead of {message}")
-    assert outcome == []
+            mismatches.append(f"{sql}: {ours.error.code} {ours.error.message} instead of {message}")
+    assert mismatches == []
 
 
 @pytest.mark.parametrize("text", TEXTS)

@@ -32,7 +32,7 @@ PARTS = "FROM (SELECT 'a.b.c' AS s, '.' AS d UNION ALL SELECT 'a\\\\', '' UNION 
 
 
 @pytest.mark.parametrize(
-    ("expression", "responses"),
+    ("expression", "expected"),
     [
         ("SUBSTRING_INDEX('www.mysql.com', '.', 2)", "www.mysql"),
         ("SUBSTRING_INDEX('www.mysql.com', '.', -2)", "mysql.com"),
@@ -93,10 +93,10 @@ PARTS = "FROM (SELECT 'a.b.c' AS s, '.' AS d UNION ALL SELECT 'a\\\\', '' UNION 
     ],
 )
 async def test_unusual_argument_returns_the_mysql_result(
-    service: QueryService, expression: str, responses: str | int | None
+    service: QueryService, expression: str, expected: str | int | None
 ) -> None:
     ((found,),) = await run_query(service, f"SELECT {expression}")
-    assert found == responses
+    assert found == expected
 
 
 @pytest.mark.parametrize(
@@ -194,13 +194,13 @@ async def test_precision_with_thousands_of_digits_is_rejected(service: QueryServ
     assert rejected.value.code == 1426
 
 
-@pytest.mark.parametrize("outcome", ["x", "[1]", '["a", 1, 2]', "{}", "null"])
+@pytest.mark.parametrize("client_text", ["x", "[1]", '["a", 1, 2]', "{}", "null"])
 async def test_client_text_in_an_error_is_not_parsed_as_a_z4_error(
-    service: QueryService, outcome: str
+    service: QueryService, client_text: str
 ) -> None:
     with pytest.raises(SqlError) as rejected:
-        await run_query(service, f"SELECT 'a' REGEXP '(refused by z4: {outcome}'")
-    assert rejected.value.code == PATTERNS["a{" if "{" in outcome else "("]
+        await run_query(service, f"SELECT 'a' REGEXP '(refused by z4: {client_text}'")
+    assert rejected.value.code == PATTERNS["a{" if "{" in client_text else "("]
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ def test_timestamp_is_grouped_by_the_start_of_its_bucket(
     expected: dict[int, int] = {}
     for row in ROWS:
         quotient = Decimal(row["deliver_at"]) / 1_000_000 / seconds
-        started = int(quotient if digits is None else round(quotient, digits)) * seconds
-        expected[started] = expected.get(started, 0) + 1
+        group_start = int(quotient if digits is None else round(quotient, digits)) * seconds
+        expected[group_start] = expected.get(group_start, 0) + 1
     assert not isinstance(response, str)
     assert [tuple(int(cell or b"0") for cell in row) for row in response] == sorted(expected.items())

@@ -149,18 +149,18 @@ def regexp_like(text: str, pattern: str, mode: str) -> bool:
 
 @in_python("my_regexp_instr", memory_factor=8)
 def regexp_instr(  # noqa: PLR0917 - as MySQL has them
-    text: str, pattern: str, position: int, occurrence: int, trailing: int, mode: str
+    text: str, pattern: str, position: int, occurrence: int, return_option: int, mode: str
 ) -> int:
     """Implement REGEXP_INSTR: return the 1-based position of a match, or 0 if there is none.
 
-    If ``trailing`` is 1, the result is the position after the end of the match instead of its start.
+    If ``return_option`` is 1, the result is the position after the end of the match instead of its start.
     """
-    if trailing not in (0, 1):
+    if return_option not in (0, 1):
         raise UdfError(1210, "Incorrect arguments to regexp_instr: return_option must be 1 or 0.")
     found = next(
         islice(_matches(text, pattern, position, mode, "regexp_instr", 0), max(occurrence, 1) - 1, None), None
     )
-    return 0 if found is None else found.span()[trailing] + 1
+    return 0 if found is None else found.span()[return_option] + 1
 
 
 @in_python("my_regexp_substr", memory_factor=8)

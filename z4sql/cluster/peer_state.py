@@ -89,10 +89,9 @@ class PeerState:
         return self.machine.revoked
 
     def take_insertions(self) -> Mapping[bytes, bytes]:
-        """Return and clear the record of which lanes have received new tasks.
+        """Return the places where the due-time index has gained entries since the last call.
 
-        A lane is the queue of the tasks that share a group or a limit key. See
-        `z4sql.tasks.lanes.LaneTable.take_insertions`.
+        See `z4sql.tasks.lanes.LaneTable.take_insertions`.
         """
         return {} if self.machine is None else self.machine.lanes.take_insertions()
 

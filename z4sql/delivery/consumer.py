@@ -140,11 +140,10 @@ class Subscription:
         )
 
     def select(self, wanted: str) -> Sequence[str]:
-        """Return the namespace names and wildcard patterns of this subscription.
+        """Return the subscription's namespace names and wildcard patterns, optionally filtered.
 
         Args:
-            wanted: A filter on the result. If it is not empty, only a name or pattern that is equal to it is
-                returned.
+            wanted: The exact name or pattern to look for, or an empty string to return all of them.
         """
         if not wanted:
             return (*self._names, *self.patterns)
@@ -197,9 +196,8 @@ class ConsumerOwner(Protocol):
 
         ``leases`` are the leases that remain valid, so that the client can resume them if it reconnects.
 
-        This method can be called twice for a consumer that polls with unary RPCs, because such a consumer
-        keeps its leases after its RPC returns. The first call occurs when the RPC returns. The second occurs
-        when the consumer's last lease ends, and ``leases`` is then empty.
+        A consumer that polls with unary RPCs can still hold leases after it disconnects. In that case, this
+        method is called again, with no leases, when the last lease ends.
         """
 
 
@@ -421,11 +419,11 @@ class Consumer:
     def _delivery(self, lease: TaskLease, record: bytes, now_us: int) -> Delivery | None:
         """Build the `Delivery` for a leased task, and mark the lease as sent.
 
-        Return None if the task's stored ``record`` shows that the lease has ended.
+        A task that is suspected of crashing workers may be set aside for later instead. The caller must
+        therefore check ``lease.sent`` before it sends the result.
 
-        A client process may run only one task at a time that is suspected of crashing workers. If this task
-        would be a second one, it is set aside to be sent later. In that case, the lease is not marked as
-        sent, and the result is a placeholder that the caller must not send.
+        Returns:
+            The delivery, or None if the task's stored ``record`` shows that the lease has ended.
         """
         header, task_key = read_header(record), lease.task_key
         if header.state != State.LEASED or header.lease_token != lease.token:
@@ -433,6 +431,8 @@ class Consumer:
         if header.flags & FLAG_EXTRAS and header.last_error_length:
             lease.losses = Interruptions.from_record(record).losses
             if lease.is_suspect and self._is_running_suspect():
+                # A client process runs only one suspected task at a time, so this task must wait. The
+                # returned delivery is only a placeholder.
                 self._withhold(lease)
                 return Delivery("", task_key, record, b"", lease.token)
             if lease.is_suspect:
@@ -468,16 +468,16 @@ class Consumer:
             self._isolation_timer = self._loop.call_later(_ISOLATION_POLL_S, self._retry_withheld)
 
     def _retry_withheld(self) -> None:
-        """Check whether the tasks that were set aside on suspicion of crashing workers can be sent now.
+        """Move withheld tasks back to the send queue, or check again later if they must still wait.
 
-        A client process runs only one suspected task at a time, so the others have to wait. They all return
-        to the send queue when the process is no longer running a suspected task, or when one of their leases
-        has ended. Until then, this method schedules itself to run again.
+        A task is withheld if it is suspected of crashing workers and the client process is already running
+        another suspected task.
         """
         self._isolation_timer = None
         if self.closed:
             return
         revoked = self._context.state.revoked().leases
+        # If a withheld lease has ended, requeue the tasks now so that `take` can drop that lease.
         has_ended = any(lease.token not in self.held or lease.token in revoked for lease in self._withheld)
         if not has_ended and self._is_running_suspect():
             self._isolation_timer = self._loop.call_later(_ISOLATION_POLL_S, self._retry_withheld)
@@ -542,9 +542,9 @@ class Consumer:
     def begin(self, tokens: Sequence[int]) -> None:
         """Record that the consumer has started working on the tasks with these lease tokens.
 
-        If the consumer then stays connected but fails to extend the leases, the leader extends them for up to
-        `MAX_AUTO_RENEWAL_S`. This protects a worker whose task holds Python's GIL. Such a worker cannot send
-        extensions, but its connection stays open because gRPC's native threads still respond to pings.
+        This enables automatic renewal of the leases. If the consumer is too busy to renew them, the leader
+        does so on its behalf. Automatic renewal stops after `MAX_AUTO_RENEWAL_S`, or when the consumer
+        disconnects.
         """
         self._record_contact()
         for token in tokens:
@@ -556,6 +556,8 @@ class Consumer:
                 if half_us <= self._context.builder.stamp_us() and not lease.settling:
                     # Half of the lease has passed, so the consumer was stalled and may stall again.
                     self._extend(lease)
+                # Automatic renewal protects a worker whose task holds Python's GIL. Such a worker cannot
+                # renew its leases, but it stays connected because gRPC's native threads respond to pings.
                 self._schedule_renewal(half_us)
 
     def _extend(self, lease: TaskLease) -> None:
@@ -634,15 +636,12 @@ class Consumer:
         self.held[lease.token] = lease
 
     def leave(self, *, broken: bool = False) -> None:
-        """Close the consumer after its client has disconnected, and release or retain its leases.
+        """Close the consumer after its client has disconnected, and release its leases.
 
-        The leases of tasks that were sent to the client are retained if the client may still be working on
-        them. This is the case if the client polls with unary RPCs, or if its stream broke and it has a
-        session that it can resume.
+        The client keeps the leases of the tasks that were already sent to it in two cases:
 
-        All other leases are released immediately. A release does not count as an attempt if the task was
-        never sent. It also does not count if the client disconnected cleanly and is known not to have started
-        the task. Otherwise, the release is treated as a worker crash (see `LeaseTable.release`).
+        - The client polls with unary RPCs, so it disconnects after every poll.
+        - The stream broke, and the client has a session that it can resume.
 
         Args:
             broken: True if the stream ended without a clean shutdown by the client.
@@ -664,6 +663,7 @@ class Consumer:
                     if lease.started is False and not broken:
                         # The task was never started, so the attempt does not count.
                         lease.sent = False
+                    # If the lease is still marked as sent, the release is treated as a worker crash.
                     self._leases.release(lease)
             self.held.clear()
             for lease in retained:

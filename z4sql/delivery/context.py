@@ -59,11 +59,13 @@ class ReplicatedState(Protocol):
         """
 
     def take_insertions(self) -> Mapping[bytes, bytes]:
-        """Return the positions at which entries were added to the due-time index since the last call.
+        """Return the places where the due-time index has gained entries since the last call.
 
-        The index orders tasks by the time at which they are due. It has separate sections for each namespace
-        and priority. The result has one item for each section that gained entries. Its key is the section's
-        key prefix, and its value is a position from which a scan finds all of the new entries.
+        The due-time index lists tasks in the order in which they are due. It is divided into sections by
+        namespace and priority.
+
+        Returns:
+            A mapping from the key prefix of each changed section to a position before its new entries.
         """
 
 

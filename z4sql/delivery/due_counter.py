@@ -61,8 +61,8 @@ class DueCounter:
         Args:
             namespace: The namespace.
             now_us: The current time.
-            after: A position in the due-time index that precedes all due tasks, if one is known. Starting
-                there avoids scanning the index entries of tasks that were already delivered.
+            after: The position in the due-time index at which to start counting, or None to start at the
+                beginning. Pass a position to skip the tasks that were already delivered.
         """
         store = self._state.store()
         if store is None or not (scheduled := TaskReader(store).counts(namespace)[State.SCHEDULED]):

@@ -218,19 +218,16 @@ class DueQueues:
     def share(self, queue: DueQueue, consumer: Consumer) -> int:
         """Return the maximum number of tasks that ``queue`` may lease to ``consumer`` now.
 
-        A consumer that subscribes to several namespaces should receive the same number of tasks from each
-        namespace that has tasks waiting. One queue may therefore use only part of the consumer's capacity,
-        and the rest is reserved for the other queues.
-
-        If the consumer has received fewer tasks from this namespace than from the others, the queue gets a
-        larger part until the numbers are even. The shortfall that a queue may make up in this way is limited
-        to `Consumer.peak_credit` tasks.
+        The limit keeps one busy namespace from using all of a consumer's capacity. The capacity is divided so
+        that the consumer receives about the same number of tasks from each namespace that has tasks waiting.
         """
         wants, served = consumer.wants, consumer.served
         waiting = islice(self._scheduled, _MAX_COMPARED_QUEUES)
         others = [served[other.namespace] for other in waiting if other.namespace in served]
         if not wants or not others:
             return wants
+        # A namespace that has supplied fewer tasks than the others gets a larger share until it catches up.
+        # Its deficit is capped at `peak_credit` tasks.
         own_count = served[queue.namespace] = max(served[queue.namespace], min(others) - consumer.peak_credit)
         others.sort()
         while True:
@@ -282,11 +279,13 @@ class DueQueues:
         return found
 
     def _offer(self, parts: Sequence[bytes]) -> None:
-        """Subscribe consumers to the namespaces in ``parts`` that match their wildcard patterns.
+        """Subscribe consumers to new namespaces that match their wildcard patterns.
 
-        This is how a consumer that subscribed to ``mail.*`` starts to receive tasks from a namespace that is
-        created later. Each item of ``parts`` is a namespace's storage key prefix, which is a length byte
-        followed by the name.
+        For example, a consumer of ``mail.*`` starts to receive tasks from ``mail.eu`` once that namespace is
+        created.
+
+        Args:
+            parts: The storage key prefixes of the namespaces to check.
         """
         if not parts:
             return
@@ -301,9 +300,9 @@ class DueQueues:
     def on_level_insert(self, levels: Mapping[bytes, bytes]) -> None:
         """Notify the delivery queues of new tasks that have a priority, a group or a limit key.
 
-        Such tasks are listed in separate sections of the due-time index, called levels. ``levels`` has one
-        item for each section that gained entries. Its key is the section's key prefix, and its value is a
-        position from which a scan finds all of the new entries.
+        Args:
+            levels: The sections of the due-time index that contain the new tasks. Each section's key prefix
+                is mapped to a position before its new entries.
         """
         for level, cursor in levels.items():
             queue = self._by_prefix.get(namespace_of_level(level))
@@ -755,18 +754,14 @@ class DueQueue:
 
 
 class NextDue:
-    """Finds the time at which a namespace's next task is due, without rescanning deleted index entries.
+    """Finds the time at which a namespace's next task is due.
 
-    The due-time index lists a leased task under its lease deadline, which is usually minutes in the future.
-    When the task is acked, its entry is deleted, and RocksDB leaves a deletion marker (a tombstone) in its
-    place. In a busy namespace, a search for the next due task must therefore skip many tombstones, at a cost
-    of a microsecond each.
+    For speed, this class remembers which part of the due-time index it has scanned, and does not scan that
+    part again. The caller must therefore report new index entries by calling `note`.
 
-    To avoid repeating that work, this class remembers which part of the index it has scanned, and does not
-    scan that part again. The caller must therefore report new index entries by calling `note`.
-
-    ``namespace`` is the name of the namespace, encoded in UTF-8. Unlike in storage keys, it is not preceded
-    by a length byte.
+    Args:
+        due: The reader of the due-time index.
+        namespace: The name of the namespace, encoded in UTF-8.
     """
 
     def __init__(self, due: DueReader, namespace: bytes) -> None:
@@ -792,18 +787,14 @@ class NextDue:
             self._marks.clear()
 
     def next_us(self, now_us: int, cursor: bytes) -> int | None:
-        """Return the time at which the namespace's next task is due, in monotonic cluster time.
+        """Return the time at which the next task becomes due, or None if there are no upcoming tasks.
 
-        The result may be earlier than the actual time, for example if a task was deleted, but it is never
-        later.
+        The result may be too early, for example if that task was deleted, but it is never too late.
 
         Args:
-            now_us: The current time.
-            cursor: The position in the due-time index at which the search starts. It must come after all
-                tasks that are already due at ``now_us``.
-
-        Returns:
-            The due time, or None if the index has no task after ``cursor``.
+            now_us: The current time. Like the result, it is in monotonic cluster time.
+            cursor: The position in the due-time index at which the search starts. The caller must already
+                have advanced it past the tasks that are due now.
         """
         marks, now = self._marks, time_bytes(now_us)
         while marks and marks[0] <= now:
@@ -811,6 +802,9 @@ class NextDue:
         if marks and self._ns_prefix + marks[0] < self._beyond:
             return int.from_bytes(marks[0], "big") - BIAS
         marks.clear()
+        # Resume where the last scan stopped, because a rescan is slow in a busy namespace. A leased task is
+        # indexed under its lease deadline, usually minutes in the future. Its ack deletes that entry and
+        # leaves a RocksDB tombstone, which takes a microsecond to skip.
         found_us = self._due.next_due_us(self._namespace, after=max(self._beyond, cursor))
         self._beyond = cursor_before(self._namespace, NEVER_US if found_us is None else found_us)
         return found_us
@@ -867,21 +861,23 @@ class IndexInsertions:
 def find_insertions(
     entries: Iterable[Entry], reader: TaskReader, clock: ClockSteps = NEVER_SET
 ) -> IndexInsertions:
-    """Return the positions at which the Raft log entries in ``entries`` added tasks to the due-time index.
+    """Return the places in the due-time index where the Raft log ``entries`` inserted tasks.
 
-    A delivery queue scans the index from earlier to later due times. It would miss a task that is inserted
-    into the part that it has already scanned, such as a task created with a due time in the past. The queue
-    uses the result to move its scan position back far enough to find such tasks.
+    A delivery queue scans the index from earlier to later due times, so it would miss a task that is created
+    with a due time in the past. The queue uses the result to rewind its scan and find such tasks.
 
-    This function decodes every command in ``entries``, which costs about 0.1 microseconds per created task.
+    The result becomes invalid if the cluster's wall clock is changed, because that moves the tasks that are
+    scheduled for a wall-clock time.
 
-    ``reader`` and ``clock`` must reflect the current state. Callers must discard the result if the cluster's
-    wall clock is changed. The positions are expressed in monotonic cluster time, and a clock change moves the
-    tasks that are scheduled for a wall-clock time.
+    Args:
+        entries: The log entries that have just been applied.
+        reader: A reader of the task store, which must already include the changes from ``entries``.
+        clock: The current mapping between monotonic cluster time and wall-clock time.
     """
     found = IndexInsertions()
     for entry in entries:
         if entry.kind == _COMMANDS:
+            # Decoding the commands costs about 0.1 microseconds per created task.
             for data in decode_group(entry.data):
                 _note_command(pb.Command.FromString(bytes(data)), entry.index, found, reader, clock)
     return found
@@ -918,17 +914,13 @@ def _note_created(create: pb.CreateTasks, index: int, found: IndexInsertions, cl
     """Record in ``found`` where a scan of the due-time index must start to find newly created tasks.
 
     ``create`` is the command that created the tasks, and ``index`` is its position in the Raft log.
-
-    Tasks that are due at the same time are ordered by sequence number, which is derived from the log
-    position. A new task therefore sorts after all older tasks with the same due time, and the scan can start
-    after those tasks.
-
-    If the command uses unique keys, the scan must include the older tasks, because a new task may replace one
-    of them and inherit its sequence number.
     """
     task_keys = create.task_keys
     if not task_keys:
         return
+    # Tasks with the same due time are ordered by sequence number, which grows with the log position, so the
+    # scan can skip the older ones. Unique keys are the exception: a new task may replace an older task and
+    # inherit its sequence number.
     sequence = 0 if create.unique_tasks else (index << SEQUENCE_BITS) - 1
     tail = sequence.to_bytes(8, "big")
     if clock.offset_us or create.clock_us:

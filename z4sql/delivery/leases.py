@@ -186,14 +186,17 @@ class TaskLease:
 
     @property
     def is_blameless(self) -> bool:
-        """True if this task should not be charged a failed attempt when its worker crashes or disconnects.
+        """True if the loss of this task's worker cannot be attributed to this task.
 
-        The task is not charged if something else may have caused the failure. This is the case if the leader
-        has changed, or if the worker process was running another task at the same time.
+        Such a task is normally retried without using up an attempt. A task is blameless in two cases:
 
-        A stricter rule applies to a task that is already suspected of crashing workers. Another task in the
-        same process counts as a possible cause only if it is also suspected.
+        - Its worker process also held another task that could have caused the crash.
+        - The worker has not resumed or extended the lease since the leader changed. It may only have lost its
+          connection in the failover.
         """
+        # `sent_s` is 0 for a lease from a previous leader until the client resumes or extends the lease. If
+        # this task is already suspected of crashing workers, only other suspected tasks count as possible
+        # causes.
         return not self.sent_s or any(
             other is not self and not other.settling and (other.is_suspect or not self.is_suspect)
             for other in self.companions
@@ -397,11 +400,11 @@ class LeaseTable:
         return Interruptions() if record is None else Interruptions.from_record(record)
 
     def _count_loss(self, lease: TaskLease) -> pb.AttemptEnd | None:
-        """Build the `AttemptEnd` message for an attempt whose worker crashed or disconnected.
+        """Build the `AttemptEnd` message, which records that a task's worker crashed or disconnected.
 
-        The message increments the number of workers that were lost while running the task. It also specifies
-        whether the attempt counts toward ``max_attempts``. The attempt may be exempt if something other than
-        this task could have caused the failure (see `TaskLease.is_blameless`).
+        The attempt does not count toward ``max_attempts`` if another cause is possible (see
+        `TaskLease.is_blameless`). A task gets this exemption only for its first `MAX_FREE_LOSSES` lost
+        workers.
 
         Return None if the cluster version is below 4, because older versions do not support this message.
         """
@@ -753,10 +756,13 @@ class LeaseLog:
     def find(self, token: int) -> TaskLease | None:
         """Reconstruct the lease ``token`` from the Raft log.
 
-        Returns:
-            The lease, if it is still active or its task was acked. The result is None for any other token. It
-            is also None if the log entry that granted the lease has been compacted, or if the rate limit for
-            log reads has been reached.
+        Both active leases and leases that ended with an ack can be reconstructed.
+
+        Return None in any of these cases:
+
+        - The token is unknown, or its lease ended without an ack.
+        - The log entry that granted the lease has been compacted.
+        - The rate limit for log reads has been reached.
         """
         index = token >> SEQUENCE_BITS
         if not 0 < index <= self._state.applied_index():

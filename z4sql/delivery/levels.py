@@ -1,15 +1,12 @@
 """Selects the next tasks to deliver in a namespace that uses priorities, groups or limit keys.
 
-A group is a set of tasks that run one at a time. A limit key is a label under which tasks share a concurrency
-limit and a rate limit.
+The due-time index lists tasks in the order in which they are due. It is divided by priority into sections
+called *levels*. The leader keeps one scan position per level, and usually takes tasks from the highest
+priority first.
 
-The due-time index, which orders tasks by the time at which they are due, is divided by priority into sections
-called *levels*. The leader keeps one scan position per level.
-
-The tasks of each group or limit key wait in a separate queue, called a *lane* (see `z4sql.tasks.lanes`). Only
-the tasks at the front of a lane, called its *heads*, appear in the due-time index. The leader reads further
-tasks from a lane only if the index has fewer tasks than the consumers have requested. It keeps no state per
-lane in memory.
+The tasks of a group or a limit key may have to wait for each other, so they are stored in a separate queue,
+called a *lane* (see `z4sql.tasks.lanes`). Only the first tasks of a lane appear in the index. The leader
+reads more tasks from the lane if the index has too few to satisfy the consumers.
 """
 
 from __future__ import annotations
@@ -225,17 +222,21 @@ class Levels:
     def _select_by_limit_key(
         self, heads: Iterable[tuple[Due, bytes]], count: int, now: ClusterMoment, settings: NamespaceSettings
     ) -> Iterator[list[Due]]:
-        """Find up to ``count`` more due tasks that share a limit key with the tasks in ``heads``.
+        """Find more due tasks for each limit key in ``heads``.
 
-        A limit key is a label under which tasks share a concurrency limit and a rate limit. The due-time
-        index contains only the first few tasks of each limit key, and ``heads`` holds the tasks that were
-        selected from that index. This method reads the tasks that are next in line. It divides ``count``
-        evenly among the limit keys, as far as their limits allow.
+        The due-time index contains only the first few tasks of each limit key. This method reads the tasks
+        that are next in line.
+
+        Args:
+            heads: The tasks that were already selected from the index, each with its stored record.
+            count: The maximum number of tasks to add. It is divided evenly among the limit keys, as far as
+                their concurrency and rate limits allow.
+            now: The current time.
+            settings: The settings of the namespace.
 
         Yields:
-            One list of additional tasks per limit key. If ``heads`` has several tasks with that key, the list
-            includes them too, and is sorted by priority. The order matters because the key's limits may allow
-            only the first few tasks to start.
+            The additional tasks of each limit key, as one list per key. If a key has several tasks in
+            ``heads``, its list also contains those tasks and is sorted by priority.
         """
         lanes: defaultdict[bytes, dict[bytes, _Candidate]] = defaultdict(dict)
         for due, record in heads:
@@ -246,6 +247,7 @@ class Levels:
             highest = max(priority for priority, _ in known)
             additional: list[_Candidate] = []
             if count > 0:
+                # The leader keeps no state per lane in memory, so read the lane from the store.
                 lane = Lane(self._ns_prefix, name, self._store.get(LANE + self._ns_prefix + name))
                 capacity = lane.limits(settings).capacity(lane.running, lane.next_start_us, now.monotonic_us)
                 # Heads of lower priorities yield their capacity, so they are not subtracted.
@@ -260,6 +262,7 @@ class Levels:
                             (decode_order(data)[0], _due(task_key, data, known[0][1].index_entry, now))
                         )
                 count -= len(additional)
+            # The order matters, because the key's limits may allow only the first few tasks to start.
             yield [
                 due for _, due in (_order_by_priority(known + additional) if len(known) > 1 else additional)
             ]
@@ -290,15 +293,13 @@ class Levels:
 def _order_by_priority(candidates: list[_Candidate]) -> list[_Candidate]:
     """Sort the tasks of one limit key by descending priority, with an exception that prevents starvation.
 
-    One lower-priority task may be moved ahead of tasks that have a higher priority. The aim is that about one
-    in ten of the tasks that start has a lower priority.
-
-    The new position of that task is derived from a hash. A counter of started tasks would not work, because
-    limit keys are served in rotation, and every tenth start could go to the same limit key.
+    One lower-priority task may be moved forward, so that such tasks get about one in ten of the starts.
     """
     ordered = sorted(candidates, key=lambda candidate: candidate[0], reverse=True)
     lower = [candidate for candidate in ordered if candidate[0] < ordered[0][0]]
     if lower:
+        # Use a hash instead of counting starts. Limit keys are served in rotation, so with a counter, every
+        # tenth start could go to the same limit key.
         chance, position = divmod(crc32(ordered[-1][1].cursor), LOW_PRIORITY_INTERVAL)
         overtaken = lower[chance % len(lower)]
         ordered.insert(min(position, ordered.index(overtaken)), ordered.pop(ordered.index(overtaken)))

@@ -265,10 +265,10 @@ class Retention:
         )
 
     async def _check_lanes(self, ns_prefix: bytes, settings: NamespaceSettings) -> None:
-        """Update the stored state of each group and limit key in a namespace, if that state is out of date.
+        """Apply changed concurrency and rate limits to a namespace's groups and limit keys.
 
-        The update is a Raft command. It applies any changes to the namespace's concurrency and rate limits,
-        and deletes the state of groups and limit keys that are no longer in use.
+        Also delete the stored records of groups and limit keys that are no longer in use. Both changes are
+        made through the Raft log.
         """
         context = self._context
         after, ended = b"", False

@@ -60,11 +60,10 @@ class _DueSchedule:
     Entries are handled in ascending order of ``attempts``, then ``rank``, then ``due_us``.
 
     Attributes:
-        attempts: The number of times that the scheduler has handled the schedule since it became due. It
-            starts at 1 instead of 0 if the schedule was already late when it was queued, so that schedules
-            that are on time go first.
-        rank: The number of schedules of the same namespace that were already waiting when this one was
-            queued. Sorting by rank serves the namespaces round-robin.
+        attempts: The number of times that the scheduler has handled the schedule since it became due, plus 1
+            if the schedule was late when it was queued.
+        rank: The schedule's position among the waiting schedules of its namespace when it was queued. Sorting
+            by rank serves the namespaces round-robin.
         due_us: The time at which the schedule became due.
         key: The storage key of the schedule.
         namespace: The namespace of the schedule.
@@ -159,6 +158,7 @@ class Scheduler:
             self._cursor = at_us, key
             if key not in self._due_keys:
                 namespace, _ = schedule_names(key)
+                # A late schedule starts at 1, so that schedules that are on time go first.
                 attempts = int(now_us - at_us >= ON_TIME_US)
                 self._enqueue(_DueSchedule(attempts, self._due_counts[namespace], at_us, key, namespace))
                 self._due_keys.add(key)

@@ -94,25 +94,26 @@ class Sessions:
     def begin(self, consumer: Consumer) -> None:
         """Start or resume the session of a consumer that has just connected.
 
-        A session lets a client keep its leases when it reconnects. The consumer resumes an earlier session if
-        it has the same session ID and subscribes to all of that session's namespaces. Several earlier
-        sessions can match.
+        A session lets a client keep its leases when it reconnects. The client sends its session ID and the
+        list of leases that it still holds. Those leases are transferred to ``consumer``, and the session's
+        other leases are released.
 
-        When it connects, the client lists the leases that it still holds. Those leases are transferred to the
-        consumer, and the other leases of the resumed sessions are released.
+        A session can be resumed only if ``consumer`` subscribes to all of the session's namespaces.
 
         Raises:
-            SessionTakenOver: If the consumer's stream is outdated. A client numbers its streams, and a stream
-                with an equal or higher number has already connected with the same session ID and namespaces.
+            SessionTakenOver: If the client has already resumed the session on a newer stream.
         """
         claim, scope = consumer.claim, consumer.namespaces.scope
         if not claim.session:
             return
         require(self.found.is_set(), "cannot start a session before session recovery has finished")
         sessions = self._sessions.setdefault(claim.session, {})
+        # A client numbers its streams in increasing order, so this stream is outdated or a duplicate if its
+        # number is not the highest.
         if scope in sessions and sessions[scope].stream >= claim.stream:
             raise SessionTakenOver
         leases: list[TaskLease] = []
+        # One ID can have several sessions, each with a different scope. All that match are merged.
         for previous_scope, previous in list(sessions.items()):
             # A newer stream with a narrower scope causes no error, because it may belong to another tenant.
             if previous.stream >= claim.stream or not all(

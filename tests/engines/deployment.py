@@ -71,9 +71,10 @@ class Deployment:
         self._rows: dict[tuple[str, str, str], Row] = {}
 
     def get_rows(self) -> Counter[Row]:
-        """Return the expected row for each task whose delivery time is from `SINCE` up to `UNTIL`.
+        """Return the rows that a query engine should find in the time range of the guide's examples.
 
-        Each row holds the latest state that the gRPC API reported for the task.
+        There is one row for each task with ``SINCE <= deliver_at < UNTIL``. Each row holds the latest state
+        that the gRPC API reported for the task.
         """
         return Counter(
             row for row in self._rows.values() if _to_us(SINCE) <= row.deliver_at_us < _to_us(UNTIL)

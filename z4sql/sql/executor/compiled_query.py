@@ -173,8 +173,8 @@ class CompiledQuery:
     def pin_namespaces(self, rows: pa.Table) -> None:
         """Make the query use ``rows`` as the contents of the `namespaces` table.
 
-        Call this if the planner used ``rows`` to choose the namespaces to scan. If the query read the table
-        again when it runs, it could find a newer namespace whose tasks the plan does not scan.
+        Call this if the planner chose the namespaces to scan from ``rows``, so that planning and execution
+        see the same namespaces.
 
         This also disables caching of the compiled query and of its result.
         """

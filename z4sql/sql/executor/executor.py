@@ -75,7 +75,7 @@ SystemRows = Callable[[TableDefinition], pa.Table]
 class QueryReplica(ReplicaSource, Protocol):
     """The interface through which queries access the task data.
 
-    `SqlReplica` implements it. Another implementation may read a store directly instead of replicating it.
+    The SQL process uses `SqlReplica` as the implementation.
     """
 
     activity: QueryActivity

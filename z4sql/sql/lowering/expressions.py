@@ -50,8 +50,8 @@ class Grouped:
         node: The expression in the MySQL syntax tree.
         raw: The translation that is evaluated for each input row, before grouping.
         after_grouping: The translation to use in clauses that are evaluated after grouping, such as HAVING.
-        rolled_up: The grouping key if the query uses WITH ROLLUP, and None otherwise. The key is NULL in the
-            subtotal and total rows that ROLLUP adds.
+        rolled_up: The translation that is listed in ``GROUP BY ROLLUP (...)``, or None if the query does not
+            use WITH ROLLUP.
     """
 
     node: exp.Expression
@@ -94,12 +94,12 @@ def any_value_in_group(value: Typed) -> Typed:
 
 
 def ungrouped_column_error(location: str, column: str, *, grouped: bool) -> SqlError:
-    """Create the error for a column that is neither grouped nor aggregated.
+    """Create MySQL error 1055 or 1140 for a column that is neither grouped nor aggregated.
 
     Args:
         location: The location of the reference, such as ``expression #1 of SELECT list``.
         column: The name of the column.
-        grouped: Whether the query has a GROUP BY clause. The error is 1055 if it has, and 1140 otherwise.
+        grouped: True if the query has a GROUP BY clause (error 1055), and False otherwise (error 1140).
     """
     if not grouped:
         message = f"In aggregated query without GROUP BY, {location} contains nonaggregated column '{column}'"

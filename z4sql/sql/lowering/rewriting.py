@@ -71,9 +71,12 @@ def _time_format(node: object) -> str | None:
 def _counts_rows(query: exp.Expression) -> bool:
     """Return whether ``query`` can be computed from the distinct input rows and their counts.
 
-    If it can, a scan may merge identical rows into one row with a count. This applies to a SELECT that uses
-    DISTINCT or aggregates, if it has no window functions, no variables, and no aggregates other than COUNT,
-    SUM, AVG, MIN and MAX.
+    The scan for such a query may merge identical rows into one row with a count. The query must be a SELECT
+    that meets all of these conditions:
+
+    - It uses DISTINCT or an aggregate function.
+    - It uses no aggregate functions other than COUNT, SUM, AVG, MIN and MAX.
+    - It has no window functions or variables.
     """
     if not isinstance(query, exp.Select) or not (aggregates(query) or query.args.get("distinct")):
         return False

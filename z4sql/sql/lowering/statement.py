@@ -190,10 +190,16 @@ def _lower_set_operation(lowering: Lowering, query: exp.Expression) -> LoweredQu
 
 
 def _comparison_keys(names: Sequence[str], types: Sequence[SqlType]) -> list[Node]:
-    """Return one expression per column, for testing rows for equality under MySQL's rules.
+    """Return the expressions that determine whether two rows are equal under MySQL's rules.
 
-    ``names`` and ``types`` describe the columns. Some values, such as case-insensitive strings, must be
-    normalized before they are compared. Return an empty list if all columns can be compared as they are.
+    Some values, such as case-insensitive strings, must be normalized before they are compared.
+
+    Args:
+        names: The column names.
+        types: The column types.
+
+    Returns:
+        One expression per column, or an empty list if no column needs to be normalized.
     """
     cells = [Typed(Column("", name), type_) for name, type_ in zip(names, types, strict=True)]
     keys = [group_key(cell) for cell in cells]
@@ -240,14 +246,15 @@ def side(
         lowered: The operand, already translated to DuckDB SQL.
         types: The column types of the set operation's result.
         also: An extra expression to append to the select list.
-        step: In a recursive CTE, the name of the extra last column in which the operand tracks the recursion
-            depth, or "" if it has none. ``also`` may refer to this column.
+        step: The name of the column that holds the recursion depth of a recursive CTE, or "" if the operand
+            has no such column.
     """
     cells, names = [], []
     for at, (own, type_) in enumerate(zip(lowering.types.columns(lowered.query), types, strict=True)):
         names.append(f"c{at}")
         cell = convert(Typed(Column("side_", names[at]), own), type_)
         cells.append(clause("{} as {}", cell, names[at]))
+    # The recursion depth is the operand's last column. It is named here so that `also` can refer to it.
     inner = [*names, quote_identifier(step)] if step else names
     select_list = cells if also is None else [*cells, also]
     return clause("select {} from ({}) as side_({})", comma_list(select_list), lowered, comma_list(inner))
@@ -540,12 +547,10 @@ class _Select:
         return condition
 
     def _filters(self, where: Node | None, having: Node | None) -> tuple[Operand, Operand]:
-        """Translate the WHERE and HAVING conditions into a pair of SQL clauses.
+        """Translate the WHERE and HAVING conditions to DuckDB SQL.
 
-        The first clause goes before GROUP BY and the second goes after it. Either may be empty.
-
-        In a query without aggregation, MySQL applies HAVING after WHERE but before any window function. If
-        such a query has window functions, the HAVING condition is therefore added to the WHERE clause.
+        Returns:
+            The clause to put before GROUP BY, and the clause to put after it. Either may be empty.
 
         MySQL manual: SELECT Statement; Window Function Concepts and Syntax.
         """
@@ -555,6 +560,8 @@ class _Select:
         elif having is not None and any(
             one.parent_select is self._query for one in self._query.find_all(exp.Window)
         ):
+            # Without aggregation, MySQL applies HAVING after WHERE but before any window function. Adding the
+            # condition to WHERE preserves that order.
             where = having if where is None else sql("({} and {})", where, having)
         elif having is not None:
             after = clause(" qualify {} and row_number() over () > 0", having)

@@ -325,9 +325,9 @@ class Pattern:
     """A parsed SQL template with ``{}`` placeholders for operands. Instances are cached by their text.
 
     Attributes:
-        placeholders: One tuple per placeholder, with three items. The first is the index of the operand to
-            insert. The second is True if the placeholder is already delimited by brackets or commas, so that
-            the operand needs no parentheses. The third is the text that follows the placeholder.
+        placeholders: An ``(operand index, is enclosed, following text)`` tuple for each placeholder. A
+            placeholder is enclosed if brackets or commas delimit it, so that its operand needs no
+            parentheses.
         function: The function name if the whole template is one call such as ``f({}, {})``, and an empty
             string otherwise.
     """

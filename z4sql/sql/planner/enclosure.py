@@ -689,11 +689,12 @@ _Within = tuple[TableReference | None, ...]
 
 @dataclass(slots=True, frozen=True)
 class Values:
-    """An analyzer that determines which values the columns and subqueries of one query can have.
+    """Infers the possible values of a query's columns and subqueries, so that the planner can limit scans.
 
     Attributes:
-        read: The namespaces and time ranges that will be scanned, for each table that is already planned.
-        can_list_namespaces: Whether the analyzer may look up which namespaces currently exist. The lookup is
+        read: A mapping from each table that is already planned to the namespaces and time ranges that its
+            scan will read.
+        can_list_namespaces: Whether this object may look up which namespaces currently exist. The lookup is
             slow, and a plan that depends on it cannot be reused when the query runs again.
     """
 

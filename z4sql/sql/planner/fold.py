@@ -358,15 +358,15 @@ class NoEngine:
     """
 
     def values(self, query: exp.Expression, context: StatementContext) -> list[Constant | None] | None:
-        """Raise `EngineNeeded` instead of evaluating the query."""
+        """Raise `EngineNeeded`, because evaluating a query requires the engine."""
         raise EngineNeeded
 
     def compile_period_test(self, condition: exp.Expression, context: StatementContext) -> PeriodTest | None:
-        """Raise `EngineNeeded` instead of evaluating the condition."""
+        """Raise `EngineNeeded`, because evaluating a condition requires the engine."""
         raise EngineNeeded
 
     def find_namespaces(self, condition: exp.Expression, context: StatementContext) -> list[str] | None:
-        """Raise `EngineNeeded` instead of looking up the namespaces."""
+        """Raise `EngineNeeded`, because matching namespaces against a condition requires the engine."""
         raise EngineNeeded
 
 
@@ -438,12 +438,12 @@ class ConstantFolder:
         ``condition`` is an expression over the columns of the `namespaces` table. Return None if it cannot be
         evaluated. Results are cached.
 
-        A placeholder name is always added, so that the set is never empty. This ensures that the planner
-        accepts or rejects a query regardless of which namespaces exist. The placeholder is too long to be the
-        name of a real namespace, and it is never scanned.
+        The set is never empty, because it always includes the placeholder `_IMPOSSIBLE_NAMESPACE`.
         """
         if self._engine is not None and condition not in self._namespaces:
             names = self._engine.find_namespaces(condition, self._context)
+            # The placeholder ensures that the planner accepts or rejects a query regardless of which
+            # namespaces exist. It is too long to be a real name, and it is never scanned.
             self._namespaces[condition] = (
                 None if names is None else frozenset({*names, _IMPOSSIBLE_NAMESPACE})
             )

@@ -383,9 +383,10 @@ class Predicates:
     def _like(self, node: exp.Expression) -> Bounds:
         """Return the `Bounds` of the rows that can satisfy a LIKE condition.
 
-        If the condition tests the namespace, the bounds contain the namespaces that match the pattern. If it
-        tests a timestamp, they contain the times whose text starts with the part of the pattern before the
-        first wildcard. For example, ``deliver_at LIKE '2026-03%'`` limits the scan to March 2026.
+        A pattern for the namespace limits the scan to the matching namespaces.
+
+        A pattern for a timestamp limits the scan by its literal prefix. For example, ``deliver_at LIKE
+        '2026-03%'`` limits it to March 2026.
         """
         pattern = self._folder.fold(node.expression)
         if node.args.get("escape") or not isinstance(pattern, Text):
@@ -401,12 +402,13 @@ class Predicates:
     def _matches(self, node: exp.Expression) -> Bounds:
         """Return the `Bounds` of the rows that can satisfy a REGEXP_LIKE condition.
 
-        If the condition tests the namespace, the bounds contain the namespaces that match the pattern. If it
-        tests a timestamp, they contain the times whose text starts with the pattern's literal prefix, such as
-        ``2026-03`` in ``^2026-03``. The prefix is used only if the pattern contains no ``|`` and the call has
-        no flags argument.
+        A pattern for the namespace limits the scan to the matching namespaces.
+
+        A pattern for a timestamp limits the scan by its literal prefix. For example,
+        ``REGEXP_LIKE(deliver_at, '^2026-03')`` limits it to March 2026.
         """
         arguments = node.expressions
+        # The prefix is used only if the call has no flags argument and the pattern contains no "|".
         pattern = self._folder.fold(arguments[1]) if len(arguments) == 2 else None
         prefix = _REGEXP_PREFIX.fullmatch(pattern.value) if isinstance(pattern, Text) else None
         found = UNKNOWN if prefix is None else self._starts_with(arguments[0], prefix[1])

@@ -62,10 +62,10 @@ class SearchTerm(NamedTuple):
     """A string to look up in the search index.
 
     Attributes:
-        text: The string to find. It is a metadata value, the value of one of `INDEXED_COLUMNS`, or the last
-            characters of a task ID. If a value contains a character that JSON escapes, such as a double
-            quote, `text` is only the part before the first such character.
-        is_in_error: If True, `text` is instead a lowercase ASCII substring to find in the task's last error.
+        text: The string to find.
+        is_in_error: Where to search. If True, `text` is a lowercase ASCII substring to find in the task's
+            last error. If False, it is looked up among the task's metadata values, its `INDEXED_COLUMNS` and
+            the last characters of its ID.
     """
 
     text: str
@@ -89,10 +89,10 @@ class ScanRequest:
         descending: Whether to return the newest rows first.
         batch_rows: The number of rows in the first batch. A small value lets a query with LIMIT stop early.
             Later batches grow to the scan's normal size.
-        first: If set, the caller needs only the first ``first.count`` rows when sorted by ``first.column``.
-            The scan may return more.
-        finished_us: The half-open range of ``finished_at`` values that the caller needs. It applies only to
-            the archive, which is divided by day. The scan skips the files for days outside this range.
+        first: The sort order and row count of an ORDER BY ... LIMIT query, if any. The scan may omit rows
+            that sort after the first ``first.count`` rows.
+        finished_us: The range ``[start, end)`` of ``finished_at`` values that the caller needs. Only archive
+            scans use it, to skip the files of other days.
         search: Sets of terms to look up in the search index. The caller needs only the rows that contain at
             least one term from every set. The scan may return other rows as well.
     """

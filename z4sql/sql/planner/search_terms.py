@@ -4,9 +4,10 @@ A *search term* is a string to look up in the index. A *search clause* is a set 
 task matches the clause if it contains at least one of them. For example, the condition
 ``metadata->>'$.user' IN ('ana', 'bob')`` yields one clause with the terms 'ana' and 'bob'.
 
-A clause is derived only if every task that satisfies the condition matches it. For example,
-``metadata->>'$.n' = 7`` yields no clause, because the strings '7.0' and '7 days' both equal 7 in a numeric
-comparison. The reverse is not guaranteed: a task that matches all clauses may still fail the condition.
+A clause must never exclude a task that satisfies the condition. For example, ``metadata->>'$.n' = 7`` yields
+no clause, because the comparison is numeric and also accepts strings such as '7.0' and '7 days'.
+
+A task that matches every clause may still fail the condition, so the engine evaluates the condition as well.
 """
 
 from __future__ import annotations
@@ -64,9 +65,9 @@ def find_search_clauses(condition: exp.Expression, table: TableReference) -> lis
 
 
 class _TermFinder:
-    """A converter from single predicates, such as = and LIKE, to lookups in the search index.
+    """Derives search clauses from individual predicates, such as = and LIKE.
 
-    It considers only predicates on the columns of ``table``.
+    Predicates on tables other than ``table`` are ignored.
     """
 
     def __init__(self, table: TableReference) -> None:
@@ -144,16 +145,19 @@ def _any_of(values: Sequence[str | None]) -> list[SearchClause]:
 
     Return an empty list if any value is None, which stands for a value that is not known during planning.
     """
+    # The index splits text at the characters that JSON escapes, such as a double quote. Each term is
+    # therefore the part of the value before the first such character.
     found = [None if value is None else _TERM.match(value) for value in values]
     terms = SearchClause(SearchTerm(match[0]) for match in found if match is not None)
     return [terms] if terms and None not in found else []
 
 
 def _json_strings(node: exp.Expression) -> list[str | None]:
-    """Return the string values in ``node``, which is the value that a JSON_CONTAINS call searches for.
+    """Return strings that a document must contain for ``JSON_CONTAINS(document, node)`` to be true.
 
-    A document can contain that value only if it includes all of these strings. If the value is built by
-    JSON_QUOTE or JSON_OBJECT from something other than a string literal, the list has None in its place.
+    For example, the result for ``'{"user": "ana"}'`` is ``["ana"]``.
+
+    An item is None if it is unknown during planning, as in ``JSON_QUOTE(some_column)``.
     """
     node = strip_parentheses(node)
     if function_name(node) == "JSON_QUOTE":

@@ -68,8 +68,7 @@ class ArchiveSource:
     def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
         """Yield the requested tasks in no particular order. No file is accessed until iteration starts.
 
-        Rows that the request's filters reject do not count toward the query's limit on scanned rows. A file
-        may also hold tasks of namespaces that the user is not allowed to read, and those must not be counted.
+        Only the rows that pass the request's filters count toward the query's limit on scanned rows.
 
         Raises:
             SqlError: If a query limit is reached, or if the archive cannot be read (MySQL error 1030).
@@ -103,6 +102,8 @@ class ArchiveSource:
             for index in range(parquet.num_row_groups):
                 group = _RowGroup(parquet, index, file.namespace, self._limits)
                 rows = selection.find_rows(group)
+                # Count only the selected rows. The file may also hold tasks of namespaces that the user
+                # cannot read, and those must not count toward the limit.
                 self._limits.check(len(rows))
                 for batch in group.read(rows, columns):
                     yield pa.record_batch(
@@ -290,14 +291,14 @@ def _has_needle(needle: str, batch: pa.RecordBatch) -> NDArray[np.bool_]:
 def _plan_search(clause: SearchClause) -> tuple[list[str], list[str]]:
     """Convert a search clause to a substring search, because the archive has no search index.
 
-    Each term of the clause is reduced to its longest run of printable ASCII characters, in lowercase and
-    without trailing spaces. Under any collation, an ASCII value can match the term only if it contains that
-    substring, ignoring case.
+    The search may match more rows than the clause does.
 
     Returns:
         The names of the columns to search, and the substrings to search for.
     """
     has_id_suffix = any(len(term.text) == ID_SUFFIX_CHARACTERS for term in clause)
+    # Reduce each term to its longest run of printable ASCII characters. Under every collation, an ASCII value
+    # that matches the term contains this substring, ignoring case and trailing spaces.
     texts = {max(_NOT_ASCII.split(term.text), key=len).rstrip(" ").lower() for term in clause}
     return ["metadata", "last_error", *INDEXED_COLUMNS, *["id"] * has_id_suffix], sorted(texts)
 

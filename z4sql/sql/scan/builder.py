@@ -1,12 +1,12 @@
 """Fills the column cache in the background, so that even the first query finds its columns in memory.
 
-The builder reads recently queried namespaces first, and then the largest ones. It pauses as soon as a query
-starts, and it slows down while the store is being written to. It may use only part of the cache and stops
-when that part is full, so it never evicts data that queries have cached.
+The builder reads recently queried namespaces first, and then the largest ones.
 
-A *segment* is a cache entry that holds the columns of one range of tasks. Segments that have not changed for
-`BuilderSettings.save_after_s` seconds are saved to disk, so that the SQL process can reload them after a
-restart.
+Queries and writes take priority. The builder pauses as soon as a query starts, and slows down while the store
+is being written to. It fills only part of the cache, so it never evicts data that queries have cached.
+
+Cache entries, called *segments*, are saved to disk once they have been unchanged for
+`BuilderSettings.save_after_s` seconds. The SQL process reloads them after a restart.
 
 The builder also builds, refreshes and saves the search index.
 """
@@ -62,8 +62,7 @@ class BuilderSettings:
     Attributes:
         settled_s: How long a `deliver_at` range must go without writes before the builder caches it.
         quiet_s: How long to wait after the last query before resuming work.
-        max_rows: The number of rows after which one call of `SegmentBuilder.visit` stops. Calls are kept
-            short because an open scan prevents the store from deleting obsolete files.
+        max_rows: The number of rows after which one call of `SegmentBuilder.visit` stops.
         busy_writes_per_s: The write rate, in tasks per second, above which only recently queried namespaces
             are read.
         rest: The fraction of time that the builder sleeps while the store is being written to.
@@ -71,8 +70,7 @@ class BuilderSettings:
             cache segment even though queries are still running.
         pause_s: How long to sleep after a call of `SegmentBuilder.visit` that found no work.
         save_after_s: How long a cache segment must be unchanged before it is saved to disk.
-        flush_s: The interval between flushes of the store while it is being written to. Flushing keeps the
-            SQL replica on disk recent enough to catch up from the Raft log after the SQL process restarts.
+        flush_s: The interval between flushes of the store while it is being written to.
     """
 
     settled_s: float = 2.0
@@ -261,6 +259,8 @@ class SegmentBuilder:
             has_saved = has_saved or count > 0
             if count < _MAX_INDEX_SEGMENTS:
                 self._save_index_at_s = now_s + self.settings.save_after_s
+        # Periodic flushes keep the SQL replica on disk recent enough to catch up from the Raft log after the
+        # SQL process restarts.
         if has_saved or (cache.changes != changes and now_s - flushed_s > self.settings.flush_s):
             self._flushed = now_s, cache.changes
             store.flush()
@@ -334,6 +334,7 @@ class SegmentBuilder:
         with closing(source.prefetch(ranges, columns)) as found:
             for batch_rows in found:
                 read += batch_rows
+                # Stop early, because an open scan prevents the store from deleting obsolete files.
                 if read >= self.settings.max_rows or limits.max_wait_s <= 0 or not cache.can_prefetch:
                     return True
         self._passes[name] = _Pass(started_s, frozenset(columns), rows, bool(unsettled))

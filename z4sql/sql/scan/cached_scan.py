@@ -94,15 +94,15 @@ Items = Iterator[bytes] | Iterator[Item]
 def is_selective(request: ScanRequest) -> bool:
     """Return True if `request` should be executed as a selective scan.
 
-    A selective scan first identifies the matching rows, using a cached column, and then fetches only their
-    records by key. It is used for three kinds of request:
+    A selective scan finds the matching rows in a cached column, and then fetches only their records by key.
+    It cannot return the virtual columns for individual metadata keys.
 
-    - A request for the first rows in some order, as in ORDER BY ... LIMIT.
-    - A request that filters on metadata, if it also needs a column with large values or specifies a small
-      first batch (`ScanRequest.batch_rows`).
-    - A request that has search terms and needs a column that is never cached, such as the payload.
+    A scan is selective if the request does any of the following:
 
-    A selective scan cannot return the virtual columns that hold the values of individual metadata keys.
+    - It asks for the first rows in some order, as in ORDER BY ... LIMIT.
+    - It filters on metadata and needs a column with large values.
+    - It filters on metadata and has a small first batch (`ScanRequest.batch_rows`).
+    - It has search terms and needs a column that is never cached, such as the payload.
     """
     if request.search and not _UNCACHED.isdisjoint(request.columns):
         return True
@@ -585,10 +585,9 @@ class CachedSource(TaskSource):
             yield batch.num_rows
 
     def _open_late_range(self, scan_state: ScanState, entry: TimeRange) -> OpenedRange:
-        """Prepare the time range `entry` for scanning, after the scan has already started.
+        """Open the time range `entry` during a scan, bypassing the column cache.
 
-        A scan opens only a limited number of its time ranges at the start. It calls this method for each
-        remaining range when it reaches that range. These ranges are read without the column cache.
+        A scan opens only a limited number of ranges at the start, and uses this method for the rest.
         """
         with self._cache.reading():
             return self._open_range(scan_state, entry, cached=False)
@@ -698,10 +697,9 @@ class CachedSource(TaskSource):
     def _fetch_selected(
         self, scan_state: ScanState, opened: OpenedRange, piece: CachedPiece, rows: NDArray[np.int64]
     ) -> Iterator[Item]:
-        """Fetch selected tasks from the store, and yield the key and record of each.
+        """Yield the key and record of each selected task, read from the snapshot in `opened`.
 
-        `rows` holds the positions of the tasks in the cache entry `piece.segment`, which supplies their keys.
-        The records are read from the store snapshot that was taken when the scan opened the time range.
+        `rows` holds the tasks' row numbers in the cache entry `piece.segment`.
         """
         self._limits.check(piece.last - piece.first)
         self._cache.rows_found += piece.last - piece.first

@@ -125,9 +125,9 @@ class SegmentSettings:
             number of segments low.
         min_cached_rows: The minimum number of rows that a key range must have to be cached. Reading a smaller
             range from the store is as fast as a cache lookup.
-        max_selected_rows: The maximum number of matching rows that a scan fetches individually by key. If
-            1/32 of the rows in the range is a larger number, that number is the limit instead. If more rows
-            match, the scan reads the whole range sequentially.
+        max_selected_rows: The threshold for fetching matching rows individually by key. A scan reads the
+            whole range sequentially instead if the matches exceed both this number and 1/32 of the rows in
+            the range.
     """
 
     max_bytes: int = 256 << 20
@@ -313,8 +313,9 @@ class SegmentCache:
     def changing(self, task_keys: Collection[bytes]) -> Iterator[None]:
         """Return a context manager that invalidates the cached data of tasks that are about to be written.
 
-        The task state machine writes the tasks inside the `with` block, during which the cache is locked.
-        This method is part of the `ChangeObserver` interface.
+        Write the tasks inside the `with` block. The cache stays locked until the block exits.
+
+        The task state machine calls this method through the `ChangeObserver` interface.
 
         Args:
             task_keys: The store keys of the tasks, without the one-byte prefix that all task keys share.

@@ -4,19 +4,21 @@ The SQL replica starts as a checkpoint of the peer's store. The peer then sends 
 applies over the change feed, and the SQL process applies the entry with the same state machine. The SQL
 replica therefore always corresponds to a known log index.
 
-The SQL replica is replaced with a new checkpoint in any of these cases:
+A new checkpoint replaces the SQL replica in the following cases. Running queries finish on the old replica.
 
 - The peer's own replica was replaced.
-- The log entries that it needs were removed by log compaction.
-- It no longer matches the peer after a reconnect.
-- Its store failed.
+- Log compaction removed entries that the SQL replica still needs.
+- The SQL replica no longer matches the peer after a reconnect.
+- The SQL replica's store failed.
 
-Running queries finish on the old SQL replica. When the SQL process restarts, it reuses the existing SQL
-replica and the cached columns that were saved in it (see `z4sql.sql.scan.saved_columns`).
+When the SQL process restarts, it reuses the existing SQL replica and the cached columns that were saved in it
+(see `z4sql.sql.scan.saved_columns`).
 
-If no query reads the SQL replica for a configured time, `SqlReplica` becomes *idle*. It pauses the change
-feed and deletes the replica, but retains the column cache. The next query resumes replication from a new
-checkpoint. Cached data is then evicted for each namespace and time interval in which tasks have changed.
+If no query reads the replica for a configured time, `SqlReplica` becomes *idle*: it pauses the change feed
+and deletes the replica. The next query resumes replication from a new checkpoint.
+
+The column cache stays in memory while replication is paused. When replication resumes, cached data is evicted
+for each namespace and time interval in which tasks have changed.
 """
 
 from __future__ import annotations
@@ -203,8 +205,8 @@ class SqlReplica:
     def applied_index(self) -> int:
         """The index of the last log entry applied to the SQL replica, or 0 if there is no replica.
 
-        While replication is paused for lack of queries, this is the last index that the peer reported. The
-        replica will include that entry once replication resumes.
+        As an exception, the peer's last reported index is returned while replication is paused for lack of
+        queries. The next query will read a checkpoint that is at least that recent.
         """
         generation = self._generation
         if generation is not None:
@@ -311,9 +313,7 @@ class SqlReplica:
     async def wake(self, timeout_s: float) -> None:
         """Wait until the replica is ready for queries, resuming replication first if it is paused.
 
-        Replication pauses when there are no queries. Resuming it requires a new checkpoint from the peer,
-        which is requested only once even if several callers are waiting. After startup, this method waits for
-        the replica to catch up.
+        Concurrent callers share one request to resume replication.
 
         Raises:
             ReplicaUnavailable: If the peer has no task data, or the replica is not ready within `timeout_s`
@@ -425,7 +425,9 @@ class SqlReplica:
         return rows
 
     async def _request(self, kind: FrameType, body: bytes, timeout_s: float) -> bytes:
-        """Send a request to the peer and return the response, which is empty after a disconnect.
+        """Send a request to the peer and return the response.
+
+        If the connection is lost before the response arrives, return an empty byte string.
 
         Raises:
             ReplicaUnavailable: If there is no connection within `timeout_s` seconds.

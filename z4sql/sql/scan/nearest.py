@@ -112,10 +112,11 @@ class NearestSource:
         """Find the tasks that the view returns.
 
         Returns:
-            A tuple of three items. The first lists the (key, record) pairs of the tasks, starting with the
-            task closest to the current time. The second is the history of clock changes, which is needed to
-            convert stored times to wall-clock time. The third is a snapshot of the store. All three reflect
-            the same moment.
+            A tuple ``(tasks, clock, snapshot)``, all read at the same moment:
+
+            - ``tasks``: The (key, record) pairs, starting with the task closest to the current time.
+            - ``clock``: The history of clock changes, for converting stored times to wall-clock time.
+            - ``snapshot``: A snapshot of the store.
         """
         parts = 0
         while parts < _MAX_INDEX_CHUNKS and self._segments.load_state_index(self._store):

@@ -509,10 +509,10 @@ MEMBER_TYPE: Final = pa.dictionary(pa.int32(), pa.string())
 
 
 class ExtractorSource(Protocol):
-    """The query engine methods that scans depend on.
+    """The interface through which scans use the query engine.
 
-    Scans call `members` to extract the values of metadata keys, and `evaluate` to compute the hashes that the
-    search index stores.
+    `members` provides an extractor for the values of metadata keys. `evaluate` runs an internal query, which
+    the search index uses to compute its hashes.
     """
 
     def members(self) -> AbstractContextManager[Extractor]: ...

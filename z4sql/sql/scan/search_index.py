@@ -1,16 +1,21 @@
 """The search index, which lets a scan skip the tasks that cannot have a given metadata value.
 
-The index divides the task keys into contiguous ranges called *segments*, and each segment into *blocks* of 16
-consecutive tasks. For each block, it stores a hash, or *digest*, of every *term* in the block's tasks. The
-terms of a task are the strings in its metadata, the values of `INDEXED_COLUMNS`, and the last characters of
-its ID. Terms are normalized to ignore case, accents and trailing spaces, so strings that are equal under any
-collation have the same digest.
+The searchable strings of a task are called *terms*. They are the strings in its metadata, the values of
+`INDEXED_COLUMNS`, and the last characters of its ID.
+
+The index stores a hash of each term, called its *digest*. Digests ignore case, accents and trailing spaces,
+so strings that are equal under any collation have the same digest.
+
+The index is divided into *segments*, each of which covers a contiguous range of task keys. A segment groups
+its tasks into *blocks* of 16, and records which digests occur in each block.
 
 A lookup can return false positives. The engine therefore still evaluates the query's conditions on every task
 that the scan reads.
 
-Writing a task does not invalidate its segment. Instead, the segment records the task's key, and every search
-reads that task until the segment is rebuilt. Key ranges without a segment are read in full.
+When a task is written, its segment records the task's key. Every search then reads that task until the
+segment is rebuilt. A segment that records more than `_MAX_WRITES` keys is dropped.
+
+Key ranges without a segment are read in full.
 
 A segment contains tasks of only one namespace, so the duration of a search reveals nothing about the data in
 other namespaces.
@@ -201,9 +206,7 @@ class SearchIndex:
     def changing(self, task_keys: Collection[bytes]) -> None:
         """Record that tasks are about to be written, so that searches do not skip them.
 
-        The keys are also added to the copy of the index that is saved in the store, before the tasks are
-        written. A crash can lose only the most recent writes to the store. If a write to a task survives a
-        crash, the earlier update of the saved index therefore survives too.
+        Call this before writing the tasks. It also updates the copy of the index that is saved in the store.
 
         Args:
             task_keys: The store keys of the tasks, without the one-byte prefix that all task keys share.
@@ -224,15 +227,15 @@ class SearchIndex:
                     self._pending[_SAVED_WRITE + key] = b""
                 if len(segment.written) > _MAX_WRITES:
                     self._drop(segment)
+        # Update the saved index before the tasks are written. A crash loses only the most recent writes, so
+        # any task write that survives is also recorded in the saved index.
         self._write_pending()
 
     def start_build(self) -> _KeyRange | None:
         """Choose the next key range to index and return it, or return None if there is no work.
 
-        A range that is not indexed yet is chosen first. If there is none, or if the index is already larger
-        than `_MAX_INDEX_BYTES`, the segment with the most modified tasks is chosen to be rebuilt. A segment
-        is rebuilt only after enough writes have accumulated (see `_TOLERATED_WRITES` and
-        `_MIN_REBUILD_WRITES`).
+        Ranges that are not indexed yet take priority over outdated segments, unless the index is larger than
+        `_MAX_INDEX_BYTES`.
 
         If a range is returned, the caller must build the segment and then call `finish_build`. Until then,
         the index records which tasks are written.
@@ -241,6 +244,8 @@ class SearchIndex:
         ends = [*map(_LO, self.segments), TASK + _AFTER_KEYS]
         ranges = [(lo, hi) for lo, hi in zip(starts, ends, strict=True) if lo < hi]
         if not ranges or sum(segment.size_bytes for segment in self.segments) > _MAX_INDEX_BYTES:
+            # Everything is indexed, or the index is at its size limit. Rebuild the segment with the most
+            # modified tasks, but only after enough writes have accumulated.
             writes = [len(segment.written) for segment in self.segments]
             if sum(writes) <= _TOLERATED_WRITES or max(writes) < _MIN_REBUILD_WRITES:
                 return None
@@ -345,7 +350,7 @@ class Candidates(NamedTuple):
 
     Attributes:
         items: The keys and records of the tasks in scan order, as they were at the time of the search.
-        share: The fraction of the indexed part of the range that must be read, from 0 to 1. A lower value
+        share: The number of matching index blocks divided by the number of blocks searched. A lower value
             means that the index excluded more tasks.
     """
 
@@ -367,10 +372,10 @@ class IndexSearch:
 
     @cached_property
     def _lookups(self) -> list[tuple[NDArray[np.uint32], list[str]]]:
-        """The values to look up in the index, as one pair for each search clause.
+        """The arguments of `IndexSegment.find_matching_blocks` for each search clause.
 
-        A pair holds the hashes of the terms that must match a whole value, and the substrings to find in the
-        tasks' ``last_error``.
+        Each item is a ``(digests, error_parts)`` pair: the hashes of the terms to look up, and the substrings
+        to find in ``last_error``.
         """
         lookups = []
         for clause in self._clauses:
@@ -420,11 +425,11 @@ class IndexSearch:
     def _read(self, cursor: StoreCursor, ranges: Iterable[_KeyRange]) -> Generator[_Item, None, None]:
         """Yield the key and record of each task in the key ranges `ranges`.
 
-        The ranges must be sorted in the direction of the scan. They may be empty or overlap. The cursor moves
-        in one direction only, so no task is returned twice, and the store does not repeat the work of
-        skipping deleted tasks.
+        The ranges must be sorted in the direction of the scan. They may be empty or overlap, and no task is
+        returned twice.
         """
         item: _Item | None = (_AFTER_KEYS if self._descending else b"", b"")
+        # The cursor moves in one direction only, so the store never skips the same deleted tasks twice.
         step = cursor.previous if self._descending else cursor.next
         for lo, hi in ranges:
             if item is None:

@@ -92,10 +92,10 @@ class StateIndex:
         """Whether the index is incomplete because older tasks were evicted to limit its size."""
 
     def changing(self, task_keys: Collection[bytes]) -> None:
-        """Discard each recorded `Gap` that contains a task that is about to be written.
+        """Invalidate the cached gaps that the upcoming writes to `task_keys` may affect.
 
-        A gap is a `deliver_at` range that searches skip, because no task in it is waiting for its first
-        attempt. After the write, that may no longer be true.
+        A `Gap` is a `deliver_at` range in which no task is waiting for its first attempt. Writing a task in
+        that range may add such a task.
 
         Args:
             task_keys: The store keys of the tasks about to be created or modified, without the one-byte

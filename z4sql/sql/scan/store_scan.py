@@ -69,12 +69,13 @@ _Item = tuple[bytes, bytes]
 class TaskSource:
     """A `TableSource` that reads tasks directly from one store, for one query.
 
-    A scan reads its first `MAX_OPEN_RANGES` time ranges as they were when `scan` was called. It opens each
-    further range only when it reaches that range, so those ranges may include later writes. Two scans see the
-    same data if no write occurs between their starts.
+    A scan sees the store as it was when `scan` was called. Two scans therefore see the same data if no write
+    occurs between their starts.
 
-    Some payloads are stored separately from the task's record. Such a payload is always read from the same
-    state of the store as the record.
+    This guarantee covers only the first `MAX_OPEN_RANGES` time ranges of a scan. Further ranges are opened as
+    the scan reaches them, so they may include later writes.
+
+    A task's payload is always consistent with its record, even if the two are stored separately.
 
     Args:
         cache: The store's column cache. A scan holds the cache's lock to block writes while it opens its

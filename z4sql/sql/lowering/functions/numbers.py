@@ -230,11 +230,12 @@ def _random_series(seed: int) -> Iterator[float]:
 def next_random(call_number: int, seed: int, _row: float) -> float:
     """Return the next random number for a RAND(seed) expression.
 
-    Each RAND(seed) expression in a statement has a separate generator, which advances once per row.
+    If the seed is constant, each RAND(seed) expression has its own generator, which advances once per row. If
+    the seed varies by row, every call returns the first number of a new generator.
 
     Args:
-        call_number: The number that identifies the expression within its statement, starting at 1. Pass 0 if
-            the seed varies by row. The function then creates a new generator and returns its first number.
+        call_number: The number of the expression within its statement, starting at 1, or 0 if the seed varies
+            by row.
         seed: The seed of the generator.
         _row: An unused value that varies by row, so that DuckDB does not treat the call as a constant.
     """

@@ -53,14 +53,15 @@ _TYPES: Final = {
 def in_python(name: str, *, warns: bool = False, memory_factor: int = 32) -> Callable[[P], P]:
     """Return a decorator that registers a Python function for DuckDB to call once per row.
 
-    The SQL types are derived from the function's type annotations. If any parameter is annotated to accept
-    None, NULL arguments are passed as None. Otherwise, if an argument is NULL, the function is not called and
-    the result is NULL.
+    The SQL types are derived from the function's type annotations.
+
+    By default, a NULL argument makes the result NULL without calling the function. To receive NULL arguments
+    as None instead, annotate at least one parameter as optional, such as ``str | None``.
 
     Args:
         name: The function's name in SQL.
-        warns: Whether the function has side effects, such as issuing warnings. If it has, DuckDB must call it
-            exactly once for each row that needs its result.
+        warns: Whether the function has side effects, such as issuing warnings. DuckDB must call such a
+            function exactly once for each row that needs its result.
         memory_factor: The amount of memory to reserve for one call, as a multiple of the length of its string
             arguments. The default is enough for a function that creates a Python object for every few
             characters of input, as a JSON parser does.

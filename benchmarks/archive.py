@@ -1,7 +1,8 @@
-"""Measures how long SQL takes to find one user's tasks in 30 days of archive.
+"""Measures how long a SQL query takes to find one user's tasks in an archive that spans 30 days.
 
-The benchmark writes a synthetic archive in each format and queries it in this process, so the durations
-exclude the network. The files are in the operating system's cache.
+The benchmark writes the same synthetic tasks as plain Parquet files and as a Delta Lake table. It runs the
+queries in its own process, so the durations include no network time. The files have just been written, so
+they are read from the operating system's page cache.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ SEARCHES: Final = {
 
 
 def build_day(day: int, count: int) -> pa.Table:
-    """Return `count` tasks that finished on the day with index `day`, each for a random user."""
+    """Return a table of `count` synthetic tasks, each of which belongs to a random user.
+
+    All of the tasks finished on the same day, which is `day` days after `START`.
+    """
     numbers = np.arange(day * count, (day + 1) * count)
     text = pa.array(numbers).cast(pa.string())
     users = pa.array(np.random.default_rng(day).integers(0, USERS, count)).cast(pa.string())
@@ -57,7 +61,13 @@ def build_day(day: int, count: int) -> pa.Table:
 
 
 def write_archives(root: Path, tasks: int, files_per_day: int) -> None:
-    """Write the same tasks to a plain Parquet archive and to a compacted Delta table below `root`."""
+    """Write two archives that hold the same tasks: plain Parquet files and a compacted Delta Lake table.
+
+    Args:
+        root: The directory in which both archives are created.
+        tasks: The number of tasks in each archive.
+        files_per_day: The number of files per day in the plain Parquet archive.
+    """
     for day in range(DAYS):
         rows, date = build_day(day, tasks // DAYS), (START + timedelta(days=day)).date()
         dated = rows.append_column("day", pa.repeat(date, len(rows)))
@@ -73,7 +83,7 @@ def write_archives(root: Path, tasks: int, files_per_day: int) -> None:
 
 
 async def measure(root: Path) -> None:
-    """Run each search once in each archive, and print its duration and CPU time."""
+    """Run each query in `SEARCHES` once against each archive, and print its duration and CPU time."""
     machine = open_machine(root / "state")
     for archive_format in ("delta", "parquet"):
         service, _ = create_service(machine, archive_location=str(root / archive_format))

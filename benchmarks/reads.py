@@ -1,25 +1,27 @@
-"""Measures SQL queries over a million tasks in one namespace, and compares them with MySQL on the same rows.
+"""Compares the speed of SQL queries in z4 and in MySQL, on the same million tasks in one namespace.
 
 ``python -m benchmarks.reads [--tasks N] [--z4-only] [--stored N] [--idle-stored N] [--directory PATH]``
 
 Each query is measured in four situations:
 
-- first: The first run, a few seconds after the tasks were loaded.
-- shifted: Repeated runs that each use a slightly different upper bound on ``deliver_at``, as a dashboard
-  with a relative time range does.
-- repeated: Repeated runs with identical text.
-- restarted: The first query after a restart of the SQL process, or of MySQL with an empty buffer pool. The
-  files of both servers are still in the page cache.
+- first: The query runs for the first time, a few seconds after the tasks were loaded.
+- shifted: The query runs repeatedly, each time with a slightly different upper bound on ``deliver_at``. This
+  imitates a dashboard that shows a relative time range, such as the last hour.
+- repeated: The query runs repeatedly with identical text.
+- restarted: The query is the first one after a restart of z4's SQL process or of MySQL. MySQL's buffer pool
+  is empty, but the files of both servers are still in the operating system's page cache.
 
-The reported CPU time is per run, and covers the SQL process or MySQL. Wall time also depends on the
-machine's load.
+The reported CPU time is the time that z4's SQL process or the MySQL server used for one run. Unlike the CPU
+time, the elapsed time includes delays caused by other load on the machine.
 
-Two options instead check that queries over a short time range do not slow down as tasks accumulate:
+Two options select a different benchmark, which checks that queries over a short time range do not slow down
+as the number of stored tasks grows:
 
 - ``--stored N`` measures queries with warm caches, first with N/10 tasks and then with N tasks.
-- ``--idle-stored N`` measures the first query on a peer that has N tasks and whose SQL replica is idle.
+- ``--idle-stored N`` stores N tasks and measures the first query after the SQL replica has become idle. The
+  SQL replica is the copy of the tasks that queries read, and it must be recreated after an idle period.
 
-`benchmarks.search` measures searches by metadata value among many more tasks.
+To measure searches by metadata value in a much larger set of tasks, use `benchmarks.search`.
 """
 
 from __future__ import annotations

@@ -1,12 +1,15 @@
-"""Measures how long it takes to find one user's tasks among ten million, in any namespace and at any time.
+"""Measures how long z4 and MySQL take to find one user's tasks among ten million tasks.
 
 ``python -m benchmarks.search [--tasks N] [--z4-only] [--directory PATH]``
 
-z4 uses its search index. MySQL has an index on a generated column that holds the user ID. The targets are
-100 ms once the index is loaded, and 2 s for the first query after a restart. The files of both servers remain
-in the page cache during a restart.
+The queries cover all namespaces and all delivery times. z4 uses its search index, and MySQL uses an index on
+a generated column that holds the user ID.
 
-``--directory`` accepts a directory that an earlier run or ``benchmarks.reads --idle-stored`` has filled.
+The goal is for z4 to respond within 100 ms once its index is loaded, and within 2 s to the first query after
+a restart. The files of both servers remain in the operating system's page cache during a restart.
+
+To avoid creating the tasks again, pass ``--directory`` with the data directory of an earlier run of this
+benchmark or of ``benchmarks.reads --idle-stored``.
 """
 
 from __future__ import annotations
@@ -72,7 +75,10 @@ QUIET_CPU_MS: Final = 50
 
 
 def list_user_tasks(count: int) -> list[tuple[str, datetime]]:
-    """Return the namespace and due time of each task of `USER`, spread evenly among `count` other tasks."""
+    """Return the namespace and due time of each task that the benchmark creates for `USER`.
+
+    The due times are spread evenly over the period in which the `count` tasks of other users are due.
+    """
     return [
         (NAMESPACES[n % len(NAMESPACES)], START + count * n // USER_TASKS * STORED_INTERVAL)
         for n in range(USER_TASKS)
@@ -80,7 +86,10 @@ def list_user_tasks(count: int) -> list[tuple[str, datetime]]:
 
 
 def measure_warm(server: Server, name: str, queries: dict[str, str]) -> None:
-    """Print the median duration of each query. Each run varies the SQL text to bypass result caches."""
+    """Run each query `WARM_RUNS` times and print its median duration, then print the server's memory usage.
+
+    The SQL text differs slightly in each run, so that the server cannot return a cached result.
+    """
     with server.connect() as connection:
         for title, query in queries.items():
             runs = [run_once(server, connection, shift_range_end(query, n)) for n in range(WARM_RUNS)]
@@ -90,7 +99,11 @@ def measure_warm(server: Server, name: str, queries: dict[str, str]) -> None:
 
 
 def measure_first(server: Server, name: str, title: str, since_s: float) -> None:
-    """Print the duration of the first query, and the time elapsed since `since_s` (a monotonic time)."""
+    """Run the `ONE_USER` query once on a server that was just restarted or idle, and print its duration.
+
+    Also print the total time including the server's startup. That time is measured from `since_s`, which is a
+    value of `time.monotonic`.
+    """
     with server.connect() as connection:
         run, rows = run_once(server, connection, ONE_USER)
     assert rows == USER_TASKS, f"expected {USER_TASKS} rows, got {rows}"
@@ -98,7 +111,10 @@ def measure_first(server: Server, name: str, title: str, since_s: float) -> None
 
 
 def wait_until_indexed(server: Server) -> None:
-    """Wait until the SQL process has finished its background work, and print the CPU time that it used."""
+    """Wait until the SQL process has built its search index, and print the CPU time that it has used.
+
+    The index is assumed to be complete once the process has been nearly idle for `QUIET_S` seconds.
+    """
     quiet_s, cpu_ms = 0, server.cpu_ms()
     while quiet_s < QUIET_S:
         time.sleep(1)

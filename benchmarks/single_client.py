@@ -62,9 +62,10 @@ class GrpcQueue:
 
 
 class JsonQueue:
-    """Calls CreateTask, Lease and Settle as JSON on one HTTP/1.1 connection.
+    """A benchmark client that produces and consumes tasks through z4's JSON API over HTTP/1.1.
 
-    The worker sends its acks with its next Lease call.
+    The producer calls CreateTask, and the worker calls Lease. Each of them reuses a single connection. The
+    worker acknowledges each batch of tasks in its next Lease call, and the last batch in a Settle call.
     """
 
     def __init__(self, address: str) -> None:

@@ -1,23 +1,31 @@
-"""The I/O-free layer above the Raft core that batches commands and completes each client call exactly once.
+"""Batches client commands for the Raft core, and reports the outcome of each command exactly once.
 
-The host drives a `Replica` in a loop. It sets the time with ``observe``, passes messages to ``step``, runs
-the timers with ``expire``, and calls ``actions`` until it returns None. Between iterations, the host
-reports completed work through ``persisted``, ``applied`` and ``loaded``.
+This module performs no I/O. Instead, the host drives a `Replica` by repeating these steps:
 
-Queued commands are batched into one entry as soon as fewer than ``max_rounds_in_flight`` of this leader's
-entries are uncommitted. A single command is therefore proposed immediately. Under load, a batch holds the
-commands that arrived while the previous entries were being replicated. This module has no batching timer, but
-`raftcore.host.batching` may delay commands before they get here.
+1. Set the current time with ``observe``.
+2. Pass each incoming message to ``step``.
+3. Run the timers that are due with ``expire``.
+4. Call ``actions`` until it returns None, to get the work that the host must perform.
+
+Between iterations, the host reports completed work by calling ``persisted``, ``applied`` and ``loaded``.
+
+A leader may have at most ``max_rounds_in_flight`` uncommitted entries of its own. Whenever it has fewer, it
+combines the queued commands into one new log entry. An idle leader therefore proposes a command immediately.
+On a busy leader, each entry holds the commands that arrived while the previous entries were being replicated.
+This module has no batching timer, but `raftcore.host.batching` may delay commands before they reach it.
 
 Each command has exactly one of these outcomes:
 
-- If it is still queued when leadership is lost, it fails with `NotLeader`, because it is in no log.
-- If its entry is applied with the term in which it was proposed, it returns its result.
-- If an entry of another term is applied at its index, it fails with `NotLeader`. By the Leader Completeness
-  property, its entry can never be committed (thesis §3.6.3). It is not enough that the entry was
-  *overwritten* in a follower's log, because a third replica may still have it, be elected and commit it.
-- Otherwise it fails with `OutcomeUnknown`, either a bounded time after leadership was lost or when the
-  replica stops.
+- If the command is still queued when the replica loses leadership, it fails with `NotLeader`. It was never
+  written to a log, so it cannot take effect.
+- If the log entry that holds the command is applied, the command returns its result. The entry is identified
+  by its index and the term in which it was proposed.
+- If an entry from a different term is applied at that index, the command fails with `NotLeader`. Raft's
+  Leader Completeness property guarantees that the command's own entry can then never be committed (Ongaro's
+  Raft thesis, §3.6.3). The command does not fail merely because its entry was *overwritten* in the local log.
+  Another replica may still have the entry, become the leader and commit it.
+- Otherwise, the command fails with `OutcomeUnknown`. This happens when a timeout expires after the replica
+  has lost leadership, or when the replica stops.
 """
 
 from __future__ import annotations
@@ -759,10 +767,11 @@ class PendingTable:
         return count
 
     def lose_leadership(self, leader_term: Term | None, now: Instant) -> None:
-        """Set a deadline on the pending entries if this replica has lost leadership since proposing them.
+        """If this replica has lost leadership, set a deadline for the entries that it proposed as the leader.
 
-        The next leader may still commit these entries. If an entry's outcome is not known by the deadline,
-        its commands fail with `OutcomeUnknown`.
+        This applies only to entries whose outcome is not known yet. The next leader may still commit them, so
+        their commands do not fail immediately. If an entry's outcome is still unknown at the deadline, its
+        commands fail with `OutcomeUnknown`.
 
         Args:
             leader_term: The term in which this replica is the leader, or None if it is not the leader.

@@ -110,8 +110,8 @@ class PlacementRecords(Protocol):
     def placements(self) -> Mapping[ShardId, ShardPlacement]:
         """Return the leader, voters and learners of each shard, as last recorded in the replicated state.
 
-        The records may be out of date, because they may have been written while another host was managing the
-        cluster.
+        The result may be out of date. For example, it may have been recorded by another host that managed the
+        cluster before this one.
         """
 
 

@@ -71,17 +71,20 @@ class BatchDelay:
 
 
 class OpenBatch:
-    """A timer that decides when to propose a batch of commands.
+    """A timer that decides when to propose a batch of commands to Raft.
 
-    The caller stores the commands. It calls `add` for each new command, and `complete` when the command
-    succeeds or fails. Between these two calls, the command is *outstanding*.
+    This class only counts commands, and the caller stores them. The caller must call `add` for each new
+    command, and `complete` when that command succeeds or fails. Between these two calls, the command is
+    *outstanding*.
 
-    A batch is proposed when its delay expires, or earlier if both of these conditions hold:
+    The first command of a batch starts the timer, and the batch is proposed when the timer expires. The batch
+    is proposed earlier if both of these conditions hold:
 
-    - The number of outstanding commands has reached its recent peak. All active senders are then probably
-      waiting for a result, so no more commands are expected.
-    - The batch holds at least half of the outstanding commands. The rest may belong to earlier batches, so
-      one batch can fill while another is being replicated.
+    - The number of outstanding commands is as high as it has been at any time in the current or the previous
+      sampling period (see `SAMPLE_S`). This suggests that every active client has sent a command and is
+      waiting for the result, so waiting longer would not make the batch larger.
+    - The batch holds at least half of the outstanding commands. It does not need to hold all of them, because
+      some may belong to an earlier batch that is still being replicated.
 
     Args:
         propose: Called on the event loop each time a batch is ready to be proposed.

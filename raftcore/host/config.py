@@ -181,10 +181,11 @@ class HostConfig:
 
     @property
     def latency_allowance_s(self) -> float:
-        """The time that is added to the timeouts for connecting to another host, in seconds.
+        """The extra time, in seconds, that connections and requests to other hosts get on a slow network.
 
-        The base timeouts assume a local network. An election timeout above the default indicates a slower
-        network, so the allowance is the difference between the two. It is never negative.
+        The built-in timeouts assume a local network. If the election timeout is configured to be longer than
+        its default, the network is assumed to be slower, and those timeouts are extended by the difference.
+        Otherwise, this value is 0.
         """
         return max(0, self.core.election_timeout_us - CoreConfig().election_timeout_us) / 1e6
 

@@ -106,9 +106,12 @@ def syncs_while_applying(machine: StateMachine) -> bool:
 class DirectoryMachine(Protocol):
     """A `StateMachine` that stores its state in a directory on disk.
 
-    The path must come from `raftcore.host.states.state_directory`. The host uses it to find and delete the
-    data of replicas that it no longer runs. The host also uses the path to detect that the wrong disk is
-    mounted: in that case, the directory is missing and another host's data is present.
+    Call `raftcore.host.states.state_directory` to choose the directory. That function puts the IDs of the
+    shard and the replica in the directory's name, which the host relies on for two purposes:
+
+    - To find and delete the directories of replicas that it no longer runs.
+    - To detect that the wrong disk is mounted. The host assumes this if the expected directory is missing and
+      a directory of another replica of the same shard is present instead.
     """
 
     @property

@@ -24,12 +24,14 @@ _MAX_SNAPSHOT_SAMPLES = 1_000
 
 @dataclass(slots=True, frozen=True)
 class HostUtilization:
-    """A host's utilization and event counts since the previous call of `Host.shares`.
+    """Statistics on how busy a host was, and on the events that occurred, during one measurement period.
+
+    `Host.shares` returns these statistics. Each period starts at the previous call of that method.
 
     Attributes:
-        raft_loop: The fraction of the elapsed time (0 to 1) spent processing Raft messages and timers.
-        applying: The fraction spent applying entries.
-        flushing: The fraction spent syncing the log.
+        raft_loop: The fraction of the period (0 to 1) spent processing Raft messages and timers.
+        applying: The fraction of the period spent applying log entries to state machines.
+        flushing: The fraction of the period spent syncing the log to disk.
     """
 
     raft_loop: float

@@ -369,15 +369,20 @@ class ReplicaRunner:
         return await self._link_state(path)
 
     async def verify(self, path: Path, *, is_scrub: bool = False) -> None:
-        """Verify the checksums of the checkpoint at ``path``, which `link_state` created.
+        """Verify the checksums of a checkpoint, which is a copy of the state that `link_state` created.
 
-        The checkpoint shares its files with the replica's live state, so a damaged checkpoint means that the
-        live state is damaged too. The replica continues to apply entries during the check.
+        The checkpoint's files are hard links to the files that the replica is using. If the checkpoint is
+        damaged, the replica's state is therefore damaged too. The replica continues to apply entries during
+        the check.
+
+        Args:
+            path: The directory of the checkpoint.
+            is_scrub: Whether to read slowly and, if possible, to bypass the page cache.
 
         Raises:
             StateDamaged: If the checkpoint is damaged.
-            Stalled: If the checkpoint is damaged, but the live state was replaced during the check and may
-                therefore be intact.
+            Stalled: If the checkpoint is damaged, but the replica's state was replaced during the check. The
+                new state may be intact.
             OSError: If the checkpoint cannot be checked.
         """
         if not isinstance(self.machine, StoreMachine):

@@ -1,15 +1,17 @@
-"""The errors of the key-value service, and what the caller may assume after each.
+"""Defines the errors of the key-value service.
+
+The tree shows the class hierarchy. For each error, it states the effect of the request and how to proceed.
 
 ::
 
     RaftError
     ├── KvError
-    │   ├── BadRequest          the named field is invalid; a retry cannot succeed
+    │   ├── BadRequest          a field of the request is invalid; a retry cannot succeed
     │   ├── NotTheLeader        nothing was changed; retry at `address` (empty if no leader is known)
     │   ├── Unavailable         nothing was changed; it is safe to retry
-    │   ├── Full                nothing was changed; the store accepts only deletions
+    │   ├── Full                nothing was changed; the store is full and accepts only deletions
     │   └── MembershipRejected  the membership was not changed; the message gives the reason
-    └── OutcomeUnknown          may have been applied; retry with the same request ID
+    └── OutcomeUnknown          the request may have been applied; retry with the same request ID
 """
 
 from __future__ import annotations

@@ -309,7 +309,11 @@ class SimHost:
     # Performing the actions of an iteration
 
     def execute_actions(self, actions: Actions) -> None:
-        """Perform ``actions`` in the required order: send, write, sync, apply, load, snapshot."""
+        """Perform the work that the replica requested in ``actions``.
+
+        The steps must start in this order: send messages, write to the log, sync the log, apply committed
+        entries, load entries from the log, and handle the snapshot request.
+        """
         self.send(actions.messages)
         if actions.write is not None:
             store = self.store

@@ -64,15 +64,16 @@ class ClockSynchronizer:
         """
 
     def check_leadership(self) -> None:
-        """Let a newly elected leader start accepting writes, if it does not need to compare clocks first.
+        """Allow this peer to accept writes if it has just become the leader and can trust its clock.
 
-        Call this when the peer's Raft role or state changes. No comparison is needed in these cases:
+        Call this method whenever the peer's Raft role or state changes.
 
-        - The leader's cluster time is reliable (see `ClusterTime.is_uncertain`), and the peer is not
-          configured for a slow network.
+        Before a new leader accepts writes, it may have to wait until `run` has compared the clocks of all
+        voters. This method skips that comparison in either of these cases:
+
+        - The leader's estimate of the cluster's time is reliable (see `ClusterTime.is_uncertain`), and the
+          election timeout has not been raised above its default to allow for a slow network.
         - The leader is the only voter, and the cluster's clock needs no correction.
-
-        Otherwise, writes wait until `run` has compared the voters' clocks.
         """
         machine = self._state.machine
         if machine is None or self._leadership.is_ready_leader:

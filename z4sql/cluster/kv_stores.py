@@ -41,7 +41,10 @@ class KvStores:
         bus: Bus,
         max_bytes: int,
     ) -> None:
-        """Initialize the collection of stores. `max_bytes` is the size limit of each store; see `KvShard`."""
+        """Initialize access to the key-value stores.
+
+        `max_bytes` is the maximum total size of the keys and values in each store (see `KvShard`).
+        """
         self._host = host
         self._registry = registry
         self._leadership = leadership

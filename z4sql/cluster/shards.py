@@ -63,13 +63,15 @@ def known_shards(host: Host, registry: Registry) -> Iterator[KnownShard]:
 def _known(
     name: str, status: ReplicaStatus | None, placement: ShardPlacement, replica_count: int = 0
 ) -> KnownShard:
-    """Build the `KnownShard` that describes the shard `name`.
+    """Return a description of a shard, preferably based on the status of this peer's replica.
 
     Args:
         name: The name of the shard.
         status: The status of the local replica, or None if this peer has no replica.
-        placement: The placement that the cluster registry records. It is used only if `status` is None.
-        replica_count: The desired number of voters, or 0 to use the same voters as the task shard.
+        placement: The shard's leader, voters and learners, as recorded in the cluster registry. This argument
+            is used only if `status` is None.
+        replica_count: The desired number of voters, or 0 to use the same voters as the shard that stores the
+            tasks.
     """
     if status is None:
         return KnownShard(name, placement, replica_count=replica_count)
@@ -88,8 +90,10 @@ def format_backup_name(shard: ShardId, name: str) -> str:
 
 
 def parse_backup_name(file: str) -> tuple[ShardId, str]:
-    """Split the name of a backup file into its shard and original name. This is the inverse of
-    `format_backup_name`."""
+    """Return the shard that a file in a backup belongs to, and the file's original name.
+
+    This function is the inverse of `format_backup_name`.
+    """
     if not file.startswith(_OTHERS):
         return TASKS, file
     shard, _, name = file.removeprefix(_OTHERS).partition(".")

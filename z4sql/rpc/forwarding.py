@@ -1,8 +1,10 @@
-"""Tracks the leader and forwards the calls that only the leader can execute.
+"""Tracks which peer is the leader, and forwards the calls that only the leader can execute.
 
-A follower forwards a call at most once, together with the caller's namespace metadata. The errors of
-`Forwarding.unary` and `Forwarding.call_leader` distinguish a call that was not executed from one whose
-outcome is unknown.
+A call is forwarded at most once. If the client specified a namespace in the call's gRPC metadata, that
+metadata is forwarded too.
+
+If `Forwarding.unary` or `Forwarding.call_leader` fails, the error indicates whether the call was definitely
+not executed or may have been executed.
 """
 
 from __future__ import annotations

@@ -96,9 +96,11 @@ class Archives:
         return self._message(update.namespace)
 
     async def read(self, data: bytes, context: Context) -> bytes:
-        """Return the next page of finished tasks. All tasks in a page finished on the same UTC day.
+        """Handle a ReadFinished call by returning the next page of a namespace's finished tasks.
 
-        Like deliveries, the tasks are encoded directly from their stored records and omit their events.
+        All tasks in a page finished on the same UTC day. The tasks are encoded directly from their stored
+        records, in the same way as tasks that are delivered to a consumer. They therefore do not include
+        their event history.
         """
         request = parse(pb.ReadFinishedRequest, data)
         if request.page_size > MAX_PAGE_SIZE:

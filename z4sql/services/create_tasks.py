@@ -102,12 +102,15 @@ class TaskCreates:
         self.create_one(data, headers, "CreateTask", respond)
 
     def create_one(self, data: bytes, headers: CallHeaders, method: str, respond: ResponseCallback) -> None:
-        """Create one task, and pass the response or the error to `respond` by the caller's deadline.
+        """Start creating one task, and call `respond` with the response or the error.
+
+        If the task has not been created when the call's deadline expires, `respond` receives an error.
 
         Args:
             data: An encoded CreateTaskRequest.
             headers: The headers of the call, which hold its deadline.
-            method: The value of the ``method`` label in the metric that counts created tasks.
+            method: The name of the API method that received the request. The metric that counts created tasks
+                uses it as its ``method`` label.
             respond: Called once with an encoded CreateTaskResponse or an error.
 
         Raises:

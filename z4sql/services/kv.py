@@ -298,13 +298,18 @@ def _is_forwarded_to_leader(context: Context) -> bool:
 
 
 async def _forward(other: grpc.aio.Channel, rpc: Rpc, data: bytes, timeout_s: float, target: str) -> bytes:
-    """Forward a unary call over the channel `other`, and return the encoded response.
+    """Forward a unary call to another peer, and return the encoded response.
 
-    `target` is `_FOR_RECEIVER` if the receiving peer must execute the call itself, or `_FOR_LEADER` if that
-    peer may forward the call to the leader.
+    Args:
+        other: The channel to the other peer.
+        rpc: The method to call.
+        data: The encoded request.
+        timeout_s: The timeout of the call, in seconds.
+        target: `_FOR_RECEIVER` if the other peer must execute the call itself, or `_FOR_LEADER` if it may
+            forward the call to the leader.
 
     Raises:
-        CallError: The error that the other peer returned.
+        CallError: If the forwarded call fails.
     """
     call = other.unary_unary(rpc)
     try:

@@ -48,9 +48,10 @@ class Leasing:
         methods.unary(Rpc.SETTLE, self.settle)
 
     async def lease(self, data: bytes, context: Context) -> bytes:
-        """Lease up to ``max_tasks`` due tasks, waiting up to ``wait_ms`` for the first one.
+        """Handle a Lease call by leasing up to ``max_tasks`` due tasks to the caller.
 
-        The request may also carry acks and nacks of earlier tasks, which are applied before the wait.
+        If no task is due, wait up to ``wait_ms`` milliseconds for one. The request may also contain acks and
+        nacks for tasks that the caller leased earlier. These are applied before the wait begins.
         """
         request = parse(pb.LeaseRequest, data)
         self._check_lease(request)
@@ -103,7 +104,12 @@ class Leasing:
         return b"".join([*encode_deliveries(deliveries), settled, revoked])
 
     def _check_lease(self, request: pb.LeaseRequest) -> None:
-        """Raise `CallError` if a Lease request is invalid, or uses fields that an old leader would ignore."""
+        """Validate a Lease request.
+
+        Raises:
+            CallError: If a field is invalid, or if the request contains acks or nacks before all members have
+                been upgraded. A leader that runs an older release would ignore those acks and nacks.
+        """
         if request.wait_ms > MAX_WAIT_MS:
             raise invalid("wait_ms", f"must not exceed {MAX_WAIT_MS}. To wait longer, repeat the call")
         if request.max_tasks > MAX_TASKS:
@@ -119,10 +125,11 @@ class Leasing:
     async def _wait_for_deliveries(
         self, consumer: Consumer, end: StreamEnd, until_s: float
     ) -> Sequence[Delivery]:
-        """Wait for tasks to be leased to `consumer` until the loop time `until_s`, and return those tasks.
+        """Wait until the dispatcher has leased tasks to `consumer`, and return those tasks.
 
-        The wait stops early if one of the consumer's leases is revoked. If a new lease is being committed
-        when the wait would stop, this method waits for that commit.
+        Return an empty sequence if there are none by `until_s`, which is a time on the event loop's clock, or
+        as soon as one of the consumer's existing leases is revoked. In both cases, if a new lease for the
+        consumer is still being committed to the Raft log, wait for that commit first.
 
         Raises:
             CallError: If the dispatcher closes the consumer.
@@ -144,7 +151,7 @@ class Leasing:
                     await end.wake.wait()
 
     async def settle(self, data: bytes, context: Context) -> bytes:
-        """Apply acks, nacks and extensions, and return the outcome of each."""
+        """Handle a Settle call: apply its acks, nacks and lease extensions, and return the result of each."""
         request = parse(pb.SettleRequest, data)
         is_upgraded = self._builder.cluster_version() >= 4
         try:
@@ -163,13 +170,13 @@ class Leasing:
         return pb.SettleResponse(settled=await self._apply(message, context)).SerializeToString()
 
     async def _apply(self, message: pb.ConsumeRequest, context: Context) -> list[pb.Settlement]:
-        """Apply the acks, nacks and lease extensions in `message`, and return the outcome of each.
+        """Apply the acks, nacks and lease extensions in `message`, and return the result of each.
 
-        This method runs on the leader. It reuses `ConsumeStream` by passing `message` as the only request of
-        a stream.
+        This method runs only on the leader. It delegates the work to `ConsumeStream`, which handles `message`
+        as if a client had opened a Consume stream and sent only that request.
 
         Raises:
-            CallError: If the message is invalid, or its outcome is unknown.
+            CallError: If the message is invalid, or if it is unknown whether the changes were applied.
         """
         stream = _OneMessage(message, context)
         try:
@@ -194,9 +201,11 @@ def _reject_progress(request: pb.SettleRequest, data: bytes) -> bytes:
 
 
 class _OneMessage:
-    """A stand-in for a gRPC stream, which lets Lease and Settle reuse the code of the Consume stream.
+    """An object that imitates a gRPC stream on which the client sends exactly one request.
 
-    It supplies a single request, and collects the outcomes in `settled`.
+    `ConsumeStream` contains the code that applies acks, nacks and lease extensions, but it requires a stream.
+    This adapter lets the unary Lease and Settle calls use the same code. The result of each ack, nack and
+    extension is appended to `settled`.
     """
 
     def __init__(self, message: pb.ConsumeRequest, context: Context) -> None:

@@ -1,7 +1,8 @@
 """Defines the keys of the task store and the format of task IDs.
 
-The first byte of a key identifies its kind. It is followed by a length-prefixed name and big-endian numbers.
-Each row below shows the first byte, the purpose, and the layout as ``key fields -> value``.
+The first byte of a key identifies its kind. The rest of the key consists of fields, such as a length-prefixed
+name or a big-endian number. Each row below shows the first byte, the purpose, and the layout in the form
+``key field | key field -> value``.
 
 =====  ==========================================================================
 ``t``  Tasks: namespace | deliver_at | sequence -> record (`z4sql.tasks.record`)
@@ -29,18 +30,24 @@ Each row below shows the first byte, the purpose, and the layout as ``key fields
 0xff   Column cache and search index of the SQL process (not replicated or hashed)
 =====  ==========================================================================
 
-A *lane* is a group, a limit key or a batch (`z4sql.tasks.lanes`).
+A *lane* tracks the tasks that share a group, a limit key or a batch. Its queues hold the tasks that must wait
+before they can start (see `z4sql.tasks.lanes`). The *scope* of a request ID is a hash of the namespaces in
+the request.
 
-A namespace is encoded as one length byte followed by its name in UTF-8. The length byte keeps a scan of
-``mail`` from also matching ``mailbox``. Arguments named ``ns_prefix`` hold this encoding. Arguments named
-``task_key`` hold a ``t`` key without its first byte.
+A namespace is encoded as one length byte followed by its name in UTF-8. The length byte prevents a prefix
+scan for ``mail`` from also matching ``mailbox``. Arguments named ``ns_prefix`` hold a namespace in this
+encoding. Arguments named ``task_key`` hold a ``t`` key without its first byte.
 
-The due time in a ``d`` key is in monotonic cluster time. For a leased task, it is the lease deadline. Tasks
-with a priority or a lane have separate sections in the ``d`` and ``a`` indexes (`level_prefix`). All times
-are microseconds since the epoch, biased by 2**63 so that they sort bytewise.
+The due time in a ``d`` key is in monotonic cluster time, which is not affected by changes to the wall clock.
+The due time of a leased task is the time at which its lease expires. Tasks that have a priority or belong to
+a lane are stored in separate sections of the ``d`` and ``a`` indexes (see `level_prefix`).
 
-A task ID is the last 16 bytes of the key under which the task was created (delivery time and sequence),
-written as 26 characters of Crockford's base 32. IDs sort in the same order as these keys.
+All times are in microseconds since the epoch. In a key, 2**63 is added to each time, so that comparing keys
+byte by byte orders them chronologically.
+
+A task ID encodes the last 16 bytes of the key under which the task was created, which hold its delivery time
+and sequence number. The ID is written as 26 characters of Crockford's base 32, so IDs sort in the same order
+as those bytes.
 """
 
 from __future__ import annotations

@@ -182,10 +182,10 @@ def check_change(change: SettingsChange) -> None:
 def merge_settings(
     settings: NamespaceSettings, change: Mapping[str, object], now_us: int
 ) -> NamespaceSettings:
-    """Return the result of applying ``change`` to ``settings`` at the wall-clock time ``now_us``.
+    """Return a copy of a namespace's ``settings`` with the values in ``change`` applied.
 
-    If ``change`` pauses delivery without specifying when the pause ends, the end time that is already in
-    ``settings`` is kept, provided that it is still in the future.
+    If ``change`` pauses delivery but specifies no end time for the pause, the end time in ``settings`` is
+    kept if it is later than ``now_us``, the current wall-clock time. Otherwise, the pause is indefinite.
 
     Raises:
         InvalidTask: If the minimum backoff would exceed the maximum backoff.

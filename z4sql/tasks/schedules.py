@@ -493,9 +493,12 @@ def has_same_times(plan: pb.Schedule, other: pb.Schedule) -> bool:
 def validate_plan(requested: pb.Schedule, previous: pb.Schedule | None, now_us: int) -> pb.Schedule:
     """Validate a requested schedule definition, fill in its defaults, and return the version to store.
 
-    If the interval is unchanged, the run times do not shift. A paused schedule remains paused. A definition
-    with unchanged timing is accepted even if it has no future runs, because applications resubmit their
-    schedules at every startup.
+    Applications typically submit their schedules again at every startup, so these rules apply if the schedule
+    already exists:
+
+    - If its interval is unchanged, the schedule continues to run at the same times.
+    - If the schedule is paused, it remains paused.
+    - If its run times are unchanged, the definition is accepted even if all of those times are in the past.
 
     Args:
         requested: The requested definition.
@@ -503,7 +506,8 @@ def validate_plan(requested: pb.Schedule, previous: pb.Schedule | None, now_us: 
         now_us: The current wall-clock time.
 
     Raises:
-        InvalidTask: If a field is invalid, or if the timing is new and has no future runs.
+        InvalidTask: If a field is invalid, or if the schedule would never run again and its run times are
+            new or changed.
     """
     plan = pb.Schedule()
     plan.CopyFrom(requested)

@@ -473,19 +473,24 @@ class _FirstDue(NamedTuple):
     until_us: int
 
     def is_valid(self, tasks: Mapping[State, int], now_us: int) -> bool:
-        """Return True if this cached earliest due time of a namespace can still be used.
+        """Return True if this cache entry can still be used.
 
-        The entry is invalid if the namespace's task counts have changed. The entry must also be read again
-        once its due time arrives, because the task may have been postponed in the meantime.
+        The entry becomes invalid in either of these cases:
+
+        - The namespace's current task counts, `tasks`, differ from the counts at the time of caching.
+        - The cached due time was in the future when it was read, and `now_us` has since reached it. The task
+          may have been postponed in the meantime, so the time must be read again.
         """
         became_due = self.due_us is not None and self.read_us < self.due_us <= now_us
         return self.tasks == tasks and not became_due
 
 
 class FirstDueCache:
-    """A cache of each namespace's earliest due time, which avoids thousands of reads for every overview.
+    """A cache of the earliest due time among the tasks of each namespace.
 
-    Each lookup evicts the expired entries, so deleted namespaces do not accumulate.
+    Without the cache, each request for the console's overview would read this time from the store for every
+    namespace, and there can be thousands. Each lookup evicts the expired entries, so the entries of deleted
+    namespaces do not accumulate.
     """
 
     def __init__(self) -> None:

@@ -264,7 +264,11 @@ def _parse_states(text: str) -> tuple[str, ...]:
 
 
 def read_namespace(options: argparse.Namespace, specified: str | None = None) -> str:
-    """Return the namespace from the positional argument `specified`, or else from the ``-ns`` flag.
+    """Return the namespace that the user gave on the command line.
+
+    Args:
+        options: The parsed command line. Its ``-ns`` flag is used if `specified` is None or empty.
+        specified: The value of the command's positional NAMESPACE argument, if there is one.
 
     Raises:
         CommandError: If the command line specifies no namespace.

@@ -1,7 +1,9 @@
-"""Commands that inspect a cluster and change its membership.
+"""The ``z4t`` commands that inspect a cluster and change its membership.
 
-They are ``z4t info``, ``health``, ``add-peer``, ``remove-peer`` and ``check``. The commands ``ping``,
-``add_node`` and ``remove_node`` offer the same operations in the syntax of the kv-raft client.
+The main commands are ``info``, ``health``, ``add-peer``, ``remove-peer`` and ``check``.
+
+This module also provides ``ping``, ``add_node`` and ``remove_node``. They exist for compatibility with the
+command-line client of kv-raft, a key-value store that is separate from z4.
 """
 
 from __future__ import annotations
@@ -84,11 +86,13 @@ def add(commands: Commands) -> None:
 
 
 def add_kv_raft_commands(commands: Commands, prefix: str) -> None:
-    """Register ``ping``, ``add_node`` and ``remove_node``, whose names and arguments are those of kv-raft.
+    """Register the commands ``ping``, ``add_node`` and ``remove_node``.
+
+    They have the same names and arguments as in the client of kv-raft, a separate key-value store.
 
     Args:
-        commands: The subcommands of the parent parser.
-        prefix: The words that precede these commands on a command line, such as ``z4t kv``.
+        commands: The set of subcommands to which the commands are added.
+        prefix: The start of the command line in the help examples, such as ``z4t kv``.
     """
     add_command(
         commands, "ping", _ping, "check that a peer is healthy, and print pong", example=f"{prefix} ping"

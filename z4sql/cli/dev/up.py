@@ -1,7 +1,10 @@
-"""``z4 up FILE``: runs a local cluster described by a YAML file until it is interrupted.
+"""Implements ``z4 up FILE``, which runs a cluster on the local machine until the command is interrupted.
 
-It is intended for development and application tests. `examples/cluster.yaml` shows all supported fields.
-The file may instead list its peers under ``artifact.cluster.controllers``, as the Rocinante server does.
+The command is intended for development and for testing applications. FILE is a YAML file that describes the
+cluster, and `examples/cluster.yaml` shows all supported fields.
+
+The command also accepts configuration files that were written for Rocinante, a server that is separate from
+z4. Those files call each peer a *controller*, and list the peers under ``artifact.cluster.controllers``.
 """
 
 from __future__ import annotations
@@ -246,16 +249,24 @@ class _Reader:
         return ClusterPlan(data, plans)
 
     def _peers(self, node: yaml.Node) -> dict[str, tuple[yaml.Node, dict[str, str]]]:
-        """Return the YAML key node and the settings of each entry in ``peers``, keyed by peer name."""
+        """Parse the ``peers`` section of the file.
+
+        Returns:
+            A mapping from each peer's name to a pair: the YAML node of that name, which gives error messages
+                their line number, and the peer's settings.
+        """
         peers = {name: (key, self._settings(own, name)) for name, (key, own) in self._fields(node, "peers")}
         if not peers:
             raise self._error(node, "`peers` is empty; define at least one peer")
         return peers
 
     def _controllers(self, cluster: yaml.Node) -> dict[str, tuple[yaml.Node, dict[str, str]]]:
-        """Return the YAML node and the settings of each controller in ``artifact.cluster``, by peer name.
+        """Parse the ``artifact.cluster`` section, in which a Rocinante file lists its peers as controllers.
 
         Controllers have no names, so the peers are named ``peer1``, ``peer2`` and so on.
+
+        Returns:
+            A mapping from each peer's name to a pair: the YAML node of its entry, and the peer's settings.
         """
         where = "artifact.cluster"
         controllers = self._require(cluster, "controllers", where)
@@ -269,7 +280,11 @@ class _Reader:
         }
 
     def _controller_ports(self, node: yaml.Node, where: str) -> dict[str, str]:
-        """Validate one entry of ``artifact.cluster.controllers``, and return its ports by setting name."""
+        """Validate one peer's entry in ``artifact.cluster.controllers``, and return the ports that it sets.
+
+        The result maps the name of each z4 port setting to its value. `where` is the path of the entry in the
+        file, for use in error messages.
+        """
         ports = {}
         for name, (key, value) in self._fields(node, where):
             if name not in _CONTROLLER_FIELDS:
@@ -300,7 +315,10 @@ class _Reader:
         return PeerPlan(key.start_mark.line + 1, ports, settings, has_sql)
 
     def _settings(self, node: yaml.Node, where: str) -> dict[str, str]:
-        """Validate a mapping of settings, and return their unparsed values by name."""
+        """Validate a YAML mapping of peer settings, and return it as a dictionary of strings.
+
+        `where` is the name of the section that holds the settings, for use in error messages.
+        """
         settings = {}
         for name, (key, value) in self._fields(node, where):
             if name in _DERIVED_SETTINGS:

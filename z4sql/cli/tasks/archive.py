@@ -1,4 +1,7 @@
-"""``z4 archive``: periodically copies finished tasks to an archive, or erases tasks from it."""
+"""Implements ``z4 archive``, which periodically copies finished tasks to an archive.
+
+With ``--erase``, the command removes tasks from the archive instead.
+"""
 
 from __future__ import annotations
 
@@ -100,7 +103,8 @@ def _open_destination(location: str, format_name: str | None) -> Destination:
     """Open the archive at `location`. If `format_name` is None, detect the format.
 
     Raises:
-        CommandError: If the archive has another format, or the format needs a package that is not installed.
+        CommandError: If `format_name` is ``parquet`` but the archive is a Delta Lake table, or if the
+            deltalake package is needed but not installed.
         ArchiveError: If the location is invalid.
         OSError: If the location cannot be read.
     """
@@ -121,7 +125,9 @@ def _open_destination(location: str, format_name: str | None) -> Destination:
 
 
 def _erase(options: argparse.Namespace) -> int:
-    """Erase or count the archived rows that match ``--erase``, print their number and return the exit code.
+    """Erase the archived rows that match the ``--erase`` condition, and return the exit code.
+
+    The number of matching rows is printed. With ``--dry-run``, the rows are counted but not erased.
 
     Raises:
         CommandError: If the archive is not a Delta Lake table.
@@ -174,10 +180,11 @@ async def _run(options: argparse.Namespace) -> int:
 
 
 async def _archive(options: argparse.Namespace, archiver: Archiver, stopping: asyncio.Event) -> int:
-    """Archive the finished tasks of each namespace, in round-robin order, and then compact the archive.
+    """Perform one archive run: archive the finished tasks of each namespace, and then compact the archive.
 
-    A namespace that fails is reported and skipped. If the next periodic run becomes due first, the remaining
-    tasks are left for that run.
+    The namespaces are processed in round-robin order. If archiving a namespace fails, the error is printed
+    and the run continues with the other namespaces. If this run is still in progress when the next one is
+    due, it visits each remaining namespace at most once more and leaves any further tasks for the next run.
 
     Returns:
         The exit code of the first failure, or 0 if there was none.

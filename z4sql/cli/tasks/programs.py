@@ -29,7 +29,10 @@ _LAST_LINE_BYTES: Final = 1_000
 
 
 class _ProgramExit(NamedTuple):
-    """The exit code of a program, the last line of its stderr, and its stdout if that was captured."""
+    """The outcome of running a program for a task.
+
+    It consists of the exit code, the last line of standard error, and the standard output if it was captured.
+    """
 
     code: int
     last_line: str
@@ -132,7 +135,11 @@ class Programs:
         await asyncio.wrap_future(self._stderr_threads.submit(_write, message))
 
     async def _run(self, task: Task) -> _ProgramExit:
-        """Run the command for `task` and forward its stderr. If this call is canceled, stop the command."""
+        """Run the shell command for `task`, and return its outcome.
+
+        The command's standard error is copied to the standard error of this process. If this coroutine is
+        canceled, the command is terminated.
+        """
         last_line = bytearray()
         read_fd, write_fd = os.pipe()
         try:
@@ -191,9 +198,10 @@ async def _write_payload(stdin: asyncio.StreamWriter, payload: bytes) -> None:
 
 
 async def _read_output(stdout: asyncio.StreamReader | None) -> bytes:
-    """Read a program's stdout until EOF, and return at most its first `MAX_RESULT_BYTES` + 1 bytes.
+    """Read a program's standard output to the end, and return it.
 
-    Return no bytes if `stdout` is None, which means that the output is not captured.
+    The result is truncated to `MAX_RESULT_BYTES` + 1 bytes. The extra byte lets the caller detect that the
+    output exceeds the limit. If `stdout` is None, the output is not being captured and the result is empty.
     """
     output = bytearray()
     while stdout is not None and (data := await stdout.read(MAX_RESULT_BYTES)):

@@ -1,17 +1,18 @@
-"""Runs Celery on z4, as its broker and optionally as its result backend.
+"""Lets Celery use z4 as its message broker and, optionally, as its result backend.
 
-::
+To enable it, add these settings to the Celery configuration::
 
     broker_url = "z4://127.0.0.1:6355"
     broker_transport = "z4sql.contrib.celery:Transport"
     result_backend = "z4://127.0.0.1:6355"
 
 Each Celery queue is a z4 namespace, and each message is a z4 task. Queue bindings, broadcast messages,
-revocations and task results are stored in z4's key-value store. All calls use HTTP, because gRPC works
-neither under gevent nor in the children of the prefork pool.
+revocations and task results are stored in z4's key-value store. All calls to z4 use HTTP, because gRPC does
+not work under gevent or in the child processes of Celery's prefork pool.
 
-Importing this package registers the URL scheme ``z4`` with kombu and Celery, and connects the signal handlers
-of `z4sql.contrib.celery.worker`, which ignore other brokers.
+Importing this package registers the URL scheme ``z4`` with Celery and with kombu, its messaging library. It
+also connects the Celery signal handlers in `z4sql.contrib.celery.worker`. These handlers do nothing if the
+application uses a different broker.
 """
 
 from celery.app.backends import BACKEND_ALIASES

@@ -108,7 +108,9 @@ class DeltaDestination(Destination):
         super().__init__(location)
         # The deltalake library would percent-decode the path twice.
         if "%" in str(self.root):
-            raise ArchiveError(f"invalid location {self.location}: a Delta Lake path must not contain %")
+            raise ArchiveError(
+                f"invalid location {self.location}: the path of a Delta Lake table must not contain '%'"
+            )
         self._secret_location = location
         self._table: DeltaTable | None = None
 
@@ -222,8 +224,9 @@ class DeltaDestination(Destination):
             self._delete_unused_files()
             if left := staged & self._list_staged_files():
                 raise ArchiveError(
-                    f"erased all matching rows from the table ({count}), but the temporary file {min(left)} "
-                    "may contain more; let the archiver complete a run, and then repeat this command"
+                    f"the erasure may be incomplete: all matching rows ({count} in total) were erased from "
+                    f"the table, but the archiver's temporary file {min(left)} may contain more. Wait for "
+                    "the archiver to complete a run, and then repeat this command"
                 )
             return count
 
@@ -237,7 +240,10 @@ class DeltaDestination(Destination):
             return
         path = self._resolve(archive.file)
         if not self.files.get_file_info(str(path)).is_file:
-            raise ArchiveError(f"{path} not found, but the cluster records it as archived; restore the file")
+            raise ArchiveError(
+                f"archive file {path} not found, although the cluster has recorded its tasks as "
+                "archived. Restore the file to continue archiving"
+            )
         day = date.fromisoformat(path.parent.name.removeprefix(DAY_PREFIX))
         file = self._open(str(path))
         batches = (
@@ -299,7 +305,8 @@ class DeltaDestination(Destination):
                             self._sync_file(self.root / DELTA_LOG / name)
                 return result
         raise ArchiveError(
-            f"cannot commit to {self.location}: other processes keep changing the table; it is safe to retry"
+            f"cannot commit to the Delta Lake table at {self.location}: every attempt conflicted with a "
+            "change by another process. It is safe to retry"
         )
 
     def _load(self) -> DeltaTable:

@@ -58,8 +58,8 @@ class Destination:
         self.location = strip_credentials(location)
         if is_ambiguous(location):
             raise ArchiveError(
-                "invalid URL: percent-encode any '/', '?', '#' or '@' in the credentials, "
-                "and any '@' in the path or query string"
+                "invalid URL: cannot determine where the credentials end. Percent-encode the characters "
+                "/ ? # @ in the user name and password. In the path and query string, write @ as %40"
             )
         try:
             self.files, root = pyarrow.fs.FileSystem.from_uri(location)
@@ -125,7 +125,8 @@ class Destination:
         if found.type is pyarrow.fs.FileType.NotFound:
             if published.type is pyarrow.fs.FileType.NotFound:
                 raise ArchiveError(
-                    f"{target} not found, but the cluster records it as archived; restore the file"
+                    f"archive file {target} not found, although the cluster has recorded its tasks as "
+                    "archived. Restore the file to continue archiving"
                 )
             return get_final_name(part)
         if not found.is_file:

@@ -94,7 +94,10 @@ class ArchiveReader:
 
         table = open_table(self._location)
         if table.protocol().min_reader_version > 1:
-            raise ArchiveError("Delta tables with deletion vectors or column mapping are not supported")
+            raise ArchiveError(
+                "cannot read the Delta Lake table: it requires a feature that z4 does not support, "
+                "such as deletion vectors or column mapping"
+            )
         actions = pa.table(table.get_add_actions(flatten=True))
         earliest, latest = (
             actions[name].cast(pa.int64()).to_pylist()

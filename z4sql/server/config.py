@@ -235,8 +235,8 @@ def _parse_path(text: object) -> Path:
 def _parse_archive_location(text: object) -> str:
     if is_ambiguous(str(text)):
         raise ValueError(
-            "percent-encode any '/', '?', '#' or '@' in the credentials, "
-            "and any '@' in the path or query string"
+            "cannot determine where the credentials in the URL end. Percent-encode the characters / ? # @ "
+            "in the user name and password. In the path and query string, write @ as %40"
         )
     # Arrow opens the location only at the first query, which is too late to report a typing error.
     scheme, separator, _ = str(text).partition("://")
@@ -301,7 +301,7 @@ class Settings:
     join: tuple[str, ...] = _setting(
         _parse_addresses,
         "",
-        "comma-separated HOST:PORT addresses of the peers, where PORT is the peer port",
+        "comma-separated HOST:PORT addresses of the cluster's peers; use each peer's `Z4_PEER_PORT` as PORT",
         details="Give every peer the same list. The peers form a new cluster, or join the existing one. "
         "See [Start a cluster](../how-to/run-a-cluster.md#start-a-cluster).",
     )
@@ -315,8 +315,9 @@ class Settings:
         _parse_boolean,
         "false",
         "form a new cluster with this peer as its only member",
-        details="The setting is ignored if the peer already has state, or while another cluster lists this "
-        "peer as a member. This setting cannot be combined with `Z4_JOIN`.",
+        details="This setting is ignored if the peer already has data from an earlier run. It is also "
+        "ignored for as long as an existing cluster lists this peer as a member. It cannot be combined with "
+        "`Z4_JOIN`.",
     )
     heartbeat_interval: timedelta = _setting(
         _parse_heartbeat_interval,
@@ -327,7 +328,8 @@ class Settings:
     election_timeout: timedelta = _setting(
         _parse_election_timeout,
         "600ms",
-        "minimum time without contact with the leader before a peer starts an election, from 100ms to 5s",
+        "minimum time that a peer waits for a message from the leader before it starts an election, "
+        "from 100ms to 5s",
         details="Set the same value on every peer. See [Run a cluster on a slow "
         "network](../how-to/run-on-a-slow-network.md).",
     )
@@ -362,22 +364,25 @@ class Settings:
     sql_idle_seconds: int = _setting(
         _parse_seconds,
         "600",
-        "seconds without queries after which the SQL replica becomes idle, or 0 for never",
-        details="The SQL replica is the copy of the tasks that SQL queries read. An idle replica applies no "
-        "writes and releases its disk space. The next query waits while the replica is recreated from a new "
-        "checkpoint of the peer's data, so its results are as up to date as usual.",
+        "number of seconds without a SQL query after which the peer stops updating its SQL replica, "
+        "or 0 to always keep it updated",
+        details="The SQL replica is the copy of the tasks that SQL queries read. When updates stop, the "
+        "replica is idle and releases its disk space. The next query must wait while the peer recreates "
+        "the replica from its current data. The query's results are as up to date as those of any other "
+        "query.",
     )
     sql_preview_rows: int = _setting(
         _parse_preview_rows,
         "0",
-        f"maximum LIMIT for an unfiltered query on `tasks`, from 0 to {_MAX_PREVIEW_ROWS}",
+        f"maximum number of rows (0 to {_MAX_PREVIEW_ROWS}) that a query without a WHERE clause may request "
+        "from the `tasks` table with LIMIT",
         details="Many SQL tools preview a table with `SELECT * FROM tasks LIMIT n`. By default, z4 rejects "
         "this query. See [Previewing a table](../how-to/connect-sql-clients.md#previewing-a-table).",
     )
     archive_location: str | None = _setting(
         _parse_archive_location,
         None,
-        "directory or URL of the archive to serve as the SQL table archived_tasks",
+        "directory or URL of the task archive that SQL clients can query as the `archived_tasks` table",
         details="Use the location that you pass to `z4 archive --to`. The peer never writes to the "
         "archive. See [Search archived tasks](../how-to/search-archived-tasks.md).",
     )
@@ -422,25 +427,28 @@ class Settings:
         _parse_file,
         None,
         "PEM file with a separate CA for client certificates",
-        details="The peer port never trusts this CA. For development, `z4 certs --client DIR NAME` creates "
-        "such a CA and a client certificate.",
+        details="Certificates signed by this CA are never accepted on the peer port, so a client cannot use "
+        "its certificate to act as a peer. For development, `z4 certs --client DIR NAME` creates such a CA "
+        "and a client certificate.",
     )
     tls_client_auth: str = _setting(
         _parse_client_auth,
         "none",
         "whether clients of the service port must present a certificate: none, optional or required",
-        details="With `required`, a client needs both its token and a certificate. The certificate must be "
-        "signed by either the peers' CA or the client CA. To present a certificate, use "
-        "`Tls(certificate_file=..., key_file=...)`, `z4t --cert` or `curl --cert`. With `optional`, a "
-        "certificate is verified if the client presents one.",
+        details="If the value is `required`, a client must present a certificate in addition to its token. "
+        "If the value is `optional`, the peer verifies a certificate only if the client presents one. The "
+        "certificate must be signed by the CA in `Z4_TLS_CA_FILE` or `Z4_TLS_CLIENT_CA_FILE`. To present a "
+        "certificate, use `Tls(certificate_file=..., key_file=...)` in Python, `z4t --cert` or "
+        "`curl --cert`.",
     )
     sql_require_secure_transport: bool | None = _setting(
         _parse_boolean,
         None,
         "reject MySQL logins that do not use TLS",
-        details="With `true`, such logins are rejected from every address, including loopback. With `false`, "
-        "they are allowed from every address. By default, a peer that has certificates allows them only from "
-        "loopback. A proxy on the same machine counts as loopback. A rejected login gets error 3159.",
+        details="If the value is `true`, the peer rejects every login without TLS, even from a loopback "
+        "address. If the value is `false`, the peer allows such logins from any address. By default, a peer "
+        "that has TLS certificates allows them only from a loopback address, which includes logins through a "
+        "proxy on the same machine. A rejected login fails with MySQL error 3159.",
         default_text="with certificates, reject them except from loopback",
     )
     join_unauthenticated_peers: bool = _setting(
@@ -668,7 +676,8 @@ def load(flags: Mapping[str, object], environment: Mapping[str, str]) -> Setting
         raise ConfigError(
             f"{PREFIX}ELECTION_TIMEOUT ({settings.election_timeout.total_seconds():g}s) must be at least "
             f"{_MIN_HEARTBEATS_PER_ELECTION} times {PREFIX}HEARTBEAT_INTERVAL "
-            f"({settings.heartbeat_interval.total_seconds():g}s), or a late heartbeat would cause an election"
+            f"({settings.heartbeat_interval.total_seconds():g}s). Otherwise, a delayed heartbeat could "
+            "trigger an unnecessary leader election"
         )
     if settings.is_reader and settings.bootstrap_cluster:
         raise ConfigError(

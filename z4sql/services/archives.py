@@ -64,7 +64,7 @@ class Archives:
         if update.file and not is_partial_file(update.namespace, update.file):
             raise invalid(
                 "file",
-                "must be empty or a path of the form "
+                "must be empty, or the relative path of a temporary archive file that matches the pattern "
                 f"{format_folder_name(update.namespace)}/day=YYYY-MM-DD/_*.part",
             )
         # Before the call is forwarded, because a leader that runs 0.2.0 would store the credentials.

@@ -120,7 +120,7 @@ class Leasing:
                 "session_call", "must be at least 1, and must increase with each call of the session"
             )
         if (request.acks or request.nacks) and self._builder.cluster_version() < 4:
-            raise upgrade_incomplete("acks and nacks cannot be sent with Lease")
+            raise upgrade_incomplete("a Lease request cannot include acks or nacks")
 
     async def _wait_for_deliveries(
         self, consumer: Consumer, end: StreamEnd, until_s: float

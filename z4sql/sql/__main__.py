@@ -65,7 +65,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "--preview-rows",
         type=int,
         default=0,
-        help="maximum LIMIT for an unfiltered query on the tasks table (default: 0)",
+        help="maximum number of rows that a query without a WHERE clause may request from the tasks table "
+        "with LIMIT (default: 0)",
     )
     parser.add_argument("--debug", action="store_true", help="log at debug level")
     parser.add_argument(

@@ -94,15 +94,13 @@ def add_kv_raft_commands(commands: Commands, prefix: str) -> None:
         commands: The set of subcommands to which the commands are added.
         prefix: The start of the command line in the help examples, such as ``z4t kv``.
     """
-    add_command(
-        commands, "ping", _ping, "check that a peer is healthy, and print pong", example=f"{prefix} ping"
-    )
+    add_command(commands, "ping", _ping, "print 'pong' if the peer is healthy", example=f"{prefix} ping")
     peer_id = {"dest": "member_id", "metavar": "NAME", "help": "ID of the peer"}
     add_command(
         commands,
         "add_node",
         lambda options: _add_member(options, options.member_id, options.member_address),
-        "same as add-peer, with positional arguments",
+        "add a peer to the cluster (like add-peer, but with positional arguments)",
         example=f"{prefix} add_node peer2 peer2:6356",
         about=peer_id,
     ).add_argument("member_address", metavar="HOST:PORT", help="Raft address of the peer")
@@ -110,7 +108,7 @@ def add_kv_raft_commands(commands: Commands, prefix: str) -> None:
         commands,
         "remove_node",
         lambda options: _remove_member(options, options.member_id),
-        "same as remove-peer, with a positional argument",
+        "remove a peer from the cluster (like remove-peer, but with a positional argument)",
         example=f"{prefix} remove_node peer2",
         about=peer_id,
     ).add_argument("--force", action="store_true", help=_FORCE_HELP)

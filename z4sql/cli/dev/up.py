@@ -271,7 +271,7 @@ class _Reader:
         where = "artifact.cluster"
         controllers = self._require(cluster, "controllers", where)
         if not isinstance(controllers, yaml.SequenceNode) or not controllers.value:
-            raise self._error(controllers, f"{where}.controllers must be a list of at least one controller")
+            raise self._error(controllers, f"{where}.controllers must be a list with at least one entry")
         name = dict(self._fields(cluster, where)).get("name")
         shared = {"cluster_name": self._text(name[1], f"{where}.name")} if name else {}
         return {
@@ -294,7 +294,9 @@ class _Reader:
             text = self._text(value, f"{where}.{name}")
             if name == "address" and not is_loopback(text) and text != "0.0.0.0":  # noqa: S104 - not bound
                 raise self._error(
-                    key, f"{where}.address: `z4 up` runs all peers on this machine; use 127.0.0.1"
+                    key,
+                    f"{where}.address: must be a loopback address such as 127.0.0.1, because `z4 up` runs "
+                    "all peers on this machine",
                 )
             if setting := _CONTROLLER_PORTS.get(name):
                 # The metrics port is written as a bind address, such as ":2112".

@@ -68,8 +68,8 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     mode.add_argument(
         "--erase",
         metavar="CONDITION",
-        help="permanently remove the rows that match a SQL condition from a Delta Lake archive, then exit "
-        "(default: none)",
+        help="permanently remove the archived tasks that match this SQL condition, then exit. The archive "
+        "must be a Delta Lake table (default: none)",
     )
     parser.add_argument(
         "--dry-run", action="store_true", help="with --erase, count the matching rows without removing them"
@@ -211,7 +211,7 @@ async def _archive(options: argparse.Namespace, archiver: Archiver, stopping: as
             code = code or (choose_exit_code(problem) if isinstance(problem, Z4Error) else FAILED)
     if not stopping.is_set():
         for day in await asyncio.to_thread(archiver.destination.compact):
-            _report(f"compacted the files of {day}")
+            _report(f"compacted the archive files for {day}")
     return code
 
 

@@ -57,7 +57,8 @@ def add(commands: Commands) -> None:
     parser.add_argument(
         "--store-result",
         action="store_true",
-        help="store the program's stdout, up to 64 KiB, as the task's result instead of printing it",
+        help="store the standard output of the --exec command as the task's result instead of printing it. "
+        "If the output exceeds 64 KiB, the task is marked as dead",
     )
     parser.add_argument(
         "--concurrency",

@@ -92,9 +92,11 @@ def unbounded(
         message += f"; and for {len(references) - _MAX_REPORTED_REFERENCES} more"
     message += ". Narrower filters are faster"
     if allowed_preview_rows is not None:
-        message += f". A LIMIT without filters may be at most Z4_SQL_PREVIEW_ROWS ({allowed_preview_rows})"
+        message += (
+            f". Without a filter, LIMIT must not exceed {allowed_preview_rows} (set by Z4_SQL_PREVIEW_ROWS)"
+        )
     if first.table.definition is TASKS and len(first.missing) > 1:
-        message += f". Views of up to {MAX_VIEW_ROWS} tasks that require no filter: {', '.join(VIEWS)}"
+        message += f". These views hold up to {MAX_VIEW_ROWS} tasks and require no filter: {', '.join(VIEWS)}"
     if len(references) > _MAX_REPORTED_REFERENCES:
         return Unbounded(message)
     corrected, display_name = _correct_statement(references, text)

@@ -92,7 +92,8 @@ class ArchiveSource:
             )
             raise mysql_error(
                 1030,
-                "cannot read the archive; for the cause, see the archive_read_failed event in the peer's log",
+                "cannot read the archive. To find the cause, search the log of the z4 server that you are "
+                "connected to for 'archive_read_failed'",
             ) from None
 
     def _scan_file(

@@ -333,8 +333,8 @@ class SqlReplica:
                     await self._progress.wait()
         except TimeoutError:
             raise ReplicaUnavailable(
-                f"the SQL replica did not catch up with its peer within {timeout_s:.1f} s; "
-                "retry the query or use another peer"
+                "the SQL replica (the copy of the tasks that queries read) did not catch up with recent "
+                f"writes within {timeout_s:.1f} s; retry the query or use another peer"
             ) from None
         self._is_waking = False
 
@@ -752,7 +752,10 @@ class SqlReplica:
             raise
         if not generation.is_ready and time.monotonic() > generation.ready_by_s:
             generation.failed = True
-            raise FeedProtocolError("the SQL replica that was loaded from disk did not catch up in time")
+            raise FeedProtocolError(
+                "the SQL replica was loaded from disk, but did not catch up with recent writes "
+                f"within {_CATCH_UP_S:g} s"
+            )
         self._write_handover_file(generation)
         self._pause_s = _INITIAL_BACKOFF_S
         if self.lag == 0:

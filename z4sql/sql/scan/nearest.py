@@ -43,8 +43,8 @@ _MIN_SKIPPED_TASKS: Final = 32
 _TRUNCATED: Final = 1265
 """The code of MySQL's warning about truncated data (WARN_DATA_TRUNCATED)."""
 _TRUNCATED_MESSAGE: Final = (
-    "The result may be incomplete, because the view contains only the {} tasks whose {} is closest to now. "
-    "To search all tasks, query the table 'tasks'"
+    "The result may be incomplete, because the view contains only the {} tasks whose {} is closest to the "
+    "current time. To search all tasks, query the table 'tasks'"
 )
 
 

@@ -224,9 +224,9 @@ class DeltaDestination(Destination):
             self._delete_unused_files()
             if left := staged & self._list_staged_files():
                 raise ArchiveError(
-                    f"the erasure may be incomplete: all matching rows ({count} in total) were erased from "
-                    f"the table, but the archiver's temporary file {min(left)} may contain more. Wait for "
-                    "the archiver to complete a run, and then repeat this command"
+                    f"the erasure may be incomplete. Rows erased from the table: {count}. The temporary file "
+                    f"{min(left)} is not part of the table yet, and may contain more matching rows. Wait for "
+                    "`z4 archive` to complete a run, and then repeat this command"
                 )
             return count
 

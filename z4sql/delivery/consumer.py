@@ -140,7 +140,7 @@ class Subscription:
         )
 
     def select(self, wanted: str) -> Sequence[str]:
-        """Return the subscription's namespace names and wildcard patterns, optionally filtered.
+        """Return the namespace names and wildcard patterns to which the consumer subscribes.
 
         Args:
             wanted: The exact name or pattern to look for, or an empty string to return all of them.
@@ -192,12 +192,13 @@ class ConsumerOwner(Protocol):
         """
 
     def on_left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
-        """Called when ``consumer`` disconnects.
+        """Handle the end of a consumer's stream or of one of its polling calls.
 
-        ``leases`` are the leases that remain valid, so that the client can resume them if it reconnects.
+        ``leases`` are the leases that the client still holds. It can resume them with its next stream or
+        call.
 
-        A consumer that polls with unary RPCs can still hold leases after it disconnects. In that case, this
-        method is called again, with no leases, when the last lease ends.
+        For a polling client, this method is called once more, with no leases, when the last of those leases
+        ends.
         """
 
 
@@ -419,8 +420,9 @@ class Consumer:
     def _delivery(self, lease: TaskLease, record: bytes, now_us: int) -> Delivery | None:
         """Build the `Delivery` for a leased task, and mark the lease as sent.
 
-        A task that is suspected of crashing workers may be set aside for later instead. The caller must
-        therefore check ``lease.sent`` before it sends the result.
+        If the task is suspected of crashing workers, it may have to wait until the worker has finished
+        another such task. In that case, ``lease.sent`` remains False, and the caller must not send the
+        delivery yet.
 
         Returns:
             The delivery, or None if the task's stored ``record`` shows that the lease has ended.

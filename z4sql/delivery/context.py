@@ -59,13 +59,14 @@ class ReplicatedState(Protocol):
         """
 
     def take_insertions(self) -> Mapping[bytes, bytes]:
-        """Return the places where the due-time index has gained entries since the last call.
+        """Report which sections of the due-time index have received new entries since the last call.
 
         The due-time index lists tasks in the order in which they are due. It is divided into sections by
         namespace and priority.
 
         Returns:
-            A mapping from the key prefix of each changed section to a position before its new entries.
+            A mapping from the key prefix of each changed section to the key from which a scan must start in
+            order to find the new entries.
         """
 
 

@@ -298,11 +298,11 @@ class DueQueues:
             self._join_soon(consumer, namespaces)
 
     def on_level_insert(self, levels: Mapping[bytes, bytes]) -> None:
-        """Notify the delivery queues of new tasks that have a priority, a group or a limit key.
+        """Notify the delivery queues of new tasks that have a ``priority``, ``group`` or ``limit_key``.
 
         Args:
             levels: The sections of the due-time index that contain the new tasks. Each section's key prefix
-                is mapped to a position before its new entries.
+                is mapped to the key from which a scan must start in order to find the new tasks.
         """
         for level, cursor in levels.items():
             queue = self._by_prefix.get(namespace_of_level(level))
@@ -861,7 +861,7 @@ class IndexInsertions:
 def find_insertions(
     entries: Iterable[Entry], reader: TaskReader, clock: ClockSteps = NEVER_SET
 ) -> IndexInsertions:
-    """Return the places in the due-time index where the Raft log ``entries`` inserted tasks.
+    """Return the due-time index positions at which the Raft log ``entries`` inserted tasks.
 
     A delivery queue scans the index from earlier to later due times, so it would miss a task that is created
     with a due time in the past. The queue uses the result to rewind its scan and find such tasks.

@@ -402,9 +402,9 @@ class LeaseTable:
     def _count_loss(self, lease: TaskLease) -> pb.AttemptEnd | None:
         """Build the `AttemptEnd` message, which records that a task's worker crashed or disconnected.
 
-        The attempt does not count toward ``max_attempts`` if another cause is possible (see
-        `TaskLease.is_blameless`). A task gets this exemption only for its first `MAX_FREE_LOSSES` lost
-        workers.
+        The attempt does not count toward ``max_attempts`` if the task may not have caused the crash (see
+        `TaskLease.is_blameless`). So that a task cannot be retried forever, this exemption ends once
+        `MAX_FREE_LOSSES` workers have been lost while they held the task.
 
         Return None if the cluster version is below 4, because older versions do not support this message.
         """

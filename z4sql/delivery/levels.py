@@ -222,10 +222,10 @@ class Levels:
     def _select_by_limit_key(
         self, heads: Iterable[tuple[Due, bytes]], count: int, now: ClusterMoment, settings: NamespaceSettings
     ) -> Iterator[list[Due]]:
-        """Find more due tasks for each limit key in ``heads``.
+        """Find more due tasks that have the same ``limit_key`` as a task in ``heads``.
 
-        The due-time index contains only the first few tasks of each limit key. This method reads the tasks
-        that are next in line.
+        Tasks with the same ``limit_key`` share a concurrency limit and a rate limit. The due-time index
+        contains only the first few of them, so this method reads the next ones from the key's own queue.
 
         Args:
             heads: The tasks that were already selected from the index, each with its stored record.
@@ -291,9 +291,10 @@ class Levels:
 
 
 def _order_by_priority(candidates: list[_Candidate]) -> list[_Candidate]:
-    """Sort the tasks of one limit key by descending priority, with an exception that prevents starvation.
+    """Sort tasks that share a concurrency or rate limit, with the highest priority first.
 
-    One lower-priority task may be moved forward, so that such tasks get about one in ten of the starts.
+    To prevent starvation, one task with a lower priority may be moved forward. As a result, about 10% of the
+    deliveries go to lower priorities.
     """
     ordered = sorted(candidates, key=lambda candidate: candidate[0], reverse=True)
     lower = [candidate for candidate in ordered if candidate[0] < ordered[0][0]]
@@ -309,8 +310,7 @@ def _order_by_priority(candidates: list[_Candidate]) -> list[_Candidate]:
 def _due(task_key: bytes, record: bytes, index_entry: bytes, now: ClusterMoment) -> Due:
     """Build the `Due` object that describes a due task, from the task's stored ``record``.
 
-    This function is for tasks that have a priority, a group or a limit key. ``index_entry`` is the entry in
-    the due-time index through which the task was found.
+    ``index_entry`` is the key of the task's entry in the due-time index.
     """
     at_us, by_clock, expire_at_us = read_wait_times(record)
     ahead_us = now.clock_us - now.monotonic_us if by_clock else None

@@ -265,10 +265,10 @@ class Retention:
         )
 
     async def _check_lanes(self, ns_prefix: bytes, settings: NamespaceSettings) -> None:
-        """Apply changed concurrency and rate limits to a namespace's groups and limit keys.
+        """Apply changes to a namespace's concurrency and rate limits to the tasks that are already waiting.
 
-        Also delete the stored records of groups and limit keys that are no longer in use. Both changes are
-        made through the Raft log.
+        z4 stores one queue for each distinct ``group`` or ``limit_key`` value of the namespace's tasks. This
+        method proposes the Raft commands that update those queues and delete the unused ones.
         """
         context = self._context
         after, ended = b"", False

@@ -771,10 +771,10 @@ class Values:
         )
 
     def _list_namespaces(self, table: TableReference) -> frozenset[str] | None:
-        """Return the names of the namespaces that the query may select from ``table``.
+        """Return the names of the rows that the query may select from the `namespaces` table.
 
-        ``table`` is a reference to the `namespaces` table. Conditions that involve another table or a
-        subquery are ignored, so the result may include namespaces that the query later filters out.
+        ``table`` is the query's reference to that table. Conditions that involve another table or a subquery
+        are ignored, so the result may include namespaces that the query later filters out.
         """
         # On the nullable side of an outer join, a row that fails a condition can still affect the result.
         usable = [] if table.optional else [node for node in conditions(table) if _reads_only(node, table)]

@@ -438,7 +438,8 @@ class ConstantFolder:
         ``condition`` is an expression over the columns of the `namespaces` table. Return None if it cannot be
         evaluated. Results are cached.
 
-        The set is never empty, because it always includes the placeholder `_IMPOSSIBLE_NAMESPACE`.
+        The set always includes `_IMPOSSIBLE_NAMESPACE`, a name that no namespace can have, so it is never
+        empty.
         """
         if self._engine is not None and condition not in self._namespaces:
             names = self._engine.find_namespaces(condition, self._context)

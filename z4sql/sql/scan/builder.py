@@ -106,7 +106,7 @@ class _Pass:
 class ReplicaSource(Protocol):
     """The interface for obtaining the current SQL replica.
 
-    `acquire` returns a context manager that keeps the replica open until the `with` block exits.
+    Its `acquire` method returns a context manager that keeps the replica open until the `with` block exits.
     """
 
     def acquire(self) -> AbstractContextManager[ReplicaView]: ...

@@ -585,15 +585,16 @@ class CachedSource(TaskSource):
             yield batch.num_rows
 
     def _open_late_range(self, scan_state: ScanState, entry: TimeRange) -> OpenedRange:
-        """Open the time range `entry` during a scan, bypassing the column cache.
+        """Open a time range after the scan has started, without using the column cache.
 
-        A scan opens only a limited number of ranges at the start, and uses this method for the rest.
+        To limit its memory use, a scan opens only its first ranges at the start. It calls this method when it
+        reaches each of the others.
         """
         with self._cache.reading():
             return self._open_range(scan_state, entry, cached=False)
 
     def _open_range(self, scan_state: ScanState, entry: TimeRange, *, cached: bool = True) -> OpenedRange:
-        """Prepare the range `entry` for scanning. The caller must hold the column cache's lock."""
+        """Prepare a time range for scanning. The caller must hold the column cache's lock."""
         lo, hi = task_bounds(entry.namespace, entry.from_us, entry.to_us)
         candidates = self._search(scan_state, lo, hi)
         space = namespace_prefix(entry.namespace.encode())
@@ -831,7 +832,10 @@ class CachedSource(TaskSource):
     def _emit_records(
         self, scan_state: ScanState, opened: OpenedRange, items: list[Item]
     ) -> Generator[pa.RecordBatch, None, None]:
-        """Convert `items`, the (key, record) pairs read from the time range `opened`, to Arrow batches."""
+        """Convert the (key, record) pairs in `items` to Arrow batches.
+
+        `opened` describes the time range from which the pairs were read.
+        """
         return self._batches(scan_state.request, opened.namespace, items, scan_state.clock, opened.view)
 
     def _emit(

@@ -509,10 +509,10 @@ MEMBER_TYPE: Final = pa.dictionary(pa.int32(), pa.string())
 
 
 class ExtractorSource(Protocol):
-    """The interface through which scans use the query engine.
+    """The functions of the query engine that scans need.
 
-    `members` provides an extractor for the values of metadata keys. `evaluate` runs an internal query, which
-    the search index uses to compute its hashes.
+    Scans call `members` to get an `Extractor`, which reads the values of given keys from the tasks' JSON
+    metadata. The search index calls `evaluate` to hash strings with a SQL query.
     """
 
     def members(self) -> AbstractContextManager[Extractor]: ...

@@ -234,11 +234,12 @@ class SearchIndex:
     def start_build(self) -> _KeyRange | None:
         """Choose the next key range to index and return it, or return None if there is no work.
 
-        Ranges that are not indexed yet take priority over outdated segments, unless the index is larger than
-        `_MAX_INDEX_BYTES`.
+        Ranges that are not indexed yet are chosen first. If there are none, or if the index has exceeded
+        `_MAX_INDEX_BYTES`, the segment with the most modified tasks is chosen for a rebuild.
 
-        If a range is returned, the caller must build the segment and then call `finish_build`. Until then,
-        the index records which tasks are written.
+        If a range is returned, the caller must build the segment and then call `finish_build`. In the
+        meantime, the index remembers the keys of all modified tasks, because the new segment may not reflect
+        those changes.
         """
         starts = [TASK, *(segment.hi for segment in self.segments)]
         ends = [*map(_LO, self.segments), TASK + _AFTER_KEYS]

@@ -92,10 +92,10 @@ class StateIndex:
         """Whether the index is incomplete because older tasks were evicted to limit its size."""
 
     def changing(self, task_keys: Collection[bytes]) -> None:
-        """Invalidate the cached gaps that the upcoming writes to `task_keys` may affect.
+        """Discard the cached information that a write to the tasks in `task_keys` may make incorrect.
 
-        A `Gap` is a `deliver_at` range in which no task is waiting for its first attempt. Writing a task in
-        that range may add such a task.
+        To speed up scans, this index remembers the `deliver_at` ranges in which no task is waiting for its
+        first attempt (see `Gap`). A write may add such a task to one of these ranges.
 
         Args:
             task_keys: The store keys of the tasks about to be created or modified, without the one-byte

@@ -192,12 +192,12 @@ class ConsumerOwner(Protocol):
         """
 
     def on_left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
-        """Handle the end of a consumer's stream or of one of its polling calls.
+        """Notify the dispatcher that a consumer's stream or polling call has ended.
 
         ``leases`` are the leases that the client still holds. It can resume them with its next stream or
         call.
 
-        For a polling client, this method is called once more, with no leases, when the last of those leases
+        If the client polls, the dispatcher is also notified, with no leases, when the last of those leases
         ends.
         """
 

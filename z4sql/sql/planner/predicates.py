@@ -415,10 +415,10 @@ class Predicates:
         return self._match_namespaces(node) if found is UNKNOWN else found
 
     def _match_namespaces(self, condition: exp.Expression) -> Bounds:
-        """Evaluate ``condition`` for each existing namespace, and return `Bounds` with those that match.
+        """Return `Bounds` that limit the scan to the existing namespaces that satisfy ``condition``.
 
         Return `UNKNOWN`, which excludes no rows, if the condition cannot be evaluated from the namespace
-        alone or if namespaces may not be looked up.
+        alone, or if the planner has disabled the lookup of namespaces (see `Values.can_list_namespaces`).
         """
         if not self._values.can_list_namespaces or condition.find(exp.Query) is not None:
             return UNKNOWN

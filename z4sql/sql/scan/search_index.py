@@ -204,9 +204,10 @@ class SearchIndex:
         return [segment for segment in found if segment.hi > lo]
 
     def changing(self, task_keys: Collection[bytes]) -> None:
-        """Record that tasks are about to be written, so that searches do not skip them.
+        """Record the keys of tasks that are about to be written.
 
-        Call this before writing the tasks. It also updates the copy of the index that is saved in the store.
+        The index does not know the new values of these tasks, so searches must always read them. Call this
+        method before writing the tasks. The method also updates the index that is saved in the store.
 
         Args:
             task_keys: The store keys of the tasks, without the one-byte prefix that all task keys share.

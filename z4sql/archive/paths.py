@@ -6,9 +6,10 @@ import re
 from hashlib import blake2b
 from pathlib import PurePosixPath
 from typing import Final
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 PART_SUFFIX: Final = ".part"
+NAMESPACE_PREFIX: Final = "namespace="
 DAY_PREFIX: Final = "day="
 DELTA_LOG: Final = "_delta_log"
 """The folder that holds the commits of a Delta Lake table. An archive without it is plain Parquet."""
@@ -25,10 +26,15 @@ def format_folder_name(namespace: str) -> str:
     """
     name = [char if char > "\x7f" else quote(char, safe="") for char in namespace[:_MAX_NAME_BYTES]]
     end = ""
-    while len(folder := f"namespace={''.join(name)}{end}".encode()) > _MAX_NAME_BYTES:
+    while len(folder := f"{NAMESPACE_PREFIX}{''.join(name)}{end}".encode()) > _MAX_NAME_BYTES:
         end = f"~{blake2b(namespace.encode(), digest_size=8).hexdigest()}"
         name.pop()
     return folder.decode()
+
+
+def parse_folder_name(folder: str) -> str | None:
+    """Return the namespace of a folder named ``namespace=NAME``, or None if NAME may have been truncated."""
+    return None if re.search(r"~[0-9a-f]{16}\Z", folder) else unquote(folder.removeprefix(NAMESPACE_PREFIX))
 
 
 def is_partial_file(namespace: str, path: str) -> bool:

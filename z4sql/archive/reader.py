@@ -14,7 +14,7 @@ import pyarrow.fs
 import pyarrow.parquet
 
 from z4sql.archive.destination import ArchiveError, Destination
-from z4sql.archive.paths import DAY_PREFIX, format_folder_name
+from z4sql.archive.paths import DAY_PREFIX, NAMESPACE_PREFIX, format_folder_name, parse_folder_name
 from z4sql.urls import Redactor
 
 _BUFFER_BYTES: Final = 1 << 20
@@ -54,6 +54,15 @@ class ArchiveFile(NamedTuple):
             self.path, filesystem=self.files, buffer_size=_BUFFER_BYTES, pre_buffer=False
         )
 
+    def read_namespaces(self) -> frozenset[str]:
+        """Read the names of the namespaces that have tasks in this file."""
+        with pyarrow.parquet.ParquetFile(self.path, filesystem=self.files) as parquet:
+            columns = sorted({"namespace", "namespace_name"}.intersection(parquet.schema_arrow.names))
+            if not columns:
+                return frozenset({self.namespace})
+            batches = parquet.iter_batches(columns=columns[:1], use_threads=False)
+            return frozenset(name for batch in batches for name in batch[0].unique().to_pylist() if name)
+
 
 class ArchiveReader:
     """Read-only access to the archive in a directory or at a URL such as ``s3://bucket/prefix``.
@@ -65,6 +74,40 @@ class ArchiveReader:
     def __init__(self, location: str) -> None:
         self._location = location
         self.redactor = Redactor([location])
+        self._namespaces_by_path: dict[str, frozenset[str]] = {}
+        """The cached results of `ArchiveFile.read_namespaces`. An archive file never changes."""
+
+    def list_namespaces(self) -> Iterator[frozenset[str]]:
+        """Yield sets of names that together contain every namespace in the archive.
+
+        At most one file is read for each set, so the caller can enforce a time limit.
+
+        Raises:
+            ArchiveError: If the archive does not exist or its format is not supported.
+            OSError: If the storage cannot be read.
+        """
+        archive = Destination(self._location)
+        files: list[ArchiveFile] = []
+        if archive.is_delta_table():
+            files += self._list_delta_files(archive)
+        else:
+            for entry in archive.files.get_file_info(pyarrow.fs.FileSelector(str(archive.root))):
+                if entry.is_file or not entry.base_name.startswith(NAMESPACE_PREFIX):
+                    continue
+                if (name := parse_folder_name(entry.base_name)) is not None:
+                    yield frozenset({name})
+                else:
+                    literal_name = unquote(entry.base_name.removeprefix(NAMESPACE_PREFIX))
+                    files += _list_folder(archive, entry.path, literal_name)
+        # Evict the entries of files that compaction or erasure has removed.
+        known = self._namespaces_by_path.copy()
+        cache = self._namespaces_by_path = {
+            file.path: known[file.path] for file in files if file.path in known
+        }
+        for file in files:
+            if file.path not in cache:
+                cache[file.path] = file.read_namespaces()
+            yield cache[file.path]
 
     def list_files(self, namespaces: Iterable[str]) -> Iterator[ArchiveFile]:
         """Yield the files that may contain tasks of ``namespaces``. They may also contain other tasks.
@@ -82,11 +125,7 @@ class ArchiveReader:
         if archive.files.get_file_info(str(archive.root)).type is not pyarrow.fs.FileType.Directory:
             raise ArchiveError(f"archive {archive.location} not found")
         for namespace in namespaces:
-            folder = str(archive.root / format_folder_name(namespace))
-            selector = pyarrow.fs.FileSelector(folder, allow_not_found=True, recursive=True)
-            for entry in archive.files.get_file_info(selector):
-                if entry.is_file and entry.extension == "parquet" and entry.base_name[0] not in "._":
-                    yield ArchiveFile(archive.files, entry.path, namespace)
+            yield from _list_folder(archive, str(archive.root / format_folder_name(namespace)), namespace)
 
     def _list_delta_files(self, archive: Destination) -> Iterator[ArchiveFile]:
         """Yield the files of a Delta table's latest version, omitting obsolete files in its folders."""
@@ -109,3 +148,11 @@ class ArchiveReader:
             is_known = None not in (min_us, max_us)
             bounds = (min_us - _LOG_PRECISION_US, max_us + _LOG_PRECISION_US) if is_known else None
             yield ArchiveFile(archive.files, str(archive.root / unquote(path)), deliver_at_us=bounds)
+
+
+def _list_folder(archive: Destination, folder: str, namespace: str) -> Iterator[ArchiveFile]:
+    """Yield the complete files in the folder of `namespace` in a plain Parquet archive."""
+    selector = pyarrow.fs.FileSelector(folder, allow_not_found=True, recursive=True)
+    for entry in archive.files.get_file_info(selector):
+        if entry.is_file and entry.extension == "parquet" and entry.base_name[0] not in "._":
+            yield ArchiveFile(archive.files, entry.path, namespace)

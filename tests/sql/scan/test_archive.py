@@ -23,7 +23,7 @@ from structlog.testing import capture_logs
 from tests.sql.planner_tables import NOW_US
 from tests.sql.service import create_service, run_query
 from tests.tasks.stores import add_tasks, open_machine
-from z4sql.access.users import Grant
+from z4sql.access.users import EVERYTHING, Grant
 from z4sql.archive.parquet import SCHEMA
 from z4sql.archive.paths import format_folder_name
 from z4sql.sql.context import ResourceLimits, StatementContext
@@ -233,6 +233,26 @@ async def test_deleted_rows_of_a_delta_table_are_not_returned(service: QueryServ
     DeltaTable(tmp_path).delete("namespace = 'shop.a'")
     query = f"SELECT DISTINCT namespace FROM archived_tasks WHERE namespace IN ('shop.a', '007') AND {ALWAYS}"
     assert await run_query(service, query) == [("007",)]
+
+
+async def test_patterns_match_namespaces_that_exist_only_in_the_archive(
+    rows: list[Row], kind: str, tmp_path: Path
+) -> None:
+    """A namespace that was deleted from the cluster is still found, if the user may read it."""
+    write_archive(tmp_path / "archive", kind, rows)
+    with closing(open_machine(tmp_path / "state")) as machine:
+        add_tasks(machine, [NewTask("shop.a")])
+        service, _ = create_service(machine, archive_location=str(tmp_path / "archive"))
+        with closing(service):
+            for condition, grant, names in (
+                ("namespace LIKE '%'", EVERYTHING, NAMESPACES),
+                ("namespace REGEXP '^x+$|ü'", EVERYTHING, ("x" * 255, "mail/ü=1")),
+                ("namespace LIKE '%'", Grant(("shop.*",)), ("shop.a", "shop.b")),
+                ("namespace IN (SELECT name FROM namespaces)", EVERYTHING, ("shop.a",)),
+            ):
+                sql = f"SELECT id FROM archived_tasks WHERE {condition} AND {ALWAYS}"
+                found = await run_query(service, sql, StatementContext(0, grant=grant))
+                assert sorted(found) == sorted((row["id"],) for row in rows if row["namespace"] in names)
 
 
 @pytest.mark.parametrize("kind", ["parquet"])

@@ -360,9 +360,29 @@ class QueryService:
                 rows = filter_granted_rows(
                     NAMESPACES, build_namespaces_table(NAMESPACES, view.store), context
                 )
-        compiled = await self._compile_in_thread(query, text, context, limits, rows)
+        candidates = await self._add_archived_namespaces(rows, query, context, limits)
+        compiled = await self._compile_in_thread(query, text, context, limits, candidates)
         compiled.pin_namespaces(rows)
         return compiled
+
+    async def _add_archived_namespaces(
+        self, rows: pa.Table, query: exp.Expression, context: StatementContext, limits: QueryLimits
+    ) -> pa.Table:
+        """Add the deleted namespaces to the `namespaces` table ``rows`` if the query reads the archive.
+
+        A pattern must match these namespaces too, because their tasks remain in the archive. Only the
+        planner sees the added rows, in which all columns except the name are NULL.
+        """
+        tables = {table.name.lower() for table in query.find_all(exp.Table)}
+        if self._archive is None or ARCHIVED_TASKS.name not in tables:
+            return rows
+        await self._admission.take(context.user, limits.remaining_s)
+        try:
+            names = await _run_in_thread(limits, ArchiveSource(self._archive, limits).list_namespaces)
+        finally:
+            self._admission.release(context.user)
+        deleted = filter(context.grant.allows, names.difference(rows["name"].to_pylist()))
+        return pa.concat_tables([rows, build_table(NAMESPACES, [{"name": name} for name in deleted])])
 
     async def _compile_in_thread(
         self,

@@ -85,16 +85,36 @@ class ArchiveSource:
         except (SqlError, MemoryError):
             raise
         except Exception as error:
-            # The underlying error can reveal the archive's location and the names of other namespaces, so it
-            # is logged but not returned to the client.
-            _log.error(
-                "archive_read_failed", last_file=path, reason=self._archive.redactor.redact(str(error))
-            )
-            raise mysql_error(
-                1030,
-                "cannot read the archive. To find the cause, search the log of the z4 server that you are "
-                "connected to for 'archive_read_failed'",
-            ) from None
+            raise self._report_failure(error, path) from None
+
+    def list_namespaces(self) -> set[str]:
+        """Return the names of all namespaces in the archive, regardless of the user's grants.
+
+        Raises:
+            SqlError: If a query limit is reached, or if the archive cannot be read (MySQL error 1030).
+        """
+        found: set[str] = set()
+        try:
+            for names in self._archive.list_namespaces():
+                self._limits.check(0)
+                found |= names
+        except (SqlError, MemoryError):
+            raise
+        except Exception as error:
+            raise self._report_failure(error, None) from None
+        return found
+
+    def _report_failure(self, error: Exception, path: str | None) -> SqlError:
+        """Log why the archive could not be read, and return the error for the client.
+
+        The client does not receive `error`, which can reveal the archive's location and other namespaces.
+        """
+        _log.error("archive_read_failed", last_file=path, reason=self._archive.redactor.redact(str(error)))
+        return mysql_error(
+            1030,
+            "cannot read the archive. To find the cause, search the log of the z4 server that you are "
+            "connected to for 'archive_read_failed'",
+        )
 
     def _scan_file(
         self, file: ArchiveFile, selection: _Selection, columns: tuple[str, ...]

@@ -118,7 +118,7 @@ def test_http_origins_are_parsed_and_normalized(tmp_path: Path) -> None:
     assert load({}, {"Z4_PEER_ID": "p"}).http_origins == ()
 
 
-def test_archive_location_is_rejected_when_its_scheme_is_unsupported() -> None:
+def test_archive_location_is_rejected_when_its_url_is_unsupported() -> None:
     for location in (
         "archive",
         "/var/archive",
@@ -127,8 +127,15 @@ def test_archive_location_is_rejected_when_its_scheme_is_unsupported() -> None:
         "gs://bucket",
     ):
         assert load({"peer_id": "p"}, {"Z4_ARCHIVE_LOCATION": location}).archive_location == location
-    for location in ("ftp://ann:hunter2@host/archive", "https://host/archive", "s3a://bucket", "://bucket"):
-        with pytest.raises(ConfigError, match=r"Z4_ARCHIVE_LOCATION: .*unsupported URL scheme") as caught:
+    for location in (
+        "ftp://ann:hunter2@host/archive",
+        "https://host/archive",
+        "hdfs://host/a",
+        "://a",
+        "s3:/a",
+        "s3://",
+    ):
+        with pytest.raises(ConfigError, match=r"Z4_ARCHIVE_LOCATION: .*unsupported URL") as caught:
             load({"peer_id": "p"}, {"Z4_ARCHIVE_LOCATION": location})
         assert "hunter2" not in str(caught.value)
 

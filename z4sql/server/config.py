@@ -239,9 +239,9 @@ def _parse_archive_location(text: object) -> str:
             "in the user name and password. In the path and query string, write @ as %40"
         )
     # Arrow opens the location only at the first query, which is too late to report a typing error.
-    scheme, separator, _ = str(text).partition("://")
-    if separator and scheme not in ("file", "s3", "gs", "gcs", "abfs", "abfss", "hdfs", "viewfs"):
-        raise ValueError("unsupported URL scheme; use a directory, or an s3://, gs:// or abfss:// URL")
+    is_url = re.match(r"[^/]*:/|.*://", str(text))
+    if is_url and not re.match(r"file:///|(s3|gs|gcs|abfss?)://[^/?]", str(text)):
+        raise ValueError("unsupported URL; use a directory, s3://BUCKET/PATH, or a gs:// or abfss:// URL")
     return str(text)
 
 

@@ -106,7 +106,7 @@ def test_archiver_follows_neither_links_nor_the_stored_location(peer: PeerProces
         set_archive(peer, namespace, f"file://{location}", f"namespace={namespace}/{DAY}/_a.part")
     assert run_archiver(peer, root, "--once", "day", "folder", "moved", "honest") == 1
     assert list(root.glob("namespace=honest/*/*.parquet"))
-    assert run_archiver(peer, root, "--disable", "day", "folder", "moved") == 0
+    assert run_archiver(peer, root, "--disable", "day", "folder", "moved") == 1
     assert run_archiver(peer, root, "--once", "day", "folder") == 1
     assert sorted(path for path in outside.rglob("*") if path.is_file()) == sorted(planted)
 

@@ -198,6 +198,27 @@ def test_archiving_resumes_after_the_stored_rows_when_it_is_enabled_again(
     assert run_archiver(cluster, location, "--erase", "false") == (0 if kind == "delta" else 2)
 
 
+def test_disable_does_not_stop_an_archive_in_another_location(cluster: TestCluster, tmp_path: Path) -> None:
+    for name in ("old", "new"):
+        finish(cluster, name)
+        assert run_archiver(cluster, tmp_path / name, "--once", name) == 0
+    assert run_archiver(cluster, tmp_path / "typo", "--disable") == 1
+    assert run_archiver(cluster, tmp_path / "old", "--disable", "new") == 1
+    assert run_archiver(cluster, tmp_path / "old", "--disable") == 0
+    assert not cluster.client.namespaces.get("old").archive
+    assert cluster.client.namespaces.get("new").archive == (tmp_path / "new").as_uri()
+
+
+def test_erase_fails_when_a_listed_namespace_is_not_in_the_archive(
+    cluster: TestCluster, tmp_path: Path
+) -> None:
+    finish(cluster, "people.a")
+    assert run_archiver(cluster, tmp_path, "--once", "--format", "delta", "people.a") == 0
+    for words in (["people.*"], ["people.a", "people.typo"], ["--dry-run", "People.a"]):
+        assert run_archiver(cluster, tmp_path, "--erase", "false", *words) == 1
+    assert run_archiver(cluster, tmp_path, "--erase", "true", "people.a") == 0
+
+
 def test_erased_rows_do_not_return_when_archiving_is_enabled_again(
     cluster: TestCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -106,12 +106,22 @@ class Archiver:
     async def end(self, namespace: str) -> bool:
         """Stop archiving a namespace, so that retention no longer waits for the archive.
 
-        Return False if the namespace was not being archived.
+        Returns:
+            False if the namespace was not being archived.
+
+        Raises:
+            ArchiveError: If the namespace is archived to another location. That archive is not stopped,
+                because retention would then delete the tasks that it has not stored yet.
         """
         archive = await self._get(namespace)
         if not archive.revision:
             return False
-        if archive.file and archive.location == self.destination.location:
+        if archive.location != self.destination.location:
+            raise ArchiveError(
+                f"namespace {namespace!r} is archived to another location and was not changed; to stop "
+                f"that archive, pass --to {archive.location!r}"
+            )
+        if archive.file:
             # The directory may no longer exist, which may be the reason for stopping.
             with suppress(ArchiveError, OSError):
                 await asyncio.to_thread(self.destination.publish, archive)
@@ -124,7 +134,7 @@ class Archiver:
         if archive.revision and archive.location != self.destination.location:
             raise ArchiveError(
                 f"namespace {namespace!r} is already archived to {archive.location!r}; use that location, "
-                "or stop that archive first with --disable"
+                "or first stop that archive by passing its location to --to together with --disable"
             )
         if not archive.revision:
             # Check before registering the archive, because retention then waits until tasks are written.

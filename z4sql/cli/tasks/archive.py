@@ -63,7 +63,8 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     mode.add_argument(
         "--disable",
         action="store_true",
-        help="stop archiving the namespaces, so that retention deletes their finished tasks again",
+        help="stop archiving the namespaces to the --to location, so that retention deletes their finished "
+        "tasks again",
     )
     mode.add_argument(
         "--erase",
@@ -119,7 +120,9 @@ def _open_destination(location: str, format_name: str | None) -> Destination:
         from z4sql.archive.delta import DeltaDestination
     except ModuleNotFoundError:
         raise CommandError(
-            "a Delta Lake archive requires the deltalake package; run pip install 'z4sql[delta]'", USAGE
+            "a Delta Lake archive requires the deltalake package; run pip install '.[delta]' in z4's source "
+            "directory",
+            USAGE,
         ) from None
     return DeltaDestination(location)
 
@@ -130,10 +133,12 @@ def _erase(options: argparse.Namespace) -> int:
     The number of matching rows is printed. With ``--dry-run``, the rows are counted but not erased.
 
     Raises:
-        CommandError: If the archive is not a Delta Lake table.
+        CommandError: If the archive is not a Delta Lake table, or has no rows in a listed namespace.
         ArchiveError: If the condition is invalid or the erasure is incomplete.
         OSError: If a file operation fails.
     """
+    from z4sql.archive.reader import ArchiveReader
+
     destination = _open_destination(options.to, options.format)
     if not destination.is_delta_table():
         raise CommandError(
@@ -141,8 +146,18 @@ def _erase(options: argparse.Namespace) -> int:
             "archive that was written with --format delta",
             USAGE,
         )
+    unknown = set(options.names)
+    if unknown:
+        unknown.difference_update(*ArchiveReader(options.to).list_namespaces())
+    # Erase even if a namespace is unknown, because an interrupted erasure may have removed its last rows from
+    # the table without deleting their files.
     rows = cast("DeltaDestination", destination).erase(options.erase, options.names, dry_run=options.dry_run)
     print(f"{'would erase' if options.dry_run else 'erased'} {format_count(rows, 'row')}")
+    if unknown:
+        raise CommandError(
+            f"namespace {min(unknown)!r} not found in the archive. Use exact names, not patterns, or omit "
+            "the names to search all namespaces"
+        )
     return OK
 
 
@@ -167,16 +182,33 @@ async def _run(options: argparse.Namespace) -> int:
     try:
         archiver = Archiver(connection, destination)
         if options.disable:
-            for namespace in options.names or await archiver.namespaces():
-                if await archiver.end(namespace):
-                    print(f"stopped archiving {namespace!r}", flush=True)
-            return OK
+            return await _disable(options.names, archiver)
         if options.once:
             return await _archive(options, archiver, asyncio.Event())
         await _archive_periodically(options, connection)
     finally:
         await connection.close()
     return OK
+
+
+async def _disable(names: list[str], archiver: Archiver) -> int:
+    """Stop archiving the namespaces `names`, or all namespaces if it is empty, and return the exit code.
+
+    A namespace that is archived to another location is skipped. This is a failure if the namespace is in
+    `names`, or if no other namespace was stopped.
+    """
+    from z4sql.archive.destination import ArchiveError
+
+    has_stopped = has_skipped = False
+    for namespace in names or await archiver.namespaces():
+        try:
+            if await archiver.end(namespace):
+                has_stopped = True
+                print(f"stopped archiving {namespace!r}", flush=True)
+        except ArchiveError as problem:
+            has_skipped = True
+            print(f"z4 archive: {problem}", file=sys.stderr, flush=True)
+    return FAILED if has_skipped and (names or not has_stopped) else OK
 
 
 async def _archive(options: argparse.Namespace, archiver: Archiver, stopping: asyncio.Event) -> int:

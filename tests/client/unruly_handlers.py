@@ -132,7 +132,7 @@ ANYWHERE = {
     "forks_and_returns_twice": Kind(lambda: _fork(child_returns=True)),
     "forks_a_process": Kind(_fork_a_process),
     "forks_a_pool": Kind(_fork_a_pool),
-    "runs_a_program": Kind(lambda: subprocess.run(["true"], check=True)),
+    "runs_a_program": Kind(lambda: subprocess.check_output(["true"])),
     "leaves_a_thread": Kind(_leave_a_thread),
     "keeps_a_thread": Kind(_keep_a_thread),
 }

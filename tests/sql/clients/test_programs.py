@@ -227,7 +227,7 @@ def _check_metadata(output: ProgramOutput) -> None:
     assert {"PRIMARY", "deliver"} <= set(output["indexes"])
     assert {"VARCHAR", "TIMESTAMP", "LONGBLOB", "BIGINT"} <= set(output["types"])
     assert {"TABLE", "VIEW"} <= set(output["table_types"])
-    assert output["product"][0].startswith("8.0.")
+    assert output["product"][0] == "9.7.4-z4"
     assert {"namespace 12 VARCHAR NO", "deliver_at 93 TIMESTAMP NO", "payload -4 LONGBLOB YES"} <= set(
         output["column_types"]
     )

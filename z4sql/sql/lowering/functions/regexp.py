@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from itertools import islice
 from math import prod
+from sys import getsizeof
 from typing import Final
 
 import regex
@@ -180,16 +181,18 @@ def regexp_replace(  # noqa: PLR0917 - as MySQL has them
     """Implement REGEXP_REPLACE: replace one match with ``new``, or all matches if ``occurrence`` is 0."""
     _require_position(position, "regexp_replace")
     first, last = (max(occurrence, 1) - 1, max(occurrence, 1)) if occurrence else (0, None)
-    out, end = "", 0
+    # The result is joined afterward, because work inside the loop counts toward the timeout for matching.
+    pieces: list[str] = []
+    length = end = 0
     for match in islice(_matches(text, pattern, position, mode, "regexp_replace"), first, last):
         piece = text[end : match.start()] + _replacement(match, new)
-        reserve(len(piece))
-        out += piece
-        end = match.end()
-        if len(out) > PACKET_BYTES:
+        reserve(getsizeof(piece))
+        pieces.append(piece)
+        length, end = length + len(piece), match.end()
+        if length > PACKET_BYTES:
             raise udf_error(3684)
-    reserve(3 * len(out))
-    return out + text[end:]
+    reserve(3 * length)
+    return "".join([*pieces, text[end:]])
 
 
 def _require_position(position: int, name: str) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -25,7 +24,7 @@ from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import Unbounded
 from z4sql.sql.executor import compiled_query
 from z4sql.sql.executor.executor import QueryService
-from z4sql.sql.planner.plan import Plan, Planner
+from z4sql.sql.planner.plan import Plan, Planner, TablePlan
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, TimeRange
 from z4sql.tasks.model import NewTask
 
@@ -40,16 +39,7 @@ class Unplanned(Planner):
 
     def plan(self) -> Plan:
         wide = {
-            name: replace(
-                table,
-                ranges=EVERYTHING,
-                needles=(),
-                ids=None,
-                descending=False,
-                exact=False,
-                exact_with_needles=False,
-                implied=(),
-            )
+            name: TablePlan(table.source, table.table, table.alias, EVERYTHING)
             for name, table in super().plan().references.items()
         }
         return Plan(wide)

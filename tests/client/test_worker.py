@@ -379,9 +379,8 @@ def test_worker_survives_misbehaving_handlers_and_reports_their_errors(
     assert "ended well" in log.read_text()
     for namespace in (*ENDLESS, BLOCKING):
         task = get_task(namespace)
-        assert (task.state, task.attempts) == ("scheduled", 1) and "the worker stopped" in task.last_error, (
-            task
-        )
+        # An attempt that a shutdown interrupts does not count.
+        assert (task.state, task.attempts, task.events[-1].kind) == ("scheduled", 0, "released"), task
 
 
 def test_coroutine_returned_by_a_sync_handler_is_awaited(cluster: TestCluster) -> None:

@@ -172,7 +172,10 @@ def test_killed_worker_loses_only_running_tasks_without_acks_late(shop: Shop, tm
         assert prefetched.get(TIMEOUT_S) == 3
         shop.wait_for_states(late, "done")
         assert "acks_late" in shop.wait_for_states(early, "dead").last_error
-    assert (len(read_lines(tmp_path / "early")), len(read_lines(tmp_path / "late"))) == (1, 2)
+        assert (len(read_lines(tmp_path / "early")), len(read_lines(tmp_path / "late"))) == (1, 2)
+        (dead,) = shop.find_tasks(early)
+        shop.client.redrive(dead.namespace, dead.id)
+        shop.wait_for_states(early, "done")
 
 
 @pytest.mark.long

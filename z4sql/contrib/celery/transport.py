@@ -18,7 +18,7 @@ from urllib.parse import quote, unquote, urlsplit
 
 from kombu.transport import virtual
 
-from z4sql.client.errors import AccessDenied, Conflict, NotFound
+from z4sql.client.errors import AccessDenied, Conflict, NotFound, Z4Error
 from z4sql.contrib.celery import envelopes, revocations
 from z4sql.contrib.celery.broadcasts import Binding, Subscription, broadcast
 from z4sql.contrib.celery.cluster import DEFAULT_PORT, TRANSIENT_ERRORS, Cluster
@@ -270,18 +270,38 @@ class Channel(virtual.Channel):
             task, token = delivery.task, delivery.lease_token
             self.leases.hold(delivery)
             try:
-                if task.attempts > 1 and task.progress == STARTED:
+                if task.progress == STARTED and not self._is_newly_redriven(task):
                     raise ValueError(_WORKER_LOST)
                 envelope = envelopes.decode(task.payload)
             except ValueError as error:
                 self.leases.settle(pb.Nack(lease_token=token, error=str(error), dead=True))
                 continue
+            except Z4Error:
+                self.leases.settle(pb.Nack(lease_token=token, release=True))
+                continue
             envelope[LEASE_TOKEN] = token
             envelope["properties"]["delivery_tag"] = str(token)
-            envelope["properties"]["delivery_info"]["redelivered"] = task.attempts > 1
+            envelope["properties"]["delivery_info"]["redelivered"] = task.attempts > 1 or bool(
+                task.last_error
+            )
             self._prefetched[task.namespace.removeprefix(self.cluster.prefix)].append(envelope)
         if deliveries:
             self._inbox.wake()
+
+    def _is_newly_redriven(self, task: pb.Task) -> bool:
+        """Return True if no worker has been lost while holding `task` since the task was last redriven.
+
+        Raises:
+            Z4Error: If the task's history cannot be read.
+        """
+        if task.attempts > 1:
+            return False
+        # A lost worker does not always use up an attempt, so only the history shows what happened.
+        request = pb.GetTaskRequest(namespace=task.namespace, task_id=task.id, linearizable=True)
+        kinds = [event.kind for event in self.cluster.call(Rpc.GET_TASK, request, pb.Task).events]
+        return [kind for kind in kinds if kind in ("redriven", "lease_expired", "nacked")][-1:] == [
+            "redriven"
+        ]
 
     def deliver(self, max_per_queue: int) -> int:
         """Pass buffered messages to the consumers' callbacks, and return the number of messages passed."""

@@ -51,7 +51,8 @@ def test_comparison_reaches_every_function_with_random_input(loops: Loops) -> No
     the comparison without being tested.
     """
     count, accepted = 1_500 * int(os.environ.get("Z4_EXAMPLES_TIMES", "1")), Counter[str]()
-    for seed in range(count):
+    # With seed 2292, a delay produces the same time as the `deliver_at` that it overrides.
+    for seed in (2292, *range(count)):
         comparison = Comparison(loops, random.Random(seed).randbytes(600))
         try:
             comparison.run()

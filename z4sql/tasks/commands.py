@@ -465,8 +465,7 @@ class CommandBuilder:
             except UnicodeEncodeError:
                 invalid[position] = InvalidTask("metadata", "is not valid Unicode")
                 continue
-            # Compare by identity, because a delay may happen to produce an equal timestamp.
-            by_clock = due_us is task.deliver_at_us
+            by_clock = task.deliver_at_us is not None and not (task.tts_seconds > 0 or task.tts_ms)
             record = new_record(
                 created_at_us=stamp,
                 due_us=due_us if by_clock else due_us - offset_us,

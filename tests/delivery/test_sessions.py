@@ -288,7 +288,10 @@ async def unstarted_task_does_not_count_as_attempt(world: World) -> None:
     await asyncio.sleep(0.5)
     other.take(100)
     assert len(other.received) == 20
-    assert (attempts(world, started), attempts(world, left)) == ({2}, {1})
+    assert attempts(world, left) == {1}
+    # The started tasks were interrupted together, so they record an error but use no attempt either.
+    tasks = [world.reader.get("n", task_id) for task_id in own.received]
+    assert [task.id for task in tasks if task and task.last_error] == started
 
 
 async def started_task_is_redelivered_when_stream_breaks(world: World) -> None:
@@ -301,8 +304,8 @@ async def started_task_is_redelivered_when_stream_breaks(world: World) -> None:
     await asyncio.sleep(RECONNECT_TIMEOUT_S + 0.5)
     other.take(100)
     assert sorted(other.received) == sorted(own.received)
-    # Unstarted tasks also use an attempt, because one of them may have crashed the consumer.
-    assert attempts(world, own.received) == {2}
+    # No task uses an attempt, because any of the others may have crashed the consumer.
+    assert attempts(world, own.received) == {1}
 
 
 @pytest.mark.parametrize(

@@ -300,7 +300,7 @@ def test_shard_on_a_subset_of_peers_is_reachable_through_every_peer(
     assert z4t_output(without, "bus", "query", "sessions", '{"get": {"key": "ada"}}').count("7") == 1
     assert "Pass --yes" in z4t_output(first, "shard", "delete", "sessions", code=2)
     for _ in range(2):
-        assert z4t_output(first, "shard", "delete", "sessions", "--yes") == "sessions is deleted\n"
+        assert z4t_output(first, "shard", "delete", "sessions", "--yes") == "deleted shard sessions\n"
     assert "unknown shard 'session'" in z4t_output(first, "shard", "delete", "session", "--yes", code=3)
     wait_for(lambda: all(read_placement(peer)[1] == set() for peer in cluster.peers), 10, "it is deleted")
     wait_for(lambda: not [*cluster.peers[0].directory.glob("db/state-4-*")], 10, "and its files")

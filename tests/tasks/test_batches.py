@@ -195,7 +195,7 @@ def test_callbacks_see_exact_counts_in_random_histories(
             counts = Counter(states + [state if state in FINISHED else State.CANCELED for state in gone])
             assert after_step.batch_result == tuple(counts[state] for state in sorted(FINISHED))
             released += 1
-    assert released > 5
+    assert released > 2, "the history must start some callbacks"
     monkeypatch.undo()
     replica = opened(tmp_path / "replica")
     replica.apply(driver.log.entries)

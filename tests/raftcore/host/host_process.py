@@ -15,6 +15,7 @@ import json
 import os
 import sys
 from pathlib import Path
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 from z4sql.runtime.tuning import ImportBlocker
@@ -162,7 +163,12 @@ def die_at(step: str) -> None:
     module = importlib.import_module(module_name)
     *holders, attribute = name.split(".")
     for each in holders:
-        module = getattr(module, each)
+        holder = getattr(module, each)
+        if isinstance(holder, ModuleType):
+            # Patch a copy of an imported module, so that calls from other modules are not counted.
+            holder = SimpleNamespace(**vars(holder))
+            setattr(module, each, holder)
+        module = holder
     left = int(count[0]) if count else 1
     original = getattr(module, attribute)
 

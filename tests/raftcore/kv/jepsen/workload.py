@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
+from collections.abc import Awaitable, Callable
 from itertools import count
 
 from raftcore.core.errors import OutcomeUnknown
@@ -181,19 +182,39 @@ class Recorder:
         Raises:
             AssertionError: If the lease or its key expires.
         """
-        number = 0
-        async with KvClient(endpoints, TIMEOUTS_S[0], attempt_s=0.8) as client:
-            while self.running:
-                try:
-                    lease_number = await client.keep_lease(b"owner", OWNER_TTL_MS)
-                    assert number in (0, lease_number), "the lease of a living owner ended"
-                    if not number:
-                        assert (await client.set(b"owned", b"v", lease=b"owner")).done
-                        number = lease_number
-                    assert await client.get(b"owned") is not None, "a key of a living owner ended"
-                except (KvError, OutcomeUnknown):
-                    self.counts["refused"] += 1
-                await asyncio.sleep(OWNER_TTL_MS / 6_000)
+        number, renewed_s = 0, time.monotonic()
+
+        async def check_key(client: KvClient) -> None:
+            try:
+                assert not number or await client.get(b"owned") is not None, describe_expiry("key")
+            except (KvError, OutcomeUnknown):
+                self.counts["refused"] += 1
+
+        async def renew(client: KvClient) -> None:
+            nonlocal number, renewed_s
+            started_s = time.monotonic()
+            try:
+                lease_number = await client.keep_lease(b"owner", OWNER_TTL_MS)
+                assert number in (0, lease_number), describe_expiry("lease")
+                renewed_s = started_s
+                if not number:
+                    assert (await client.set(b"owned", b"v", lease=b"owner")).done
+                    number = lease_number
+            except (KvError, OutcomeUnknown):
+                self.counts["refused"] += 1
+
+        def describe_expiry(subject: str) -> str:
+            return f"the owner's {subject} expired {time.monotonic() - renewed_s:.2f} s after a renewal"
+
+        async def repeat(action: Callable[[KvClient], Awaitable[None]]) -> None:
+            async with KvClient(endpoints, TIMEOUTS_S[0], attempt_s=0.8) as client:
+                while self.running:
+                    await asyncio.gather(action(client), asyncio.sleep(OWNER_TTL_MS / 6_000))
+
+        # The loops are separate, so that a slow read on a busy machine does not delay a renewal.
+        async with asyncio.TaskGroup() as loops:
+            loops.create_task(repeat(renew))
+            loops.create_task(repeat(check_key))
 
     async def until_ended(self, endpoints: list[str]) -> None:
         """Wait until all keys that have a TTL or belong to a lease have expired.

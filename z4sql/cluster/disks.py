@@ -41,7 +41,7 @@ The ballast file is a placeholder that sets disk space aside. Creating it can fa
 disk quota.
 """
 _NAME: Final = "ballast"
-_BALLAST_DIVISOR: Final = 4
+_BALLAST_DIVISOR: Final = 2
 """Ratio of a disk's free space reserve to the size of its ballast file.
 
 The ballast file is a placeholder that can be deleted to free space when the disk is full.

@@ -457,7 +457,10 @@ def queries(draw: st.DrawFn) -> str:
     condition = draw(words(2).conditions)
     one, two = draw(cells()), draw(cells())
     keys = st.one_of(*words(1)[:2], days)
-    key = draw(keys.filter(lambda text: not text.strip("()").lstrip("-").isdecimal()))
+    # MySQL 9.7 can return duplicate or merged groups if the key contains MAKE_SET.
+    key = draw(
+        keys.filter(lambda text: not text.strip("()").lstrip("-").isdecimal() and "MAKE_SET" not in text)
+    )
     total, other = draw(aggregates()), draw(aggregates())
     limit = draw(st.sampled_from(["", "LIMIT 5", "LIMIT 3 OFFSET 2", "LIMIT 0"]))
     direction = draw(st.sampled_from(["", "DESC"]))

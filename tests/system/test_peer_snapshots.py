@@ -20,7 +20,7 @@ SERVER = """
 import functools, sys
 import z4sql.server.wiring as wiring
 wiring.HostConfig = functools.partial(
-    wiring.HostConfig, state_sync_interval_s=0.2, trailing_entries=0, trailing_bytes=0, held_bytes_max=0
+    wiring.HostConfig, state_sync_interval_s=0.2, trailing_entries=0, trailing_bytes=0, max_held_bytes=0
 )
 from z4sql.cli.z4 import main
 sys.argv = ["z4", "server"]

@@ -106,11 +106,11 @@ def test_documented_shard_commands_work_and_a_lost_replica_is_replaced(cluster: 
     next(peer for peer in cluster.peers if peer.name == lost_name).kill()
     scan = ("bus", "query", "fourth", '{"scan": {}}')
     wait_for(lambda: '"lovelace"' in run_z4t(cluster, *scan), 20, "what the other copy has is read")
-    assert run_z4t(cluster, "shard", "delete", "fourth", "--yes") == "fourth is deleted\n"
+    assert run_z4t(cluster, "shard", "delete", "fourth", "--yes") == "deleted shard fourth\n"
     # The killed peer may not be detected as down yet, so place the only replica on a live peer.
     (zone,) = (zone for peer, zone in zip(cluster.peers, ZONES, strict=True) if peer.name == retained_name)
     recreate = ("shard", "create", "fourth", "--replicas", "1", "--on", f"zone={zone}")
-    wait_for(lambda: run_z4t(cluster, *recreate).startswith("fourth is on"), 20, "anew")
+    wait_for(lambda: run_z4t(cluster, *recreate).startswith("fourth has replicas on"), 20, "anew")
     for peer in cluster.peers[1:]:
         peer.stop()
     wait_for(

@@ -457,10 +457,9 @@ def queries(draw: st.DrawFn) -> str:
     condition = draw(words(2).conditions)
     one, two = draw(cells()), draw(cells())
     keys = st.one_of(*words(1)[:2], days)
-    # MySQL 9.7 can return duplicate or merged groups if the key contains MAKE_SET.
-    key = draw(
-        keys.filter(lambda text: not text.strip("()").lstrip("-").isdecimal() and "MAKE_SET" not in text)
-    )
+    # Avoid two bugs of MySQL 9.7: wrong groups for MAKE_SET, and a truncated result of REPLACE in a UNION.
+    keys = keys.filter(lambda text: "MAKE_SET" not in text and "REPLACE" not in text)
+    key = draw(keys.filter(lambda text: not text.strip("()").lstrip("-").isdecimal()))
     total, other = draw(aggregates()), draw(aggregates())
     limit = draw(st.sampled_from(["", "LIMIT 5", "LIMIT 3 OFFSET 2", "LIMIT 0"]))
     direction = draw(st.sampled_from(["", "DESC"]))

@@ -380,7 +380,8 @@ def test_worker_survives_misbehaving_handlers_and_reports_their_errors(
     for namespace in (*ENDLESS, BLOCKING):
         task = get_task(namespace)
         # An attempt that a shutdown interrupts does not count.
-        assert (task.state, task.attempts, task.events[-1].kind) == ("scheduled", 0, "released"), task
+        assert (task.state, task.attempts) == ("scheduled", 0), task
+        assert "the worker stopped" in task.events[-1].detail, task
 
 
 def test_coroutine_returned_by_a_sync_handler_is_awaited(cluster: TestCluster) -> None:

@@ -228,6 +228,6 @@ def _check_metadata(output: ProgramOutput) -> None:
     assert {"VARCHAR", "TIMESTAMP", "LONGBLOB", "BIGINT"} <= set(output["types"])
     assert {"TABLE", "VIEW"} <= set(output["table_types"])
     assert output["product"][0] == "9.7.4-z4"
-    assert {"namespace 12 VARCHAR NO", "deliver_at 93 TIMESTAMP NO", "payload -4 LONGBLOB YES"} <= set(
+    assert {"namespace 12 VARCHAR NO", "deliver_at 93 DATETIME NO", "payload -4 LONGBLOB YES"} <= set(
         output["column_types"]
     )

@@ -21,6 +21,8 @@ def difference(ours: Z4Runner, theirs: MySqlRunner, sql: str) -> str | None:
     if isinstance(found, str) or isinstance(expected, str):
         if isinstance(found, str) and isinstance(expected, str):
             return None
+        if str(expected).startswith("error (1270,"):
+            return None  # A known difference: z4 accepts the mixes of three collations that MySQL rejects.
         error = ours.error and (ours.error.code, ours.error.message)
         return f"ours {error or found[:3]}, theirs {expected[:3] if isinstance(expected, list) else expected}"
     return _rows_difference(ours, sql, found, expected)

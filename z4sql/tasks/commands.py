@@ -465,7 +465,7 @@ class CommandBuilder:
             except UnicodeEncodeError:
                 invalid[position] = InvalidTask("metadata", "is not valid Unicode")
                 continue
-            by_clock = task.deliver_at_us is not None and not (task.tts_seconds > 0 or task.tts_ms)
+            by_clock = task.deliver_at_us is not None and not task.is_delayed
             record = new_record(
                 created_at_us=stamp,
                 due_us=due_us if by_clock else due_us - offset_us,

@@ -85,6 +85,7 @@ class NewTask:
 
     @property
     def is_delayed(self) -> bool:
+        """True if the task has a delay, which takes precedence over ``deliver_at_us``."""
         return self.tts_seconds > 0 or self.tts_ms > 0
 
     def due_us(self, now_us: int) -> int:
@@ -92,7 +93,7 @@ class NewTask:
 
         A delay takes precedence over ``deliver_at_us``.
         """
-        if self.tts_seconds > 0 or self.tts_ms:
+        if self.is_delayed:
             return now_us + self.tts_seconds * 1_000_000 + self.tts_ms * 1_000
         return now_us if self.deliver_at_us is None else self.deliver_at_us
 

@@ -273,17 +273,17 @@ class Channel(virtual.Channel):
                 if task.progress == STARTED and not self._is_newly_redriven(task):
                     raise ValueError(_WORKER_LOST)
                 envelope = envelopes.decode(task.payload)
-            except ValueError as error:
-                self.leases.settle(pb.Nack(lease_token=token, error=str(error), dead=True))
-                continue
-            except Z4Error:
+            except TRANSIENT_ERRORS:
                 self.leases.settle(pb.Nack(lease_token=token, release=True))
+                continue
+            except (ValueError, Z4Error) as error:
+                self.leases.settle(pb.Nack(lease_token=token, error=str(error), dead=True))
                 continue
             envelope[LEASE_TOKEN] = token
             envelope["properties"]["delivery_tag"] = str(token)
-            envelope["properties"]["delivery_info"]["redelivered"] = task.attempts > 1 or bool(
-                task.last_error
-            )
+            # A lost worker does not always use up an attempt, but it always leaves an error.
+            is_redelivered = task.attempts > 1 or bool(task.last_error)
+            envelope["properties"]["delivery_info"]["redelivered"] = is_redelivered
             self._prefetched[task.namespace.removeprefix(self.cluster.prefix)].append(envelope)
         if deliveries:
             self._inbox.wake()
@@ -298,10 +298,10 @@ class Channel(virtual.Channel):
             return False
         # A lost worker does not always use up an attempt, so only the history shows what happened.
         request = pb.GetTaskRequest(namespace=task.namespace, task_id=task.id, linearizable=True)
-        kinds = [event.kind for event in self.cluster.call(Rpc.GET_TASK, request, pb.Task).events]
-        return [kind for kind in kinds if kind in ("redriven", "lease_expired", "nacked")][-1:] == [
-            "redriven"
-        ]
+        for event in reversed(self.cluster.call(Rpc.GET_TASK, request, pb.Task).events):
+            if event.kind in ("redriven", "lease_expired", "nacked"):
+                return event.kind == "redriven"
+        return False
 
     def deliver(self, max_per_queue: int) -> int:
         """Pass buffered messages to the consumers' callbacks, and return the number of messages passed."""

@@ -1,0 +1,132 @@
+"""Tests how the transport treats a task that was delivered before.
+
+A task that started without ``acks_late`` must not run again unless an operator redrives it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from datetime import timedelta
+from typing import Any
+
+import kombu
+import pytest
+
+from tests.waiting import wait_for
+from z4sql.client import Task
+from z4sql.client.errors import AccessDenied, Unavailable, Z4Error
+from z4sql.contrib.celery.message import STARTED
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
+from z4sql.testing import TestCluster
+
+TIMEOUT_S = 45
+LEASE = timedelta(minutes=10)
+
+
+class Broker:
+    """A kombu queue in a namespace that no other test uses."""
+
+    def __init__(self, cluster: TestCluster, connection: kombu.Connection) -> None:
+        self.cluster = cluster
+        self.queue = connection.SimpleQueue(f"queue{os.urandom(4).hex()}")
+        self.namespace: str = self.queue.queue.name
+        self.channel = self.queue.channel
+
+    def lose_worker(self, count: int, progress: str = "") -> None:
+        """Publish `count` messages, lease them to a worker that stores `progress`, and expire the leases."""
+        for number in range(count):
+            self.queue.put(number)
+        request = pb.LeaseRequest(
+            namespaces=[self.namespace], max_tasks=count, lease_ms=LEASE // timedelta(milliseconds=1)
+        )
+        deliveries = self.channel.cluster.call(Rpc.LEASE, request, pb.LeaseResponse).deliveries
+        assert len(deliveries) == count
+        extensions = [pb.Extension(lease_token=item.lease_token, progress=progress) for item in deliveries]
+        settle = pb.SettleRequest(namespaces=[self.namespace], extensions=extensions)
+        self.channel.cluster.call(Rpc.SETTLE, settle, pb.SettleResponse)
+        self.cluster.clock.advance(2 * LEASE)
+        self.wait_for_state("scheduled")
+        self.cluster.clock.advance(timedelta(hours=2))  # This is longer than any backoff.
+
+    def poll_until_dead(self) -> list[Task]:
+        """Poll the queue until all of its tasks are dead, and check that it returns no message."""
+
+        def poll() -> bool:
+            assert self.channel.basic_get(self.namespace) is None
+            return all(task.state == "dead" for task in self.cluster.client.list(self.namespace))
+
+        wait_for(poll, TIMEOUT_S, "all tasks to be dead")
+        return list(self.cluster.client.list(self.namespace))
+
+    def receive(self) -> Any:
+        return wait_for(lambda: self.channel.basic_get(self.namespace), TIMEOUT_S, "a message")
+
+    def wait_for_state(self, state: str) -> None:
+        wait_for(
+            lambda: {task.state for task in self.cluster.client.list(self.namespace)} == {state},
+            TIMEOUT_S,
+            f"all tasks to be {state}",
+        )
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[TestCluster]:
+    with TestCluster() as started:
+        yield started
+
+
+@pytest.fixture
+def broker(cluster: TestCluster) -> Iterator[Broker]:
+    with kombu.Connection(f"z4://{cluster.address}") as connection:
+        yield Broker(cluster, connection)
+
+
+def test_message_is_marked_as_redelivered_after_a_requeue(broker: Broker) -> None:
+    broker.queue.put("body")
+    first = broker.receive()
+    first.requeue()
+    assert [message.delivery_info["redelivered"] for message in (first, broker.receive())] == [False, True]
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_message_is_marked_as_redelivered_after_its_worker_is_lost(broker: Broker, count: int) -> None:
+    """A worker that is lost with several tasks does not use up their attempts."""
+    broker.lose_worker(count)
+    for _ in range(count):
+        message = broker.receive()
+        assert message.delivery_info["redelivered"]
+        message.ack()
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_started_task_runs_again_only_after_a_redrive(broker: Broker, count: int) -> None:
+    broker.lose_worker(count, STARTED)
+    for task in broker.poll_until_dead():
+        assert "acks_late" in task.last_error
+        broker.cluster.client.redrive(task.namespace, task.id)
+        broker.receive().ack()
+    broker.wait_for_state("done")
+
+
+@pytest.mark.parametrize("error_type", [Unavailable, AccessDenied])
+def test_redriven_task_is_retried_only_if_reading_its_history_can_succeed_later(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch, error_type: type[Z4Error]
+) -> None:
+    broker.lose_worker(1, STARTED)
+    (task,) = broker.poll_until_dead()
+    broker.cluster.client.redrive(task.namespace, task.id)
+    errors, call = [error_type("injected failure")], broker.channel.cluster.call
+
+    def fail_first_read(rpc: Rpc, *arguments: Any) -> Any:
+        if rpc is Rpc.GET_TASK and errors:
+            raise errors.pop()
+        return call(rpc, *arguments)
+
+    monkeypatch.setattr(broker.channel.cluster, "call", fail_first_read)
+    if error_type is Unavailable:
+        broker.receive().ack()
+    else:
+        assert "injected failure" in broker.poll_until_dead()[0].last_error
+    assert not errors

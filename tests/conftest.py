@@ -8,14 +8,18 @@ import os
 import sys
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Generator
+from collections.abc import AsyncIterator, Generator, Iterator
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 from zlib import crc32
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 import z4sql.grpc_defaults  # noqa: F401 - Test modules import gRPC before any entry point of the server.
+from raftcore.core.errors import StorageError
+from raftcore.storage.kv import Store
 
 # CI images often disable bytecode caching. That makes a peer start 50% slower, and the tests start hundreds.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -31,6 +35,30 @@ settings.register_profile(
 settings.load_profile("any machine")
 
 PROCESS_EVENTS = frozenset({"os.fork", "os.forkpty", "os.posix_spawn", "os.system", "subprocess.Popen"})
+
+
+@pytest.fixture
+def tmp_path(tmp_path: Path) -> Iterator[Path]:
+    """Extend pytest's fixture to close all stores in the directory before pytest deletes it.
+
+    Otherwise the garbage collector closes a forgotten store during a later test. The final flush then fails,
+    and RocksDB sleeps for one second while it holds the GIL, which makes that test's timeouts expire.
+    """
+    stores: list[Store] = []
+    initialize = Store.__init__
+
+    def track(store: Store, *arguments: Any, **options: Any) -> None:
+        initialize(store, *arguments, **options)
+        if store.path.is_relative_to(tmp_path):
+            stores.append(store)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Store, "__init__", track)
+        yield tmp_path
+    for store in stores:
+        # Some tests damage or delete the files of an open store.
+        with suppress(StorageError):
+            store.close()
 
 
 @pytest.fixture

@@ -102,10 +102,11 @@ async def send(known: FakeLeadership, lead: Lead, *, tried: bool = False) -> Cal
         (fail_with_unknown_outcome, False, StatusCode.DEADLINE_EXCEEDED),
     ],
 )
-def test_local_create_reports_unknown_outcome_only_if_it_may_have_applied(
+@pytest.mark.usefixtures("stall_free_clock")
+async def test_local_create_reports_unknown_outcome_only_if_it_may_have_applied(
     lead: Lead, tried: bool, code: StatusCode
 ) -> None:
-    error = asyncio.run(send(FakeLeadership(local=True), lead, tried=tried))
+    error = await send(FakeLeadership(local=True), lead, tried=tried)
     assert error.code is code
     assert (error.reason == OUTCOME_UNKNOWN) == (code is StatusCode.DEADLINE_EXCEEDED)
 

@@ -178,7 +178,7 @@ def test_tools_that_modify_the_server_are_rejected_with_a_reason(peer: MatrixPee
 def test_mysqlshow_mysqlcheck_and_mysqlslap_succeed(peer: MatrixPeer) -> None:
     assert "| z4 " in _run("mysqlshow", peer)
     assert "namespaces" in _run("mysqlshow", peer, "z4")
-    assert "timestamp(6)" in _run("mysqlshow", peer, "--keys", "z4", "tasks")
+    assert "datetime(6)" in _run("mysqlshow", peer, "--keys", "z4", "tasks")
     assert "InnoDB" in _run("mysqlshow", peer, "--status", "z4")
     checked = [line.split() for line in _run("mysqlcheck", peer, "z4").splitlines() if line.startswith("z4.")]
     assert ["z4.tasks", "OK"] in checked and {words[-1] for words in checked} == {"OK"}

@@ -29,10 +29,14 @@ from z4sql.archive.parquet import ROW_GROUP_ROWS, SCHEMA
 DAYS: Final = 30
 USERS: Final = 200_000
 START: Final = datetime(2026, 1, 1, tzinfo=UTC)
+NAMESPACE: Final = "namespace = 'emails'"
+USER: Final = "metadata->>'$.user_id' = 'user777@example.com'"
 SEARCHES: Final = {
-    "one user": "metadata->>'$.user_id' = 'user777@example.com'",
-    "any case": "metadata->>'$.user_id' = 'USER777@example.com' COLLATE utf8mb4_0900_ai_ci",
-    "one task": f"id = '{1_000:026}'",
+    "one user": f"{NAMESPACE} AND {USER}",
+    "any case": f"{NAMESPACE} AND metadata->>'$.user_id' = 'USER777@example.com' COLLATE utf8mb4_0900_ai_ci",
+    "one task": f"{NAMESPACE} AND id = '{1_000:026}'",
+    # The first query with a pattern also has to find out which namespaces the archive contains.
+    "pattern": f"namespace LIKE '%' AND {USER}",
 }
 
 
@@ -92,7 +96,7 @@ async def measure(root: Path) -> None:
             rows = await run_query(
                 service,
                 "SELECT id, state, deliver_at, finished_at, metadata, last_error FROM archived_tasks "
-                f"WHERE namespace = 'emails' AND deliver_at >= '{START:%F}' AND {condition}",
+                f"WHERE deliver_at >= '{START:%F}' AND {condition}",
             )
             elapsed_s, cpu_s = time.perf_counter() - started_s, time.process_time() - started_cpu_s
             print(f"{archive_format:<9}{name:<10}{len(rows):4} rows{elapsed_s:7.2f} s{cpu_s:7.2f} s of CPU")

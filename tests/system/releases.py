@@ -14,7 +14,7 @@ from z4sql.cli.dev.local_cluster import PeerProcess
 from z4sql.server.config import PREFIX, RENAMED_SETTINGS
 
 ROOT = Path(__file__).resolve().parents[2]
-COMMITS = {"0.2.0": "5cdcf85", "0.3.0": "a7d6d7c5"}
+COMMITS = {"0.2.0": "5cdcf85", "0.3.0": "3fa15f0f"}
 """The commit of each release, as listed in CHANGELOG.md."""
 
 

@@ -76,6 +76,9 @@ class Driver:
             "voters": sorted(m.name for m in status.membership.members if m.id in status.membership.voters),
             "members": sorted(m.name for m in status.membership.members),
             "cluster": self.host.cluster_id,
+            "contact_age_us": {
+                m.name: self.host.member_contact_age_us(m.id) for m in status.membership.members
+            },
         }
 
     async def values(self):

@@ -117,7 +117,8 @@ async def test_graceful_stop_transfers_leadership_to_a_reachable_voter(peers: li
     await propose(leader, 0, 100)
     await assert_same_state(peers)
     peers[1].process.send_signal(signal.SIGSTOP)
-    await asyncio.sleep(0.5)
+    # The leader prefers voters that have responded within half of the election timeout, which is 1 s here.
+    await leader.until(lambda status: status["contact_age_us"]["peer2"] > 500_000)
     await leader.call("stop")
     # Without a leadership transfer, the election would start only after an election timeout.
     assert (await peers[2].call("status"))["role"] == "LEADER"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from typing import Any, Final
 
@@ -9,11 +10,13 @@ from celery import exceptions
 from celery.backends.base import KeyValueStoreBackend
 from kombu.utils.encoding import bytes_to_str, str_to_bytes
 
-from z4sql.client.errors import InvalidArgument
+from z4sql.client.errors import InvalidArgument, QuotaExceeded
 from z4sql.contrib.celery.cluster import TRANSIENT_ERRORS, Cluster
 
 _QUICK_POLL_S: Final = 0.02
 """The polling interval at the start of a wait, so that a short task does not take Celery's 0.5 s."""
+
+_log = logging.getLogger(__name__)
 
 
 class Backend(KeyValueStoreBackend):
@@ -45,6 +48,13 @@ class Backend(KeyValueStoreBackend):
             self._cluster.set_key(bytes_to_str(key), str_to_bytes(value), int(1000 * (self.expires or 0)))
         except InvalidArgument as error:
             raise exceptions.BackendStoreError(f"cannot store the result in z4: {error}") from error
+
+    def _set_with_state(self, key: bytes, value: str | bytes, state: str) -> None:
+        try:
+            self.set(key, value)
+        except QuotaExceeded as error:
+            # Celery would report a task that has succeeded as failed. With `track_started`, it would not run.
+            _log.error("dropped the result %s in the state %s: %s", bytes_to_str(key), state, error)
 
     def delete(self, key: bytes) -> None:
         self._cluster.delete_key(bytes_to_str(key))

@@ -10,7 +10,15 @@ from urllib.parse import parse_qs, unquote, urlsplit
 from google.protobuf.message import Message
 
 from z4sql.client.connection import Access, Tls, TokenFile, resolve_endpoints
-from z4sql.client.errors import Closed, NotFound, OutcomeUnknown, Overloaded, Unavailable, error_from_status
+from z4sql.client.errors import (
+    Closed,
+    NotFound,
+    OutcomeUnknown,
+    Overloaded,
+    QuotaExceeded,
+    Unavailable,
+    error_from_status,
+)
 from z4sql.client.http_connection import HttpConnection, R
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -68,8 +76,18 @@ class Cluster:
         self.connection = HttpConnection(endpoints, access)
 
     def call(self, rpc: Rpc, request: Message, response: type[R]) -> R:
-        """Call `rpc` and return its response. Retry across leader changes for up to `timeout_s` seconds."""
-        return self.connection.call(rpc, request, response, self.timeout_s)
+        """Call `rpc` and return its response. Retry across leader changes for up to `timeout_s` seconds.
+
+        Raises:
+            QuotaExceeded: A quota is exhausted, or the key-value store is full.
+        """
+        try:
+            return self.connection.call(rpc, request, response, self.timeout_s)
+        except Overloaded as error:
+            if error.reason != "STORE_FULL":
+                raise
+            # kombu would treat `Overloaded` as a lost connection, and reconnect until keys are deleted.
+            raise QuotaExceeded(str(error), reason=error.reason) from None
 
     def create_task(self, task: pb.CreateTaskRequest) -> None:
         """Create a task, and wait until it is stored durably.

@@ -37,7 +37,6 @@ def read_revoked_ids(exchange: str, envelope: Envelope) -> list[str]:
 
 def revoke(cluster: Cluster, task_id: str, namespaces: Collection[str]) -> None:
     """Store the revocation, and cancel the task if it is waiting with an ETA in one of `namespaces`."""
-    cluster.set_key(_KEY_PREFIX + task_id, task_id.encode(), _TTL_MS)
     for namespace in namespaces:
         with suppress(NotFound, PreconditionFailed):
             task = cluster.call(
@@ -50,6 +49,8 @@ def revoke(cluster: Cluster, task_id: str, namespaces: Collection[str]) -> None:
                 )
                 request.cancel.SetInParent()
                 cluster.call(Rpc.CHANGE_TASK, request, pb.ChangeTaskResponse)
+    # This comes last because it fails if the key-value store is full.
+    cluster.set_key(_KEY_PREFIX + task_id, task_id.encode(), _TTL_MS)
 
 
 def list_revoked_ids(cluster: Cluster) -> list[str]:

@@ -45,8 +45,6 @@ def report_run(user: int, address: str) -> None:
 
 def _configure(url: str) -> None:
     app.conf.broker_url = url
-    if url.startswith("z4:"):
-        app.conf.broker_transport = "z4sql.contrib.celery:Transport"
 
 
 def _send(count: int) -> None:

@@ -54,7 +54,7 @@ LAYERS = {
     "runtime": "raftcore versions tasks",
     "client": "urls proto",
     "contrib": "",
-    "contrib.celery": "versions proto client",
+    "contrib.celery": "versions proto client contrib",
     "contrib.django": "client",
     "app": "proto client",
     "diagnostics": "times client",

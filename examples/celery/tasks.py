@@ -11,13 +11,8 @@ from celery import Celery
 
 URL = "z4:///shop"  # Without a host, the address is Z4_ENDPOINT or 127.0.0.1:6355.
 
-app = Celery("tasks")
-app.conf.update(
-    broker_url=URL,
-    broker_transport="z4sql.contrib.celery:Transport",
-    result_backend=URL,
-    task_acks_late=True,
-)
+app = Celery("tasks", broker=URL, backend=URL)
+app.conf.task_acks_late = True
 
 
 @app.task

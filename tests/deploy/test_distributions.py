@@ -163,10 +163,15 @@ def test_client_works_without_the_server(
 
 
 @pytest.mark.long
-def test_celery_example_works_with_the_client_and_its_extra(tmp_path: Path, cluster: TestCluster) -> None:
+@pytest.mark.parametrize("versions", [("celery==5.6.0", "kombu==5.6.0"), ()], ids=["oldest", "newest"])
+def test_celery_example_works_with_the_client_and_its_extra(
+    tmp_path: Path, cluster: TestCluster, versions: tuple[str, ...]
+) -> None:
     venv, example = tmp_path / "venv", ROOT / "examples" / "celery"
-    pip(venv, "install", "--no-compile", f"{CLIENT}[celery]")
+    pip(venv, "install", "--no-compile", f"{CLIENT}[celery]", *versions)
     environment = ENVIRONMENT | {"Z4_ENDPOINT": cluster.address}
+    # Without an application, nothing but the entry point can register the URL scheme.
+    run(venv / "bin/celery", "-b", f"z4://{cluster.address}/shop", "purge", "-f", cwd=tmp_path)
     command = [venv / "bin/celery", "-A", "tasks", "worker", "--pool=solo"]
     with subprocess.Popen(command, cwd=example, env=environment) as worker:
         try:
@@ -176,6 +181,7 @@ def test_celery_example_works_with_the_client_and_its_extra(tmp_path: Path, clus
             worker.terminate()
     assert output.startswith("sent to ana@example.com\nValueError")
     assert [task.state for task in cluster.client.list("shop.celery")] == ["done", "dead", "scheduled"]
+    cluster.client.namespaces.delete("shop.celery")
 
 
 @pytest.mark.long

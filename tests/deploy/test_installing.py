@@ -26,6 +26,7 @@ EXTRAS = {
     "z4sql/app": {"pydantic", "watchfiles"},
     "z4sql/archive/delta.py": {"deltalake"},
     "z4sql/contrib/celery": {"celery", "kombu"},
+    "z4sql/contrib/kombu_scheme.py": {"kombu"},
     "z4sql/contrib/django": {"django", "django_tasks"},
 }
 """The packages of optional extras, by the part of z4 that may import them."""

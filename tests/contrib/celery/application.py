@@ -1,4 +1,4 @@
-"""A Celery application for the tests. Only its three connection settings are specific to z4."""
+"""A Celery application for the tests. Only its connection settings are specific to z4."""
 
 from __future__ import annotations
 
@@ -22,7 +22,6 @@ ROOT = Path(__file__).resolve().parents[3]
 
 def create_app(url: str) -> Celery:
     created = Celery("shop", broker=url, backend=url)
-    created.conf.broker_transport = "z4sql.contrib.celery:Transport"
     created.conf.broker_transport_options = {"lease_seconds": float(os.environ.get("LEASE_SECONDS", 60))}
     return created
 

@@ -3,7 +3,6 @@
 To enable it, add these settings to the Celery configuration::
 
     broker_url = "z4://127.0.0.1:6355"
-    broker_transport = "z4sql.contrib.celery:Transport"
     result_backend = "z4://127.0.0.1:6355"
 
 Each Celery queue is a z4 namespace, and each message is a z4 task. Queue bindings, broadcast messages,
@@ -17,15 +16,14 @@ application uses a different broker.
 
 from celery.app.backends import BACKEND_ALIASES
 from celery.signals import task_received, worker_init
-from kombu.transport import TRANSPORT_ALIASES
 
+import z4sql.contrib.kombu_scheme  # noqa: F401
 from z4sql.contrib.celery.backend import Backend
 from z4sql.contrib.celery.transport import Transport
 from z4sql.contrib.celery.worker import on_task_received, on_worker_init
 
 __all__ = ["Backend", "Transport"]
 
-TRANSPORT_ALIASES["z4"] = f"{__name__}:Transport"
 BACKEND_ALIASES["z4"] = f"{__name__}:Backend"
 task_received.connect(on_task_received)
 worker_init.connect(on_worker_init)

@@ -15,9 +15,8 @@ import pytest
 from tests.delivery.world import World, run
 from z4sql.delivery.due_counter import DueCounter
 from z4sql.proto import z4_pb2 as pb
-from z4sql.rpc.methods import LocalCall
-from z4sql.services.consume import ConsumeStream
-from z4sql.services.leasing import _OneMessage
+from z4sql.services.consume import StreamEnd
+from z4sql.services.leasing import apply_settlements
 from z4sql.tasks.due import DueReader
 from z4sql.tasks.lifecycle import SettleKind, Settlement, lease_outcome
 from z4sql.tasks.model import NewTask
@@ -68,15 +67,14 @@ def test_progress_and_large_results_are_rejected_until_the_upgrade(tmp_path: Pat
 
     async def scenario() -> None:
         world = OldWorld(tmp_path, 0)
-        request = pb.ConsumeRequest(
-            start=pb.ConsumeStart(namespaces=["n"]),
+        request = pb.SettleRequest(
             acks=[pb.Ack(lease_token=1, result=bytes(4_097)), pb.Ack(lease_token=2, result=bytes(4_096))],
             extensions=[pb.Extension(lease_token=3, progress="")],
         )
-        call = _OneMessage(request, LocalCall((), 10))
-        await ConsumeStream(world.dispatcher, "", call, lambda *_: None).run()
+        consumer = world.dispatcher.register(["n"], "w", end := StreamEnd())
+        response = pb.SettleResponse.FromString(await apply_settlements(consumer, end, request, 10))
         # An item that passes validation is stale (9), because these leases do not exist.
-        assert {item.lease_token: item.status for item in call.settled} == {1: 3, 2: 9, 3: 3}
+        assert {item.lease_token: item.status for item in response.settled} == {1: 3, 2: 9, 3: 3}
         world.machine.close()
 
     run(scenario())

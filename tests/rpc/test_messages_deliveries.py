@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from tests.tasks.records import TIMESTAMPS, TOKENS, records
 from z4sql.delivery.consumer import Delivery
 from z4sql.proto import z4_pb2 as pb
-from z4sql.rpc.messages import encode_deliveries, encode_settled, encode_task, task_message
+from z4sql.rpc.messages import encode_deliveries, encode_repeated, encode_success, encode_task, task_message
 from z4sql.tasks.keys import encode_suffix, namespace_prefix
 from z4sql.tasks.model import Task
 from z4sql.tasks.record import decode_task_id
@@ -35,5 +35,7 @@ def test_encoded_deliveries_match_protobuf_messages(found: list[Delivery], done:
         expected.deliveries.add(task=message, lease_token=one.token)
     for token in done:
         expected.settled.add(lease_token=token)
-    data = b"".join([*encode_deliveries(found), *map(encode_settled, done)])
+    data = b"".join(
+        [*encode_deliveries(found), encode_repeated(2, [encode_success(token) for token in done])]
+    )
     assert pb.ConsumeResponse.FromString(data) == expected

@@ -32,8 +32,9 @@ from z4sql.delivery import due_queue, leases
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.methods import LocalCall
-from z4sql.services import consume
-from z4sql.services.leasing import _OneMessage
+from z4sql.services import settler
+from z4sql.services.consume import StreamEnd
+from z4sql.services.leasing import apply_settlements
 from z4sql.services.watch_responses import MAX_CONCURRENT_WRITES, WatchResponses
 from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.costs import estimate_cost_us
@@ -264,17 +265,17 @@ def test_settlements_yield_when_their_time_slice_is_over(
 
     async def play() -> None:
         world, tokens = World(tmp_path / "state", 1), count(1 << SEQUENCE_BITS)
-        request = pb.ConsumeRequest(start=pb.ConsumeStart(namespaces=["a"]))
+        request = pb.SettleRequest()
         for _ in range(10):
             for items in (request.acks, request.nacks, request.extensions):
                 items.add(lease_token=next(tokens))
-        call = _OneMessage(request, LocalCall((), None))
+        consumer = world.dispatcher.register(["a"], "w", end := StreamEnd())
         with count_calls(leases.LeaseLog, "find") as counter:
-            await consume.ConsumeStream(world.dispatcher, "", call, lambda *_: None).run()
+            response = await apply_settlements(consumer, end, request, 10)
         counter.check(30, 1)
-        assert len(call.settled) == 30
+        assert len(pb.SettleResponse.FromString(response).settled) == 30
 
-    monkeypatch.setattr(consume, "SLICE_S", 0)
+    monkeypatch.setattr(settler, "SLICE_S", 0)
     run(play())
 
 

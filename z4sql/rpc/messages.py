@@ -299,10 +299,21 @@ def encode_revocations(reasons: Mapping[int, str]) -> bytes:
     return pb.ConsumeResponse(revoked=revoked).SerializeToString()
 
 
-def encode_settled(token: int) -> bytes:
-    """Encode the ConsumeResponse field that confirms an ack, nack or extension of the lease `token`."""
+def encode_settlement(settlement: pb.Settlement) -> bytes:
+    """Encode the outcome of an ack, nack or extension, preceded by its length."""
+    data = settlement.SerializeToString()
+    return _length(len(data)) + data
+
+
+def encode_success(token: int) -> bytes:
+    """Return the same bytes as `encode_settlement` for a successful ack of the lease `token`, but faster."""
     number = encode_large_varint(token)
-    return b"\x12" + _SMALL[1 + len(number)] + b"\x08" + number
+    return _SMALL[1 + len(number)] + b"\x08" + number
+
+
+def encode_repeated(field_number: int, messages: Sequence[bytes]) -> bytes:
+    """Encode `messages`, each of which is already preceded by its length, as a repeated field."""
+    return _length(field_number << 3 | 2).join((b"", *messages))
 
 
 def encode_task(delivery: Delivery) -> bytes:

@@ -12,10 +12,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-import grpc
 from grpc import StatusCode
 
-from z4sql.delivery.consumer import Consumer, Delivery, SessionClaim
+from z4sql.delivery.consumer import NO_SESSION, Consumer, Delivery, SessionClaim
 from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -23,9 +22,10 @@ from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, invalid, upgrade_incomp
 from z4sql.rpc.forwarding import TIMEOUT_S, broken_stream, time_left_s
 from z4sql.rpc.messages import encode_deliveries, encode_revocations, parse
 from z4sql.rpc.methods import Context, Methods
-from z4sql.services.consume import MESSAGE_BYTES, ConsumeStream, StreamEnd, check_session, register_consumer
+from z4sql.services.consume import MESSAGE_BYTES, StreamEnd, check_session, register_consumer
 from z4sql.services.context import ServiceContext
 from z4sql.services.read_tasks import MAX_WAIT_MS, RESPONSE_MARGIN_S
+from z4sql.services.settler import Settler
 
 MAX_TASKS: Final = 1_000
 _POLL_S: Final = 0.1
@@ -91,8 +91,7 @@ class Leasing:
             if settling:
                 # Submit the acks and nacks in the same event loop iteration as the new leases, so that they
                 # share one Raft log entry.
-                message = pb.ConsumeRequest(start=start, acks=request.acks, nacks=request.nacks)
-                settled = pb.LeaseResponse(settled=await self._apply(message, context)).SerializeToString()
+                settled = await apply_settlements(consumer, end, request, time_left_s(context))
             # A worker without a free slot can still wait for revocations.
             should_wait = count or (request.held and request.wait_ms)
             deliveries = await self._wait_for_deliveries(consumer, end, until_s) if should_wait else ()
@@ -137,7 +136,7 @@ class Leasing:
         loop = asyncio.get_running_loop()
         while True:
             end.wake.clear()
-            end.is_input_closed()
+            end.check_open()
             if consumer.has_ready:
                 async with self._dispatcher.time_slice:
                     deliveries = consumer.take(MAX_TASKS, MESSAGE_BYTES)
@@ -161,32 +160,37 @@ class Leasing:
         if forwarded_response is not None:
             response = forwarded_response.data
             return response if is_upgraded else _reject_progress(request, response)
-        message = pb.ConsumeRequest(
-            start=pb.ConsumeStart(namespaces=request.namespaces),
-            acks=request.acks,
-            nacks=request.nacks,
-            extensions=request.extensions,
-        )
-        return pb.SettleResponse(settled=await self._apply(message, context)).SerializeToString()
-
-    async def _apply(self, message: pb.ConsumeRequest, context: Context) -> list[pb.Settlement]:
-        """Apply the acks, nacks and lease extensions in `message`, and return the result of each.
-
-        This method runs only on the leader. It delegates the work to `ConsumeStream`, which handles `message`
-        as if a client had opened a Consume stream and sent only that request.
-
-        Raises:
-            CallError: If the message is invalid, or if it is unknown whether the changes were applied.
-        """
-        stream = _OneMessage(message, context)
+        start, end = pb.ConsumeStart(namespaces=request.namespaces), StreamEnd()
+        consumer = register_consumer(self._dispatcher, start, NO_SESSION, end, "")
         try:
-            async with asyncio.timeout(time_left_s(context)):
-                await ConsumeStream(self._dispatcher, "", stream, lambda *_: None, start_field="").run()
-        except TimeoutError:
-            raise _settlement_outcome_unknown() from None
-        except CallError as problem:
-            raise _settlement_outcome_unknown() if problem.reason in _POSSIBLY_APPLIED else problem from None
-        return stream.settled
+            return await apply_settlements(consumer, end, request, time_left_s(context))
+        finally:
+            consumer.leave()
+
+
+async def apply_settlements(
+    consumer: Consumer, end: StreamEnd, request: pb.LeaseRequest | pb.SettleRequest, timeout_s: float
+) -> bytes:
+    """Apply the acks, nacks and extensions in `request`, and return the `settled` field of its response.
+
+    Raises:
+        CallError: If the request has too many items, or if it is unknown whether they were applied.
+    """
+    settler = Settler(consumer, end.wake)
+    is_settle = isinstance(request, pb.SettleRequest)
+    try:
+        async with asyncio.timeout(timeout_s):
+            await settler.submit(request.acks, request.nacks, getattr(request, "extensions", ()))
+            while consumer.closed or len(settler.outcomes) < settler.pending:
+                end.wake.clear()
+                end.check_open()
+                await end.wake.wait()
+    except TimeoutError:
+        raise _settlement_outcome_unknown() from None
+    except CallError as problem:
+        raise _settlement_outcome_unknown() if problem.reason in _POSSIBLY_APPLIED else problem from None
+    response = pb.SettleResponse if is_settle else pb.LeaseResponse
+    return settler.take(response.SETTLED_FIELD_NUMBER, settler.pending)
 
 
 def _reject_progress(request: pb.SettleRequest, data: bytes) -> bytes:
@@ -198,30 +202,6 @@ def _reject_progress(request: pb.SettleRequest, data: bytes) -> bytes:
             settlement.status = StatusCode.INVALID_ARGUMENT.value[0]
             settlement.message = upgrade_incomplete("progress: cannot be reported").message
     return response.SerializeToString()
-
-
-class _OneMessage:
-    """An object that imitates a gRPC stream on which the client sends exactly one request.
-
-    `ConsumeStream` contains the code that applies acks, nacks and lease extensions, but it requires a stream.
-    This adapter lets the unary Lease and Settle calls use the same code. The result of each ack, nack and
-    extension is appended to `settled`.
-    """
-
-    def __init__(self, message: pb.ConsumeRequest, context: Context) -> None:
-        self.settled: list[pb.Settlement] = []
-        self._message: object = message.SerializeToString()
-        self.invocation_metadata = context.invocation_metadata
-        self.time_remaining = context.time_remaining
-        self.peer = context.peer
-        self.abort_with_status = context.abort_with_status
-
-    async def read(self) -> object:
-        message, self._message = self._message, grpc.aio.EOF
-        return message
-
-    async def write(self, message: bytes) -> None:
-        self.settled.extend(pb.ConsumeResponse.FromString(message).settled)
 
 
 _POSSIBLY_APPLIED: Final = frozenset({OUTCOME_UNKNOWN, "LEADERSHIP_MOVED", "STOPPING"})

@@ -1184,15 +1184,17 @@ class ConsumeStart(_message.Message):
     def __init__(self, namespaces: _Optional[_Iterable[str]] = ..., consumer: _Optional[str] = ..., lease_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., report_start: _Optional[bool] = ..., session_stream: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., timeout_ms: _Optional[int] = ..., process_id: _Optional[bytes] = ...) -> None: ...
 
 class Ack(_message.Message):
-    __slots__ = ("lease_token", "result")
+    __slots__ = ("lease_token", "result", "running_ms")
     LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     RESULT_FIELD_NUMBER: _ClassVar[int]
+    RUNNING_MS_FIELD_NUMBER: _ClassVar[int]
     lease_token: int
     result: bytes
-    def __init__(self, lease_token: _Optional[int] = ..., result: _Optional[bytes] = ...) -> None: ...
+    running_ms: int
+    def __init__(self, lease_token: _Optional[int] = ..., result: _Optional[bytes] = ..., running_ms: _Optional[int] = ...) -> None: ...
 
 class Nack(_message.Message):
-    __slots__ = ("lease_token", "error", "delay_ms", "dead", "release", "snooze", "traceback")
+    __slots__ = ("lease_token", "error", "delay_ms", "dead", "release", "snooze", "traceback", "running_ms")
     LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     DELAY_MS_FIELD_NUMBER: _ClassVar[int]
@@ -1200,6 +1202,7 @@ class Nack(_message.Message):
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     SNOOZE_FIELD_NUMBER: _ClassVar[int]
     TRACEBACK_FIELD_NUMBER: _ClassVar[int]
+    RUNNING_MS_FIELD_NUMBER: _ClassVar[int]
     lease_token: int
     error: str
     delay_ms: int
@@ -1207,17 +1210,20 @@ class Nack(_message.Message):
     release: bool
     snooze: bool
     traceback: str
-    def __init__(self, lease_token: _Optional[int] = ..., error: _Optional[str] = ..., delay_ms: _Optional[int] = ..., dead: _Optional[bool] = ..., release: _Optional[bool] = ..., snooze: _Optional[bool] = ..., traceback: _Optional[str] = ...) -> None: ...
+    running_ms: int
+    def __init__(self, lease_token: _Optional[int] = ..., error: _Optional[str] = ..., delay_ms: _Optional[int] = ..., dead: _Optional[bool] = ..., release: _Optional[bool] = ..., snooze: _Optional[bool] = ..., traceback: _Optional[str] = ..., running_ms: _Optional[int] = ...) -> None: ...
 
 class Extension(_message.Message):
-    __slots__ = ("lease_token", "lease_ms", "progress")
+    __slots__ = ("lease_token", "lease_ms", "progress", "running_ms")
     LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    RUNNING_MS_FIELD_NUMBER: _ClassVar[int]
     lease_token: int
     lease_ms: int
     progress: str
-    def __init__(self, lease_token: _Optional[int] = ..., lease_ms: _Optional[int] = ..., progress: _Optional[str] = ...) -> None: ...
+    running_ms: int
+    def __init__(self, lease_token: _Optional[int] = ..., lease_ms: _Optional[int] = ..., progress: _Optional[str] = ..., running_ms: _Optional[int] = ...) -> None: ...
 
 class ConsumeResponse(_message.Message):
     __slots__ = ("deliveries", "settled", "started", "revoked")
@@ -1274,7 +1280,7 @@ class Settlement(_message.Message):
     def __init__(self, lease_token: _Optional[int] = ..., status: _Optional[int] = ..., message: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., reason: _Optional[str] = ..., field: _Optional[str] = ...) -> None: ...
 
 class LeaseRequest(_message.Message):
-    __slots__ = ("namespaces", "consumer", "lease_ms", "max_tasks", "wait_ms", "session", "session_call", "held", "acks", "nacks", "timeout_ms", "process_id")
+    __slots__ = ("namespaces", "consumer", "lease_ms", "max_tasks", "wait_ms", "session", "session_call", "held", "acks", "nacks", "timeout_ms", "process_id", "report_start")
     NAMESPACES_FIELD_NUMBER: _ClassVar[int]
     CONSUMER_FIELD_NUMBER: _ClassVar[int]
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
@@ -1287,6 +1293,7 @@ class LeaseRequest(_message.Message):
     NACKS_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     PROCESS_ID_FIELD_NUMBER: _ClassVar[int]
+    REPORT_START_FIELD_NUMBER: _ClassVar[int]
     namespaces: _containers.RepeatedScalarFieldContainer[str]
     consumer: str
     lease_ms: int
@@ -1299,7 +1306,8 @@ class LeaseRequest(_message.Message):
     nacks: _containers.RepeatedCompositeFieldContainer[Nack]
     timeout_ms: int
     process_id: bytes
-    def __init__(self, namespaces: _Optional[_Iterable[str]] = ..., consumer: _Optional[str] = ..., lease_ms: _Optional[int] = ..., max_tasks: _Optional[int] = ..., wait_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., session_call: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., acks: _Optional[_Iterable[_Union[Ack, _Mapping]]] = ..., nacks: _Optional[_Iterable[_Union[Nack, _Mapping]]] = ..., timeout_ms: _Optional[int] = ..., process_id: _Optional[bytes] = ...) -> None: ...
+    report_start: bool
+    def __init__(self, namespaces: _Optional[_Iterable[str]] = ..., consumer: _Optional[str] = ..., lease_ms: _Optional[int] = ..., max_tasks: _Optional[int] = ..., wait_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., session_call: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., acks: _Optional[_Iterable[_Union[Ack, _Mapping]]] = ..., nacks: _Optional[_Iterable[_Union[Nack, _Mapping]]] = ..., timeout_ms: _Optional[int] = ..., process_id: _Optional[bytes] = ..., report_start: _Optional[bool] = ...) -> None: ...
 
 class LeaseResponse(_message.Message):
     __slots__ = ("deliveries", "settled", "revoked")

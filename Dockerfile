@@ -23,10 +23,10 @@ USER z4
 VOLUME /var/lib/z4
 EXPOSE 6355 6356 3306 2112
 STOPSIGNAL SIGTERM
-# Use only bash, because starting Python costs a hundred times as much as the request.
-SHELL ["/bin/bash", "-c"]
+# Use only bash, because starting Python costs a hundred times as much as the request. The command names its shell,
+# because Podman ignores SHELL in health checks, and /bin/sh has no /dev/tcp.
 HEALTHCHECK --interval=2s --timeout=3s --start-period=20s --retries=5 \
-  CMD exec 3<>"/dev/tcp/${Z4_METRICS_HOST:-127.0.0.1}/${Z4_METRICS_PORT:-2112}" \
-    && printf 'GET /readyz HTTP/1.0\r\n\r\n' >&3 && read -r _ status _ <&3 && test "$status" = 200
+  CMD ["/bin/bash", "-c", "exec 3<>/dev/tcp/${Z4_METRICS_HOST:-127.0.0.1}/${Z4_METRICS_PORT:-2112} \
+    && printf 'GET /readyz HTTP/1.0\\r\\n\\r\\n' >&3 && read -r _ status _ <&3 && [[ $status == 200 ]]"]
 ENTRYPOINT ["z4"]
 CMD ["server"]

@@ -112,6 +112,10 @@ $(VENV)/.engines-installed: $(STAMP)
 	$(BIN)/pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt pyspark
 	touch $@
 
+## Build the container image and test docker-compose.yaml. Needs Docker or podman-compose.
+test-compose: $(STAMP)
+	tests/deploy/run_compose $(ARGS)
+
 ## Run each fuzz target for FUZZ_S seconds. Findings are saved in .fuzz/.
 FUZZ_S ?= 60
 FUZZ_TARGETS ?= packets statements lowering connections
@@ -209,11 +213,12 @@ $(VENV)/.docs-installed: $(STAMP)
 settings-doc: $(STAMP)
 	$(BIN)/python -m tests.documents.settings_reference
 
-COMPOSE ?= $(shell docker compose version >/dev/null 2>&1 && echo docker compose || echo docker-compose)
+COMPOSE ?= $(shell docker compose version >/dev/null 2>&1 && echo docker compose || command -v podman-compose || echo docker-compose)
 
-## Start three peers with Docker Compose.
+# Podman's default image format has no health checks.
+## Start three peers with Docker Compose or podman-compose.
 compose_up:
-	$(COMPOSE) up -d --build
+	BUILDAH_FORMAT=docker $(COMPOSE) up -d --build
 
 ## Stop those peers and delete their data.
 compose_down:

@@ -30,9 +30,9 @@ from raftcore.core.errors import ReadFailed
 from raftcore.host.config import HostConfig
 from raftcore.host.host import Host
 from raftcore.replica import ReplicaStatus
-from tests.delivery.streams import wait_for
 from tests.rpc.plain_calls import call
 from tests.system.idle_process import within
+from tests.waiting import wait_for
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.cluster.peer_state import PeerState
@@ -348,7 +348,7 @@ def passes_container_probe(peer: PeerProcess) -> bool:
     """Run the Dockerfile's HEALTHCHECK command against the peer and return whether it succeeds."""
     command = DOCKERFILE.partition("HEALTHCHECK")[2].partition("CMD ")[2].partition("\n")[0]
     environment = {"Z4_METRICS_PORT": str(peer.ports.metrics)}
-    return subprocess.run(["bash", "-c", command], env=environment, check=False).returncode == 0
+    return subprocess.run(json.loads(command), env=environment, check=False).returncode == 0
 
 
 @pytest.mark.skipif(

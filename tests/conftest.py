@@ -20,6 +20,7 @@ from hypothesis import HealthCheck, settings
 import z4sql.grpc_defaults  # noqa: F401 - Test modules import gRPC before any entry point of the server.
 from raftcore.core.errors import StorageError
 from raftcore.storage.kv import Store
+from z4sql.testing import TestCluster
 
 # CI images often disable bytecode caching. That makes a peer start 50% slower, and the tests start hundreds.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -59,6 +60,28 @@ def tmp_path(tmp_path: Path) -> Iterator[Path]:
         # Some tests damage or delete the files of an open store.
         with suppress(StorageError):
             store.close()
+
+
+@pytest.fixture(scope="session")
+def shared_peer() -> Iterator[TestCluster]:
+    """Provide one peer without SQL to all modules of a test process. Tests use it through `cluster`."""
+    with TestCluster(timeout_s=60, sql=False) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def cluster(shared_peer: TestCluster) -> Iterator[TestCluster]:
+    """Provide a cluster of one peer that has no namespaces and no keys when the module starts.
+
+    Tests may restart the peer. A module that advances the clock, runs SQL or needs other settings overrides
+    this fixture.
+    """
+    yield shared_peer
+    client = shared_peer.client
+    for namespace in client.namespaces.list():
+        client.namespaces.delete(namespace.name)
+    for key in client.keys.list():
+        client.keys.delete(key.key)
 
 
 @pytest.fixture
@@ -144,6 +167,11 @@ def pytest_collection_finish() -> None:
     """Exclude all existing objects from garbage collection, because the collected tests live until exit."""
     gc.collect()
     gc.freeze()
+
+
+def pytest_unconfigure() -> None:
+    """Let Python free the frozen objects at exit, or DuckDB's bindings report them as leaks."""
+    gc.unfreeze()
 
 
 def skip_reason(report: pytest.TestReport | pytest.CollectReport) -> str:

@@ -9,7 +9,6 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
@@ -28,12 +27,6 @@ PATIENCE = timedelta(seconds=60)
 
 class Receipt(BaseModel):
     total: int
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[TestCluster]:
-    with TestCluster(timeout_s=60) as started:
-        yield started
 
 
 @pytest.fixture

@@ -17,13 +17,12 @@ from urllib.request import urlopen
 
 import pytest
 
-from tests.client.test_worker import cluster, running, wait_for
+from tests.client.test_worker import running
+from tests.waiting import wait_for
 from z4sql.client import AsyncClient, Attempt, Dead, Task, Worker, current_attempt
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster
-
-__all__ = ["cluster"]
 
 TIMEOUT = timedelta(seconds=2.5)
 """The attempt timeout, within which a handler must start even on a busy machine."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-from collections.abc import Iterator
 from datetime import timedelta
 
 import pytest
@@ -21,12 +20,6 @@ COUNT = 120
 PREFETCH = 30
 RESPONSES_BETWEEN_FAULTS = 3
 """The minimum number of completed settlements between two connection breaks."""
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[TestCluster]:
-    with TestCluster() as started:
-        yield started
 
 
 def seeds() -> list[object]:

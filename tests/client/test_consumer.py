@@ -33,7 +33,7 @@ from z4sql.testing import TestCluster
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[TestCluster]:
-    with TestCluster() as started:
+    with TestCluster(sql=False) as started:
         yield started
 
 

@@ -17,12 +17,6 @@ from z4sql.testing import TestCluster
 from z4sql.testing.ports import free_address
 
 
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[TestCluster]:
-    with TestCluster(timeout_s=60) as started:
-        yield started
-
-
 @pytest.fixture
 def connection(cluster: TestCluster) -> Iterator[HttpConnection]:
     with closing(HttpConnection([free_address(), cluster.address], Access())) as opened:

@@ -10,7 +10,7 @@ import ctypes
 import os
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
@@ -18,16 +18,11 @@ from pathlib import Path
 import pytest
 
 from tests.client.breaking_proxy import BreakingProxy
+from tests.waiting import until
 from z4sql.client import AsyncClient, Outcome, PreconditionFailed, Snooze, Task, Worker, is_lease_lost
 from z4sql.testing import TestCluster
 
 SHORT, LONG = timedelta(seconds=2), timedelta(minutes=5)
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[TestCluster]:
-    with TestCluster(timeout_s=60) as started:
-        yield started
 
 
 @pytest.fixture
@@ -46,12 +41,6 @@ async def proxy(cluster: TestCluster) -> AsyncIterator[BreakingProxy]:
 def hide_advertised_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make clients ignore the addresses that peers advertise, so that they cannot bypass a failed proxy."""
     monkeypatch.setattr("z4sql.client.discovery.Discovery.addresses", property(lambda self: self.endpoints))
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(90):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 @asynccontextmanager

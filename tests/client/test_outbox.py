@@ -75,7 +75,7 @@ def address() -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[TestCluster]:
-    with TestCluster() as started:
+    with TestCluster(sql=False) as started:
         yield started
 
 

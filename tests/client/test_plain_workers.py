@@ -8,7 +8,6 @@ import shutil
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
 
@@ -16,25 +15,13 @@ import pytest
 
 from tests.client.breaking_proxy import BreakingProxy
 from tests.system.releases import run_source, source_of
+from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask, TaskFailed
 from z4sql.testing import TestCluster
 
 ROOT = Path(__file__).resolve().parents[2]
 TYPESCRIPT = ROOT / "clients" / "typescript"
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[TestCluster]:
-    with TestCluster() as started:
-        yield started
-
-
-def wait_for(condition: Callable[[], bool], timeout_s: float = 60.0) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, "timed out waiting for the condition"
-        time.sleep(0.02)
 
 
 def wait_for_outcome(client: Client, namespace: str, task_id: str) -> str:
@@ -263,7 +250,7 @@ def test_typescript_worker_rejects_endpoints_of_two_clusters(cluster: TestCluste
         const error = await worker.handler("mixed", () => undefined).run().catch((error) => error);
         console.log(error.code, error.message);
     """
-    with TestCluster() as other:
+    with TestCluster(sql=False) as other:
         run = ["node", "--input-type=module", "--eval", program, cluster.address, other.address]
         output = subprocess.run(run, cwd=package, capture_output=True, text=True, timeout=60, check=True)
         assert output.stdout.startswith("cluster_mismatch"), output

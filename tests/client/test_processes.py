@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.client.test_worker import wait_for
+from tests.waiting import wait_for
 from z4sql.client import Task
 from z4sql.client.workers.processes import HandlerProcesses, ProcessCall
 from z4sql.proto import z4_pb2 as pb

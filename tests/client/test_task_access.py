@@ -7,9 +7,8 @@ import json
 import subprocess
 import sys
 import threading
-import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 
@@ -17,6 +16,7 @@ import grpc
 import pymysql
 import pytest
 
+from tests.waiting import wait_for
 from z4sql.client import (
     InvalidArgument,
     NewTask,
@@ -45,13 +45,6 @@ def name() -> str:
     return f"n{uuid.uuid4().hex}"
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline_s = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline_s
-        time.sleep(0.1)
-
-
 def wait_for_rows(cluster: TestCluster, query: str, expected: list[tuple[object, ...]]) -> None:
     def matches() -> bool:
         try:
@@ -62,7 +55,7 @@ def wait_for_rows(cluster: TestCluster, query: str, expected: list[tuple[object,
             cursor.execute(query)
             return list(cursor.fetchall()) == expected
 
-    wait_until(matches)
+    wait_for(matches)
 
 
 async def test_progress_reaches_readers_and_next_attempt(cluster: TestCluster, name: str) -> None:
@@ -149,7 +142,7 @@ def test_dead_tasks_have_their_own_retention(cluster: TestCluster, name: str) ->
                 delivery.ack() if number % 2 else delivery.dead("failed")
 
     def wait_for_counts(done: int, dead: int) -> None:
-        wait_until(lambda: client.namespaces.get(name).tasks.items() >= {("done", done), ("dead", dead)})
+        wait_for(lambda: client.namespaces.get(name).tasks.items() >= {("done", done), ("dead", dead)})
 
     finish_tasks()
     assert client.namespaces.set(name, retention=timedelta(0)).dead_retention == timedelta(days=14)
@@ -169,7 +162,7 @@ def test_due_count_covers_every_kind_of_waiting_task(cluster: TestCluster, name:
     client.create_many([NewTask(name, delay=delay, **kind) for kind in kinds for delay in (None, HOUR)])
     assert client.namespaces.get(name).due_tasks == 4
     client.create_many([NewTask(name, **kind) for kind in kinds[::2]] * 2_100)
-    wait_until(lambda: client.namespaces.get(name).due_tasks == 4_204)
+    wait_for(lambda: client.namespaces.get(name).due_tasks == 4_204)
     wait_for_rows(cluster, f"SELECT * FROM backlog WHERE namespace = '{name}'", [(name, 4_204, 0)])
     client.change_tasks(name, "cancel")
     assert client.namespaces.get(name).due_tasks == 0

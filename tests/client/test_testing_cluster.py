@@ -21,7 +21,7 @@ from z4sql.testing import Clock, TestCluster
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[TestCluster]:
-    with TestCluster() as started:
+    with TestCluster(sql=False) as started:
         yield started
 
 

@@ -61,7 +61,7 @@ def test_handler_continues_the_producer_trace(exporter: InMemorySpanExporter) ->
         if len(seen) == 4:
             all_seen.set()
 
-    with TestCluster() as cluster:
+    with TestCluster(sql=False) as cluster:
         worker = Worker(cluster.address)
 
         @worker.handler("async")

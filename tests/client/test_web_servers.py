@@ -7,7 +7,6 @@ import socket
 import subprocess
 import sys
 import uuid
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
@@ -28,12 +27,6 @@ _SERVERS = {
     "uvicorn": "uvicorn --fd {fd} --lifespan off web_app:asgi",
     "uvicorn-workers": "uvicorn --fd {fd} --lifespan off --workers 2 web_app:asgi",
 }
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[TestCluster]:
-    with TestCluster(timeout_s=60) as started:
-        yield started
 
 
 def _get(port: int, path: str = "/") -> list[str]:

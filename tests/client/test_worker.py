@@ -20,6 +20,7 @@ from pathlib import Path
 import pytest
 
 from tests.client.unruly_handlers import BLOCKING, ENDLESS, KINDS, LEASE_S
+from tests.waiting import wait_for
 from z4sql.client import (
     Client,
     Dead,
@@ -35,12 +36,6 @@ from z4sql.client import (
 from z4sql.testing import TestCluster
 
 
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[TestCluster]:
-    with TestCluster() as started:
-        yield started
-
-
 @contextmanager
 def running(worker: Worker) -> Iterator[None]:
     thread = threading.Thread(target=worker.run)
@@ -51,13 +46,6 @@ def running(worker: Worker) -> Iterator[None]:
         worker.stop()
         thread.join(60)
         assert not thread.is_alive(), "the worker did not stop"
-
-
-def wait_for(condition: Callable[[], bool], timeout_s: float = 60.0) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, "timed out waiting for the condition"
-        time.sleep(0.02)
 
 
 def state(client: Client, namespace: str, task_id: str) -> str:

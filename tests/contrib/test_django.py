@@ -23,7 +23,7 @@ PYTHON = os.environ.get("Z4_DJANGO_PYTHON", sys.executable)
 def test_project_runs_tasks_with_results_signals_and_transactions(
     tmp_path: Path, flags: tuple[str, ...]
 ) -> None:
-    with TestCluster(timeout_s=60) as cluster:
+    with TestCluster(timeout_s=60, sql=False) as cluster:
         environment = os.environ | {
             "Z4_ENDPOINT": cluster.address,
             "DJANGO_SETTINGS_MODULE": "settings",

@@ -13,7 +13,8 @@ import pytest
 from google.rpc.error_details_pb2 import ErrorInfo
 from grpc_status import rpc_status
 
-from tests.delivery.streams import ConsumeCall, StuckConsumer, TaskStream, wait_for
+from tests.delivery.streams import ConsumeCall, StuckConsumer, TaskStream
+from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.proto import z4_pb2 as pb
 

@@ -10,6 +10,7 @@ import pytest
 
 from tests.delivery.world import Listener, World, run
 from tests.tasks.audit import audit
+from tests.waiting import until
 from z4sql.delivery.consumer import Consumer, Delivery
 from z4sql.delivery.leases import SettleResult, TaskLease
 from z4sql.tasks.due import DueReader
@@ -91,12 +92,6 @@ def attempt(delivery: Delivery) -> int:
 
 def kinds(task: Task) -> list[EventKind]:
     return [event.kind for event in task.events]
-
-
-async def until(condition: Callable[[], bool], timeout_s: float = 5.0) -> None:
-    async with asyncio.timeout(timeout_s):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 def test_lease_applied_after_its_expiry_is_not_delivered_and_uses_no_attempt(tmp_path: Path) -> None:

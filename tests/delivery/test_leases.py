@@ -11,8 +11,9 @@ import grpc
 import pytest
 
 from tests.api_errors import read_cause
-from tests.delivery.streams import ConsumeCall, wait_for
+from tests.delivery.streams import ConsumeCall
 from tests.rpc.plain_calls import call, create, create_in_batches
+from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 

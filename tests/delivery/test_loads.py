@@ -13,8 +13,9 @@ import pymysql
 import pytest
 
 from raftcore.core.config import CoreConfig
-from tests.delivery.streams import ConsumeCall, StuckConsumer, wait_for
+from tests.delivery.streams import ConsumeCall, StuckConsumer
 from tests.system.idle_process import IdleProcess
+from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask
 from z4sql.proto import z4_pb2 as pb

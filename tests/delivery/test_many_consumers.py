@@ -6,14 +6,14 @@ import asyncio
 import contextlib
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.delivery.test_loads import ELECTION_TIMEOUT_S, elections, metrics
 from tests.system.idle_process import IdleProcess
-from tests.waiting import wait_for
+from tests.waiting import until, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient
 
@@ -83,13 +83,6 @@ class Crowd:
     @property
     def ids(self) -> Counter[str]:
         return sum(self.received_tasks, Counter())
-
-
-async def until(found: Callable[[], bool], timeout_s: float, description: str) -> None:
-    deadline_s = time.monotonic() + timeout_s
-    while not found():
-        assert time.monotonic() < deadline_s, f"within {timeout_s} s: {description}"
-        await asyncio.sleep(0.05)
 
 
 @pytest.mark.parametrize("number", [60, pytest.param(500, marks=pytest.mark.long)])

@@ -12,7 +12,8 @@ import pymysql
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from tests.delivery.streams import ConsumeCall, wait_for
+from tests.delivery.streams import ConsumeCall
+from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.proto import z4_pb2 as pb
 

@@ -14,9 +14,10 @@ import grpc
 import pytest
 
 from tests.api_errors import read_cause
-from tests.delivery.streams import ConsumeCall, TaskStream, wait_for
+from tests.delivery.streams import ConsumeCall, TaskStream
 from tests.rpc.plain_calls import call, create
 from tests.system.idle_process import within
+from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 

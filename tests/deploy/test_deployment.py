@@ -17,7 +17,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from tests.delivery.streams import wait_for
+from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.cli.z4t import make_parser
 from z4sql.server import config

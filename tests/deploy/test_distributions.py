@@ -9,7 +9,6 @@ import subprocess
 import sys
 import tomllib
 import zipfile
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -118,12 +117,6 @@ def wheels(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     for project in (ROOT, CLIENT):
         run(directory / "venv/bin/python", "-m", "build", "--outdir", directory, project, cwd=directory)
     return {wheel.name.partition("-")[0]: wheel for wheel in directory.glob("*.whl")}
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[TestCluster]:
-    with TestCluster() as started:
-        yield started
 
 
 @pytest.mark.long

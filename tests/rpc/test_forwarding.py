@@ -17,8 +17,8 @@ from google.rpc.error_details_pb2 import BadRequest, ErrorInfo
 from grpc import StatusCode
 from grpc_status import rpc_status
 
-from tests.delivery.streams import wait_for
 from tests.rpc.plain_calls import call
+from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, InvalidArgument, NewTask
 from z4sql.proto import z4_pb2 as pb

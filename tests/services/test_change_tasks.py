@@ -13,8 +13,9 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from grpc import StatusCode
 
 from tests.api_errors import read_cause
-from tests.delivery.streams import ConsumeCall, Stream, wait_for
+from tests.delivery.streams import ConsumeCall, Stream
 from tests.rpc.plain_calls import call, create_in_batches
+from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 

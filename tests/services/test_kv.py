@@ -19,8 +19,8 @@ import pytest
 from raftcore.kv._pb import kv_pb2 as kv
 from tests.api_errors import raises_api_error
 from tests.cli.runner import run_cli
-from tests.delivery.streams import wait_for
 from tests.services.contexts import build_context
+from tests.waiting import wait_for
 from tests.web.test_app_endpoints import HttpResponse, send_http
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, Client, InvalidArgument, PreconditionFailed

@@ -18,7 +18,7 @@ import pytest
 from google.protobuf.message import Message
 
 from tests.cli.runner import run_cli
-from tests.delivery.streams import wait_for
+from tests.waiting import wait_for
 from z4sql.access.users import token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AccessDenied, Client, Conflict, InvalidArgument, NewTask, Quota, QuotaExceeded

@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 from typing import TypeVar
@@ -17,6 +16,7 @@ import pytest
 
 from tests.sql.feeding_peer import FeedingPeer, sql_process
 from tests.sql.planner_tables import us
+from tests.waiting import until
 from z4sql.sql.catalog.z4_tables import TABLES
 from z4sql.tasks.model import NewTask
 
@@ -45,13 +45,6 @@ async def run_sql(port: int, *statements: str) -> list[tuple[object, ...]]:
             connection.close()
 
     return await asyncio.to_thread(run)
-
-
-async def until(check: Callable[[], T], timeout_s: float = 60) -> T:
-    async with asyncio.timeout(timeout_s):
-        while not (found := check()):
-            await asyncio.sleep(0.02)
-    return found
 
 
 def fill(peer: FeedingPeer) -> str:

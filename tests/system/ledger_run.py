@@ -38,8 +38,9 @@ from tests.system.ledger import (
 from tests.system.ledger_actors import Actors, timestamp_us
 from tests.system.ledger_checks import Limits, violations
 from tests.system.network import NetworkCluster
-from tests.system.peers import FaultyCluster, FaultyPeer, info_of, wait_for
+from tests.system.peers import FaultyCluster, FaultyPeer, info_of
 from tests.tasks.audit import audit
+from tests.waiting import wait_for
 from z4sql.cli.cluster.members import DIFFERENT, EQUAL, check
 from z4sql.client import AsyncClient
 from z4sql.client.model import Task

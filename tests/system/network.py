@@ -9,7 +9,8 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from tests.system.peers import FaultyCluster, FaultyPeer, namespace_of, wait_for
+from tests.system.peers import FaultyCluster, FaultyPeer, namespace_of
+from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import PeerPorts, PeerProcess
 
 _PORTS = PeerPorts(6355, 6356, 3306, 2112)

@@ -16,7 +16,8 @@ from grpc import StatusCode
 from tests.system.acknowledged import Ledger, Writer, task_of
 from tests.system.idle_process import within
 from tests.system.network import NetworkCluster
-from tests.system.peers import FaultyPeer, info_of, wait_for
+from tests.system.peers import FaultyPeer, info_of
+from tests.waiting import wait_for
 
 RESUME_S = 5.0
 REJECTION_S = 2.0

@@ -16,7 +16,7 @@ from typing import Any
 import pymysql
 import pytest
 
-from tests.delivery.streams import wait_for
+from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
 

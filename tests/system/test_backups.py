@@ -23,7 +23,7 @@ from raftcore.core.errors import DiskFull
 from raftcore.storage.base import Seed
 from raftcore.storage.log_store import RocksLogStore
 from tests.cli.runner import run_cli
-from tests.system.peers import wait_for
+from tests.waiting import wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.backup.format import BackupInfo, write_backup
 from z4sql.backup.restore import RecoveryError, Survivor, find_live_members, restore

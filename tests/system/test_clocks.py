@@ -16,7 +16,8 @@ import pytest
 from tests.samples import first_seed
 from tests.system.acknowledged import Ledger, Writer, tasks_of
 from tests.system.clocked_server import OFFSET, OFFSET_FILE
-from tests.system.peers import FaultyCluster, PeerProcess, info_of, wait_for
+from tests.system.peers import FaultyCluster, PeerProcess, info_of
+from tests.waiting import wait_for
 
 ROOT = Path(__file__).resolve().parents[2]
 HOUR_S = 3600

@@ -13,8 +13,9 @@ import pytest
 from tests.cli.runner import run_cli
 from tests.system.acknowledged import tasks_of
 from tests.system.disks import flip_byte, newest_wal
-from tests.system.peers import FaultyCluster, FaultyPeer, info_of, readiness, wait_for
+from tests.system.peers import FaultyCluster, FaultyPeer, info_of, readiness
 from tests.system.releases import ROOT, run_source, source_of
+from tests.waiting import wait_for
 from z4sql.cli import z4t
 from z4sql.client import Client, OutcomeUnknown, Unavailable
 

@@ -14,14 +14,8 @@ import pytest
 from tests.samples import first_seed
 from tests.system.acknowledged import Ledger, Writer
 from tests.system.disks import LoopDisk, SmallDisk, newest_wal, truncate
-from tests.system.peers import (
-    SYNCS,
-    FaultyCluster,
-    info_of,
-    injected,
-    needs_root,
-    wait_for,
-)
+from tests.system.peers import SYNCS, FaultyCluster, info_of, injected, needs_root
+from tests.waiting import wait_for
 
 
 @pytest.fixture(scope="module")

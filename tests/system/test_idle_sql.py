@@ -3,26 +3,18 @@
 from __future__ import annotations
 
 import json
-import time
-from collections.abc import Callable
 from pathlib import Path
 from urllib.request import Request, urlopen
 
 import pymysql
 import pytest
 
+from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
 
 TASKS = "tasks WHERE namespace = 'n' AND deliver_at BETWEEN '2000-01-01' AND '2100-01-01'"
 COUNT = f"SELECT COUNT(*) FROM {TASKS}"
-
-
-def wait_until(holds: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 60
-    while not holds():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
 
 
 def is_idle(peer: PeerProcess) -> bool:
@@ -70,10 +62,10 @@ def test_only_queries_on_z4_tables_wake_a_replica_and_they_see_every_write(tmp_p
                 lambda: query_json(peer, COUNT, consistency="linearizable")[0][0],
             ]
             for count, first_query in enumerate(first_queries, 1):
-                wait_until(is_idle_despite_probes)
+                wait_for(is_idle_despite_probes)
                 client.create("n")
                 # The repetitions put the result into the result cache for the next round.
                 assert [int(first_query()) for _ in range(3)] == [count] * 3
-                wait_until(lambda: not is_idle(peer))
-            wait_until(is_idle_despite_probes)
-            wait_until(lambda: query("SELECT z4_lag_ms()") == (0,))
+                wait_for(lambda: not is_idle(peer))
+            wait_for(is_idle_despite_probes)
+            wait_for(lambda: query("SELECT z4_lag_ms()") == (0,))

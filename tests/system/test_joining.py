@@ -10,7 +10,8 @@ import pymysql
 import pytest
 
 from tests.api_errors import raises_api_error
-from tests.system.peers import readiness, wait_for
+from tests.system.peers import readiness
+from tests.waiting import wait_for
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client

@@ -17,8 +17,9 @@ from tests.cli.runner import run_cli
 from tests.samples import first_seed
 from tests.system.acknowledged import Writer
 from tests.system.idle_process import IdleProcess
-from tests.system.peers import FaultyCluster, FaultyPeer, info_of, wait_for
+from tests.system.peers import FaultyCluster, FaultyPeer, info_of
 from tests.system.syncs import CountedSyncs
+from tests.waiting import wait_for
 from z4sql.client import Client, Z4Error
 from z4sql.testing import ClusterFailed
 

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.peers import FaultyCluster, info_of, wait_for
+from tests.system.peers import FaultyCluster, info_of
+from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import PeerProcess
 from z4sql.client import Client, OutcomeUnknown, Unavailable
 

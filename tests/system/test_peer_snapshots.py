@@ -6,12 +6,13 @@ import json
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pymysql
 import pytest
 
+from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
 
@@ -49,13 +50,6 @@ def events(peer: PeerProcess, name: str) -> list[dict[str, object]]:
     lines = peer.log.read_text(errors="replace").splitlines()
     found = [json.loads(line) for line in lines if f'"{name}"' in line and line.startswith("{")]
     return [event for event in found if event["event"] == name]
-
-
-def eventually(holds: Callable[[], object], description: str) -> None:
-    deadline_s = time.monotonic() + WAIT_S
-    while not holds():
-        assert time.monotonic() < deadline_s, description
-        time.sleep(0.05)
 
 
 def count(connection: pymysql.Connection) -> int:
@@ -103,7 +97,10 @@ def test_suspended_peer_installs_a_snapshot_and_open_sql_connections_see_it(
             created = write_until_cut(others)
         finally:
             still.send_signal(signal.SIGCONT)
-        eventually(lambda: len(events(still, "snapshot_installed")) > installed, "no snapshot was installed")
+        wait_for(
+            lambda: len(events(still, "snapshot_installed")) > installed,
+            description="no snapshot was installed",
+        )
 
         def sees_all() -> bool:
             try:
@@ -113,7 +110,7 @@ def test_suspended_peer_installs_a_snapshot_and_open_sql_connections_see_it(
                 print("refused for now:", error)
                 return False
 
-        eventually(sees_all, "the SQL process does not follow")
+        wait_for(sees_all, description="the SQL process does not follow")
     with Client(still.service_address) as client:
         task_id = client.create("n", payload=b"p")
         assert client.get("n", task_id, linearizable=True).payload == b"p"

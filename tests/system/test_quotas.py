@@ -9,9 +9,10 @@ import grpc
 import pytest
 
 from tests.rpc.plain_calls import call
-from tests.system.peers import FaultyCluster, FaultyPeer, wait_for
+from tests.system.peers import FaultyCluster, FaultyPeer
 from tests.system.releases import ROOT, run_source, source_of
 from tests.system.test_upgrades import replace, versions_of
+from tests.waiting import wait_for
 from z4sql.cli.cluster.members import EQUAL, check
 from z4sql.client import Client, NewTask, Quota, QuotaExceeded
 from z4sql.proto import z4_pb2 as pb

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,6 +17,7 @@ from raftcore.host.config import HostConfig
 from raftcore.host.host import Host
 from raftcore.storage.kv import Store
 from tests.system.idle_process import within
+from tests.waiting import until
 from z4sql.changefeed import ChangeFeed
 from z4sql.cluster.peer_state import PeerState
 from z4sql.server.feed_source import FeedSource
@@ -29,12 +30,6 @@ from z4sql.versions import NEWEST
 
 WAIT_S = 60.0
 NOW_US = 1_650_000_000_000_000
-
-
-async def eventually(holds: Callable[[], object]) -> None:
-    async with asyncio.timeout(WAIT_S):
-        while not holds():
-            await asyncio.sleep(0.01)
 
 
 class NoLive:
@@ -120,7 +115,7 @@ async def compacted(peer: TaskPeer) -> None:
 @pytest.fixture
 async def leader(tmp_path: Path) -> AsyncIterator[TaskPeer]:
     async with running(TaskPeer("peer1", tmp_path / "peer1"), bootstrap=True) as peer:
-        await eventually(lambda: (status := peer.host.status()) and status.role is Role.LEADER)
+        await until(lambda: (status := peer.host.status()) and status.role is Role.LEADER)
         yield peer
 
 
@@ -149,9 +144,9 @@ async def test_sql_copy_follows_its_peer_across_compaction_and_snapshot_install(
             before = TaskReader(view.store).state_hash(with_due_index=False)
             await follower.start()
             assert follower.state is not former
-            await eventually(lambda: follower.state.applied_index() > stalled_index)
+            await until(lambda: follower.state.applied_index() > stalled_index)
             index = await follower.host.barrier(WAIT_S)
-            await eventually(lambda: copy.applied_index >= index)
+            await until(lambda: copy.applied_index >= index)
             assert TaskReader(view.store).state_hash(with_due_index=False) == before
         assert (await follower.host.report()).first_index > stalled_index + 1, "it was given a snapshot"
         assert follower.hash() == leader.hash()
@@ -227,8 +222,8 @@ async def test_leader_reports_time_since_last_contact_when_it_loses_quorum(
     async with running(TaskPeer("peer2", tmp_path / "peer2")) as follower:
         await leader.host.add_member(follower.name, follower.address, WAIT_S)
         follower_source = FeedSource(follower.host, follower.state, NoLive())
-        await eventually(lambda: follower_source.since_contact_ms() == 0)
-        await eventually(lambda: source.since_contact_ms() == 0)
+        await until(lambda: follower_source.since_contact_ms() == 0)
+        await until(lambda: source.since_contact_ms() == 0)
     # The leader steps down after the election timeout, but retains its time of last contact.
-    await eventually(lambda: (status := leader.host.status()) and status.role is not Role.LEADER)
+    await until(lambda: (status := leader.host.status()) and status.role is not Role.LEADER)
     assert source.since_contact_ms() >= 2_500

@@ -7,9 +7,8 @@ import os
 import re
 import socket
 import ssl
-import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -24,6 +23,7 @@ from google.protobuf.json_format import MessageToDict
 
 from tests.delivery.streams import Stream
 from tests.system.idle_process import within
+from tests.waiting import wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.cli import z4t
@@ -113,13 +113,6 @@ passwords = ["{format_password_hashes(password_hashes("all"))}"]
     os.replace(fresh, path)
 
 
-def _until(condition: Callable[[], bool], description: str) -> None:
-    deadline = time.monotonic() + _WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline, description
-        time.sleep(0.05)
-
-
 def _healthy(secured: Secured, peer: int) -> bool:
     try:
         secured.call(peer, "/z4.Admin/CheckHealth", b"", None)
@@ -146,7 +139,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
             }
         cluster.start_joining()
         for number, peer in enumerate(cluster.peers):
-            _until(lambda number=number: _healthy(secured, number), f"healthy: see {peer.log}")  # type: ignore[misc]
+            wait_for(lambda number=number: _healthy(secured, number), description=f"healthy: see {peer.log}")  # type: ignore[misc]
             cluster.wait_sql(peer)
         yield secured
 
@@ -197,7 +190,7 @@ def test_each_change_is_audited_once_on_every_request_path(secured: Secured) -> 
         with secured.stream(peer, f"{collection}CreateTaskStream", MAILER) as stream:
             for _ in range(7):
                 stream.send(pb.CreateTaskRequest(namespace="mail_streamed", tts_seconds=999))
-            _until(lambda stream=stream: len(stream.received) == 7, "all are created")  # type: ignore[misc]
+            wait_for(lambda stream=stream: len(stream.received) == 7, description="all are created")  # type: ignore[misc]
         one = pb.CreateTasksResponse.FromString(created).results[0].task_id
         cancel = pb.ChangeTaskRequest(namespace=namespace, task_id=one, cancel={})
         secured.call(peer, f"{collection}ChangeTask", cancel.SerializeToString(), MAILER)
@@ -228,11 +221,11 @@ def test_each_change_is_audited_once_on_every_request_path(secured: Secured) -> 
             (each["action"], each["user"], each["namespace"], each["count"]) for each in read_audit_events()
         )
 
-    _until(lambda: acts().total() >= expected.total(), "all is told")
+    wait_for(lambda: acts().total() >= expected.total(), description="all is told")
     assert acts() == expected
-    _until(
+    wait_for(
         lambda: sum(event["count"] for event in read_audit_events("mail_streamed")) == 3 * 7,
-        "streams are told",
+        description="streams are told",
     )
     assert all(re.fullmatch(r"127\.0\.0\.1:\d+", str(event["address"])) for event in read_audit_events()), (
         read_audit_events()
@@ -274,13 +267,16 @@ def test_every_peer_authorizes_streams_by_namespace(secured: Secured) -> None:
                 secured.call(peer, path, _create("mail_in"), ADMIN)
             ).task
             stream.send(pb.PullRequest(start_req=pb.StreamTasksRequest(namespace="mail_in")))
-            _until(lambda stream=stream: len(stream.received) == 1, "the task comes")  # type: ignore[misc]
+            wait_for(lambda stream=stream: len(stream.received) == 1, description="the task comes")  # type: ignore[misc]
             stream.send(pb.PullRequest(ack=pb.AckReference(namespace="mail_in", task_id=created.id)))
             request = pb.GetTaskRequest(namespace="mail_in", task_id=created.id, linearizable=True)
             get_task = partial(
                 secured.call, peer, "/z4.Collection/GetTask", request.SerializeToString(), ADMIN
             )
-            _until(lambda get_task=get_task: pb.Task.FromString(get_task()).state == "done", "it is done")  # type: ignore[misc]
+            wait_for(
+                lambda get_task=get_task: pb.Task.FromString(get_task()).state == "done",
+                description="it is done",
+            )  # type: ignore[misc]
             assert not stream.ended.is_set()
 
 
@@ -306,7 +302,7 @@ def test_open_streams_close_when_permissions_are_revoked(secured: Secured) -> No
                 streams.append((f"{path} at peer {peer + 1}", stream))
         for description, stream in streams:
             if "Consume" in description or "Create" in description:
-                _until(lambda stream=stream: bool(stream.received), description)  # type: ignore[misc]
+                wait_for(lambda stream=stream: bool(stream.received), description=description)  # type: ignore[misc]
         assert not any(stream.ended.is_set() for _, stream in streams)
         try:
             _access(secured.access, leaver="")
@@ -462,7 +458,7 @@ def test_sql_tables_hide_rows_of_namespaces_without_permission(secured: Secured)
         Stream(channel, "/z4.Queue/Consume", metadata=token) as stream,
     ):
         stream.send(start)
-        _until(lambda: len(stream.received) > 1, "tasks are delivered")
+        wait_for(lambda: len(stream.received) > 1, description="tasks are delivered")
         everything: Counter[str] = Counter()
         for peer in range(3):
             with secured.sql("operator", "all", peer=peer) as connection:
@@ -516,7 +512,7 @@ def test_changed_password_is_reloaded_without_a_restart(secured: Secured) -> Non
                 return False
             return True
 
-        _until(changed, "the new password opens SQL")
+        wait_for(changed, description="the new password opens SQL")
         with pytest.raises(pymysql.err.OperationalError):
             secured.sql("grafana", "seen")
     finally:
@@ -532,8 +528,8 @@ def test_new_certificate_is_served_without_a_restart(secured: Secured) -> None:
             fresh = file.with_suffix(".new")
             fresh.write_bytes((secured.certificates / f"peer3{file.suffix}").read_bytes())
             os.replace(fresh, file)
-        _until(lambda: _read_over_grpc(secured, 1) == "peer3", "gRPC shows the new certificate")
-        _until(lambda: _read_over_sql(secured, 1) == "peer3", "SQL shows the new certificate")
+        wait_for(lambda: _read_over_grpc(secured, 1) == "peer3", description="gRPC shows the new certificate")
+        wait_for(lambda: _read_over_sql(secured, 1) == "peer3", description="SQL shows the new certificate")
     finally:
         for file, content in zip(files, former, strict=True):
             file.write_bytes(content)
@@ -551,7 +547,9 @@ def test_status_reports_disk_space_and_certificate_expiry_of_each_member(
         found: list[dict[str, object]] = json.loads(capsys.readouterr().out)["members"]
         return found
 
-    _until(lambda: all(one["disk_free_bytes"] for one in members()), "every member told of its disk")
+    wait_for(
+        lambda: all(one["disk_free_bytes"] for one in members()), description="every member told of its disk"
+    )
     ends = {
         datetime.fromisoformat(str(one["certificate_expires_at"])) - datetime.now(UTC) for one in members()
     }

@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.cli.runner import run_cli
-from tests.system.peers import info_of, wait_for
+from tests.system.peers import info_of
+from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 
 ROOT = Path(__file__).parents[2]

@@ -20,7 +20,8 @@ import pytest
 from tests.api_errors import raises_api_error
 from tests.system.acknowledged import Ledger, Writer, create
 from tests.system.disks import SmallDisk
-from tests.system.peers import FaultyCluster, FaultyPeer, needs_root, wait_for
+from tests.system.peers import FaultyCluster, FaultyPeer, needs_root
+from tests.waiting import wait_for
 from z4sql.cli import z4t
 from z4sql.client import Client, NewTask, Overloaded, Z4Error
 from z4sql.cluster.disks import default_reserve

@@ -19,7 +19,8 @@ import pytest
 
 from tests.system.acknowledged import NAMESPACE, Writer
 from tests.system.disks import flip_byte
-from tests.system.peers import FaultyCluster, FaultyPeer, info_of, readiness, wait_for
+from tests.system.peers import FaultyCluster, FaultyPeer, info_of, readiness
+from tests.waiting import wait_for
 from z4sql.backup.format import BackupInfo, StateFile, write_backup
 from z4sql.cli import z4, z4t
 from z4sql.client import Client, NewTask

@@ -15,7 +15,8 @@ import grpc
 import pymysql
 import pytest
 
-from tests.system.peers import children_of, wait_for
+from tests.system.peers import children_of
+from tests.waiting import wait_for
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports

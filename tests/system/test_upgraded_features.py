@@ -18,11 +18,12 @@ import pytest
 from google.protobuf.message import Message
 
 from tests.cli.runner import run_cli
-from tests.system.peers import FaultyCluster, FaultyPeer, wait_for
+from tests.system.peers import FaultyCluster, FaultyPeer
 from tests.system.releases import ROOT, run_source, source_of
 from tests.system.test_backups import restored
 from tests.system.test_upgrades import LAST, versions_of
 from tests.system.test_upgrades import replace as restart_with
+from tests.waiting import wait_for
 from z4sql.cli.cluster.members import EQUAL, check
 from z4sql.client import (
     AsyncClient,

@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 
 from tests.system.ledger_run import FAULTS, judge
-from tests.system.peers import FaultyCluster, info_of, wait_for
+from tests.system.peers import FaultyCluster, info_of
 from tests.system.releases import ROOT, run_source, source_of
 from tests.system.test_ledger_histories import chosen_seed
+from tests.waiting import wait_for
 from z4sql.cli import z4t
 from z4sql.cli.cluster.members import EQUAL, check
 from z4sql.client import Client

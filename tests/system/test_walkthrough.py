@@ -17,7 +17,8 @@ import pytest
 
 from tests.cli.runner import run_cli
 from tests.system.idle_process import within
-from tests.system.peers import info_of, wait_for
+from tests.system.peers import info_of
+from tests.waiting import wait_for
 from z4sql.backup.format import read_backup
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, OutcomeUnknown, Unavailable

@@ -52,7 +52,7 @@ def test_testing_cluster_and_handler_processes_ignore_the_working_directory(
         "worker.handler('n', process=True)(lambda task: __import__('greeting').TEXT)\nworker.run()\n"
     )
     with (
-        TestCluster() as cluster,
+        TestCluster(sql=False) as cluster,
         subprocess.Popen([sys.executable, application / "main.py", cluster.address]) as worker,
     ):
         try:

@@ -15,10 +15,10 @@ import pytest
 from grpc import StatusCode
 from starlette.requests import Request
 
-from tests.delivery.streams import wait_for
 from tests.services.contexts import build_context
 from tests.tasks.life_history import History
 from tests.tasks.stores import add_tasks, open_machine
+from tests.waiting import wait_for
 from z4sql.rpc.errors import CallError
 from z4sql.services.live_tables import LiveTables
 from z4sql.tasks.model import NewTask

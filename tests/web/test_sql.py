@@ -16,9 +16,9 @@ from typing import Any
 
 import pytest
 
-from tests.delivery.streams import wait_for
 from tests.system.idle_process import within
 from tests.system.peers import children_of, info_of
+from tests.waiting import wait_for
 from tests.web.test_app_endpoints import send_http
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports

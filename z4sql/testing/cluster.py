@@ -46,13 +46,16 @@ class TestCluster:
     __test__ = False
     """Prevents pytest from collecting this class because of its name."""
 
-    def __init__(self, *, timeout_s: float = 10.0) -> None:
+    def __init__(self, *, timeout_s: float = 10.0, sql: bool = True) -> None:
         """Create the temporary directory. The peer starts with `start` or when the context is entered.
 
         Args:
             timeout_s: The call timeout of `client` and `async_client`, in seconds (default: 10).
+            sql: Whether to start the SQL process (default: True). Tests that run no queries start faster
+                without it.
         """
         self._timeout_s = timeout_s
+        self._sql = sql
         self._directory = Path(tempfile.mkdtemp(prefix="z4-test-"))
         self._process: subprocess.Popen[bytes] | None = None
         self._log: IO[bytes] | None = None
@@ -80,7 +83,13 @@ class TestCluster:
 
     @property
     def sql_port(self) -> int:
-        """The MySQL port on 127.0.0.1. It may start responding shortly after `start` returns."""
+        """The MySQL port on 127.0.0.1. It may start responding shortly after `start` returns.
+
+        Raises:
+            ClusterFailed: The cluster was created with ``sql=False``.
+        """
+        if not self._sql:
+            raise ClusterFailed("this cluster has no SQL port; create it without sql=False")
         return self._ports[2]
 
     @property
@@ -136,7 +145,7 @@ class TestCluster:
         self._log = (self._directory / "log").open("ab")
         self._process = subprocess.Popen(  # noqa: S603 - our own interpreter and our own module
             [sys.executable, "-P", "-m", "z4sql.testing.peer", str(self._directory), *map(str, self._ports)],
-            env=without_settings(os.environ),
+            env=without_settings(os.environ) | {"Z4_SQL_ENABLED": str(self._sql).lower()},
             stdin=subprocess.PIPE,
             stdout=self._log,
             stderr=self._log,

@@ -15,7 +15,7 @@ import grpc
 import pytest
 
 from tests.system.idle_process import within
-from tests.system.peers import wait_for
+from tests.waiting import wait_for
 from z4sql.cli import z4t
 from z4sql.cli.cluster import members, status
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from tests.cli.runner import run_cli
-from tests.delivery.streams import wait_for
+from tests.waiting import wait_for
 from z4sql.client import NotFound
 from z4sql.testing import TestCluster
 from z4sql.testing.ports import free_ports
@@ -21,7 +21,7 @@ def test_demo_creates_and_delivers_tasks_on_an_existing_cluster() -> None:
 
     The demo runs this way in containers, where it may start before the peers.
     """
-    with TestCluster() as cluster:
+    with TestCluster(sql=False) as cluster:
         command = [sys.executable, "-m", "z4sql.cli.z4", "demo", "-t", cluster.address]
         demo = subprocess.Popen(command)
 

@@ -181,7 +181,7 @@ def test_throttle_ramps_up_from_one_request_after_a_pause() -> None:
 def test_task_that_was_canceled_before_its_request_is_not_posted(server: Server) -> None:
     """A task can be canceled while it waits for the throttle."""
     endpoint = create_endpoint(f"http://{server.address}/ok")
-    with TestCluster() as cluster:
+    with TestCluster(sql=False) as cluster:
         worker = Worker(cluster.address)
 
         @worker.handler("hooks")

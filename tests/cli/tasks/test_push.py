@@ -9,7 +9,6 @@ import subprocess
 import sys
 import threading
 from base64 import b64encode
-from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -71,12 +70,6 @@ class Hook(BaseHTTPRequestHandler):
 
     def log_message(self, format: str, *arguments: object) -> None:
         pass
-
-
-@pytest.fixture
-def cluster() -> Iterator[TestCluster]:
-    with TestCluster() as started:
-        yield started
 
 
 def ended(client: Client, task_id: str) -> str:

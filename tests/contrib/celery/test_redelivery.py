@@ -73,7 +73,7 @@ class Broker:
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[TestCluster]:
-    with TestCluster() as started:
+    with TestCluster(sql=False) as started:
         yield started
 
 

@@ -12,8 +12,9 @@ import pytest
 from raftcore.cluster.bus import Bus
 from raftcore.core.errors import NotAccepted, OutcomeUnknown
 from raftcore.core.types import ShardId
-from tests.raftcore.host.led_host import call_leader, is_leader, names, until
+from tests.raftcore.host.led_host import call_leader, is_leader, names
 from tests.raftcore.host.parent_shard import CHILD, Parent, cluster, create, hand_over, total
+from tests.waiting import until
 
 ROOT = Path(__file__).resolve().parents[3]
 

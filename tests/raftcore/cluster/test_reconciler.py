@@ -24,7 +24,7 @@ from raftcore.core.errors import MembershipError
 from raftcore.core.types import ShardId
 from raftcore.host.host import Host
 from raftcore.transport.faults import LinkFault
-from tests.raftcore.host.led_host import FIRST, call_leader, is_leader, names, until
+from tests.raftcore.host.led_host import FIRST, call_leader, is_leader, names
 from tests.raftcore.host.parent_shard import (
     CHILD,
     Policy,
@@ -37,6 +37,7 @@ from tests.raftcore.host.parent_shard import (
     join,
     total,
 )
+from tests.waiting import until
 from z4sql.testing.ports import free_address
 
 

@@ -12,6 +12,7 @@ from raftcore.core.config import CoreConfig
 from raftcore.core.errors import NotAccepted, OutcomeUnknown, ReadFailed
 from raftcore.core.types import Role, ShardId
 from raftcore.host.host import Host, HostConfig
+from tests.waiting import until
 
 T = TypeVar("T")
 
@@ -29,12 +30,6 @@ def config_of(directory: Path, **settings: Any) -> HostConfig:
         formation_wait_s=0,
         **settings,
     )
-
-
-async def until(condition: Callable[[], object], timeout_s: float = 60.0) -> None:
-    async with asyncio.timeout(timeout_s):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 async def led(host: Host) -> Host:

@@ -18,7 +18,8 @@ from raftcore.host.host import Host
 from raftcore.host.machine import TableMachine
 from raftcore.storage.kv import Store
 from raftcore.storage.tables import RocksTable
-from tests.raftcore.host.led_host import config_of, led, until
+from tests.raftcore.host.led_host import config_of, led
+from tests.waiting import until
 
 WRITES = ("write", "sync_wal", "flush", "compact")
 

@@ -20,7 +20,8 @@ from raftcore.storage.kv import Store
 from raftcore.storage.log_store import RocksLogStore
 from raftcore.transport.base import Invitation
 from tests.raftcore.host.dict_machine import DictMachine
-from tests.raftcore.host.led_host import config_of, led, until
+from tests.raftcore.host.led_host import config_of, led
+from tests.waiting import until
 
 PEER = NodeId(99)
 

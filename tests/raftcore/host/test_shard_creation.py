@@ -21,7 +21,7 @@ from raftcore.host.shard_creation import CreatedShard
 from raftcore.replica import Actions, Replica
 from raftcore.storage.log_store import RocksLogStore
 from raftcore.storage.tables import RocksTable
-from tests.raftcore.host.led_host import FIRST, call_leader, caught_up, is_leader, names, until
+from tests.raftcore.host.led_host import FIRST, call_leader, caught_up, is_leader, names
 from tests.raftcore.host.parent_shard import (
     CHILD,
     add_up_to,
@@ -33,6 +33,7 @@ from tests.raftcore.host.parent_shard import (
     join,
     total,
 )
+from tests.waiting import until
 from z4sql.testing.ports import free_address
 
 

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from raftcore.core.errors import StorageError
-from tests.raftcore.host.led_host import FIRST, until
+from tests.raftcore.host.led_host import FIRST
 from tests.raftcore.host.parent_shard import add_up_to, cluster, host_at, join, total
+from tests.waiting import until
 
 
 def states(directory: Path) -> list[str]:

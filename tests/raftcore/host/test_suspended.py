@@ -16,7 +16,8 @@ from raftcore.core.types import Entry, EntryKind, Index, Role
 from raftcore.host.host import Host, HostConfig
 from raftcore.host.runner import MAX_DEFERRED_MESSAGES
 from tests.raftcore.host.dict_machine import DictMachine
-from tests.raftcore.host.led_host import led, until
+from tests.raftcore.host.led_host import led
+from tests.waiting import until
 from z4sql.testing.ports import free_address
 
 

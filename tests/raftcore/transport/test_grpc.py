@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import Any
 
@@ -17,6 +17,7 @@ from raftcore.transport import grpc_transport
 from raftcore.transport.base import HostInfo, Invitation, MembershipClaim, PeerRejected, Unreachable
 from raftcore.transport.frames import decode_frame
 from raftcore.transport.grpc_transport import SERVICE, GrpcTransport, GrpcTransportConfig
+from tests.waiting import until
 from z4sql.testing.ports import free_address
 
 
@@ -72,12 +73,6 @@ async def station(cluster_id: str, name: str, address: str | None = None, **sett
         yield transport, receiver, address
     finally:
         await transport.stop()
-
-
-async def until(condition: Callable[[], object], timeout_s: float = 60.0) -> None:
-    async with asyncio.timeout(timeout_s):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 def heartbeat(commit: int) -> Heartbeat:

@@ -16,7 +16,8 @@ import pytest
 
 from raftcore.transport.base import HostInfo, MembershipClaim
 from raftcore.transport.grpc_transport import SERVICE
-from tests.raftcore.transport.test_grpc import append, heartbeat, station, until
+from tests.raftcore.transport.test_grpc import append, heartbeat, station
+from tests.waiting import until
 
 LARGE = 150 << 20
 

@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -18,6 +18,7 @@ from raftcore.core.types import Entry, Index
 from raftcore.storage.kv import Batch, Store
 from tests.sql.feeding_peer import FeedingPeer
 from tests.tasks.task_log import opened
+from tests.waiting import until
 from z4sql.changefeed import HEAD, MAX_FRAME_BYTES, READ, ChangeFeed, FrameType, Hello, frame, read_frame
 from z4sql.sql.errors import ReplicaUnavailable
 from z4sql.sql.scan.follower import SqlReplica
@@ -53,19 +54,13 @@ async def copy(peer: LoggedPeer, tmp_path: Path) -> AsyncIterator[SqlReplica]:
     copy = SqlReplica(tmp_path / "feed")
     running = asyncio.create_task(copy.run())
     await asyncio.wait_for(copy.wait_ready(), WAIT_S)
-    await eventually(lambda: copy.connected)
+    await until(lambda: copy.connected)
     yield copy
     with copy.acquire() as view:
         path = view.store.path
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
     assert not path.exists(), "a copy that ends leaves nothing"
-
-
-async def eventually(holds: Callable[[], object]) -> None:
-    async with asyncio.timeout(WAIT_S):
-        while not holds():
-            await asyncio.sleep(0.005)
 
 
 def assert_same_state(peer: LoggedPeer, copy: SqlReplica) -> None:
@@ -170,7 +165,7 @@ async def test_readers_keep_their_store_while_the_copy_is_replaced(
         for thread in threads:
             await asyncio.to_thread(thread.join)
     assert problems == [] and reads[0] > 0
-    await eventually(lambda: len(list((tmp_path / "sql").iterdir())) == 1)
+    await until(lambda: len(list((tmp_path / "sql").iterdir())) == 1)
     assert_same_state(peer, copy)
 
 

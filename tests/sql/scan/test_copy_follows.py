@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager, asynccontextmanager
 from pathlib import Path
 
@@ -13,6 +13,7 @@ import pytest
 
 from raftcore.core.codec import encode_group
 from raftcore.core.types import Entry, EntryKind, Index, Term
+from tests.waiting import until
 from z4sql.changefeed import ChangeFeed
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import ReplicaUnavailable, SqlError
@@ -104,12 +105,6 @@ async def following(tmp_path: Path) -> AsyncIterator[tuple[Peer, SqlReplica, Pat
         await asyncio.gather(running, return_exceptions=True)
         await peer.feed.stop()
         peer.machine.close()
-
-
-async def until(holds: Callable[[], bool]) -> None:
-    async with asyncio.timeout(WAIT_S):
-        while not holds():
-            await asyncio.sleep(0.01)
 
 
 async def test_the_copy_starts_from_a_checkpoint_and_follows(tmp_path: Path) -> None:

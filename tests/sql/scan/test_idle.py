@@ -19,10 +19,11 @@ from tests.sql.feeding_peer import FeedingPeer
 from tests.sql.front_driver import engine
 from tests.sql.planner_tables import NOW_US
 from tests.sql.scan.test_cache import begin, finish, random_request
-from tests.sql.scan.test_copy_follows import WAIT_S, until
+from tests.sql.scan.test_copy_follows import WAIT_S
 from tests.sql.service import create_service, run_query
 from tests.tasks.life_history import NAMESPACES, SECOND_US, History
 from tests.tasks.task_log import opened
+from tests.waiting import until
 from z4sql import changefeed
 from z4sql.changefeed import ChangeFeed
 from z4sql.sql.catalog.catalog import Z4Catalog

@@ -23,6 +23,7 @@ from tests.sql.wire.raw import (
     login,
     raw,
 )
+from tests.waiting import until
 from z4sql.sql.errors import SqlError
 from z4sql.sql.statements.prepared import MAX_TOTAL_TEXT_BYTES
 from z4sql.sql.wire.server import WireServer
@@ -366,7 +367,7 @@ async def test_idle_client_gets_an_error_and_is_disconnected() -> None:
     async with serving(FixedFront(wait_timeout_s=0.1)) as (port, front), raw(port) as client:
         await client.log_in()
         assert await client.packet() == (0, b"\xff\xbf\x0f#HY000" + IDLE)
-        await wait_until(lambda: not front.sessions)
+        await until(lambda: not front.sessions)
         assert await client.closed()
 
 
@@ -376,26 +377,20 @@ async def test_client_disconnect_cancels_its_command(close: str) -> None:
         await client.log_in()
         client.send(b"\x03sleep")
         client.send(b"\x0e")  # Unread bytes must not hide the disconnect.
-        await wait_until(front.started.is_set)
+        await until(front.started.is_set)
         if close == "abort":
             client.writer.transport.abort()
         else:
             client.writer.close()
-        await wait_until(front.cancelled.is_set)
-        await wait_until(lambda: not front.sessions)
-
-
-async def wait_until(condition: object) -> None:
-    async with asyncio.timeout(20):
-        while not condition():  # type: ignore[operator]
-            await asyncio.sleep(0.005)
+        await until(front.cancelled.is_set)
+        await until(lambda: not front.sessions)
 
 
 async def test_query_killed_between_rows_sends_an_error_in_sequence() -> None:
     async with serving() as (port, front), raw(port) as client:
         greeting = await client.log_in()
         client.send(b"\x03rows 1000 then hang")
-        await wait_until(front.started.is_set)
+        await until(front.started.is_set)
         front.connections.kill(greeting.connection_id, query_only=True, by_user="root")
         packets = await packets_in_step(client)
         assert error_code(packets[-1]) == 1317 and packets[-1][3:9] == b"#70100"
@@ -425,8 +420,8 @@ async def test_a_client_that_never_reads_is_dropped_at_the_write_deadline() -> N
     async with serving(settings=WireSettings(write_timeout_s=0.2)) as (port, front), raw(port) as client:
         await client.log_in()
         client.send(b"\x03rows 3000000")
-        await wait_until(lambda: front.batches_produced > 0)
-        await wait_until(lambda: front.open_results == 0 and not front.sessions)
+        await until(lambda: front.batches_produced > 0)
+        await until(lambda: front.open_results == 0 and not front.sessions)
         assert front.batches_produced < 5000
 
 
@@ -439,7 +434,7 @@ async def test_killing_a_slow_reader_preserves_packet_sequence() -> None:
             seen = front.batches_produced
             await asyncio.sleep(0.2)
         front.connections.kill(greeting.connection_id, query_only=True, by_user=None)
-        await wait_until(lambda: front.open_results == 0)
+        await until(lambda: front.open_results == 0)
         assert error_code((await packets_in_step(client))[-1]) == 1317
         assert (await client.round_trip(b"\x0e"))[0] == 0
 
@@ -448,7 +443,7 @@ async def test_registry_lists_running_queries_and_lets_the_owner_kill() -> None:
     async with serving() as (port, front), raw(port) as client:
         greeting = await client.log_in("ann", PLAIN | WITH_DATABASE, b"z4")
         client.send(b"\x03sleep")
-        await wait_until(front.started.is_set)
+        await until(front.started.is_set)
         (info,) = front.connections.list()
         assert (info.connection_id, info.user, info.database) == (greeting.connection_id, "ann", "z4")
         assert (info.command, info.info) == ("Query", "sleep")
@@ -488,7 +483,7 @@ async def test_shutdown_closes_idle_clients_first_and_busy_ones_after_the_grace_
         await busy.log_in()
         await outsider.greeting()
         busy.send(b"\x03sleep")
-        await wait_until(front.started.is_set)
+        await until(front.started.is_set)
         stopping = asyncio.create_task(server.stop(0.1))
         assert error_code(await idle.payload()) == 1053
         assert await outsider.closed()

@@ -37,7 +37,7 @@ from playwright.sync_api import (
     sync_playwright,
 )
 
-from tests.delivery.streams import wait_for
+from tests.waiting import wait_for
 from tests.web.test_app_endpoints import HttpResponse, send_http
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports

@@ -80,7 +80,7 @@ LAYERS = {
     "sql.wire": "h2rpc access sql.errors sql.values sql.context sql.catalog sql.executor sql.statements",
     "sql": "access runtime archive sql.memory sql.context sql.catalog sql.engine sql.scan sql.executor "
     "sql.statements sql.wire",
-    "rpc": "h2rpc raftcore raftcore.kv raftcore.cluster times urls proto access tasks delivery",
+    "rpc": "h2rpc raftcore raftcore.kv raftcore.cluster versions times urls proto access tasks delivery",
     "cluster": "raftcore raftcore.kv raftcore.cluster versions proto tasks runtime rpc",
     "backup": "h2rpc raftcore raftcore.kv raftcore.cluster versions tasks cluster",
     "services": "h2rpc raftcore raftcore.kv raftcore.cluster versions times urls proto tasks archive "

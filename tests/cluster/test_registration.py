@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from typing import Any
 
 import pytest
 
@@ -32,9 +33,11 @@ class Cluster:
         self._fail()
         return self.row
 
-    async def register_member(self, data: bytes, _context: object) -> bytes:
+    async def run_on_leader(self, _rpc: str, handler: Any, *arguments: object) -> None:
+        await handler(*arguments)
+
+    async def register_member(self, sent: pb.MemberAddresses, _context: object) -> None:
         self._fail()
-        sent = pb.MemberAddresses.FromString(data)
         self.row = MemberAddresses(
             sent.member_id,
             sent.peer_address,
@@ -43,7 +46,6 @@ class Cluster:
             sent.metrics_address,
             sent.version,
         )
-        return b""
 
     def _fail(self) -> None:
         if self.failures:
@@ -62,7 +64,7 @@ async def test_addresses_are_registered_after_failures_and_when_lost(
     monkeypatch.setattr(registration, "REGISTER_PAUSE_S", 0.001)
     monkeypatch.setattr(registration, "REGISTERED_POLL_S", 0.001)
     cluster = Cluster()
-    running = asyncio.create_task(Registration(OWN, cluster, cluster).run())  # type: ignore[arg-type]
+    running = asyncio.create_task(Registration(OWN, cluster, cluster, cluster).run())  # type: ignore[arg-type]
     for failure in (StorageError("is closed"), InvariantViolation("the machine is open"), OSError("gone")):
         for row in (None, MemberAddresses("peer1", "h:1", "h:2", "h:3", "elsewhere:4")):
             cluster.failures, cluster.row = [failure, failure], row

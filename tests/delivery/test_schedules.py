@@ -212,9 +212,6 @@ class Calls:
         state = SimpleNamespace(reader=lambda: world.reader)
         self.service = Schedules(build_context(forwarding=self, builder=world.builder, state=state))
 
-    async def unary(self, *_: object) -> None:
-        """Stand in for forwarding a call to the leader. Nothing is sent, because this peer is the leader."""
-
     async def execute(self, make: Callable[[], bytes], _timeout_s: float) -> bytes:
         result = await self._world.execute_command(make())
         assert isinstance(result, bytes)
@@ -226,16 +223,16 @@ class Calls:
     async def set(self, payload: bytes = b"") -> None:
         schedule = api_pb.Schedule(namespace="n", every_ms=1_000, overlap="all", payload=payload)
         request = api_pb.SetScheduleRequest(schedule=schedule)
-        await self.service.set(request.SerializeToString(), cast("Context", self))
+        await self.service.set(request, cast("Context", self))
 
     async def get(self) -> api_pb.Schedule:
         request = api_pb.ListSchedulesRequest(namespace="n", page_size=1)
-        page = await self.service.list(request.SerializeToString(), cast("Context", self))
-        return api_pb.ListSchedulesResponse.FromString(page).schedules[0]
+        page = await self.service.list(request, cast("Context", self))
+        return page.schedules[0]
 
     async def change(self, kind: str) -> None:
         request = api_pb.ChangeScheduleRequest(namespace="n", **{kind: {}})
-        await self.service.change(request.SerializeToString(), cast("Context", self))
+        await self.service.change(request, cast("Context", self))
 
 
 def test_schedule_misses_no_occurrence_when_set_again_at_its_due_time(tmp_path: Path) -> None:

@@ -91,13 +91,3 @@ async def test_read_during_shutdown_or_state_replacement_returns_unavailable(
     with raises_api_error(CallError, reason, match=reported) as ended:
         await methods.unary_calls["/read"](b"", LocalCall((), None))
     assert error_response(ended.value).status_code == 503
-
-
-def test_reason_from_a_previous_release_is_forwarded_under_its_current_name() -> None:
-    status = CallError(grpc.StatusCode.RESOURCE_EXHAUSTED, "disk is low", reason="DiskLow").to_status()
-    trailers = grpc.aio.Metadata(*status.trailing_metadata)
-    error = CallError.from_forwarded(
-        grpc.aio.AioRpcError(status.code, grpc.aio.Metadata(), trailers, status.details)
-    )
-    assert error.reason == "DISK_LOW"
-    assert error.as_message() == CallError(status.code, status.details, reason="DISK_LOW").as_message()

@@ -14,10 +14,11 @@ from grpc import StatusCode
 from raftcore.core.types import Member, NodeId
 from tests.services.contexts import build_context
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, no_leader
 from z4sql.rpc.forwarding import Forwarding, LeaderAddress, leadership_moved
 from z4sql.rpc.methods import LocalCall
-from z4sql.services.change_tasks import RANGE_TIMEOUT_S, TaskChanges
+from z4sql.services.change_tasks import TaskChanges
 from z4sql.services.creation.forwarder import Forwarder
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.lifecycle import RangeChangeResult, range_result
@@ -169,29 +170,25 @@ def test_change_outcome_is_unknown_when_connection_breaks() -> None:
     asyncio.run(run())
 
 
-def test_forwarded_range_change_has_longer_timeout(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("z4sql.rpc.forwarding.TIMEOUT_S", 0.05)
+@pytest.mark.parametrize(("rpc", "timeout_s"), [(Rpc.CHANGE_TASK, 10), (Rpc.CHANGE_TASKS, 600)])
+async def test_forwarded_call_has_declared_timeout_and_names_the_leader(rpc: Rpc, timeout_s: float) -> None:
+    remaining_s: list[float] = []
 
-    async def change(_data: bytes, _context: object) -> bytes:
-        await asyncio.sleep(0.3)
-        return b"changed"
+    async def change(_data: bytes, context: grpc.aio.ServicerContext) -> bytes:
+        remaining_s.append(context.time_remaining())
+        return b""
 
-    async def run() -> None:
-        server = grpc.aio.server()
-        handlers = {"ChangeTasks": grpc.unary_unary_rpc_method_handler(change)}
-        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("z4.Collection", handlers),))
-        known = FakeLeadership(f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}")
-        await server.start()
-        response = await forwarding_to(known).unary(
-            "/z4.Collection/ChangeTasks", b"", LocalCall((), None), RANGE_TIMEOUT_S
-        )
-        assert response is not None and response.data == b"changed"
-        await known.channels[0].close()
-        await server.stop(0)
-
-    asyncio.run(run())
+    server = grpc.aio.server()
+    handlers = {rpc.rpartition("/")[2]: grpc.unary_unary_rpc_method_handler(change)}
+    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("z4.Collection", handlers),))
+    address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    known = FakeLeadership(address)
+    await server.start()
+    response = await forwarding_to(known).forward(rpc, b"", LocalCall((), None))
+    await known.channels[0].close()
+    await server.stop(0)
+    assert response is not None and pb.ChangeTaskResponse.FromString(response).forwarded_to == address
+    assert timeout_s - 10 < remaining_s[0] < timeout_s * 1.1
 
 
 def test_forwarded_stream_is_unavailable_when_leader_aborts_during_write() -> None:
@@ -257,7 +254,7 @@ def test_interrupted_range_change_reports_number_of_changed_tasks(steps: int) ->
         )
         request = pb.ChangeTasksRequest(namespace="n", change="purge")
         with pytest.raises(CallError) as ended:
-            await changing.change_tasks(request.SerializeToString(), LocalCall((), 1.0))  # type: ignore[arg-type]
+            await changing.change_tasks(request, LocalCall((), 1.0))
         assert sum(count for _, _, count in removed) == steps * 1000
         return ended.value
 

@@ -27,7 +27,7 @@ from z4sql.versions import NEWEST
 pytestmark = pytest.mark.fast
 
 NAMES = ("cut off", "leader", "between")
-REQUEST = pb.SetKeyRequest(key="k", value=b"v").SerializeToString()
+REQUEST = pb.SetKeyRequest(key="k", value=b"v")
 
 
 class Cluster:
@@ -67,7 +67,10 @@ class Cluster:
                 if {one, other} == {*NAMES[:2]}:
                     raise _error(StatusCode.UNAVAILABLE, "failed to connect to all addresses")
                 try:
-                    return await self.peers[other].set(data, LocalCall(metadata, timeout))
+                    request = pb.SetKeyRequest.FromString(data)
+                    return (
+                        await self.peers[other].set(request, LocalCall(metadata, timeout))
+                    ).SerializeToString()
                 except CallError as error:
                     raise _error(error.code, error.message) from None
 
@@ -97,7 +100,7 @@ def _error(code: StatusCode, details: str) -> grpc.aio.AioRpcError:
 async def test_write_is_relayed_through_peer_that_reaches_leader() -> None:
     cluster = Cluster(contact_gap_us=10_000_000)
     response = await cluster.peers["cut off"].set(REQUEST, LocalCall((), 10))
-    assert pb.WriteKeysResponse.FromString(response).version == 7
+    assert response.version == 7
     assert cluster.written == [b"k"]
     assert cluster.calls[-2:] == [("cut off", "between"), ("between", "leader")]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 import pytest
 from grpc import StatusCode
@@ -27,7 +27,7 @@ from z4sql.tasks.reader import TaskReader
 pytestmark = pytest.mark.fast
 
 NOW_US = 1_700_000_000_000_000
-Find = Callable[[bytes, Context], Awaitable[bytes]]
+Find = Callable[[Any, Context], Awaitable[Any]]
 
 
 class Follower:
@@ -52,7 +52,7 @@ def follower(tmp_path: Path) -> Iterator[Follower]:
     machine.close()
 
 
-def build_lookups(follower: Follower) -> dict[str, tuple[Find, bytes]]:
+def build_lookups(follower: Follower) -> dict[str, tuple[Find, object]]:
     """Return each RPC handler that looks up an item by name or ID, with a request for a nonexistent item."""
     forwarding = Forwarding(cast("Host", follower), None)  # type: ignore[arg-type]  # nothing is forwarded
     reader = TaskReader(follower.machine.store)
@@ -60,9 +60,9 @@ def build_lookups(follower: Follower) -> dict[str, tuple[Find, bytes]]:
     reads, schedules, namespaces = TaskReads(context), Schedules(context), Namespaces(context)
     task = pb.GetTaskRequest(namespace="mail", task_id="400SHNE50V6H6G0000000S0000")
     return {
-        "task": (reads.get_task, task.SerializeToString()),
-        "schedule": (schedules.get, pb.GetScheduleRequest(namespace="mail").SerializeToString()),
-        "namespace": (namespaces.get, pb.GetNamespaceRequest(namespace="mail").SerializeToString()),
+        "task": (reads.get_task, task),
+        "schedule": (schedules.get, pb.GetScheduleRequest(namespace="mail")),
+        "namespace": (namespaces.get, pb.GetNamespaceRequest(namespace="mail")),
     }
 
 
@@ -96,5 +96,5 @@ async def test_lookup_is_unavailable_instead_of_not_found_without_leader(
 async def test_lookup_waits_for_follower_to_catch_up(follower: Follower) -> None:
     find, request = build_lookups(follower)["namespace"]
     follower.catches_up = lambda: add_tasks(follower.machine, [NewTask("mail", {}, b"", NOW_US)])
-    found = pb.Namespace.FromString(await find(request, LocalCall((), 10)))
+    found = await find(request, LocalCall((), 10))
     assert found.tasks["scheduled"] == 1

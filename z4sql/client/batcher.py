@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from z4sql.client.compatibility import UPGRADE_INCOMPLETE, find_new_option
+from z4sql.client.compatibility import UPGRADE_INCOMPLETE, has_new_option
 from z4sql.client.connection import ClusterConnection
 from z4sql.client.errors import (
     AccessDenied,
@@ -112,16 +112,16 @@ class BatchSender:
         except AccessDenied as denied:
             return await self._send_by_namespace(requests, denied)
         except PreconditionFailed as error:
-            if error.reason != UPGRADE_INCOMPLETE or not find_new_option(batch):
+            if error.reason != UPGRADE_INCOMPLETE or not has_new_option(batch):
                 raise
             return await self._send_supported(requests, error)
         return [_decode_error(result) if result.status else result.task_id for result in response.results]
 
     async def _send_supported(self, requests: Sequence[pb.CreateTaskRequest], error: Z4Error) -> Created:
         """Resend the tasks that a partly upgraded cluster supports, and return `error` for the others."""
-        supported = [request for request in requests if not find_new_option(request)]
+        supported = [request for request in requests if not has_new_option(request)]
         created = iter(await self.send(supported) if supported else ())
-        return [error if find_new_option(request) else next(created) for request in requests]
+        return [error if has_new_option(request) else next(created) for request in requests]
 
     async def _send_by_namespace(
         self, requests: Sequence[pb.CreateTaskRequest], denied: AccessDenied

@@ -1,8 +1,4 @@
-"""Finds the options of a request that a peer of release 0.2.0 would silently ignore.
-
-An upgraded peer rejects these options until the upgrade is complete. A peer of release 0.2.0 skips unknown
-fields instead, so the client must not send them to it.
-"""
+"""Keeps the client from sending options that a peer of an older release would silently ignore."""
 
 from __future__ import annotations
 
@@ -12,37 +8,38 @@ from google.protobuf.message import Message
 
 from z4sql.client.errors import PreconditionFailed
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
+from z4sql.proto.since import find_unsupported
 
 UPGRADE_INCOMPLETE: Final = "UPGRADE_INCOMPLETE"
 """The reason of the error for a feature that requires every peer to be upgraded."""
-_NEW_OPTIONS: Final[dict[type[Message], tuple[str, ...]]] = {
-    pb.CreateTaskRequest: ("batch", "after_batch"),
-    pb.GetTaskRequest: ("unique_key",),
-    pb.WaitTaskRequest: ("unique_key",),
-    pb.ChangeTaskRequest: ("unique_key",),
-    pb.UpdateNamespaceRequest: (
-        *("attempt_timeout_ms", "max_snoozes", "dead_retention_seconds"),
-        *("burst", "burst_per_key", "rate_limit_text", "rate_limit_per_key_text"),
-    ),
-    pb.SetLimitRequest: ("burst", "rate_limit_text"),
-    pb.Schedule: ("expire_after_ms",),
-}
+_UNREPORTED_VERSION: Final = 4
+"""The newest cluster version of release 0.3.0, whose response to GetClusterId does not include it."""
 
 
-def find_new_option(request: Message) -> str:
-    """Return the first field of `request` that release 0.2.0 would ignore, or an empty string."""
-    if isinstance(request, pb.CreateTasksRequest):
-        return next(filter(None, map(find_new_option, request.tasks)), "")
-    if isinstance(request, pb.SetScheduleRequest):
-        return find_new_option(request.schedule)
-    options = _NEW_OPTIONS.get(type(request), ())
-    return next((field.name for field, _ in request.ListFields() if field.name in options), "")
+def find_upgrade_error(
+    path: str, request: Message | bytes, max_cluster_version: int
+) -> PreconditionFailed | None:
+    """Return the error for a request that must not be sent to a peer, or None if the peer supports it.
+
+    Args:
+        path: The path of the RPC.
+        request: The request, which may be encoded.
+        max_cluster_version: The field of that name in the peer's response to GetClusterId.
+    """
+    name = find_unsupported(path, request, max_cluster_version or _UNREPORTED_VERSION)
+    return upgrade_incomplete(name) if name else None
+
+
+def has_new_option(request: pb.CreateTaskRequest | pb.CreateTasksRequest) -> bool:
+    """Return True if `request` sets an option that the previous release does not support."""
+    return bool(find_unsupported(Rpc.CREATE_TASKS, request, _UNREPORTED_VERSION))
 
 
 def upgrade_incomplete(field: str) -> PreconditionFailed:
     """Return the error for an option that was not sent because the peer would ignore it."""
     return PreconditionFailed(
-        f"{field}: cannot be used until all members have been upgraded from release 0.2.0. "
+        f"{field}: cannot be used until all members have been upgraded. "
         "Run `z4t status` to see their versions",
         reason=UPGRADE_INCOMPLETE,
         field=field,

@@ -24,7 +24,7 @@ from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 from grpc import StatusCode
 
-from z4sql.client.compatibility import UPGRADE_INCOMPLETE, find_new_option, upgrade_incomplete
+from z4sql.client.compatibility import UPGRADE_INCOMPLETE, find_upgrade_error
 from z4sql.client.discovery import Discovery, ProbeResult
 from z4sql.client.errors import (
     Closed,
@@ -307,8 +307,6 @@ class ClusterConnection:
 
         A slow request may continue after the search that sent it has finished.
         """
-        self._old_peers: set[str] = set()
-        """The addresses at which release 0.2.0 responded to the most recent probe."""
         self._mismatch = ""
         """The error message to report if the endpoints belong to different clusters. Otherwise it is
         empty.
@@ -432,7 +430,7 @@ class ClusterConnection:
                 if endpoint is None:
                     retries.on_no_peer()
                 elif attempt_timeout_s := retries.attempt_timeout_s():
-                    self._check_options(endpoint, request, retries)
+                    await self._check_options(endpoint, path, request, retries)
                     metadata = self._access.metadata(endpoint, self.cluster_id)
                     reply = await self._call_once(
                         endpoint, path, data, response, attempt_timeout_s, metadata=metadata
@@ -454,14 +452,14 @@ class ClusterConnection:
             await asyncio.sleep(0 if self._is_closed else retries.next_backoff_s())
         raise retries.error()
 
-    def _check_options(self, endpoint: str, request: Message | bytes, retries: Retries) -> None:
+    async def _check_options(
+        self, endpoint: str, path: str, request: Message | bytes, retries: Retries
+    ) -> None:
         """Raise the call's error if the peer at `endpoint` would ignore an option of `request`."""
-        if (
-            endpoint in self._old_peers
-            and isinstance(request, Message)
-            and (name := find_new_option(request))
-        ):
-            raise retries.error(upgrade_incomplete(name))
+        if find_upgrade_error(path, request, 0):
+            peer = await self._query(endpoint, Rpc.GET_CLUSTER_ID, pb.ClusterId, None)
+            if error := find_upgrade_error(path, request, peer.max_cluster_version):
+                raise retries.error(error)
 
     async def _call_once(
         self,
@@ -661,11 +659,7 @@ class ClusterConnection:
         except grpc.aio.AioRpcError as error:
             if error.code() in _RETRYABLE_CODES:
                 raise
-            if path == Rpc.GET_CLUSTER_ID and error.code() is StatusCode.UNIMPLEMENTED:
-                self._old_peers.add(address)
             return response()
-        if path == Rpc.GET_CLUSTER_ID:
-            self._old_peers.discard(address)
         return reply
 
     async def _reload_credentials(self) -> None:

@@ -34,7 +34,7 @@ from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.forwarding import Forwarding
 from z4sql.rpc.health import Health
-from z4sql.rpc.messages import parse, set_timestamp
+from z4sql.rpc.messages import set_timestamp
 from z4sql.rpc.methods import Context, Methods
 
 _POLL_S: Final = 1.0
@@ -135,21 +135,20 @@ class MemberReports:
         self._rejection = ""
 
     def register(self, methods: Methods) -> None:
-        methods.unary(Rpc.REPORT_MEMBER, self.report_member)
+        methods.add(Rpc.REPORT_MEMBER, self.report_member)
 
-    async def report_member(self, data: bytes, _context: Context) -> bytes:
+    async def report_member(self, report: pb.MemberReport, _context: Context) -> pb.MemberReportResponse:
         """Handle the ReportMember RPC by storing a member's status report. Followers ignore the call."""
-        report = parse(pb.MemberReport, data)
         status = self._host.status()
         if status is None or status.role is not Role.LEADER:
-            return b""
+            return pb.MemberReportResponse()
         self._store_report(report)
         return pb.MemberReportResponse(
             others_have_disk_space=self._is_majority(
                 status, self._voters_with_space(status) - {report.member_id}
             ),
             low_disk_members=self._low(),
-        ).SerializeToString()
+        )
 
     def of(self, member: str) -> pb.MemberReport | None:
         """Return the latest status report of `member`, or None if this peer has not received one recently."""

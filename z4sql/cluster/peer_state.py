@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
+from typing import Final
 
 from raftcore import Host, NodeId, ShardId, StateMachine, Store, state_directory
 from z4sql.cluster.shards import TASKS, create_kv_machine
@@ -12,6 +13,8 @@ from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.table import RevokedLeases
 from z4sql.versions import NEWEST
+
+_NAMES_PER_READ: Final = 500
 
 
 class PeerState:
@@ -57,6 +60,16 @@ class PeerState:
     def clock_us(self) -> int:
         """Return the monotonic cluster time of the newest applied command."""
         return 0 if self.machine is None else self.machine.clock_us
+
+    def scan_namespaces(self) -> Iterator[str]:
+        """Yield the names of all namespaces and patterns, shortest first, or none if there is no replica.
+
+        The caller may yield to the event loop between names, because no RocksDB iterator stays open.
+        """
+        after = ""
+        while (reader := self.reader()) and (names := reader.namespace_names(after, _NAMES_PER_READ)):
+            yield from names
+            after = names[-1]
 
     def cluster_version(self) -> int:
         """Return the cluster version.

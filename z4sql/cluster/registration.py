@@ -6,9 +6,12 @@ import asyncio
 from typing import Final, Protocol
 
 import structlog
+from google.protobuf.empty_pb2 import Empty
 
 from z4sql.cluster.peer_state import PeerState
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
+from z4sql.rpc.forwarding import Forwarding
 from z4sql.rpc.methods import Context, LocalCall
 from z4sql.tasks.model import MemberAddresses
 
@@ -24,7 +27,7 @@ _log = structlog.get_logger()
 class Registrar(Protocol):
     """The handler of RegisterMember, which `z4sql.services.admin.Admin` implements."""
 
-    async def register_member(self, data: bytes, context: Context) -> bytes: ...
+    async def register_member(self, request: pb.MemberAddresses, context: Context) -> Empty: ...
 
 
 class Registration:
@@ -33,7 +36,10 @@ class Registration:
     Whenever `state` does not contain the addresses in `own`, they are submitted through `registrar`.
     """
 
-    def __init__(self, own: MemberAddresses, state: PeerState, registrar: Registrar) -> None:
+    def __init__(
+        self, own: MemberAddresses, state: PeerState, forwarding: Forwarding, registrar: Registrar
+    ) -> None:
+        self._forwarding = forwarding
         self._own = own
         self._state = state
         self._registrar = registrar
@@ -66,4 +72,6 @@ class Registration:
             version=self._own.version,
         )
         async with asyncio.timeout(_TIMEOUT_S):
-            await self._registrar.register_member(request.SerializeToString(), LocalCall((), _TIMEOUT_S))
+            await self._forwarding.run_on_leader(
+                Rpc.REGISTER_MEMBER, self._registrar.register_member, request, LocalCall((), _TIMEOUT_S)
+            )

@@ -1,14 +1,9 @@
-"""Declares every RPC with its path, retry safety, required permissions, and audit and redaction rules.
+"""Declares every RPC with its path, retry safety, permissions, routing, first version and audit rules.
 
-To add an RPC:
-
-1. Add it to ``proto/z4.proto`` and run ``make proto``.
-2. Declare it in `Rpc`.
-3. Define size limits for its request fields in `z4sql.rpc.limits`.
-4. Write the handler in `z4sql.services`, and add the handler to the ``register`` method of its class.
+``docs/how-to/extend-z4.md`` describes how to add an RPC.
 
 The declarations are plain data, so the client and the CLI can import them without importing the server or
-protobuf. `z4sql.rpc.auth` and `z4sql.rpc.audit_log` enforce the declarations, and
+protobuf. `z4sql.rpc.methods`, `z4sql.rpc.auth` and `z4sql.rpc.audit_log` enforce the declarations, and
 ``tests/proto/test_rpcs.py`` fails if they disagree with the protobuf descriptors.
 """
 
@@ -34,7 +29,7 @@ class Idempotency(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Declaration:
-    """The retry, authorization and auditing rules for one RPC.
+    """The retry, authorization, routing and auditing rules for one RPC.
 
     Request fields are written as dotted paths, such as ``tasks.namespace``, and may include repeated fields.
 
@@ -58,6 +53,11 @@ class Declaration:
         redacted: True if `z4sql.rpc.redaction` removes sensitive fields from the response for some callers.
             Normally, the fields are removed if the caller lacks the ``read`` role. If the RPC itself requires
             ``read``, the fields are removed unless the caller can read all namespaces.
+        leader_only: True if a follower forwards the unary call to the leader instead of running its handler.
+        timeout_s: The timeout of a forwarded call whose client set no deadline. None means no limit, for a
+            call that the leader itself fails if it makes no progress.
+        since: The first cluster version that has the RPC, or 0 if all supported versions have it. See
+            `z4sql.proto.since`.
     """
 
     path: str
@@ -72,10 +72,14 @@ class Declaration:
     audit: str | None = None
     audit_aggregated: bool = False
     redacted: bool = False
+    leader_only: bool = False
+    timeout_s: float | None = 10.0
+    since: int = 0
 
 
 _READ_ONLY, _IDEMPOTENT = Idempotency.READ_ONLY, Idempotency.IDEMPOTENT
 _WITH_ID, _UNSAFE = Idempotency.WITH_REQUEST_ID, Idempotency.UNSAFE
+_BULK_TIMEOUT_S: Final = 600.0
 
 
 class Rpc(StrEnum):
@@ -93,27 +97,51 @@ class Rpc(StrEnum):
     CHECK_HEALTH = Declaration("/z4.Admin/CheckHealth", _READ_ONLY, None)
     GET_CLUSTER_ID = Declaration("/z4.Admin/GetClusterId", _READ_ONLY, None)
     GET_CLUSTER_INFO = Declaration("/z4.Admin/GetClusterInfo", _READ_ONLY, "read", redacted=True)
-    GET_PLAN = Declaration("/z4.Admin/GetPlan", _READ_ONLY, "read")
+    GET_PLAN = Declaration("/z4.Admin/GetPlan", _READ_ONLY, "read", leader_only=True)
     GET_ROWS = Declaration(
-        "/z4.Admin/GetRows", _READ_ONLY, "read", namespaces="namespace", defaults_to_all=True
+        "/z4.Admin/GetRows",
+        _READ_ONLY,
+        "read",
+        namespaces="namespace",
+        defaults_to_all=True,
+        leader_only=True,
     )
     CHECK_STATE = Declaration("/z4.Admin/CheckState", _READ_ONLY, "read", defaults_to_all=True)
     BACKUP = Declaration("/z4.Admin/Backup", _READ_ONLY, "admin", audit="backup")
-    ADD_CLUSTER_MEMBER = Declaration("/z4.Admin/AddClusterMember", _UNSAFE, "admin", audit="add_member")
-    REMOVE_CLUSTER_MEMBER = Declaration(
-        "/z4.Admin/RemoveClusterMember", _UNSAFE, "admin", audit="remove_member"
+    ADD_CLUSTER_MEMBER = Declaration(
+        "/z4.Admin/AddClusterMember", _UNSAFE, "admin", audit="add_member", leader_only=True, timeout_s=None
     )
-    MOVE_LEADER = Declaration("/z4.Admin/MoveLeader", _IDEMPOTENT, "admin", audit="move_leader")
-    DRAIN_MEMBER = Declaration("/z4.Admin/DrainMember", _IDEMPOTENT, "admin", audit="drain_member")
-    SET_PLACEMENT = Declaration("/z4.Admin/SetPlacement", _IDEMPOTENT, "admin", audit="set_placement")
+    REMOVE_CLUSTER_MEMBER = Declaration(
+        "/z4.Admin/RemoveClusterMember",
+        _UNSAFE,
+        "admin",
+        audit="remove_member",
+        leader_only=True,
+        timeout_s=None,
+    )
+    MOVE_LEADER = Declaration(
+        "/z4.Admin/MoveLeader", _IDEMPOTENT, "admin", audit="move_leader", leader_only=True, timeout_s=None
+    )
+    DRAIN_MEMBER = Declaration(
+        "/z4.Admin/DrainMember", _IDEMPOTENT, "admin", audit="drain_member", leader_only=True
+    )
+    SET_PLACEMENT = Declaration(
+        "/z4.Admin/SetPlacement", _IDEMPOTENT, "admin", audit="set_placement", leader_only=True
+    )
     SET_FAULTS = Declaration("/z4.Admin/SetFaults", _IDEMPOTENT, "admin", audit="set_faults")
-    REGISTER_MEMBER = Declaration("/z4.Admin/RegisterMember", _IDEMPOTENT, "admin")
+    REGISTER_MEMBER = Declaration("/z4.Admin/RegisterMember", _IDEMPOTENT, "admin", leader_only=True)
     REPORT_MEMBER = Declaration("/z4.Admin/ReportMember", _IDEMPOTENT, "admin")
 
     # Additional key-value stores
-    CREATE_SHARD = Declaration("/z4.Admin/CreateShard", _IDEMPOTENT, "admin", audit="create_shard")
-    DELETE_SHARD = Declaration("/z4.Admin/DeleteShard", _IDEMPOTENT, "admin", audit="delete_shard")
-    PLACE_REPLICA = Declaration("/z4.Admin/PlaceReplica", _IDEMPOTENT, "admin", audit="add_replica")
+    CREATE_SHARD = Declaration(
+        "/z4.Admin/CreateShard", _IDEMPOTENT, "admin", audit="create_shard", leader_only=True
+    )
+    DELETE_SHARD = Declaration(
+        "/z4.Admin/DeleteShard", _IDEMPOTENT, "admin", audit="delete_shard", leader_only=True
+    )
+    PLACE_REPLICA = Declaration(
+        "/z4.Admin/PlaceReplica", _IDEMPOTENT, "admin", audit="add_replica", leader_only=True
+    )
     PROPOSE_TO_SHARD = Declaration(
         "/z4.Admin/ProposeToShard", _WITH_ID, "admin", audit="write_keys", audit_aggregated=True
     )
@@ -123,16 +151,33 @@ class Rpc(StrEnum):
     GET_NAMESPACE = Declaration("/z4.Admin/GetNamespace", _READ_ONLY, "read", namespaces="namespace")
     LIST_NAMESPACES = Declaration("/z4.Admin/ListNamespaces", _READ_ONLY, "read")
     UPDATE_NAMESPACE = Declaration(
-        "/z4.Admin/UpdateNamespace", _WITH_ID, "operate", namespaces="namespace", audit="set"
+        "/z4.Admin/UpdateNamespace",
+        _WITH_ID,
+        "operate",
+        namespaces="namespace",
+        audit="set",
+        leader_only=True,
+        timeout_s=_BULK_TIMEOUT_S,
     )
     DELETE_NAMESPACE = Declaration(
-        "/z4.Admin/DeleteNamespace", _IDEMPOTENT, "operate", namespaces="namespace", audit="delete_namespace"
+        "/z4.Admin/DeleteNamespace",
+        _IDEMPOTENT,
+        "operate",
+        namespaces="namespace",
+        audit="delete_namespace",
+        leader_only=True,
+        timeout_s=_BULK_TIMEOUT_S,
     )
     SET_LIMIT = Declaration(
-        "/z4.Admin/SetLimit", _IDEMPOTENT, "operate", namespaces="namespace", audit="set_limit"
+        "/z4.Admin/SetLimit",
+        _IDEMPOTENT,
+        "operate",
+        namespaces="namespace",
+        audit="set_limit",
+        leader_only=True,
     )
     LIST_LIMITS = Declaration("/z4.Admin/ListLimits", _READ_ONLY, "read", namespaces="namespace")
-    SET_QUOTA = Declaration("/z4.Admin/SetQuota", _IDEMPOTENT, "admin", audit="set_quota")
+    SET_QUOTA = Declaration("/z4.Admin/SetQuota", _IDEMPOTENT, "admin", audit="set_quota", leader_only=True)
     LIST_QUOTAS = Declaration("/z4.Admin/ListQuotas", _READ_ONLY, "read", namespaces="namespace")
 
     # Tasks
@@ -163,9 +208,16 @@ class Rpc(StrEnum):
         audit="change_task",
         audit_aggregated=True,
         redacted=True,
+        leader_only=True,
     )
     CHANGE_TASKS = Declaration(
-        "/z4.Collection/ChangeTasks", _UNSAFE, "operate", namespaces="namespace", audit="change_tasks"
+        "/z4.Collection/ChangeTasks",
+        _UNSAFE,
+        "operate",
+        namespaces="namespace",
+        audit="change_tasks",
+        leader_only=True,
+        timeout_s=_BULK_TIMEOUT_S,
     )
 
     # Delivery
@@ -202,6 +254,7 @@ class Rpc(StrEnum):
         namespaces="schedule.namespace",
         audit="set_schedule",
         redacted=True,
+        leader_only=True,
     )
     CHANGE_SCHEDULE = Declaration(
         "/z4.Schedules/ChangeSchedule",
@@ -210,11 +263,16 @@ class Rpc(StrEnum):
         namespaces="namespace",
         audit="change_schedule",
         redacted=True,
+        leader_only=True,
     )
 
     # Archives
-    GET_ARCHIVE = Declaration("/z4.Archives/GetArchive", _READ_ONLY, "read", namespaces="namespace")
-    READ_FINISHED = Declaration("/z4.Archives/ReadFinished", _READ_ONLY, "read", namespaces="namespace")
+    GET_ARCHIVE = Declaration(
+        "/z4.Archives/GetArchive", _READ_ONLY, "read", namespaces="namespace", leader_only=True
+    )
+    READ_FINISHED = Declaration(
+        "/z4.Archives/ReadFinished", _READ_ONLY, "read", namespaces="namespace", leader_only=True
+    )
     SET_ARCHIVE = Declaration(
         "/z4.Archives/SetArchive",
         _IDEMPOTENT,
@@ -222,6 +280,7 @@ class Rpc(StrEnum):
         namespaces="archive.namespace",
         audit="set_archive",
         audit_aggregated=True,
+        leader_only=True,
     )
 
     # Keys

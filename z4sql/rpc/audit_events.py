@@ -15,8 +15,8 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.message_types import get_request_type
 from z4sql.proto.rpcs import Declaration
-from z4sql.rpc.messages import get_request_type
 from z4sql.urls import strip_credentials
 
 

@@ -23,9 +23,10 @@ from raftcore.kv.shard import MAX_KEY_BYTES
 from z4sql.access.access_log import AccessLog
 from z4sql.access.throttle import LoginThrottle, Throttled
 from z4sql.access.users import EVERYTHING, PEER, Grant, User, UserRole, UserStore
+from z4sql.proto.message_types import get_request_type
 from z4sql.proto.rpcs import DECLARATIONS, Declaration, Idempotency, Rpc
 from z4sql.rpc.errors import CallError
-from z4sql.rpc.messages import get_request_type, parse, parse_subscription
+from z4sql.rpc.messages import parse, parse_subscription
 from z4sql.rpc.redaction import redact_response
 
 AUTHORIZATION: Final = "authorization"

@@ -45,19 +45,6 @@ QUOTA_EXCEEDED = "QUOTA_EXCEEDED"
 NO_LEADER = "NO_LEADER"
 REMOVED = "REMOVED"
 SHARD_MISSING = "SHARD_MISSING"
-_RENAMED_REASONS = {
-    "DiskLow": "DISK_LOW",
-    "FAULT": "FAULT_INJECTED",
-    "FAULTS_OFF": "FAULT_INJECTION_DISABLED",
-    "LEASE_ENDED": "LEASE_NOT_FOUND",
-    "MEMBERSHIP": "MEMBERSHIP_REJECTED",
-    "NO_PEER": "NO_ELIGIBLE_PEER",
-    "OLD_MEMBERS": "UPGRADE_INCOMPLETE",
-    "OPENING": "STARTING",
-    "SCHEDULE_RUNS": "SCHEDULE_RUNNING",
-    "STORAGE": "STORAGE_ERROR",
-}
-"""Maps the error reasons that peers of release 0.2.0 send to their current names."""
 _RETRY_PAUSE_MS = 50
 _MAX_MESSAGE_BYTES = 1 << 10
 """Size above which an error message is truncated, in bytes.
@@ -122,9 +109,6 @@ class CallError(Exception):
         for detail in status.details if status is not None else ():
             if not detail.Unpack(info):
                 detail.Unpack(bad_request)
-            elif info.reason in _RENAMED_REASONS:
-                info.reason = _RENAMED_REASONS[info.reason]
-                detail.Pack(info)
         field = bad_request.field_violations[0].field if bad_request.field_violations else ""
         problem = cls(error.code(), error.details() or error.code().name, reason=info.reason, field=field)
         problem._remote_status = status
@@ -191,17 +175,19 @@ def invalid(field: str, problem: str) -> CallError:
     return CallError(StatusCode.INVALID_ARGUMENT, f"{field}: {problem}", reason="INVALID_FIELD", field=field)
 
 
-def upgrade_incomplete(missing: str) -> CallError:
+def upgrade_incomplete(missing: str, field: str = "") -> CallError:
     """Return the error for a feature that is unavailable until all members are upgraded.
 
     Args:
         missing: The start of the message, such as ``cannot manage shards``.
+        field: The request field that needs the upgrade, if any.
     """
     return CallError(
         StatusCode.FAILED_PRECONDITION,
         f"{missing} until all members have been upgraded to this release. Run `z4t status` to see their "
         "versions",
         reason="UPGRADE_INCOMPLETE",
+        field=field,
     )
 
 

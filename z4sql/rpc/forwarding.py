@@ -11,22 +11,27 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast
 
 import grpc
+from google.protobuf.message import Message
 from grpc import StatusCode
 
 from h2rpc.read_scheduler import call_task
 from raftcore import Host, Member, NotAccepted, PeerAuthenticator, RaftError, ReplicaStatus, Role
 from z4sql.access.tls import TlsFiles, channel_credentials
+from z4sql.proto.message_types import get_response_type
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.auth import AUTHORIZATION, FORWARDED, NAMESPACE_KEYS, Metadata
 from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, from_raft, no_leader, upgrade_incomplete
 from z4sql.rpc.methods import CLUSTER_ID, AuthorizedContext, CallHeaders, Context
 
 T = TypeVar("T")
+Q = TypeVar("Q", bound=Message)
+R = TypeVar("R", bound=Message)
 
 TIMEOUT_S: Final = 10.0
 """Timeout for calls whose client set no deadline, in seconds."""
@@ -266,6 +271,31 @@ class Forwarding:
         """
         leader = self._leadership.current()
         return leader.service_address if leader is not None and leader.local else ""
+
+    async def forward(self, rpc: Rpc, data: bytes, context: Context) -> bytes | None:
+        """Forward a call with the timeout that `rpc` declares. See `unary`.
+
+        If the response has the field ``forwarded_to``, it is set to the leader's address.
+        """
+        response = await self.unary(rpc, data, context, rpc.declaration.timeout_s)
+        if response is None:
+            return None
+        kind: Any = get_response_type(rpc)
+        if "forwarded_to" not in kind.DESCRIPTOR.fields_by_name:
+            return response.data
+        address: bytes = kind(forwarded_to=response.address).SerializeToString()
+        return response.data + address
+
+    async def run_on_leader(
+        self, rpc: Rpc, handler: Callable[[Q, Context], Awaitable[R]], request: Q, context: Context
+    ) -> R:
+        """Call `rpc` from within this peer: run `handler` if this peer is the leader, or else `forward`."""
+        data = await self.forward(rpc, request.SerializeToString(), context)
+        return (
+            await handler(request, context)
+            if data is None
+            else cast("R", get_response_type(rpc).FromString(data))
+        )
 
     async def unary(
         self, path: str, data: bytes, context: Context, timeout_s: float | None = TIMEOUT_S

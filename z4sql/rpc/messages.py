@@ -13,9 +13,8 @@ from functools import cache, lru_cache
 from json import JSONDecoder
 from typing import Any, Final, TypeVar
 
-from google.protobuf.descriptor import Descriptor, MethodDescriptor
+from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import DecodeError, Message
-from google.protobuf.message_factory import GetMessageClass
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from z4sql.delivery.consumer import Delivery
@@ -149,23 +148,6 @@ def namespace_message(name: str, settings: NamespaceSettings, clock: ClockSteps)
         set_timestamp(message.paused_until, settings.paused_until_us)
     set_timestamp(message.created_at, clock.to_wall_clock(settings.created_at_us))
     return message
-
-
-@cache
-def get_request_type(path: str) -> type[Message]:
-    """Return the request class of the RPC with the given path."""
-    return GetMessageClass(_find_method(path).input_type)
-
-
-@cache
-def get_response_type(path: str) -> type[Message]:
-    """Return the response class of the RPC with the given path."""
-    return GetMessageClass(_find_method(path).output_type)
-
-
-def _find_method(path: str) -> MethodDescriptor:
-    service, _, method = path.removeprefix("/z4.").partition("/")
-    return pb.DESCRIPTOR.services_by_name[service].methods_by_name[method]
 
 
 def parse(kind: type[M], data: bytes) -> M:

@@ -1,6 +1,7 @@
-"""The table of RPC handlers, which adds authorization, metrics and error handling to each.
+"""The table of RPC handlers, which applies the declaration of each RPC around its handler.
 
-Handlers take and return bytes, so that z4 rather than gRPC parses requests and reports parse errors. A
+An ordinary handler takes a request message and returns a response message; see `Methods.add`. The handlers of
+creates and deliveries take and return bytes, because they are too frequent to build messages for. A
 handler raises `CallError` to fail the call with that status. An unexpected exception is a bug, and produces
 INTERNAL with an error number that also appears in the log.
 """
@@ -12,19 +13,33 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from itertools import count
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar, cast
 
 import grpc
 import structlog
+from google.protobuf.message import Message
 from grpc import StatusCode
 
-from raftcore import MembershipError, NotAccepted, OutcomeUnknown, ReadFailed, Stalled, StoreClosed
+from raftcore import RaftError, Stalled, StorageError, StoreClosed
 from z4sql.access.shares import Shares
 from z4sql.access.users import PEER, User
+from z4sql.proto.message_types import get_request_type
+from z4sql.proto.rpcs import Rpc
+from z4sql.proto.since import find_unsupported
 from z4sql.rpc.auth import AuthorizedCall, Guard, Metadata, OpenStreams
-from z4sql.rpc.errors import REMOVED, CallError, from_raft, invalid
-from z4sql.tasks.errors import InvalidTask
+from z4sql.rpc.errors import (
+    REMOVED,
+    CallError,
+    from_raft,
+    invalid,
+    quota_exceeded,
+    request_id_reused,
+    upgrade_incomplete,
+)
+from z4sql.rpc.messages import parse
+from z4sql.tasks.errors import InvalidTask, QuotaExceeded, RequestIdReused
 from z4sql.tasks.reader import TaskReader
+from z4sql.versions import NEWEST
 
 
 class CallHeaders(Protocol):
@@ -49,6 +64,13 @@ class Context(CallHeaders, Protocol):
     async def abort_with_status(self, status: object) -> None: ...
 
 
+class LeaderRoute(Protocol):
+    """The part of `z4sql.rpc.forwarding.Forwarding` that `Methods` uses."""
+
+    async def forward(self, rpc: Rpc, data: bytes, context: Context) -> bytes | None: ...
+
+
+Q = TypeVar("Q", bound=Message)
 UnaryHandler = Callable[[bytes, Context], Awaitable[bytes]]
 StreamHandler = Callable[[Context], Awaitable[None]]
 """The handler of a streaming RPC, which reads and writes messages through its context."""
@@ -102,6 +124,9 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         on_ended: Callable[[str, str], None] = lambda _path, _code: None,
         on_duration: Callable[[str, float], None] = lambda _path, _seconds: None,
         on_response: Callable[[str, bytes, bytes | CallError, Context], None] = lambda *_: None,
+        *,
+        forwarding: LeaderRoute | None = None,
+        cluster_version: Callable[[], int] = lambda: NEWEST,
     ) -> None:
         """Create an empty table.
 
@@ -111,7 +136,12 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
             on_duration: Called with the path and the duration in seconds of each unary call.
             on_response: Called with the path, request, result and context of a finished call. For a
                 stream, the request and response are empty.
+            forwarding: Sends the calls that are declared ``leader_only`` to the leader. If None, all calls
+                run here.
+            cluster_version: Returns the current cluster version.
         """
+        self._forwarding = forwarding
+        self._cluster_version = cluster_version
         self._on_response = on_response
         self._on_duration = on_duration
         self._guard = guard
@@ -192,8 +222,27 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                     field=CLUSTER_ID,
                 )
 
+    def add(self, rpc: Rpc, handler: Callable[[Q, Context], Awaitable[Message | bytes]]) -> None:
+        """Register the handler of an ordinary unary RPC.
+
+        The handler receives a request that is authorized, within its size limits and supported by the cluster
+        version. If the RPC is declared ``leader_only``, the handler runs only on the leader. It returns the
+        response, which it may encode itself. `as_call_error` converts its exceptions.
+        """
+        kind = cast("type[Q]", get_request_type(rpc))
+        forwarding = self._forwarding if rpc.declaration.leader_only else None
+
+        async def serve(data: bytes, context: Context) -> bytes:
+            request = parse(kind, data)
+            if forwarding and (forwarded := await forwarding.forward(rpc, data, context)) is not None:
+                return forwarded
+            response = await handler(request, context)
+            return response if isinstance(response, bytes) else response.SerializeToString()
+
+        self.unary(rpc, serve)
+
     def unary(self, path: str, handler: UnaryHandler) -> None:
-        """Register the handler of the unary RPC `path`."""
+        """Register a handler of the unary RPC `path` that parses and forwards its requests itself."""
 
         async def handle_call(data: bytes, context: Context) -> bytes:
             started_s = time.perf_counter()
@@ -205,6 +254,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                     if admitted is not None:
                         admitted.check(data)
                         context = AuthorizedContext(context, admitted)
+                check_version(path, data, self._cluster_version())
                 if admitted is None:
                     response = await handler(data, context)
                 else:
@@ -257,6 +307,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                     admitted = self._guard.admit(path, headers.invocation_metadata() or (), headers.peer())
                     if admitted is not None:
                         admitted.check(data)
+                check_version(path, data, self._cluster_version())
                 begin(data, headers, ended)
             except Exception as problem:
                 self._reject(as_call_error(problem, path), headers, ended)
@@ -290,6 +341,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                 self._check_open(path, context)
                 if self._guard is not None:
                     admitted = self._guard.admit(path, context.invocation_metadata() or (), context.peer())
+                check_version(path, b"", self._cluster_version())
                 if self._open is None or admitted is None:
                     await handler(context)
                 else:
@@ -422,6 +474,24 @@ class AuthorizedContext:
         return data
 
 
+def check_version(path: str, request: Message | bytes, cluster_version: int) -> None:
+    """Reject a request of the RPC `path` that needs a newer cluster version.
+
+    This must happen before the request is forwarded, because an older leader ignores unknown fields.
+    `Methods` checks every unary call and the start of every stream, but not the messages of a stream.
+
+    Raises:
+        CallError: FAILED_PRECONDITION if the RPC or a field that is set is too new.
+    """
+    if cluster_version >= NEWEST:
+        return
+    message = parse(get_request_type(path), request) if isinstance(request, bytes) else request
+    if (name := find_unsupported(path, message, cluster_version)) == path:
+        raise upgrade_incomplete(f"cannot call {path}")
+    if name:
+        raise upgrade_incomplete(f"{name}: cannot be used", name)
+
+
 def can_access(context: Context, namespace: str) -> bool:
     """Return True if the caller has access to `namespace`, or if authentication is disabled."""
     return not isinstance(context, AuthorizedContext) or context.admitted.can_access(namespace)
@@ -458,6 +528,10 @@ def as_call_error(problem: Exception, path: str) -> CallError:
         return problem
     if isinstance(problem, InvalidTask):
         return invalid(problem.field, problem.problem)
+    if isinstance(problem, RequestIdReused):
+        return request_id_reused()
+    if isinstance(problem, QuotaExceeded):
+        return quota_exceeded(problem)
     if isinstance(problem, StoreClosed):
         # This happens on a peer that had fallen far behind, and never on a leader during a write.
         return CallError(
@@ -466,8 +540,10 @@ def as_call_error(problem: Exception, path: str) -> CallError:
             reason="STATE_REPLACED",
             retry_ms=_OPENING_RETRY_MS,
         )
-    if isinstance(problem, NotAccepted | OutcomeUnknown | ReadFailed | MembershipError | Stalled):
-        # The host raises these when it is stopping or temporarily has no readable state, for example.
+    if isinstance(problem, Stalled) or (
+        isinstance(problem, RaftError) and not isinstance(problem, StorageError)
+    ):
+        # Other storage errors are INTERNAL. They can follow a write, so they must not mean "not executed".
         return from_raft(problem)
     number = next(_error_ids)
     _log.exception("call_failed", method=path, error_id=number)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from google.protobuf.message import Message
 
 from z4sql.proto import z4_pb2 as pb
-from z4sql.rpc.messages import get_response_type
+from z4sql.proto.message_types import get_response_type
 
 _SCHEDULE_OUTPUTS = ("created_at", "last_at", "next_times", "tasks", "skipped", "recent")
 

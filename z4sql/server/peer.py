@@ -221,7 +221,7 @@ class Peer:
         jobs = (
             cluster.health.run(),
             self._clock_watch.run(),
-            Registration(own, cluster.state, self._services.admin).run(),
+            Registration(own, cluster.state, cluster.forwarding, self._services.admin).run(),
             cluster.upgrade.run(),
             cluster.reconciler.run(),
             cluster.registry.run(lambda: record, cluster.reconciler.placements),

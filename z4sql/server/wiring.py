@@ -211,7 +211,14 @@ def build_services(settings: Settings, guard: Guard | None, cluster: ClusterComp
         on_stream=audit_log.stream,
         clock_us=cluster.clock.now_us,
     )
-    methods = Methods(guard, metrics.record_call, metrics.record_call_duration, audit_log.record_call)
+    methods = Methods(
+        guard,
+        metrics.record_call,
+        metrics.record_call_duration,
+        audit_log.record_call,
+        forwarding=cluster.forwarding,
+        cluster_version=cluster.state.cluster_version,
+    )
     for service in (
         admin,
         PlacementCalls(cluster, cluster.reconciler),

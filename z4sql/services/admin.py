@@ -17,7 +17,6 @@ from raftcore import (
     MembershipError,
     OutcomeUnknown,
     PeerRejected,
-    RaftError,
     UnknownMember,
     Unreachable,
 )
@@ -28,9 +27,9 @@ from z4sql.cluster.shards import known_shards
 from z4sql.cluster.upgrade import Upgrade
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
-from z4sql.rpc.errors import NO_LEADER, CallError, from_raft, invalid
+from z4sql.rpc.errors import NO_LEADER, CallError, invalid
 from z4sql.rpc.forwarding import time_left_s
-from z4sql.rpc.messages import parse, set_timestamp
+from z4sql.rpc.messages import set_timestamp
 from z4sql.rpc.methods import Context, Methods
 from z4sql.services.context import ServiceContext
 from z4sql.services.faults import FaultSwitches
@@ -74,36 +73,40 @@ class Admin:
         self._faults = faults
 
     def register(self, methods: Methods) -> None:
-        methods.unary(Rpc.CHECK_HEALTH, self.check_health)
-        methods.unary(Rpc.GET_CLUSTER_INFO, self.get_cluster_info)
-        methods.unary(Rpc.GET_CLUSTER_ID, self.get_cluster_id)
-        methods.unary(Rpc.ADD_CLUSTER_MEMBER, self.add_member)
-        methods.unary(Rpc.REMOVE_CLUSTER_MEMBER, self.remove_member)
-        methods.unary(Rpc.MOVE_LEADER, self.move_leader)
-        methods.unary(Rpc.REGISTER_MEMBER, self.register_member)
+        methods.add(Rpc.CHECK_HEALTH, self.check_health)
+        methods.add(Rpc.GET_CLUSTER_INFO, self.get_cluster_info)
+        methods.add(Rpc.GET_CLUSTER_ID, self.get_cluster_id)
+        methods.add(Rpc.ADD_CLUSTER_MEMBER, self.add_member)
+        methods.add(Rpc.REMOVE_CLUSTER_MEMBER, self.remove_member)
+        methods.add(Rpc.MOVE_LEADER, self.move_leader)
+        methods.add(Rpc.REGISTER_MEMBER, self.register_member)
 
-    async def check_health(self, data: bytes, _context: Context) -> bytes:
+    async def check_health(self, request: pb.CheckHealthRequest, _context: Context) -> pb.Status:
         """Handle CheckHealth, which fails with INTERNAL if this peer knows of no leader."""
-        parse(pb.CheckHealthRequest, data)
         if self._host.leader() is None:
             # Clients of the original Go API expect this status code.
             raise CallError(StatusCode.INTERNAL, "peer has no leader", reason=NO_LEADER)
-        return b""
+        return pb.Status()
 
-    async def get_cluster_id(self, _data: bytes, _context: Context) -> bytes:
+    async def get_cluster_id(self, request: Empty, _context: Context) -> pb.ClusterId:
         return pb.ClusterId(
-            cluster_id=self._host.cluster_id, former_cluster_ids=self._host.former_cluster_ids
-        ).SerializeToString()
+            cluster_id=self._host.cluster_id,
+            former_cluster_ids=self._host.former_cluster_ids,
+            max_cluster_version=NEWEST,
+        )
 
-    async def get_cluster_info(self, data: bytes, context: Context) -> bytes:
+    async def get_cluster_info(self, request: pb.GetClusterInfoRequest, context: Context) -> pb.ClusterInfo:
         """Handle GetClusterInfo by describing the cluster's members and shards.
 
         The response reflects this peer's view, or the leader's view if the request sets ``from_leader``.
         """
-        if parse(pb.GetClusterInfoRequest, data).from_leader:
-            forwarded = await self._forward(Rpc.GET_CLUSTER_INFO, data, context)
-            if forwarded is not None:
-                return forwarded
+        if request.from_leader:
+            return await self._forwarding.run_on_leader(
+                Rpc.GET_CLUSTER_INFO, self._describe, request, context
+            )
+        return await self._describe(request, context)
+
+    async def _describe(self, _request: pb.GetClusterInfoRequest, _context: Context) -> pb.ClusterInfo:
         info = pb.ClusterInfo(
             server_id=self._name,
             cluster_id=self._host.cluster_id,
@@ -114,7 +117,7 @@ class Admin:
         status, reader = self._host.status(), self._state.reader()
         if status is None or (reader is None and not self._host.is_halted()):
             info.not_member_reason = self._host.not_member_reason
-            return info.SerializeToString()
+            return info
         info.log_damage = self._host.log_damage
         info.term, info.commit_index, info.applied_index = status.term, status.commit, status.applied
         info.cluster_version = 0 if reader is None else self._builder.cluster_version()
@@ -156,19 +159,15 @@ class Admin:
                 applied_index=shard.applied,
                 replicas=shard.replica_count,
             )
-        return info.SerializeToString()
+        return info
 
-    async def add_member(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.AddClusterMemberRequest, data)
+    async def add_member(self, request: pb.AddClusterMemberRequest, context: Context) -> Empty:
         _check_name(request.member_id)
         host, _, port = request.member_address.rpartition(":")
         if not host or not port.isdecimal() or not 0 < int(port) < 65536:
             raise invalid(
                 "member_address", f"invalid address {request.member_address!r} (expected HOST:PORT)"
             )
-        forwarded_response = await self._forward(Rpc.ADD_CLUSTER_MEMBER, data, context)
-        if forwarded_response is not None:
-            return forwarded_response
         if request.member_id == self._name or request.member_address == self._host.config.address:
             raise CallError(
                 StatusCode.INVALID_ARGUMENT,
@@ -185,24 +184,16 @@ class Admin:
             self._reconciler.add_member(request.member_id, request.member_address, _time_left(context)),
             "add member",
         )
-        return Empty().SerializeToString()
+        return Empty()
 
-    async def remove_member(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.RemoveClusterMemberRequest, data)
+    async def remove_member(self, request: pb.RemoveClusterMemberRequest, context: Context) -> Empty:
         _check_name(request.member_id)
-        forwarded_response = await self._forward(Rpc.REMOVE_CLUSTER_MEMBER, data, context)
-        if forwarded_response is not None:
-            return forwarded_response
         left_s = _time_left(context)
         removing = self._reconciler.remove_member(request.member_id, left_s, force=request.force)
         await self._change(removing, "remove member")
-        return Empty().SerializeToString()
+        return Empty()
 
-    async def move_leader(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.MoveLeaderRequest, data)
-        forwarded_response = await self._forward(Rpc.MOVE_LEADER, data, context)
-        if forwarded_response is not None:
-            return forwarded_response
+    async def move_leader(self, request: pb.MoveLeaderRequest, context: Context) -> pb.MoveLeaderResponse:
         if request.member_id in self._registry.draining():
             raise invalid(
                 "member_id",
@@ -216,15 +207,11 @@ class Admin:
             moved.append(await self._host.transfer_leadership(request.member_id or None, timeout_s))
 
         await self._change(move(), "move leadership")
-        return pb.MoveLeaderResponse(leader_id=moved[0].name).SerializeToString()
+        return pb.MoveLeaderResponse(leader_id=moved[0].name)
 
-    async def register_member(self, data: bytes, context: Context) -> bytes:
+    async def register_member(self, request: pb.MemberAddresses, context: Context) -> Empty:
         """Write a peer's addresses to the replicated state, unless they are already stored there."""
-        request = parse(pb.MemberAddresses, data)
         _check_name(request.member_id)
-        forwarded_response = await self._forward(Rpc.REGISTER_MEMBER, data, context)
-        if forwarded_response is not None:
-            return forwarded_response
         member = MemberAddresses(
             request.member_id,
             request.peer_address,
@@ -235,18 +222,9 @@ class Admin:
         )
         reader = self._state.reader()
         if reader is not None and reader.member(member.name) == member:
-            return b""
+            return Empty()
         await self._forwarding.execute(lambda: self._builder.register_member(member), time_left_s(context))
-        return b""
-
-    async def _forward(self, rpc: Rpc, data: bytes, context: Context) -> bytes | None:
-        """Forward the call to the leader and return the response, or return None if this peer is the
-        leader.
-        """
-        # Set no default timeout, because a new member can take long to catch up. The leader fails the call if
-        # it makes no progress.
-        forwarded_response = await self._forwarding.unary(rpc, data, context, timeout_s=None)
-        return None if forwarded_response is None else forwarded_response.data
+        return Empty()
 
     async def _change(self, change: Awaitable[object], description: str) -> None:
         try:
@@ -263,8 +241,6 @@ class Admin:
                 else StatusCode.FAILED_PRECONDITION
             )
             raise CallError(code, message, reason="MEMBERSHIP_REJECTED") from None
-        except RaftError as error:
-            raise from_raft(error) from None
 
 
 def _check_name(name: str) -> None:

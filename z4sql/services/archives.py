@@ -10,20 +10,17 @@ from z4sql.archive.paths import format_folder_name, is_partial_file
 from z4sql.delivery.consumer import Delivery
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
-from z4sql.rpc.errors import CallError, invalid
+from z4sql.rpc.errors import CallError, invalid, namespace_not_found
 from z4sql.rpc.forwarding import time_left_s
-from z4sql.rpc.messages import encode_task, parse, varint
+from z4sql.rpc.messages import encode_task, varint
 from z4sql.rpc.methods import Context, Methods, require_open
+from z4sql.rpc.paging import page_limit
 from z4sql.services.context import ServiceContext
 from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.archives import SET, check_archive, position_us
-from z4sql.tasks.errors import InvalidTask
 from z4sql.urls import strip_credentials
 
-PAGE_SIZE: Final = 500
-MAX_PAGE_SIZE: Final = 1_000
-PAGE_BYTES: Final = 2 << 20
-"""Target size of one page of finished tasks, in bytes. A page can exceed this size by at most one task."""
+_PAGE_SIZE: Final = 500
 _DAY_US: Final = 86_400_000_000
 _TASKS_TAG: Final = b"\x0a"
 """The protobuf tag of the field ``tasks`` in a ReadFinishedResponse."""
@@ -44,48 +41,39 @@ class Archives:
         self._forwarding = context.forwarding
 
     def register(self, methods: Methods) -> None:
-        methods.unary(Rpc.GET_ARCHIVE, self.get)
-        methods.unary(Rpc.SET_ARCHIVE, self.set)
-        methods.unary(Rpc.READ_FINISHED, self.read)
+        methods.add(Rpc.GET_ARCHIVE, self.get)
+        methods.add(Rpc.SET_ARCHIVE, self.set)
+        methods.add(Rpc.READ_FINISHED, self.read)
 
-    async def get(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.GetArchiveRequest, data)
-        forwarded_response = await self._forwarding.unary(Rpc.GET_ARCHIVE, data, context)
-        return self._message(request.namespace) if forwarded_response is None else forwarded_response.data
+    async def get(self, request: pb.GetArchiveRequest, context: Context) -> pb.Archive:
+        return self._message(request.namespace)
 
-    async def set(self, data: bytes, context: Context) -> bytes:
+    async def set(self, request: pb.SetArchiveRequest, context: Context) -> pb.Archive:
         """Handle SetArchive, which records where a namespace is archived and how far archiving has
         progressed.
 
         The update succeeds only if the revision in the request matches the stored revision. An empty location
         deletes the record.
         """
-        update = parse(pb.SetArchiveRequest, data).archive
+        update = request.archive
         if update.file and not is_partial_file(update.namespace, update.file):
             raise invalid(
                 "file",
                 "must be empty, or the relative path of a temporary archive file that matches the pattern "
                 f"{format_folder_name(update.namespace)}/day=YYYY-MM-DD/_*.part",
             )
-        # Before the call is forwarded, because a leader that runs 0.2.0 would store the credentials.
         update.location = strip_credentials(update.location)
-        data = pb.SetArchiveRequest(archive=update).SerializeToString()
         archive = None
         if update.location:
             archive = command_pb2.Archive(**{name: getattr(update, name) for name in _SET})
 
         def build_command() -> bytes:
-            try:
-                if archive is not None:
-                    check_archive(archive, self._builder.stamp_us())
-                return self._builder.set_archive(update.namespace, update.revision, archive)
-            except InvalidTask as problem:
-                raise invalid(problem.field, problem.problem) from None
+            if archive is not None:
+                check_archive(archive, self._builder.stamp_us())
+            return self._builder.set_archive(update.namespace, update.revision, archive)
 
-        forwarded_response = await self._forwarding.unary(Rpc.SET_ARCHIVE, data, context)
-        if forwarded_response is not None:
-            return forwarded_response.data
-        self._check_namespace(update.namespace)
+        if require_open(self._state.reader()).settings(update.namespace) is None:
+            raise namespace_not_found(update.namespace)
         if await self._forwarding.execute(build_command, time_left_s(context)) != SET:
             raise CallError(
                 StatusCode.FAILED_PRECONDITION,
@@ -95,25 +83,16 @@ class Archives:
             )
         return self._message(update.namespace)
 
-    async def read(self, data: bytes, context: Context) -> bytes:
+    async def read(self, request: pb.ReadFinishedRequest, context: Context) -> bytes:
         """Handle a ReadFinished call by returning the next page of a namespace's finished tasks.
 
         All tasks in a page finished on the same UTC day. The tasks are encoded directly from their stored
         records, in the same way as tasks that are delivered to a consumer. They therefore do not include
         their event history.
         """
-        request = parse(pb.ReadFinishedRequest, data)
-        if request.page_size > MAX_PAGE_SIZE:
-            raise invalid("page_size", f"must not exceed {MAX_PAGE_SIZE}")
-        forwarded_response = await self._forwarding.unary(Rpc.READ_FINISHED, data, context)
-        if forwarded_response is not None:
-            return forwarded_response.data
-        limit = request.page_size or PAGE_SIZE
+        limit = page_limit(request.page_size, _PAGE_SIZE)
         reader = require_open(self._state.reader())
-        try:
-            found, end = reader.finishes(request.namespace, request.after, limit)
-        except InvalidTask as problem:
-            raise invalid(problem.field, problem.problem) from None
+        found, end = reader.finishes(request.namespace, request.after, limit)
         clock, after, day = reader.clock(), request.after, None
         parts: list[bytes] = []
         for item in found:
@@ -127,29 +106,11 @@ class Archives:
         rest = pb.ReadFinishedResponse(after=after if end is None else end, is_end=end is not None)
         return b"".join((*parts, rest.SerializeToString()))
 
-    def _check_namespace(self, namespace: str) -> None:
-        """Check that `namespace` exists, so that a misspelled name is reported.
-
-        Raises:
-            CallError: NOT_FOUND if it does not exist, or INVALID_ARGUMENT if the name is invalid.
-        """
-        try:
-            found = require_open(self._state.reader()).settings(namespace)
-        except InvalidTask as problem:
-            raise invalid(problem.field, problem.problem) from None
-        if found is None:
-            raise CallError(
-                StatusCode.NOT_FOUND, f"namespace not found: {namespace!r}", reason="NAMESPACE_NOT_FOUND"
-            )
-
-    def _message(self, namespace: str) -> bytes:
-        """Return the encoded Archive message of `namespace`, from the local replica."""
-        try:
-            archive = require_open(self._state.reader()).archive(namespace)
-        except InvalidTask as problem:
-            raise invalid(problem.field, problem.problem) from None
+    def _message(self, namespace: str) -> pb.Archive:
+        """Return the Archive message of `namespace`, from the local replica."""
+        archive = require_open(self._state.reader()).archive(namespace)
         message = pb.Archive(namespace=namespace)
         if archive is not None:
             for name in (*_SET, "revision"):
                 setattr(message, name, getattr(archive, name))
-        return message.SerializeToString()
+        return message

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Final, NamedTuple, assert_never
 
 from grpc import StatusCode
@@ -19,10 +20,9 @@ from z4sql.rpc.errors import (
     quota_exceeded,
     request_id_reused,
     unique_key_held,
-    upgrade_incomplete,
 )
 from z4sql.rpc.forwarding import time_left_s
-from z4sql.rpc.messages import parse, task_message, timestamp_us
+from z4sql.rpc.messages import task_message, timestamp_us
 from z4sql.rpc.methods import Context, Methods, reject_pattern, require_open
 from z4sql.services.context import ServiceContext
 from z4sql.services.read_tasks import RESPONSE_MARGIN_S, lookup_task, parse_states, task_not_found, time_range
@@ -64,8 +64,6 @@ _FROM_START: Final = "start"
 
 The token holds no position, because the next call simply starts with the first remaining task.
 """
-RANGE_TIMEOUT_S: Final = 600.0
-"""Timeout for a bulk change of tasks if the caller sets no deadline, in seconds."""
 _RANGE_KINDS: Final = {kind.name.lower(): kind for kind in RangeKind}
 _KINDS: Final = {kind.name.lower(): kind for kind in ChangeKind}
 
@@ -143,36 +141,18 @@ class TaskChanges:
         self._commands = LifecycleCommands(context.builder)
 
     def register(self, methods: Methods) -> None:
-        methods.unary(Rpc.CHANGE_TASK, self.change_task)
-        methods.unary(Rpc.CHANGE_TASKS, self.change_tasks)
-        methods.unary(Rpc.DELETE_NAMESPACE, self.delete_namespace)
+        methods.add(Rpc.CHANGE_TASK, self.change_task)
+        methods.add(Rpc.CHANGE_TASKS, self.change_tasks)
+        methods.add(Rpc.DELETE_NAMESPACE, self.delete_namespace)
 
-    async def change_task(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.ChangeTaskRequest, data)
+    async def change_task(self, request: pb.ChangeTaskRequest, context: Context) -> pb.ChangeTaskResponse:
         change = _change(request)
-        if request.unique_key and self._builder.cluster_version() < 4:
-            raise upgrade_incomplete("cannot change a task by its unique key")
-        forwarded_response = await self._forwarding.unary(Rpc.CHANGE_TASK, data, context)
-        if forwarded_response is not None:
-            response_data, address = forwarded_response
-            return response_data + pb.ChangeTaskResponse(forwarded_to=address).SerializeToString()
         if change.kind is ChangeKind.UPDATE:
             self._reports.check_disk_space()
-        try:
-            before = lookup_task(self._open_reader(), request)
-        except InvalidTask as problem:
-            raise invalid(problem.field, problem.problem) from None
+        before = lookup_task(self._open_reader(), request)
 
-        def build_command() -> bytes:
-            try:
-                return self._commands.change_task(change, request.request_id)
-            except InvalidTask as problem:
-                raise invalid(problem.field, problem.problem) from None
-
-        try:
-            changed = change_outcome(await self._forwarding.execute(build_command, time_left_s(context)))
-        except QuotaExceeded as violation:
-            raise quota_exceeded(violation) from None
+        build_command = partial(self._commands.change_task, change, request.request_id)
+        changed = change_outcome(await self._forwarding.execute(build_command, time_left_s(context)))
         if changed.problem is ChangeProblem.UNIQUE_KEY_HELD and changed.task_key is not None:
             holder_id = format_id(*decode_suffix(changed.task_key[-SUFFIX_BYTES:]))
             raise unique_key_held(holder_id, StatusCode.FAILED_PRECONDITION)
@@ -186,14 +166,13 @@ class TaskChanges:
         response = pb.ChangeTaskResponse()
         if task is not None:
             response.task.CopyFrom(task_message(task))
-        return response.SerializeToString()
+        return response
 
-    async def change_tasks(self, data: bytes, context: Context) -> bytes:
+    async def change_tasks(self, request: pb.ChangeTasksRequest, context: Context) -> pb.ChangeTasksResponse:
         """Apply one change to the tasks in a time range or a list of IDs, or only count them in a dry run.
 
         The change uses several commands, so it is not atomic.
         """
-        request = parse(pb.ChangeTasksRequest, data)
         kind = _RANGE_KINDS.get(request.change)
         if kind is None:
             raise invalid("change", f"must be one of {', '.join(_RANGE_KINDS)}")
@@ -210,13 +189,9 @@ class TaskChanges:
             parse_id(request.page_token or _NO_TASK_ID)
         except InvalidTask:
             raise invalid("page_token", "must be the next_page_token of the previous response") from None
-        forwarded_response = await self._forwarding.unary(Rpc.CHANGE_TASKS, data, context, RANGE_TIMEOUT_S)
-        if forwarded_response is not None:
-            response_data, address = forwarded_response
-            return response_data + pb.ChangeTasksResponse(forwarded_to=address).SerializeToString()
         reject_pattern(self._open_reader(), request.namespace)
         if not states_to_change:
-            return pb.ChangeTasksResponse().SerializeToString()
+            return pb.ChangeTasksResponse()
         if request.task_ids:
             steps = self._change_by_ids(request, kind, states_to_change, context)
         elif request.dry_run:
@@ -232,25 +207,18 @@ class TaskChanges:
         finally:
             if kind is RangeKind.PURGE and not request.dry_run:
                 self._metrics.record_removed("ChangeTasks", request.namespace, run.count)
-        return pb.ChangeTasksResponse(changed=run.count, next_page_token=next_page_token).SerializeToString()
+        return pb.ChangeTasksResponse(changed=run.count, next_page_token=next_page_token)
 
-    async def delete_namespace(self, data: bytes, context: Context) -> bytes:
+    async def delete_namespace(
+        self, request: pb.DeleteNamespaceRequest, context: Context
+    ) -> pb.DeleteNamespaceResponse:
         """Purge all tasks of a namespace, and then delete the namespace."""
-        request = parse(pb.DeleteNamespaceRequest, data)
-        forwarded_response = await self._forwarding.unary(
-            Rpc.DELETE_NAMESPACE, data, context, RANGE_TIMEOUT_S
-        )
-        if forwarded_response is not None:
-            return forwarded_response.data
 
         def build_command() -> bytes:
             return self._builder.delete_namespace(request.namespace)
 
-        try:
-            build_command()
-            lo, hi = task_key_range(request.namespace, MIN_DELIVER_AT_US, MAX_DELIVER_AT_US + 1)
-        except InvalidTask as problem:
-            raise invalid(problem.field, problem.problem) from None
+        build_command()
+        lo, hi = task_key_range(request.namespace, MIN_DELIVER_AT_US, MAX_DELIVER_AT_US + 1)
         if self._open_reader().settings(request.namespace) is None:
             raise namespace_not_found(request.namespace)
 
@@ -267,7 +235,7 @@ class TaskChanges:
             is_partial = bool(await run.take_steps(delete_in_steps()))
         finally:
             self._metrics.record_removed("DeleteNamespace", request.namespace, run.count)
-        return pb.DeleteNamespaceResponse(tasks=run.count, is_partial=is_partial).SerializeToString()
+        return pb.DeleteNamespaceResponse(tasks=run.count, is_partial=is_partial)
 
     async def _change_range(
         self, lo: bytes, hi: bytes, kind: RangeKind, states: frozenset[State], context: Context
@@ -387,22 +355,20 @@ def _change(request: pb.ChangeTaskRequest) -> TaskChange:
     """Convert a request to a `TaskChange`.
 
     Raises:
-        CallError: INVALID_ARGUMENT if the change is missing or a field is invalid.
+        CallError: INVALID_ARGUMENT if the change is missing.
+        InvalidTask: If a field is invalid.
     """
     name = request.WhichOneof("change")
     if name is None:
         raise invalid("change", f"is required and must be one of {', '.join(_KINDS)}")
     kind = _KINDS[name]
     update = request.update
-    try:
-        return TaskChange(
-            id_key(request.namespace, _NO_TASK_ID if request.unique_key else request.task_id),
-            kind,
-            request.etag,
-            timestamp_us(request.reschedule),
-            dict(update.metadata.pairs) if update.HasField("metadata") else None,
-            update.payload if update.HasField("payload") else None,
-            request.unique_key.encode(),
-        )
-    except InvalidTask as problem:
-        raise invalid(problem.field, problem.problem) from None
+    return TaskChange(
+        id_key(request.namespace, _NO_TASK_ID if request.unique_key else request.task_id),
+        kind,
+        request.etag,
+        timestamp_us(request.reschedule),
+        dict(update.metadata.pairs) if update.HasField("metadata") else None,
+        update.payload if update.HasField("payload") else None,
+        request.unique_key.encode(),
+    )

@@ -22,7 +22,6 @@ from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.auth import FORWARDED
 from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.forwarding import Leadership, is_forwarded, time_left_s
-from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import CallHeaders, Context, Methods
 
 _ADMIN: Final = "/z4.Admin/"
@@ -57,7 +56,7 @@ class FaultSwitches:
     def register(self, methods: Methods) -> None:
         self._methods = methods
         methods.fault = self.find_rejection
-        methods.unary(Rpc.SET_FAULTS, self.set_faults)
+        methods.add(Rpc.SET_FAULTS, self.set_faults)
 
     def describe(self) -> Sequence[str]:
         """Return a human-readable description of each fault that is active on this peer."""
@@ -75,9 +74,8 @@ class FaultSwitches:
             reason="FAULT_INJECTED",
         )
 
-    async def set_faults(self, data: bytes, context: Context) -> bytes:
+    async def set_faults(self, request: pb.SetFaultsRequest, context: Context) -> Empty:
         """Inject or clear faults on the peer ``member_id``, or on all peers if it is empty."""
-        request = parse(pb.SetFaultsRequest, data)
         is_own = is_forwarded(context) or request.member_id in ("", self._name)
         if is_own and not self._is_enabled:
             raise CallError(
@@ -105,7 +103,7 @@ class FaultSwitches:
                 )
         if not is_own:
             await self._forward(request, request.member_id, time_left_s(context))
-            return Empty().SerializeToString()
+            return Empty()
         self._set(request, members)
         if not is_forwarded(context) and not request.member_id:
             others = [name for name in members if name != self._name]
@@ -114,7 +112,7 @@ class FaultSwitches:
                 *(self._forward(request, name, time_left_s(context)) for name in others),
                 return_exceptions=True,
             )
-        return Empty().SerializeToString()
+        return Empty()
 
     def _members(self) -> dict[str, str]:
         """Return the peer address of each member, by name."""

@@ -11,7 +11,7 @@ import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from itertools import count
-from typing import Final
+from typing import Final, Protocol, TypeVar, cast
 
 import grpc
 from google.protobuf.message import Message
@@ -23,6 +23,7 @@ from raftcore.kv.errors import BadRequest, Full, NotTheLeader, Unavailable
 from raftcore.kv.shard import KvShard
 from z4sql.cluster.kv_stores import KvStores
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.message_types import get_response_type
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.auth import FORWARDED
 from z4sql.rpc.errors import (
@@ -37,7 +38,7 @@ from z4sql.rpc.errors import (
 )
 from z4sql.rpc.forwarding import is_forwarded, time_left_s
 from z4sql.rpc.messages import parse
-from z4sql.rpc.methods import Context, Methods
+from z4sql.rpc.methods import Context, Methods, check_version
 from z4sql.services.context import ServiceContext
 from z4sql.services.watch_responses import WatchResponses
 
@@ -58,8 +59,17 @@ _ATTEMPT_TIMEOUT_S: Final = 2.0
 peer.
 """
 
-KvHandler = Callable[[KvShard, float], Awaitable[Message]]
+R = TypeVar("R", bound=Message)
+KvHandler = Callable[[KvShard, float], Awaitable[R]]
 """An operation on a store. It takes the store and a timeout in seconds, and returns the response."""
+
+
+class _StoreRequest(Protocol):
+    """A request message that names a store."""
+
+    shard: str
+
+    def SerializeToString(self) -> bytes: ...
 
 
 class KeyValue:
@@ -72,17 +82,16 @@ class KeyValue:
         self._watch_responses = WatchResponses()
 
     def register(self, methods: Methods) -> None:
-        methods.unary(Rpc.GET_KEY, self.get)
-        methods.unary(Rpc.LIST_KEYS, self.list)
-        methods.unary(Rpc.SET_KEY, self.set)
-        methods.unary(Rpc.DELETE_KEY, self.delete)
-        methods.unary(Rpc.WRITE_KEYS, self.write)
-        methods.unary(Rpc.KEEP_LEASE, self.keep_lease)
-        methods.unary(Rpc.END_LEASE, self.end_lease)
+        methods.add(Rpc.GET_KEY, self.get)
+        methods.add(Rpc.LIST_KEYS, self.list)
+        methods.add(Rpc.SET_KEY, self.set)
+        methods.add(Rpc.DELETE_KEY, self.delete)
+        methods.add(Rpc.WRITE_KEYS, self.write)
+        methods.add(Rpc.KEEP_LEASE, self.keep_lease)
+        methods.add(Rpc.END_LEASE, self.end_lease)
         methods.stream(Rpc.WATCH_KEYS, self.watch)
 
-    async def get(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.GetKeyRequest, data)
+    async def get(self, request: pb.GetKeyRequest, context: Context) -> pb.Key:
 
         async def read_store(store: KvShard, left_s: float) -> pb.Key:
             item = await store.get(request.key.encode(), left_s, stale=request.stale)
@@ -90,10 +99,9 @@ class KeyValue:
                 raise CallError(StatusCode.NOT_FOUND, f"key not found: {request.key!r}", field="key")
             return _key(item)
 
-        return await self._serve_or_forward(Rpc.GET_KEY, request.shard, data, context, read_store)
+        return await self._serve_or_forward(Rpc.GET_KEY, request, context, read_store)
 
-    async def list(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.ListKeysRequest, data)
+    async def list(self, request: pb.ListKeysRequest, context: Context) -> pb.ListKeysResponse:
 
         async def read_store(store: KvShard, left_s: float) -> pb.ListKeysResponse:
             found = await store.scan(
@@ -105,21 +113,18 @@ class KeyValue:
             )
             return pb.ListKeysResponse(keys=map(_key, found.items), more=found.more, index=found.index)
 
-        return await self._serve_or_forward(Rpc.LIST_KEYS, request.shard, data, context, read_store)
+        return await self._serve_or_forward(Rpc.LIST_KEYS, request, context, read_store)
 
-    async def set(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.SetKeyRequest, data)
+    async def set(self, request: pb.SetKeyRequest, context: Context) -> pb.WriteKeysResponse:
         command = kv.Command(set=_set(request))
         return await self._write(Rpc.SET_KEY, request, command, context)
 
-    async def delete(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.DeleteKeyRequest, data)
+    async def delete(self, request: pb.DeleteKeyRequest, context: Context) -> pb.WriteKeysResponse:
         delete = kv.Delete(key=request.key.encode())
         _expect(request, delete)
         return await self._write(Rpc.DELETE_KEY, request, kv.Command(delete=delete), context)
 
-    async def write(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.WriteKeysRequest, data)
+    async def write(self, request: pb.WriteKeysRequest, context: Context) -> pb.WriteKeysResponse:
         batch = kv.Batch()
         for operation in request.operations:
             match operation.WhichOneof("operation"):
@@ -133,25 +138,22 @@ class KeyValue:
             _expect(condition, batch.conditions.add(key=condition.key.encode()))
         return await self._write(Rpc.WRITE_KEYS, request, kv.Command(batch=batch), context)
 
-    async def keep_lease(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.KeepLeaseRequest, data)
+    async def keep_lease(self, request: pb.KeepLeaseRequest, context: Context) -> pb.KeyLease:
         command = kv.Command(lease=kv.Lease(name=request.name.encode(), ttl_ms=request.ttl_ms))
 
         def build_response(result: kv.WriteResult) -> pb.KeyLease:
             return pb.KeyLease(name=request.name, number=result.version)
 
         return await self._execute_or_forward(
-            Rpc.KEEP_LEASE, request.shard, data, command, context=context, build_response=build_response
+            Rpc.KEEP_LEASE, request, command, context=context, build_response=build_response
         )
 
-    async def end_lease(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.EndLeaseRequest, data)
+    async def end_lease(self, request: pb.EndLeaseRequest, context: Context) -> pb.EndLeaseResponse:
         command = kv.Command(end_lease=kv.EndLease(name=request.name.encode()))
         _assign_request_id(request, command)
         return await self._execute_or_forward(
             Rpc.END_LEASE,
-            request.shard,
-            request.SerializeToString(),
+            request,
             command,
             context=context,
             build_response=lambda result: pb.EndLeaseResponse(ended=result.done),
@@ -163,6 +165,7 @@ class KeyValue:
         if not isinstance(data, bytes):
             raise malformed("is required in the first message of a watch")
         request = parse(pb.WatchKeysRequest, data)
+        check_version(Rpc.WATCH_KEYS, request, self._builder.cluster_version())
         shard, prefix = await self._stores.find(request.shard), request.prefix.encode()
         if not self._stores.has_replica(shard) and not is_forwarded(context):
             await self._relay_watch(shard, data, context)
@@ -203,61 +206,55 @@ class KeyValue:
         request: pb.SetKeyRequest | pb.DeleteKeyRequest | pb.WriteKeysRequest,
         command: kv.Command,
         context: Context,
-    ) -> bytes:
+    ) -> pb.WriteKeysResponse:
         _assign_request_id(request, command)
 
         def build_response(result: kv.WriteResult) -> pb.WriteKeysResponse:
             _check_result(command, result)
             return pb.WriteKeysResponse(version=result.version, index=result.index, changed=result.done)
 
-        data = request.SerializeToString()
         return await self._execute_or_forward(
-            rpc, request.shard, data, command, context=context, build_response=build_response
+            rpc, request, command, context=context, build_response=build_response
         )
 
     async def _execute_or_forward(
         self,
         rpc: Rpc,
-        shard: str,
-        data: bytes,
+        request: _StoreRequest,
         command: kv.Command,
         *,
         context: Context,
-        build_response: Callable[[kv.WriteResult], Message],
-    ) -> bytes:
-        """Execute `command` if this peer is the store's leader, or else forward the request `data`."""
-        command.scope_request_id = command.bound_reads = self._builder.cluster_version() >= 4
+        build_response: Callable[[kv.WriteResult], R],
+    ) -> R:
+        """Execute `command` if this peer is the store's leader, or else forward `request`."""
+        command.scope_request_id = command.bound_reads = True
 
-        async def write(store: KvShard, left_s: float) -> Message:
+        async def write(store: KvShard, left_s: float) -> R:
             return build_response(await store.write(command, left_s))
 
         sets = any(item.HasField("set") for item in (command, *command.batch.operations))
-        return await self._serve_or_forward(rpc, shard, data, context, write, sets=sets)
+        return await self._serve_or_forward(rpc, request, context, write, sets=sets)
 
     async def _serve_or_forward(
         self,
         rpc: Rpc,
-        shard_name: str,
-        data: bytes,
+        request: _StoreRequest,
         context: Context,
-        handler: KvHandler,
+        handler: KvHandler[R],
         *,
         sets: bool = False,
-    ) -> bytes:
-        """Run `handler` on the local store, or forward the request `data` if another peer must handle it.
+    ) -> R:
+        """Run `handler` on the local store, or forward `request` if another peer must handle it.
 
         While there is no leader, the call is retried until its deadline. Writes carry a request ID, so they
         are applied at most once. If `sets` is True, the call adds data, so disk space is checked first.
-
-        Returns:
-            The encoded response.
 
         Raises:
             CallError: If the store rejects the call, no leader is found in time, or the outcome is unknown.
         """
         loop, tries = asyncio.get_running_loop(), count()
         deadline_s = loop.time() + time_left_s(context)
-        shard = await self._stores.find(shard_name)
+        shard = await self._stores.find(request.shard)
         if sets:
             self._reports.check_disk_space(shard)
         is_possibly_applied = False
@@ -265,17 +262,17 @@ class KeyValue:
             left_s, pause_s = max(deadline_s - loop.time(), _PAUSE_S), _PAUSE_S
             try:
                 try:
-                    return (await handler(self._stores.of(shard), left_s)).SerializeToString()
+                    return await handler(self._stores.of(shard), left_s)
                 except NotTheLeader:
                     leader = None if _is_forwarded_to_leader(context) else self._stores.leader(shard)
                     others = [] if leader or is_forwarded(context) else self._stores.others(shard)
                     if not (leader or others):
                         raise
-                left_s = min(left_s, _ATTEMPT_TIMEOUT_S)
                 if leader:
-                    return await _forward(leader, rpc, data, left_s, _FOR_RECEIVER)
-                pause_s = _FORWARD_PAUSE_S
-                return await _forward(others[next(tries) % len(others)], rpc, data, left_s, _FOR_LEADER)
+                    other, target = leader, _FOR_RECEIVER
+                else:
+                    other, target, pause_s = others[next(tries) % len(others)], _FOR_LEADER, _FORWARD_PAUSE_S
+                return cast("R", await _forward(other, rpc, request, min(left_s, _ATTEMPT_TIMEOUT_S), target))
             except (NotTheLeader, Unavailable) as error:
                 problem = _convert_store_error(error)
             except OutcomeUnknown as error:
@@ -297,13 +294,15 @@ def _is_forwarded_to_leader(context: Context) -> bool:
     return (FORWARDED, _FOR_RECEIVER) in (context.invocation_metadata() or ())
 
 
-async def _forward(other: grpc.aio.Channel, rpc: Rpc, data: bytes, timeout_s: float, target: str) -> bytes:
-    """Forward a unary call to another peer, and return the encoded response.
+async def _forward(
+    other: grpc.aio.Channel, rpc: Rpc, request: _StoreRequest, timeout_s: float, target: str
+) -> Message:
+    """Forward a unary call to another peer, and return the response.
 
     Args:
         other: The channel to the other peer.
         rpc: The method to call.
-        data: The encoded request.
+        request: The request.
         timeout_s: The timeout of the call, in seconds.
         target: `_FOR_RECEIVER` if the other peer must execute the call itself, or `_FOR_LEADER` if it may
             forward the call to the leader.
@@ -313,10 +312,12 @@ async def _forward(other: grpc.aio.Channel, rpc: Rpc, data: bytes, timeout_s: fl
     """
     call = other.unary_unary(rpc)
     try:
-        response: bytes = await call(data, timeout=timeout_s, metadata=((FORWARDED, target),))
+        response: bytes = await call(
+            request.SerializeToString(), timeout=timeout_s, metadata=((FORWARDED, target),)
+        )
     except grpc.aio.AioRpcError as error:
         raise CallError.from_forwarded(error) from None
-    return response
+    return get_response_type(rpc).FromString(response)
 
 
 def _convert_store_error(error: RaftError) -> CallError:

@@ -77,8 +77,8 @@ class LegacyQueue:
         methods.stream(Rpc.PULL, self.pull)
         methods.unary_direct(Rpc.PUSH, self.push)
         methods.stream(Rpc.PUSH_STREAM, self.push_stream)
-        methods.unary(Rpc.GET, self.get)
-        methods.unary(Rpc.DELETE, self.delete)
+        methods.add(Rpc.GET, self.get)
+        methods.add(Rpc.DELETE, self.delete)
 
     async def get_task_stream(self, context: Context) -> None:
         """Stream the due tasks of a namespace. The first message determines whether the client sends acks."""
@@ -146,30 +146,29 @@ class LegacyQueue:
 
         await self._creates.create_stream(context, StreamItems("PushStream", converted, _push_error))
 
-    async def get(self, data: bytes, context: Context) -> bytes:
-        reference = self._reference(parse(pb.TaskLookup, data).reference, context)
-        request = pb.GetTaskRequest(namespace=reference.queue, task_id=reference.task_id, linearizable=True)
-        return await self._reads.get_task(request.SerializeToString(), context)
+    async def get(self, request: pb.TaskLookup, context: Context) -> pb.Task:
+        reference = self._reference(request.reference, context)
+        wanted = pb.GetTaskRequest(namespace=reference.queue, task_id=reference.task_id, linearizable=True)
+        return await self._reads.get_task(wanted, context)
 
-    async def delete(self, data: bytes, context: Context) -> bytes:
+    async def delete(self, request: pb.TaskDeletion, context: Context) -> pb.TaskDeleted:
         """Delete a task. The call also succeeds if the task does not exist."""
-        deletion = parse(pb.TaskDeletion, data)
-        reference = self._reference(deletion.reference, context)
+        reference = self._reference(request.reference, context)
         change = pb.ChangeTaskRequest(
-            request_id=deletion.request_id,
+            request_id=request.request_id,
             namespace=reference.queue,
             task_id=reference.task_id,
             remove=Empty(),
         )
         try:
-            response_data = await self._changing.change_task(change.SerializeToString(), context)
+            response = await self._forwarding.run_on_leader(
+                Rpc.CHANGE_TASK, self._changing.change_task, change, context
+            )
         except CallError as error:
             if error.code is not StatusCode.NOT_FOUND:
                 raise
-            return b""
-        return pb.TaskDeleted(
-            forwarded_to=pb.ChangeTaskResponse.FromString(response_data).forwarded_to
-        ).SerializeToString()
+            return pb.TaskDeleted()
+        return pb.TaskDeleted(forwarded_to=response.forwarded_to)
 
     def _reference(self, reference: pb.TaskReference, context: Context) -> pb.TaskReference:
         namespace = reference.queue or get_queue(context) or ""
@@ -268,12 +267,10 @@ class TaskStream:
         """Serve the stream until the client closes it.
 
         Raises:
-            CallError: If the namespace is invalid, or if this peer stops being the leader.
+            InvalidTask: If the namespace is invalid.
+            CallError: If this peer stops being the leader.
         """
-        try:
-            validate_namespace(self._namespace)
-        except InvalidTask as problem:
-            raise invalid(problem.field, problem.problem) from None
+        validate_namespace(self._namespace)
         try:
             consumer = self._dispatcher.register(
                 (self._namespace,), f"stream-{uuid.uuid4().hex[:12]}", self, credit=MAX_OPEN_TASKS

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
@@ -24,10 +24,9 @@ from z4sql.delivery.leases import TaskLease
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError
-from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import Context, LocalCall, Methods
+from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.context import ServiceContext
-from z4sql.tasks.model import Task
 from z4sql.tasks.namespaces import ANY
 from z4sql.tasks.record import State
 
@@ -40,12 +39,9 @@ The timeout is short so that an unreachable member does not delay queries of the
 """
 _TABLES: Final = ("members", "consumers", "leases")
 _MAX_CONSUMER_ROWS: Final = 20_000
-_NAMES_PER_STEP: Final = 25
 _MAX_RESPONSE_BYTES: Final = 4_000_000
 """Maximum size of the rows in one response, in bytes. It is below gRPC's default message limit of 4 MiB."""
 _MAX_LEASES: Final = 5_000
-_LEASES_PER_STEP: Final = 250
-"""Number of leases read before yielding to the event loop, so that the leader keeps delivering tasks."""
 
 
 class LiveTables:
@@ -65,13 +61,9 @@ class LiveTables:
         self._due_counter = DueCounter(context.state)
 
     def register(self, methods: Methods) -> None:
-        methods.unary(Rpc.GET_ROWS, self.get_rows)
+        methods.add(Rpc.GET_ROWS, self.get_rows)
 
-    async def get_rows(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.GetRowsRequest, data)
-        forwarded_response = await self._forwarding.unary(Rpc.GET_ROWS, data, context)
-        if forwarded_response is not None:
-            return forwarded_response.data
+    async def get_rows(self, request: pb.GetRowsRequest, context: Context) -> pb.GetRowsResponse:
         if request.table not in _TABLES:
             known = ", ".join(_TABLES)
             raise CallError(StatusCode.INVALID_ARGUMENT, f"table: must be one of {known}", field="table")
@@ -81,7 +73,7 @@ class LiveTables:
         count = len(rows)
         while len(text := json.dumps(rows[:count])) > _MAX_RESPONSE_BYTES and not request.allow_large:
             count //= 2
-        return pb.GetRowsResponse(rows=text, is_truncated=count < len(rows)).SerializeToString()
+        return pb.GetRowsResponse(rows=text, is_truncated=count < len(rows))
 
     async def rows(self, table: str) -> str:
         """Return the rows of `table` as a JSON array.
@@ -94,9 +86,9 @@ class LiveTables:
             return json.dumps(list(self._metrics()))
         if table == "backlog":
             return json.dumps(await self._backlog_rows())
-        request = pb.GetRowsRequest(table=table, allow_large=True).SerializeToString()
+        request, call = pb.GetRowsRequest(table=table, allow_large=True), LocalCall((), _TIMEOUT_S)
         try:
-            rows = pb.GetRowsResponse.FromString(await self.get_rows(request, LocalCall((), _TIMEOUT_S))).rows
+            rows = (await self._forwarding.run_on_leader(Rpc.GET_ROWS, self.get_rows, request, call)).rows
         except CallError:
             rows = json.dumps(self._member_rows()) if table == "members" else ""
         if table != "members":
@@ -105,15 +97,13 @@ class LiveTables:
 
     async def _backlog_rows(self) -> list[Row]:
         rows: list[Row] = []
-        after, deadline_s = "", time.monotonic() + MAX_WAIT_S
-        while (reader := self._state.reader()) and (names := reader.namespace_names(after, _NAMES_PER_STEP)):
-            running = {name: reader.counts(name)[State.LEASED] for name in names if not name.endswith(ANY)}
-            for name, running_tasks in running.items():
+        deadline_s = time.monotonic() + MAX_WAIT_S
+        async for name in TimeSliced(self._state.scan_namespaces()):
+            if not name.endswith(ANY) and (reader := self._state.reader()):
+                running_tasks = reader.counts(name)[State.LEASED]
                 now_us = self._clock.now_us() - self._state.offset_us()
                 due_tasks = await self._due_counter.count(name, now_us, deadline_s)
                 rows.append({"namespace": name, "due_tasks": due_tasks, "running_tasks": running_tasks})
-            after = names[-1]
-            await asyncio.sleep(0)
         return rows
 
     async def _with_applied(self, row: Row) -> Row:
@@ -198,34 +188,25 @@ class LiveTables:
         )
 
     async def _lease_rows(self) -> list[Row]:
-        rows: list[Row] = []
         leases = self._dispatcher.oldest_leases(_MAX_LEASES)
-        for batch in (leases[at : at + _LEASES_PER_STEP] for at in range(0, len(leases), _LEASES_PER_STEP)):
-            rows += self._build_lease_rows(batch)
-            await asyncio.sleep(0)
-        return rows
+        return [row async for lease in TimeSliced(leases) if (row := self._build_lease_row(lease))]
 
-    def _build_lease_rows(self, leases: Sequence[TaskLease]) -> Iterable[Row]:
+    def _build_lease_row(self, lease: TaskLease) -> Row | None:
+        """Return the row of `lease`, or None if the lease has ended."""
         reader = self._state.reader()
-        if reader is None:
-            return
-        records, clock = reader.records_at([lease.task_key for lease in leases]), reader.clock()
-        for lease, record in zip(leases, records, strict=True):
-            if record is None:
-                continue
-            task = Task.from_record(lease.task_key, record, b"", clock)
-            if task.state is not State.LEASED or task.lease_token != lease.token:
-                continue
-            yield {
-                "namespace": task.namespace,
-                "task_id": task.id,
-                "deliver_at": task.deliver_at_us,
-                "owner": task.lease_owner,
-                "lease_until": task.lease_until_us,
-                "lease_token": task.lease_token,
-                "attempts": task.attempts,
-                "connected": lease.consumer is not None,
-            }
+        task = None if reader is None else reader.task_at(lease.task_key, with_payload=False)
+        if task is None or task.state is not State.LEASED or task.lease_token != lease.token:
+            return None
+        return {
+            "namespace": task.namespace,
+            "task_id": task.id,
+            "deliver_at": task.deliver_at_us,
+            "owner": task.lease_owner,
+            "lease_until": task.lease_until_us,
+            "lease_token": task.lease_token,
+            "attempts": task.attempts,
+            "connected": lease.consumer is not None,
+        }
 
     def _metrics(self) -> Iterable[Row]:
         for metric in REGISTRY.collect():

@@ -26,9 +26,8 @@ from raftcore.cluster.reconciler import Reconciler
 from z4sql.cluster.shards import REGISTRY, TASKS, shard_names
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
-from z4sql.rpc.errors import CallError, from_raft, invalid, upgrade_incomplete
+from z4sql.rpc.errors import CallError, invalid, upgrade_incomplete
 from z4sql.rpc.forwarding import time_left_s
-from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import Context, Methods
 from z4sql.services.context import ServiceContext
 from z4sql.times import format_duration
@@ -48,25 +47,18 @@ class PlacementCalls:
         self._reconciler = reconciler
 
     def register(self, methods: Methods) -> None:
-        methods.unary(Rpc.GET_PLAN, self.get_plan)
-        methods.unary(Rpc.DRAIN_MEMBER, self.drain_member)
-        methods.unary(Rpc.SET_PLACEMENT, self.set_placement)
+        methods.add(Rpc.GET_PLAN, self.get_plan)
+        methods.add(Rpc.DRAIN_MEMBER, self.drain_member)
+        methods.add(Rpc.SET_PLACEMENT, self.set_placement)
 
-    async def get_plan(self, data: bytes, context: Context) -> bytes:
+    async def get_plan(self, request: pb.GetPlanRequest, context: Context) -> pb.Plan:
         """Return the replica and leadership changes that the leader plans, and any problems that block
         them.
         """
-        parse(pb.GetPlanRequest, data)
-        forwarded_response = await self._forwarding.unary(Rpc.GET_PLAN, data, context)
-        if forwarded_response is not None:
-            return forwarded_response.data
         with suppress(RaftError):
             # Include recent changes if possible. If the registry has no leader, use its last known state.
             await self._host.barrier(_CURRENT_S, REGISTRY)
-        try:
-            planned = await self._reconciler.plan()
-        except RaftError as error:
-            raise from_raft(error) from None
+        planned = await self._reconciler.plan()
         later = [
             (
                 f"{name} is unreachable and will be replaced as a voter in "
@@ -84,17 +76,13 @@ class PlacementCalls:
             placement=pb.Placement(
                 voters=desired.voters, replace_after_seconds=desired.replace_after_us // _SECOND_US
             ),
-        ).SerializeToString()
+        )
 
-    async def drain_member(self, data: bytes, context: Context) -> bytes:
+    async def drain_member(self, request: pb.DrainMemberRequest, context: Context) -> Empty:
         """Mark a peer as draining, or remove that mark.
 
         A draining peer hands its Raft roles over to other peers.
         """
-        request = parse(pb.DrainMemberRequest, data)
-        forwarded_response = await self._forwarding.unary(Rpc.DRAIN_MEMBER, data, context)
-        if forwarded_response is not None:
-            return forwarded_response.data
         self._check_registry()
         status = self._host.status()
         members = () if status is None else status.membership.members
@@ -114,28 +102,19 @@ class PlacementCalls:
             raise CallError(
                 StatusCode.FAILED_PRECONDITION, f"member_id: {error}", reason="MEMBERSHIP_REJECTED"
             ) from None
-        except RaftError as error:
-            raise from_raft(error) from None
-        return Empty().SerializeToString()
+        return Empty()
 
-    async def set_placement(self, data: bytes, context: Context) -> bytes:
+    async def set_placement(self, request: pb.Placement, context: Context) -> Empty:
         """Set the number of voters, and the time after which an unreachable voter is replaced."""
-        request = parse(pb.Placement, data)
         if request.voters > _MAX_VOTERS:
             raise invalid("voters", f"must not exceed {_MAX_VOTERS}")
-        forwarded_response = await self._forwarding.unary(Rpc.SET_PLACEMENT, data, context)
-        if forwarded_response is not None:
-            return forwarded_response.data
         self._check_registry()
-        try:
-            await self._registry.set_voters(
-                voters=request.voters,
-                replace_after_us=request.replace_after_seconds * _SECOND_US or REPLACE_AFTER_US,
-                timeout_s=time_left_s(context),
-            )
-        except RaftError as error:
-            raise from_raft(error) from None
-        return Empty().SerializeToString()
+        await self._registry.set_voters(
+            voters=request.voters,
+            replace_after_us=request.replace_after_seconds * _SECOND_US or REPLACE_AFTER_US,
+            timeout_s=time_left_s(context),
+        )
+        return Empty()
 
     def _check_registry(self) -> None:
         """Raise `CallError` if the cluster has not created its registry shard yet."""

@@ -15,8 +15,9 @@ from z4sql.rpc.errors import (
     CallError,
     invalid,
 )
-from z4sql.rpc.messages import parse, task_message, timestamp_us
+from z4sql.rpc.messages import task_message, timestamp_us
 from z4sql.rpc.methods import CallHeaders, Context, Methods, reject_pattern, require_open
+from z4sql.rpc.paging import page_limit
 from z4sql.services.context import ServiceContext
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.keys import SUFFIX_BYTES
@@ -31,8 +32,6 @@ from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FINISHED, STATE_NAMES, State
 from z4sql.times import format_rate, format_timestamp
 
-PAGE_SIZE: Final = 100
-MAX_PAGE_SIZE: Final = 1_000
 MAX_PAYLOADS_PER_PAGE: Final = 64
 MAX_WAIT_MS: Final = 60_000
 """Maximum duration of a long poll, in milliseconds. Proxies tend to close calls that take longer."""
@@ -57,13 +56,12 @@ class TaskReads:
         self._waiting = 0
 
     def register(self, methods: Methods) -> None:
-        methods.unary(Rpc.GET_TASK, self.get_task)
-        methods.unary(Rpc.WAIT_TASK, self.wait_task)
-        methods.unary(Rpc.LIST_TASKS, self.list_tasks)
+        methods.add(Rpc.GET_TASK, self.get_task)
+        methods.add(Rpc.WAIT_TASK, self.wait_task)
+        methods.add(Rpc.LIST_TASKS, self.list_tasks)
 
-    async def get_task(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.GetTaskRequest, data)
-        return task_message(await self.find(request, context)).SerializeToString()
+    async def get_task(self, request: pb.GetTaskRequest, context: Context) -> pb.Task:
+        return task_message(await self.find(request, context))
 
     async def find(self, request: pb.GetTaskRequest, context: CallHeaders) -> Task:
         """Return the requested task. A linearizable request first waits for this peer to catch up.
@@ -81,9 +79,8 @@ class TaskReads:
         await self._forwarding.catch_up(context)
         return read()
 
-    async def wait_task(self, data: bytes, context: Context) -> bytes:
+    async def wait_task(self, request: pb.WaitTaskRequest, context: Context) -> pb.Task:
         """Poll the local replica at growing intervals until the task finishes or the wait time elapses."""
-        request = parse(pb.WaitTaskRequest, data)
         if request.wait_ms > MAX_WAIT_MS:
             raise invalid("wait_ms", f"must not exceed {MAX_WAIT_MS}. To wait longer, repeat the call")
         left_s = context.time_remaining()
@@ -97,7 +94,7 @@ class TaskReads:
         )
         found = await self.find(wanted, context)
         if found.state in FINISHED:
-            return task_message(found).SerializeToString()
+            return task_message(found)
         wanted = pb.GetTaskRequest(namespace=found.namespace, task_id=found.id)
         self._waiting += 1
         try:
@@ -108,14 +105,11 @@ class TaskReads:
                     break
         finally:
             self._waiting -= 1
-        return task_message(await self.find(wanted, context)).SerializeToString()
+        return task_message(await self.find(wanted, context))
 
-    async def list_tasks(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.ListTasksRequest, data)
+    async def list_tasks(self, request: pb.ListTasksRequest, _context: Context) -> pb.ListTasksResponse:
         from_us, to_us = time_range(request)
-        if request.page_size > MAX_PAGE_SIZE:
-            raise invalid("page_size", f"must not exceed {MAX_PAGE_SIZE}")
-        limit = request.page_size or PAGE_SIZE
+        limit = page_limit(request.page_size)
         reject_pattern(require_open(self._state.reader()), request.namespace)
         try:
             page = require_open(self._state.reader()).page(
@@ -130,8 +124,7 @@ class TaskReads:
         except InvalidTask as problem:
             field = "page_token" if problem.field == "task_id" else problem.field
             raise invalid(field, problem.problem) from None
-        response = pb.ListTasksResponse(tasks=map(task_message, page.tasks), next_page_token=page.after or "")
-        return response.SerializeToString()
+        return pb.ListTasksResponse(tasks=map(task_message, page.tasks), next_page_token=page.after or "")
 
 
 def poll_interval_s(waited_s: float, waiting: int) -> float:

@@ -6,7 +6,6 @@ Any peer accepts these calls, and forwards changes to the leader.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -16,10 +15,11 @@ from grpc import StatusCode
 
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
-from z4sql.rpc.errors import CallError, invalid, upgrade_incomplete
+from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.forwarding import time_left_s
-from z4sql.rpc.messages import parse, set_timestamp
+from z4sql.rpc.messages import set_timestamp
 from z4sql.rpc.methods import Context, Methods, can_access, require_open
+from z4sql.rpc.paging import build_page, page_limit
 from z4sql.services.context import ServiceContext
 from z4sql.services.creation.responses import rejection_error
 from z4sql.services.schedule_checks import check_intent
@@ -37,12 +37,6 @@ from z4sql.tasks.schedules import (
     validate_plan,
 )
 
-PAGE_SIZE: Final = 100
-MAX_PAGE_SIZE: Final = 1_000
-_PAGE_BYTES: Final = 2 << 20
-"""Target size of one page of schedules, in bytes. A page can exceed this size by at most one schedule."""
-_SLICE_S: Final = 0.004
-"""How long ListSchedules may run before it yields to the event loop, in seconds."""
 _MAX_CATCH_UP_COMMANDS: Final = 3
 """Maximum number of log commands used to create a schedule's overdue tasks before the schedule is changed."""
 _NEXT_TIMES: Final = 5
@@ -69,100 +63,71 @@ class Schedules:
         """
 
     def register(self, methods: Methods) -> None:
-        methods.unary(Rpc.SET_SCHEDULE, self.set)
-        methods.unary(Rpc.GET_SCHEDULE, self.get)
-        methods.unary(Rpc.LIST_SCHEDULES, self.list)
-        methods.unary(Rpc.CHANGE_SCHEDULE, self.change)
+        methods.add(Rpc.SET_SCHEDULE, self.set)
+        methods.add(Rpc.GET_SCHEDULE, self.get)
+        methods.add(Rpc.LIST_SCHEDULES, self.list)
+        methods.add(Rpc.CHANGE_SCHEDULE, self.change)
 
-    async def get(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.GetScheduleRequest, data)
+    async def get(self, request: pb.GetScheduleRequest, context: Context) -> pb.Schedule:
         found = await self._forwarding.find(
             lambda: self._require_schedule(request.namespace, request.name), context
         )
-        return self._message(found).SerializeToString()
+        return self._message(found)
 
-    async def list(self, data: bytes, context: Context) -> bytes:
+    async def list(self, request: pb.ListSchedulesRequest, context: Context) -> pb.ListSchedulesResponse:
         """Return a page of the schedules in the namespaces that the caller has access to."""
-        request = parse(pb.ListSchedulesRequest, data)
-        if request.page_size > MAX_PAGE_SIZE:
-            raise invalid("page_size", f"must not exceed {MAX_PAGE_SIZE}")
-        limit = request.page_size or PAGE_SIZE
+        limit = page_limit(request.page_size)
         try:
             after = bytes.fromhex(request.page_token)
         except ValueError:
             raise invalid(
                 "page_token", "invalid page token. Pass the next_page_token of the previous page"
             ) from None
-        try:
-            found = require_open(self._state.reader()).schedules(request.namespace, after)
-        except InvalidTask as problem:
-            raise invalid(problem.field, problem.problem) from None
-        response, size_bytes, last_key = pb.ListSchedulesResponse(), 0, b""
-        yield_at_s = time.perf_counter() + _SLICE_S
-        for schedule in found:
-            if can_access(context, schedule.namespace):
-                if len(response.schedules) == limit or size_bytes >= _PAGE_BYTES:
-                    response.next_page_token = last_key.hex()
-                    break
-                response.schedules.append(self._message(schedule))
-                size_bytes += response.schedules[-1].ByteSize()
-                last_key = schedule.key
-            if time.perf_counter() > yield_at_s:
-                await asyncio.sleep(0)
-                yield_at_s = time.perf_counter() + _SLICE_S
-        return response.SerializeToString()
+        schedules, token = await build_page(
+            require_open(self._state.reader()).schedules(request.namespace, after),
+            limit,
+            lambda schedule: self._message(schedule) if can_access(context, schedule.namespace) else None,
+            lambda schedule: schedule.key.hex(),
+        )
+        return pb.ListSchedulesResponse(schedules=schedules, next_page_token=token)
 
-    async def set(self, data: bytes, context: Context) -> bytes:
+    async def set(self, request: pb.SetScheduleRequest, context: Context) -> pb.Schedule:
         """Create or update a schedule. Its name defaults to the name of its namespace."""
-        request = parse(pb.SetScheduleRequest, data)
         specified = request.schedule
-        if specified.expire_after_ms and self._builder.cluster_version() < 4:
-            raise upgrade_incomplete("expire_after_ms cannot be set")
-        forwarded_response = await self._forwarding.unary(Rpc.SET_SCHEDULE, data, context)
-        if forwarded_response is not None:
-            return forwarded_response.data
         self._reports.check_disk_space()
         plan = command_pb2.Schedule(**{name: getattr(specified, name) for name in _PLANNED})
         name = specified.name or specified.namespace
         async with self._lock_for(specified.namespace, name):
             now_us = await self._create_overdue_tasks(specified.namespace, name, context)
             previous = self._read(specified.namespace, name)
-            try:
-                checked = validate_plan(plan, None if previous is None else previous.plan, now_us)
-                check_intent(checked, None if previous is None else previous.plan, now_us)
-            except InvalidTask as problem:
-                raise invalid(problem.field, problem.problem) from None
+            checked = validate_plan(plan, None if previous is None else previous.plan, now_us)
+            check_intent(checked, None if previous is None else previous.plan, now_us)
             await self._store(specified.namespace, name, checked, now_us, context)
-            return self._message(self._require_schedule(specified.namespace, name)).SerializeToString()
+            return self._message(self._require_schedule(specified.namespace, name))
 
-    async def change(self, data: bytes, context: Context) -> bytes:
+    async def change(self, request: pb.ChangeScheduleRequest, context: Context) -> pb.ChangeScheduleResponse:
         """Pause, resume or delete a schedule, or run it immediately."""
-        request = parse(pb.ChangeScheduleRequest, data)
         kind = request.WhichOneof("change")
         if kind is None:
             raise invalid("change", "is required and must be one of pause, resume, run_now, delete")
-        forwarded_response = await self._forwarding.unary(Rpc.CHANGE_SCHEDULE, data, context)
-        if forwarded_response is not None:
-            return forwarded_response.data
         namespace, name = request.namespace, request.name or request.namespace
         async with self._lock_for(namespace, name):
             if kind == "delete":
                 schedule = self._require_schedule(namespace, name)
                 await self._execute(lambda: self._commands.set(namespace, name, None), context)
-                return pb.ChangeScheduleResponse(schedule=self._message(schedule)).SerializeToString()
+                return pb.ChangeScheduleResponse(schedule=self._message(schedule))
             now_us = await self._create_overdue_tasks(namespace, name, context)
             schedule = self._require_schedule(namespace, name)
             if kind == "run_now":
                 task_id = await self._run_now(schedule, request.request_id, context)
-                response = pb.ChangeScheduleResponse(schedule=self._message(schedule), task_id=task_id)
-                return response.SerializeToString()
+                return pb.ChangeScheduleResponse(schedule=self._message(schedule), task_id=task_id)
             if kind == "pause":
                 await self._execute(lambda: self._commands.pause(schedule), context)
             else:
                 schedule.plan.paused = False
                 await self._store(namespace, name, schedule.plan, now_us, context)
             changed = self._message(self._require_schedule(namespace, name))
-            return pb.ChangeScheduleResponse(schedule=changed).SerializeToString()
+            return pb.ChangeScheduleResponse(schedule=changed)
 
     async def _store(
         self, namespace: str, name: str, plan: command_pb2.Schedule, now_us: int, context: Context
@@ -174,11 +139,6 @@ class Schedules:
         """
         previous = self._read(namespace, name)
         keep_next = previous is not None and previous.is_due(now_us) and has_same_times(plan, previous.plan)
-        if previous is not None and keep_next and self._builder.cluster_version() < 4:
-            # No command of version 3 keeps a backlog, but applications repeat their plans at every start.
-            if plan == previous.plan:
-                return
-            keep_next = False
         await self._execute(
             lambda: self._commands.set(namespace, name, plan, now_us, keep_next=keep_next), context
         )
@@ -231,19 +191,10 @@ class Schedules:
         return self._commands.clock_us()
 
     async def _execute(self, build_command: Callable[[], bytes], context: Context) -> None:
-        def build() -> bytes:
-            try:
-                return build_command()
-            except InvalidTask as problem:
-                raise invalid(problem.field, problem.problem) from None
-
-        await self._forwarding.execute(build, time_left_s(context))
+        await self._forwarding.execute(build_command, time_left_s(context))
 
     def _read(self, namespace: str, name: str) -> Schedule | None:
-        try:
-            return require_open(self._state.reader()).schedule(namespace, name)
-        except InvalidTask as problem:
-            raise invalid(problem.field, problem.problem) from None
+        return require_open(self._state.reader()).schedule(namespace, name)
 
     def _require_schedule(self, namespace: str, name: str) -> Schedule:
         schedule = self._read(namespace, name or namespace)

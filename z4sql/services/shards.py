@@ -49,18 +49,17 @@ class ShardCalls:
         self._bus = bus
 
     def register(self, methods: Methods) -> None:
-        methods.unary(Rpc.CREATE_SHARD, self.create_shard)
-        methods.unary(Rpc.DELETE_SHARD, self.delete_shard)
-        methods.unary(Rpc.PLACE_REPLICA, self.place_replica)
-        methods.unary(Rpc.PROPOSE_TO_SHARD, self.propose)
-        methods.unary(Rpc.QUERY_SHARD, self.query)
+        methods.add(Rpc.CREATE_SHARD, self.create_shard)
+        methods.add(Rpc.DELETE_SHARD, self.delete_shard)
+        methods.add(Rpc.PLACE_REPLICA, self.place_replica)
+        methods.add(Rpc.PROPOSE_TO_SHARD, self.propose)
+        methods.add(Rpc.QUERY_SHARD, self.query)
 
-    async def create_shard(self, data: bytes, context: Context) -> bytes:
+    async def create_shard(self, request: pb.CreateShardRequest, context: Context) -> Empty:
         """Create a key-value shard, or change its placement if ``change`` is set.
 
         Creating a shard that already exists with the same settings succeeds.
         """
-        request = parse(pb.CreateShardRequest, data)
         if not _NAME.fullmatch(request.name):
             raise invalid(
                 "name",
@@ -73,9 +72,6 @@ class ShardCalls:
             raise invalid("replicas", f"must be between 1 and {_MAX_VOTERS}, got {request.replicas}")
         if request.tags and request.any_tags:
             raise invalid("any_tags", f"cannot be combined with tags ({', '.join(request.tags)})")
-        forwarded_response = await self._forwarding.unary(Rpc.CREATE_SHARD, data, context)
-        if forwarded_response is not None:
-            return forwarded_response.data
         if request.change:
             return await self._change_shard(request, context)
         desired = DesiredShard(
@@ -86,7 +82,7 @@ class ShardCalls:
         if shard is not None:
             existing = self._registry.shards()[shard]
             if replace(existing, voters=frozenset(), readers=frozenset(), avoided=frozenset()) == desired:
-                return Empty().SerializeToString()
+                return Empty()
             raise CallError(
                 StatusCode.ALREADY_EXISTS,
                 f"name: shard {request.name!r} already exists with a different placement. Use `z4t shard "
@@ -94,13 +90,10 @@ class ShardCalls:
                 reason="SHARD_EXISTS",
                 field="name",
             )
-        try:
-            await self._find_hosts(desired)
-            await self._registry.create_shard(desired, time_left_s(context))
-        except RaftError as error:
-            raise from_raft(error) from None
+        await self._find_hosts(desired)
+        await self._registry.create_shard(desired, time_left_s(context))
         self._reconciler.wake()
-        return Empty().SerializeToString()
+        return Empty()
 
     async def _find_hosts(self, desired: DesiredShard) -> None:
         """Wait until at least one peer is eligible to host a replica of the shard `desired`.
@@ -116,7 +109,7 @@ class ShardCalls:
             await asyncio.sleep(_POLL_S)
         raise _no_eligible_peer(desired)
 
-    async def _change_shard(self, request: pb.CreateShardRequest, context: Context) -> bytes:
+    async def _change_shard(self, request: pb.CreateShardRequest, context: Context) -> Empty:
         shard, previous = await self._find(request.name, "name", context)
         if request.replicas < len(previous.voters):
             raise invalid(
@@ -130,36 +123,22 @@ class ShardCalls:
             spread=request.spread or previous.spread,
             tags=frozenset() if request.any_tags else frozenset(request.tags) or previous.tags,
         )
-        try:
-            await self._registry.update_shard(shard, previous, desired, time_left_s(context))
-        except RaftError as error:
-            raise from_raft(error) from None
+        await self._registry.update_shard(shard, previous, desired, time_left_s(context))
         self._reconciler.wake()
-        return Empty().SerializeToString()
+        return Empty()
 
-    async def delete_shard(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.DeleteShardRequest, data)
-        forwarded_response = await self._forwarding.unary(Rpc.DELETE_SHARD, data, context)
-        if forwarded_response is not None:
-            return forwarded_response.data
+    async def delete_shard(self, request: pb.DeleteShardRequest, context: Context) -> Empty:
         await self._catch_up(context)
         if self._registry.is_deleted(request.name):
             # Succeed, because a client retries if it lost the response in a leader change.
-            return Empty().SerializeToString()
+            return Empty()
         shard, desired = await self._find(request.name, "name", context)
-        try:
-            await self._registry.delete_shard(shard, desired.name, time_left_s(context))
-        except RaftError as error:
-            raise from_raft(error) from None
+        await self._registry.delete_shard(shard, desired.name, time_left_s(context))
         self._reconciler.wake()
-        return Empty().SerializeToString()
+        return Empty()
 
-    async def place_replica(self, data: bytes, context: Context) -> bytes:
+    async def place_replica(self, request: pb.PlaceReplicaRequest, context: Context) -> Empty:
         """Add a replica of a shard on a specific peer, or remove that replica if ``undo`` is set."""
-        request = parse(pb.PlaceReplicaRequest, data)
-        forwarded_response = await self._forwarding.unary(Rpc.PLACE_REPLICA, data, context)
-        if forwarded_response is not None:
-            return forwarded_response.data
         shard, desired = await self._find(request.shard, "shard", context)
         status = self._host.status()
         name = request.member_id
@@ -176,16 +155,12 @@ class ShardCalls:
         else:
             host = self._registry.desired_state().hosts.get(name, DesiredHost())
             desired = _add_replica(previous, name, host, placement, is_reader=request.reader)
-        try:
-            await self._registry.update_shard(shard, previous, desired, time_left_s(context))
-        except RaftError as error:
-            raise from_raft(error) from None
+        await self._registry.update_shard(shard, previous, desired, time_left_s(context))
         self._reconciler.wake()
-        return Empty().SerializeToString()
+        return Empty()
 
-    async def propose(self, data: bytes, context: Context) -> bytes:
+    async def propose(self, request: pb.ShardRequest, context: Context) -> pb.ShardResponse:
         """Propose a raw command to a key-value shard. This works on any peer, even one without a replica."""
-        request = parse(pb.ShardRequest, data)
         sets = _validate_sets(request.data)
         shard = await self._stores.find(request.shard)
         if sets:
@@ -194,11 +169,10 @@ class ShardCalls:
             result = await self._bus.propose(shard, request.data, time_left_s(context))
         except RaftError as error:
             raise _convert_bus_error(error) from None
-        return pb.ShardResponse(data=result).SerializeToString()
+        return pb.ShardResponse(data=result)
 
-    async def query(self, data: bytes, context: Context) -> bytes:
+    async def query(self, request: pb.ShardRequest, context: Context) -> pb.ShardResponse:
         """Run a raw query on a key-value shard. This works on any peer, even one without a replica."""
-        request = parse(pb.ShardRequest, data)
         shard = await self._stores.find(request.shard)
         try:
             result = await self._bus.query(
@@ -206,7 +180,7 @@ class ShardCalls:
             )
         except RaftError as error:
             raise _convert_bus_error(error) from None
-        return pb.ShardResponse(data=result).SerializeToString()
+        return pb.ShardResponse(data=result)
 
     async def _find(self, name: str, field: str, context: Context) -> tuple[ShardId, DesiredShard]:
         """Return the ID and desired placement of the user-created shard `name`.
@@ -234,10 +208,7 @@ class ShardCalls:
         """
         if self._host.status(REGISTRY) is None:
             raise upgrade_incomplete("cannot manage shards")
-        try:
-            await self._host.barrier(time_left_s(context), REGISTRY)
-        except RaftError as error:
-            raise from_raft(error) from None
+        await self._host.barrier(time_left_s(context), REGISTRY)
 
 
 def _no_eligible_peer(desired: DesiredShard) -> CallError:

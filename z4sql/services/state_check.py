@@ -15,7 +15,6 @@ from z4sql.cluster.shards import shard_names
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError
-from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import Context, Methods
 from z4sql.services.backups import used_shards
 from z4sql.services.context import ServiceContext
@@ -41,16 +40,15 @@ class StateCheck:
         self._hash_lock = asyncio.Lock()
 
     def register(self, methods: Methods) -> None:
-        methods.unary(Rpc.CHECK_STATE, self.check_state)
+        methods.add(Rpc.CHECK_STATE, self.check_state)
 
-    async def check_state(self, data: bytes, context: Context) -> bytes:
+    async def check_state(self, request: pb.CheckStateRequest, context: Context) -> pb.CheckStateResponse:
         """Wait until the requested index is applied, and return a hash of each shard's state.
 
         Raises:
             CallError: UNAVAILABLE if this peer has no state or does not reach the index in time, or DATA_LOSS
                 if the state cannot be read.
         """
-        request = parse(pb.CheckStateRequest, data)
         await self._wait_applied(request.applied_index, context.time_remaining())
         async with self._hash_lock:
             reader = self._state.reader()
@@ -72,7 +70,7 @@ class StateCheck:
                     response.shards.append(await self._hash_shard(shard))
             except RaftError as error:
                 raise _unavailable(f"cannot read all shards on {self._name}: {error}") from None
-        return response.SerializeToString()
+        return response
 
     async def _hash_shard(self, shard: ShardId) -> pb.ShardState:
         """Hash a key-value shard, using a temporary checkpoint so that concurrent writes do not interfere."""

@@ -201,8 +201,8 @@ class ClusterHistory:
 
     async def _fetch_info(self, name: str, address: str) -> pb.ClusterInfo | None:
         if name == self._name:
-            return pb.ClusterInfo.FromString(
-                await self._admin.get_cluster_info(b"", LocalCall((), _POLL_TIMEOUT_S))
+            return await self._admin.get_cluster_info(
+                pb.GetClusterInfoRequest(), LocalCall((), _POLL_TIMEOUT_S)
             )
         if not address:
             return None

@@ -12,6 +12,7 @@ from grpc import StatusCode
 
 from raftcore import NotAccepted, NotLeader, OpenBatch, OutcomeUnknown, PayloadTooLarge, RaftError
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import (
     OUTCOME_UNKNOWN,
     QUOTA_EXCEEDED,
@@ -21,10 +22,10 @@ from z4sql.rpc.errors import (
     invalid,
     no_leader,
     outcome_unknown,
-    upgrade_incomplete,
 )
 from z4sql.rpc.limits import MAX_BATCH_METADATA_BYTES
 from z4sql.rpc.messages import parse, timestamp_us
+from z4sql.rpc.methods import check_version
 from z4sql.services.context import ServiceContext
 from z4sql.services.creation.forwarder import (
     GROUP_BYTES,
@@ -119,8 +120,8 @@ class Creator:
         """
         if len(data) > _MAX_TASK_BYTES:
             raise _too_large(request)
+        check_version(Rpc.CREATE_TASK, request, self._builder.cluster_version())
         if not self._forwarding.is_ready_leader:
-            self._check_forwardable((request,))
             return self._forwarder.add(data, done)
         self._reports.check_disk_space()
         self._batch.add(pipelined=pipelined)
@@ -129,11 +130,6 @@ class Creator:
         if len(self._pending) >= MAX_GATHERED_TASKS:
             self._batch.end()
         return None
-
-    def _check_forwardable(self, requests: Sequence[pb.CreateTaskRequest]) -> None:
-        """Raise `CallError` if a request has fields that a leader of the previous release would ignore."""
-        if self._builder.cluster_version() < 4 and any(task.batch or task.after_batch for task in requests):
-            raise upgrade_incomplete("batch and after_batch cannot be used")
 
     def _propose_pending(self) -> None:
         batches, self._pending_batches = self._pending_batches, []
@@ -203,6 +199,7 @@ class Creator:
         Raises:
             CallError: If the whole batch is rejected or its outcome is unknown.
         """
+        check_version(Rpc.CREATE_TASKS, data, self._builder.cluster_version())
         was_attempted = False
         if self._forwarding.is_ready_leader:
             try:
@@ -215,7 +212,6 @@ class Creator:
                     raise
         request = parse(pb.CreateTasksRequest, data)
         _check_batch(request, len(data))
-        self._check_forwardable(request.tasks)
         if not request.request_id:
             # The ID makes resending safe. It is random because identical batches are distinct requests.
             request.request_id = uuid.uuid4().hex

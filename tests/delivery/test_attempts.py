@@ -63,7 +63,7 @@ def read(world: World, delivery: Delivery) -> Task:
 async def revoke(world: World, delivery: Delivery, mode: str) -> None:
     if mode == "timeout":
         await world.configure("n", SettingsChange(attempt_timeout_ms=100, max_attempts=1))
-        await asyncio.sleep(0.5)
+        await asyncio.sleep(1)
         await world.configure("n", SettingsChange(attempt_timeout_ms=0))
     elif mode.startswith("bulk"):
         kind = RangeKind.PURGE if mode == "bulk purge" else RangeKind.CANCEL
@@ -91,11 +91,7 @@ def test_slot_is_freed_only_when_the_handler_has_stopped(
         await asyncio.sleep(0.1)
         assert stream.revocations.keys() == {first.token}
         if end == "failover":
-            world.depose()
-            world.machine.close()
-            world.machine.open()
-            world.reader = type(world.reader)(world.machine.store)
-            world.depose()
+            world.depose(from_snapshot=True)
             stream = Stream(world, credit=0, held=frozenset({first.token}))
         rival = Stream(world)
         assert await stream.settle(first, SettleKind.EXTEND) is SettleOutcome.STALE
@@ -222,29 +218,6 @@ def test_traceback_belongs_to_the_last_error(tmp_path: Path) -> None:
             delivery = stream.deliveries.pop()
             await stream.settle(delivery, SettleKind.NACK, error="failed", traceback=traceback)
             assert read(world, delivery).traceback == stored
-
-    play(tmp_path, scenario)
-
-
-def test_leases_are_not_revoked_below_cluster_version_4(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """At cluster version 3, timeouts and cancellations revoke no lease, and tracebacks are not stored.
-
-    Such a cluster may include peers that run release 0.2.0. They apply the same commands but store neither
-    revoked leases nor tracebacks, so the replicas would diverge.
-    """
-    monkeypatch.setattr(World, "cluster_version", lambda _: 3)
-
-    async def scenario(world: World) -> None:
-        await world.create([NewTask("n", group="g")] * 2)
-        stream = Stream(world, timeout_ms=100)
-        await asyncio.sleep(5)
-        await world.change("n", stream.deliveries[0].task_id, ChangeKind.CANCEL)
-        await asyncio.sleep(5)
-        await stream.settle(stream.deliveries[1], SettleKind.DEAD, error="failed", traceback="stack")
-        task = read(world, stream.deliveries[1])
-        assert (task.last_error, task.traceback, stream.revocations) == ("failed", "", {})
 
     play(tmp_path, scenario)
 

@@ -17,6 +17,7 @@ from z4sql.tasks.model import NewTask
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FINISHED, State
+from z4sql.versions import NEWEST, OLDEST
 
 NAMESPACES = ["h", "h#x", "other"]
 LANES = "other"
@@ -27,7 +28,7 @@ SEEDS_LONG = int(os.environ.get("Z4_DELIVERY_SEEDS", "200"))
 
 
 async def chaos(path: Path, seed: int, worker_kind: type[Worker] = Worker) -> None:
-    world = World(path, seed)
+    world = World(path, seed, NEWEST if seed % 3 else OLDEST)
     random = world.random
     if random.random() < 0.8:
         await world.set_clock(random.choice([-3_600_000_000, 3_600_000_000]))
@@ -88,7 +89,9 @@ async def take_random_step(
             # The old leader's leases remain valid, but its deliveries in flight are lost.
             if random.random() < 0.3:
                 await world.dispatcher.drain()
-            world.depose()
+            world.depose(from_snapshot=random.random() < 0.3)
+            if random.random() < 0.2:
+                await world.execute_command(world.builder.raise_cluster_version(NEWEST))
         case 10 if created:
             task_id = random.choice(list(created))
             kind = random.choice([ChangeKind.RUN_NOW, ChangeKind.RESCHEDULE, ChangeKind.REDRIVE])

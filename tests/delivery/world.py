@@ -1,8 +1,8 @@
 """A deterministic simulation of delivery under a virtual clock.
 
 The state machine and the dispatcher are the real code. The simulated log is slow, rejects commands and
-changes leaders, and the consumers misbehave. Minutes pass in milliseconds, and the seed determines the whole
-run.
+changes leaders, and the consumers misbehave. Delivery cannot read the log, as if every entry were compacted
+as soon as it is applied. Minutes pass in milliseconds, and the seed determines the whole run.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.messages import encode_task, task_message
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
+from z4sql.tasks.grants import GrantTable
 from z4sql.tasks.lifecycle import ChangeKind, SettleKind, SettleOutcome, TaskChange
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask, Task, id_key
@@ -36,6 +37,7 @@ from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FLAG_BY_CLOCK, Interruptions, read_header
 from z4sql.tasks.table import RevokedLeases
+from z4sql.versions import NEWEST
 
 EPOCH_US = 1_700_000_000_000_000
 LEASE_MS = 3_000
@@ -137,7 +139,8 @@ class World:
     which leases due tasks to consumers.
     """
 
-    def __init__(self, path: Path, seed: int) -> None:
+    def __init__(self, path: Path, seed: int, cluster_version: int = NEWEST) -> None:
+        self._first_version = cluster_version
         self.random = random.Random(seed)
         # Delivery uses the global generator for retry jitter.
         random.seed(seed)
@@ -186,14 +189,14 @@ class World:
         )
         self.dispatcher.role_changed()
 
-    def entries(self, lo: Index, max_bytes: int) -> list[Entry]:
-        return self.log[lo - 1 : lo]
-
     def store(self) -> Store:
         return self.machine.store
 
     def applied_index(self) -> int:
         return self.machine.applied_index
+
+    def grants(self) -> GrantTable:
+        return self.machine.grants
 
     def revoked(self) -> RevokedLeases:
         return self.machine.revoked
@@ -202,7 +205,7 @@ class World:
         return self.machine.lanes.take_insertions()
 
     def cluster_version(self) -> int:
-        return self.machine.cluster_version
+        return self.machine.command_version or self._first_version
 
     def monotonic_us(self) -> int:
         return EPOCH_US + round(self.loop.time() * 1e6)
@@ -252,10 +255,11 @@ class World:
             done(result)
         self.dispatcher.applied([entry])
 
-    def depose(self) -> None:
+    def depose(self, *, from_snapshot: bool = False) -> None:
         """Simulate a change of leader.
 
-        A random choice decides whether all pending commands are applied or dropped.
+        A random choice decides whether all pending commands are applied or dropped. If ``from_snapshot`` is
+        set, the new leader has only a snapshot of the state, and has not applied any of the log.
         """
         self._leader.is_ready_leader = False
         self.deposed = True
@@ -265,7 +269,22 @@ class World:
         for _, done in self._pending:
             done(OutcomeUnknown("deposed"))
         self._pending.clear()
+        if from_snapshot:
+            snapshot = self.machine.directory.with_name("snapshot")
+            self.machine.checkpoint(snapshot)
+            self.machine.install(snapshot)
+            self.reader = TaskReader(self.machine.store)
         self._elect()
+
+    def is_valid(self, delivery: Delivery) -> bool:
+        """Return True if the replicated state shows the lease of ``delivery`` as valid."""
+        (record,) = self.reader.records_at([delivery.task_key])
+        header = None if record is None else read_header(record)
+        return (
+            header is not None
+            and header.lease_token == delivery.token
+            and header.lease_until_us > self.stamp_us()
+        )
 
     async def execute_command(self, command: bytes) -> bytes | RaftError:
         """Propose a command, retry while the log is busy, and return the result."""
@@ -422,7 +441,10 @@ class Worker:
         if not self.is_unary and world.random.random() < 0.5:
             consumer.begin([delivery.token])
         chance = 1.0 if self._reliable else world.random.random()
-        if chance > 0.4:
+        if 0.4 < chance < 0.5:
+            # The task runs for long enough to see the leader change.
+            world.loop.call_later(world.random.uniform(0, 3), self._settle, delivery, SettleKind.ACK, None)
+        elif chance > 0.4:
             world.loop.call_later(world.random.uniform(0, 0.2), self._settle, delivery, SettleKind.ACK, None)
         elif chance > 0.2:
             delay_ms = world.random.choice([0, 5, 500, None])
@@ -443,6 +465,8 @@ class Worker:
         world, task_id = self.world, delivery.task_id
 
         def done(settled: SettleResult) -> None:
+            if settled.outcome is SettleOutcome.STALE and world.is_valid(delivery):
+                world.failures.append(f"{task_id}: {kind.name} of a valid lease was rejected")
             if kind is SettleKind.EXTEND:
                 if settled.lease_until_us is not None and not consumer.closed:
                     until_us = settled.lease_until_us - world.clock().offset_us

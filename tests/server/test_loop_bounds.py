@@ -259,7 +259,7 @@ def test_settlements_yield_when_their_time_slice_is_over(
 ) -> None:
     """A request with many acks, nacks and extensions is processed over several event loop iterations.
 
-    Each unknown lease token can require a read of the log, so processing them all together would block the
+    Each unknown lease token can require a read of the store, so processing them all together would block the
     loop.
     """
 
@@ -270,7 +270,7 @@ def test_settlements_yield_when_their_time_slice_is_over(
             for items in (request.acks, request.nacks, request.extensions):
                 items.add(lease_token=next(tokens))
         consumer = world.dispatcher.register(["a"], "w", end := StreamEnd())
-        with count_calls(leases.LeaseLog, "find") as counter:
+        with count_calls(leases.LeaseTable, "settle") as counter:
             response = await apply_settlements(consumer, end, request, 10)
         counter.check(30, 1)
         assert len(pb.SettleResponse.FromString(response).settled) == 30

@@ -16,12 +16,15 @@ from raftcore import InvariantViolation, Store
 from z4sql.tasks._pb.command_pb2 import RevokedLease
 from z4sql.tasks.archives import archives_in
 from z4sql.tasks.events import decode_events
+from z4sql.tasks.grants import grants_in
 from z4sql.tasks.keys import (
     AT_TIME,
     COUNTER,
     DUE,
+    ENDED_GRANT,
     EXPIRY,
     FINISH,
+    GRANT,
     LANE,
     MOVED,
     NAMESPACE,
@@ -62,6 +65,7 @@ def _differences(store: Store, indexed: bool) -> Iterator[str]:
     counts: Counter[tuple[bytes, int]] = Counter()
     in_lanes: Counter[tuple[bytes, int]] = Counter()
     members: Counter[tuple[bytes, bool]] = Counter()
+    leased: dict[int, bytes] = {}
     for key, data in _all(store, TASK):
         task_key = key[1:]
         record = _read(data)
@@ -69,16 +73,20 @@ def _differences(store: Store, indexed: bool) -> Iterator[str]:
             yield f"{_describe_task(task_key)}: the record cannot be read"
             continue
         counts[task_key[:-SUFFIX_BYTES], record.state] += 1
+        if record.state == State.LEASED:
+            leased[record.lease_token] = task_key
         if record.lane and record.state not in FINISHED:
             in_lanes[task_key[:-SUFFIX_BYTES] + record.lane, record.state] += 1
         if (batch := record.extras.get(Extra.BATCH)) is not None:
             members[task_key[:-SUFFIX_BYTES] + batch_lane(batch), record.state in FINISHED] += 1
         for difference in _audit_task(store, task_key, data, record, indexed=indexed):
             yield f"{_describe_task(task_key)}: {difference}"
-    for _, value in _all(store, REVOKED):
+    for key, value in _all(store, REVOKED):
         revoked = RevokedLease.FromString(value)
+        leased[int.from_bytes(key[1:])] = revoked.task_key
         if lane := revoked.order[1:]:
             in_lanes[revoked.task_key[:-SUFFIX_BYTES] + lane, State.LEASED] += 1
+    yield from _audit_grants(store, leased)
     yield from _audit_indexes(store, indexed)
     yield from _audit_payloads_and_moves(store)
     yield from _audit_unique_keys(store)
@@ -116,6 +124,32 @@ def _audit_task(
             yield "the task is unfinished but not in the due-time index"
         elif value != due_value(data):
             yield "the due-time index has a different lease or expire_at"
+
+
+def _audit_grants(store: Store, leased: dict[int, bytes]) -> Iterator[str]:
+    """Yield a message for each grant that disagrees with ``leased``, the task key of each open lease.
+
+    Leases of cluster version 4 have no grant. They are older than every lease that has one.
+    """
+    granted, keys = {}, set()
+    for grant in grants_in(store):
+        granted |= {token: grant.get_task_key(token) for token in grant.list_open_tokens()}
+        keys.add(grant.get_key(GRANT))
+        if not grant.open_mask:
+            yield f"grant {grant.first_token}: all of its leases have ended"
+    for token, task_key in granted.items():
+        if leased.get(token) != task_key:
+            yield f"{_describe_task(task_key)}: its grant has the open lease {token}, but the task does not"
+    oldest = min(granted, default=1 << 64)
+    for token, task_key in leased.items():
+        if token > oldest and token not in granted:
+            yield f"{_describe_task(task_key)}: its lease {token} has no grant"
+    for key, _ in _all(store, GRANT):
+        if key[:9] not in keys:
+            yield f"{key!r}: bit mask without a grant"
+    for key, value in _all(store, ENDED_GRANT):
+        if store.get(EXPIRY + time_bytes(int.from_bytes(value[:8], "little", signed=True)) + key) is None:
+            yield f"{key!r}: the ended grant never expires"
 
 
 def _audit_waiting(store: Store, task_key: bytes, record: Record, *, indexed: bool) -> Iterator[str]:

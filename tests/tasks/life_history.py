@@ -195,14 +195,20 @@ class History:
         # Responses can be lost, so consumers resend settlements.
         again = self._sample(State.DONE) if self.random.random() < 0.3 else []
         for task in self._sample(State.LEASED) + again:
-            kind = self.random.choice(list(SettleKind))
+            has_starts = self.log.cluster_version >= 5
+            kind = self.random.choice(
+                [kind for kind in SettleKind if has_starts or kind is not SettleKind.START]
+            )
             if task.state is State.DONE and self.random.random() < 0.5:
                 kind = SettleKind.ACK
             token = task.lease_token + self.random.choice((0, 0, 0, 0, 1))
             at_us, error = self._soon_us(), self.random.choice(("", "fehler ö"))
             result = self.random.choice((b"", b"kept")) if kind is SettleKind.ACK else b""
-            items.append(Settlement(task_key_of(task), token, kind, at_us, error, result))
-            expected.append(self.model.settle(task.sequence, token, kind, at_us, error, result, now_us))
+            started_us = self.random.choice((0, 0, 1, now_us)) if has_starts else 0
+            items.append(
+                Settlement(task_key_of(task), token, kind, at_us, error, result, started_us=started_us)
+            )
+            expected.append(self.model.settle(task.sequence, items[-1], now_us))
         return Step(self.life.settle(items), settle_outcome, expected)
 
     def _change(self) -> Step:

@@ -13,6 +13,7 @@ from z4sql.tasks.lifecycle import (
     ChangeProblem,
     RangeKind,
     SettleKind,
+    Settlement,
     SettleOutcome,
 )
 from z4sql.tasks.record import FINISHED, State
@@ -110,9 +111,8 @@ class LifecycleModel:
             task.note(EventKind.LEASED, now_us, owner)
         return tokens
 
-    def settle(
-        self, sequence: int, token: int, kind: SettleKind, at_us: int, error: str, result: bytes, now_us: int
-    ) -> SettleOutcome:
+    def settle(self, sequence: int, item: Settlement, now_us: int) -> SettleOutcome:
+        token, kind, at_us, error, result = item.token, item.kind, item.at_us, item.error, item.result
         task = self.tasks.get(sequence)
         expired = kind in {SettleKind.LEASE_EXPIRED, SettleKind.LEASE_EXPIRED_DEAD}
         if task is None or task.lease_token != token:
@@ -124,6 +124,10 @@ class LifecycleModel:
         assert task.lease_until_us is not None
         if expired and now_us < task.lease_until_us:
             return SettleOutcome.STALE
+        if item.started_us:
+            task.last_attempt_at_us = max(item.started_us, (task.last_attempt_at_us or 0) + 1)
+        if kind is SettleKind.START:
+            return SettleOutcome.DONE
         if expired:
             error = error or "the lease ended without an answer"
         name = {SettleKind.LEASE_EXPIRED_DEAD: "LEASE_EXPIRED"}.get(kind, kind.name)

@@ -9,6 +9,7 @@ from typing import Final
 from raftcore import Host, NodeId, ShardId, StateMachine, Store, state_directory
 from z4sql.cluster.shards import TASKS, create_kv_machine
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
+from z4sql.tasks.grants import GrantTable
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.table import RevokedLeases
@@ -95,6 +96,11 @@ class PeerState:
 
     def applied_index(self) -> int:
         return 0 if self.machine is None else self.machine.applied_index
+
+    def grants(self) -> GrantTable:
+        """Return the open task leases. This peer must have a replica of the task shard."""
+        assert self.machine is not None
+        return self.machine.grants
 
     def revoked(self) -> RevokedLeases:
         """Return the task leases that have been revoked. This peer must have a replica of the task shard."""

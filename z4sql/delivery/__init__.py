@@ -4,10 +4,11 @@
 `context` defines the protocols that the peer must provide. The `DueQueue` of each namespace finds due tasks
 and proposes leases for them. A `Consumer` holds the leased tasks until its stream sends them, and
 `LeaseTable` proposes acks, nacks and extensions. `Sessions` preserves leases across reconnections,
-`AttemptMonitor` enforces timeouts,
-`Scheduler` creates the tasks of schedules, and `Retention` expires and deletes old tasks.
+`AttemptMonitor` enforces timeouts, `Scheduler` creates the tasks of schedules, and `Retention` expires and
+deletes old tasks.
 
-Leases, attempts and due times are part of the replicated state, so a new leader can rebuild what it needs.
+Leases, attempts and due times are part of the replicated state, from which `Takeover` loads a new leader's
+leases.
 
 This package may import only the public API of `raftcore`, and `z4sql.tasks`.
 """

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Iterable
-from functools import cache
+from heapq import heapify, heappop, heappush
 from typing import Final
 
 from z4sql.delivery.consumer import Consumer
 from z4sql.delivery.context import DeliveryContext
-from z4sql.delivery.leases import LeaseTable, TaskLease
+from z4sql.delivery.leases import LeaseTable, TaskLease, choose_timeout_ms
 from z4sql.tasks.keys import SUFFIX_BYTES
 
 _PAUSE_S: Final = 0.25
-_IDLE_RATIO: Final = 50
-"""How many times longer the monitor sleeps than its last scan for timeouts took, to limit CPU use."""
-_LEASES_PER_STEP: Final = 5_000
+_LEASES_PER_STEP: Final = 1_000
 _GRACE_US: Final = 250_000
 """How long the leader waits after a task's timeout before it fails the task, in microseconds.
 
@@ -23,19 +22,24 @@ The delay lets the worker report the timeout first. The worker's report is more 
 because it includes a traceback.
 """
 
+_Heap = list[tuple[int, int]]
+"""A min-heap of times and lease tokens. The entry of an attempt that has ended is removed later."""
+
 
 class AttemptMonitor:
     """A background job on the leader that fails tasks that have run longer than their timeout.
 
-    The monitor also notifies consumers when their leases are revoked.
+    The monitor also replicates the starts of attempts that do not finish quickly, and handles revoked leases.
+    It examines a lease when its attempt starts and when it times out, and does no work for it in between.
     """
 
     def __init__(self, context: DeliveryContext, leases: LeaseTable) -> None:
-        self.longest_s: dict[bytes, float] = {}
-        """The run time of the longest-running task in each namespace, in seconds, as of the last check.
-
-        The keys are namespace names, each preceded by a length byte.
-        """
+        self._deadlines: _Heap = []
+        """The attempts that have a timeout, by the time at which they fail."""
+        self._starts: defaultdict[bytes, _Heap] = defaultdict(list)
+        """The attempts of each namespace by start time. The keys are the namespaces' key prefixes."""
+        self._added = 0
+        """The number of attempts that were added to the heaps since they were last rebuilt."""
         self._context = context
         self._leases = leases
         self._checking: asyncio.Task[None] | None = None
@@ -53,49 +57,76 @@ class AttemptMonitor:
         Each consumer in ``consumers`` is notified only of its own leases.
         """
         if tokens := self._context.state.revoked().take_new():
+            self._leases.on_revoked(sorted(tokens))
             for consumer in consumers:
                 # A consumer may hold a lease of an earlier leader, which only its claim lists.
                 consumer.notify_revoked(tokens & consumer.held.keys() | tokens & consumer.claim.held)
 
+    def apply_timeout(self, ns_prefix: bytes, timeout_ms: int) -> None:
+        """Apply a namespace's current timeout to the attempts that started before it was set."""
+        if not timeout_ms:
+            return
+        started_before_us = self._context.builder.stamp_us() - timeout_ms * 1000
+        while (lease := self._find_oldest(ns_prefix)) is not None and lease.started_us <= started_before_us:
+            heappop(self._starts[ns_prefix])
+            lease.timeout_ms = choose_timeout_ms(lease.timeout_ms, timeout_ms)
+            heappush(self._deadlines, (_get_deadline_us(lease), lease.token))
+
+    def find_longest_s(self, ns_prefix: bytes) -> float:
+        """Return how long a namespace's oldest attempt has been running, in seconds, or 0 if none is."""
+        lease = self._find_oldest(ns_prefix)
+        return 0.0 if lease is None else max(self._context.builder.stamp_us() - lease.started_us, 0) / 1e6
+
+    def _find_oldest(self, ns_prefix: bytes) -> TaskLease | None:
+        starts = self._starts.get(ns_prefix)
+        while starts:
+            if (lease := self._leases.find_running(starts[0][1])) is not None:
+                return lease
+            heappop(starts)
+        return None
+
     async def _run(self) -> None:
-        pause_s = _PAUSE_S
-        while True:
-            await asyncio.sleep(pause_s)
-            try:
-                pause_s = max(_PAUSE_S, await self._check() * _IDLE_RATIO)
-            except Exception as error:
-                self._context.failed(error)
-                return
+        try:
+            while True:
+                await asyncio.sleep(_PAUSE_S)
+                started = self._leases.take_started()
+                for at in range(0, len(started), _LEASES_PER_STEP):
+                    self._add(started[at : at + _LEASES_PER_STEP])
+                    await asyncio.sleep(0)
+                while self._fail_overdue() + self._leases.expire_revoked(_LEASES_PER_STEP):  # noqa: ASYNC110
+                    await asyncio.sleep(0)
+                if self._added > 2 * len(self._leases) + _LEASES_PER_STEP:
+                    self._drop_ended()
+        except Exception as error:
+            self._context.failed(error)
 
-    async def _check(self) -> float:
-        """Fail every running task that has timed out, and return how many seconds the check took."""
-        loop, worked_s = asyncio.get_running_loop(), 0.0
-        self._leases.expire_revoked()
-        leases, longest_s = self._leases.oldest(len(self._leases)), dict[bytes, float]()
-        get_timeout_ms = cache(self._get_timeout_ms)
-        for at in range(0, len(leases), _LEASES_PER_STEP):
-            started_s, now_us = loop.time(), self._context.builder.stamp_us()
-            for lease in filter(self._is_running, leases[at : at + _LEASES_PER_STEP]):
-                ns_prefix, age_us = lease.task_key[:-SUFFIX_BYTES], now_us - lease.started_us
-                longest_s[ns_prefix] = max(longest_s.get(ns_prefix, 0.0), age_us / 1e6)
-                timeout_ms = get_timeout_ms(ns_prefix, lease.timeout_ms)
-                if timeout_ms and age_us >= timeout_ms * 1000 + _GRACE_US:
-                    self._leases.time_out(lease, timeout_ms)
-            worked_s += loop.time() - started_s
-            await asyncio.sleep(0)
-        self.longest_s = longest_s
-        return worked_s
+    def _add(self, tokens: Iterable[int]) -> None:
+        for lease in filter(None, map(self._leases.find_running, tokens)):
+            self._added += 1
+            self._leases.save_start(lease)
+            heappush(self._starts[lease.task_key[:-SUFFIX_BYTES]], (lease.started_us, lease.token))
+            if lease.timeout_ms:
+                heappush(self._deadlines, (_get_deadline_us(lease), lease.token))
 
-    def _is_running(self, lease: TaskLease) -> bool:
-        return lease.is_running and lease.token not in self._context.state.revoked().leases
+    def _fail_overdue(self) -> int:
+        """Fail a limited number of attempts that have timed out, and return how many were examined."""
+        now_us, count = self._context.builder.stamp_us(), 0
+        while self._deadlines and self._deadlines[0][0] <= now_us and count < _LEASES_PER_STEP:
+            count += 1
+            if (lease := self._leases.find_running(heappop(self._deadlines)[1])) is not None:
+                self._leases.time_out(lease, lease.timeout_ms)
+        return count
 
-    def _get_timeout_ms(self, ns_prefix: bytes, consumer_ms: int) -> int:
-        """Return the timeout for one attempt at a task, in milliseconds, or 0 if there is no timeout.
+    def _drop_ended(self) -> None:
+        """Remove the attempts that have ended from the heaps, so that the heaps do not grow without limit."""
+        for heap in (self._deadlines, *self._starts.values()):
+            heap[:] = [entry for entry in heap if self._leases.find_running(entry[1])]
+            heapify(heap)
+        self._starts = defaultdict(
+            list, {ns_prefix: heap for ns_prefix, heap in self._starts.items() if heap}
+        )
+        self._added = 0
 
-        Both the namespace and the consumer (``consumer_ms``) can set a timeout. If both do, the shorter one
-        applies.
-        """
-        if self._context.builder.cluster_version() < 4:
-            return 0
-        namespace_ms = self._context.settings(ns_prefix[1:].decode()).attempt_timeout_ms
-        return min(namespace_ms or consumer_ms, consumer_ms or namespace_ms)
+
+def _get_deadline_us(lease: TaskLease) -> int:
+    return lease.started_us + lease.timeout_ms * 1000 + _GRACE_US

@@ -13,7 +13,14 @@ from enum import IntEnum
 from typing import Final, NamedTuple, Protocol
 
 from z4sql.delivery.context import DeliveryContext, decode_namespace
-from z4sql.delivery.leases import MAX_FREE_LOSSES, SUSPECT_LOSSES, LeaseTable, SettleResult, TaskLease
+from z4sql.delivery.leases import (
+    MAX_FREE_LOSSES,
+    SUSPECT_LOSSES,
+    LeaseTable,
+    SettleResult,
+    TaskLease,
+    choose_timeout_ms,
+)
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
 from z4sql.tasks.namespaces import ANY
@@ -414,6 +421,7 @@ class Consumer:
             size += len(delivery.record) + len(delivery.payload)
             lateness_s.append((now_us - lease.due_us) / 1e6)
             redeliveries += lease.attempts > 1
+        self._leases.watch(leases[: len(found)])
         context.observer.record_delivered(lateness_s, redeliveries)
         return found
 
@@ -438,7 +446,8 @@ class Consumer:
                 self._withhold(lease)
                 return Delivery("", task_key, record, b"", lease.token)
             if lease.is_suspect:
-                # The task may have been withheld, but the client counts the lease from the delivery.
+                # The task may have been withheld, but its lease and its attempt count from the delivery.
+                lease.started_us, lease.has_unsaved_start = now_us, not self.claim.report_start
                 self._extend(lease)
         lease.sent, lease.attempts, lease.task_id = True, header.attempts, decode_task_id(task_key, record)
         lease.sent_s, lease.started_us = self._loop.time(), now_us
@@ -500,6 +509,7 @@ class Consumer:
         traceback: str = "",
         result: bytes = b"",
         progress: bytes | None = None,
+        running_ms: int = 0,
     ) -> None:
         """Settle the lease ``token``, or extend it if ``kind`` is EXTEND.
 
@@ -516,6 +526,7 @@ class Consumer:
             traceback: The stack trace of the error.
             result: The result to store for an ACK.
             progress: The progress to store for EXTEND, or None to leave it unchanged.
+            running_ms: The time since the task started, or 0 if the consumer does not report it.
         """
         self._record_contact()
         if kind is SettleKind.EXTEND and (lease := self.held.get(token)) is not None:
@@ -531,6 +542,7 @@ class Consumer:
             traceback=traceback,
             result=result,
             progress=progress,
+            running_ms=running_ms,
         )
 
     def acknowledge(self, tokens: Sequence[int], done: Callable[[int, SettleOutcome], None]) -> None:
@@ -551,8 +563,7 @@ class Consumer:
         self._record_contact()
         for token in tokens:
             if (lease := self.held.get(token)) is not None:
-                if lease.started is False:
-                    lease.started_us = self._context.builder.stamp_us()
+                self._leases.record_start(lease)
                 lease.started, lease.last_contact_s = True, self._last_contact_s
                 half_us = lease.until_us - lease.length_us // 2
                 if half_us <= self._context.builder.stamp_us() and not lease.settling:
@@ -634,7 +645,11 @@ class Consumer:
     def adopt(self, lease: TaskLease) -> None:
         """Make this consumer the holder of ``lease``, which its client obtained before it reconnected."""
         lease.consumer, lease.sent_s = self, self._loop.time()
-        lease.timeout_ms, lease.companions = self.claim.timeout_ms, ()
+        lease.companions = ()
+        timeout_ms = choose_timeout_ms(lease.timeout_ms, self.claim.timeout_ms)
+        if timeout_ms != lease.timeout_ms:
+            lease.timeout_ms = timeout_ms
+            self._leases.watch([lease])
         self.held[lease.token] = lease
 
     def leave(self, *, broken: bool = False) -> None:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
-from raftcore import Entry, Index, RaftError, Store
+from raftcore import RaftError, Store
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
 from z4sql.tasks.due import DueReader
+from z4sql.tasks.grants import GrantTable
 from z4sql.tasks.keys import SUFFIX_BYTES
 from z4sql.tasks.lifecycle import SettleOutcome
 from z4sql.tasks.namespaces import NamespaceSettings
@@ -29,12 +30,6 @@ class ReplicatedLog(Protocol):
             NotAccepted: If the log rejects the command immediately. ``done`` is then never called.
         """
 
-    def entries(self, lo: Index, max_bytes: int) -> list[Entry] | None:
-        """Return applied log entries, starting at index ``lo`` and limited to ``max_bytes`` bytes.
-
-        Return None if log compaction has removed the entry at ``lo``.
-        """
-
 
 class ReplicatedState(Protocol):
     """This peer's replica of the task state."""
@@ -51,6 +46,9 @@ class ReplicatedState(Protocol):
         A new object is returned after each change of the cluster's clock, so callers can detect changes by
         identity.
         """
+
+    def grants(self) -> GrantTable:
+        """Return the open leases. This method may be called only if this peer has a replica."""
 
     def revoked(self) -> RevokedLeases:
         """Return the leases that were revoked while their tasks were running.

@@ -36,6 +36,7 @@ from z4sql.delivery.leases import LeaseTable, TaskLease
 from z4sql.delivery.retention import Retention
 from z4sql.delivery.scheduler import Scheduler
 from z4sql.delivery.sessions import Sessions
+from z4sql.delivery.takeover import Takeover
 from z4sql.tasks.commands import CommandBuilder
 
 _RESTART_S: Final = 1.0
@@ -120,7 +121,7 @@ class Dispatcher:
         return 0 if self._leadership is None else len(self._leadership.leases)
 
     async def wait_for_session_recovery(self) -> None:
-        """Wait until a new leader has read the consumer sessions of earlier leaders from the Raft log.
+        """Wait until a new leader has loaded the consumer sessions of earlier leaders.
 
         A consumer that has a session must not be registered before then.
         """
@@ -242,7 +243,7 @@ class _Leadership:
         self.queues = DueQueues(context, self.leases)
         self.on_credit = self.queues.on_credit
         self.sessions = Sessions(context, self.leases)
-        self.sessions.start()
+        self._takeover = Takeover(context, self.leases, self.sessions)
         self._attempts = AttemptMonitor(context, self.leases)
         self._attempts.start()
         self._retention = Retention(
@@ -301,6 +302,7 @@ class _Leadership:
         if self.context.ended:
             return
         self.context.ended = True
+        self._takeover.stop()
         self._attempts.stop()
         self._retention.stop()
         self._scheduler.stop()

@@ -14,7 +14,7 @@ from typing import Final
 from raftcore import Entry, EntryKind, NotAccepted, Pacer, RaftError, decode_group
 from z4sql.delivery.consumer import Consumer, Subscription
 from z4sql.delivery.context import DeliveryContext
-from z4sql.delivery.leases import LeaseTable, TaskLease
+from z4sql.delivery.leases import LeaseTable, TaskLease, choose_timeout_ms
 from z4sql.delivery.levels import NEVER_US, Levels
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps, ClusterMoment
@@ -65,7 +65,12 @@ Removals and additions share one work budget per event loop iteration.
 """
 _MAX_COMPARED_QUEUES: Final = 128
 """The maximum number of queues that are compared to share a consumer fairly among its namespaces."""
-_REQUEUING_KINDS = frozenset(SettleKind) - {SettleKind.ACK, SettleKind.DEAD, SettleKind.LEASE_EXPIRED_DEAD}
+_REQUEUING_KINDS = frozenset(SettleKind) - {
+    SettleKind.ACK,
+    SettleKind.DEAD,
+    SettleKind.LEASE_EXPIRED_DEAD,
+    SettleKind.START,
+}
 _COMMANDS = int(EntryKind.COMMANDS)
 
 
@@ -672,6 +677,7 @@ class DueQueue:
         context = self._context
         lease_ms = consumer.lease_ms or self.settings().ack_deadline_seconds * 1000
         lease_until_us = context.builder.stamp_us() + lease_ms * 1000
+        timeout_ms = choose_timeout_ms(consumer.claim.timeout_ms, self.settings().attempt_timeout_ms)
         steps = context.state.clock()
 
         def ended(result: bytes | RaftError) -> None:
@@ -690,7 +696,14 @@ class DueQueue:
             self.on_insert(namespace_prefix(self._name) + until, (until,))
             self.wake()
             if isinstance(result, bytes):
-                self._on_leased(consumer, selected, lease_outcome(result), lease_until_us, lease_ms * 1000)
+                self._on_leased(
+                    consumer,
+                    selected,
+                    lease_outcome(result),
+                    lease_until_us,
+                    lease_ms * 1000,
+                    timeout_ms=timeout_ms,
+                )
             else:
                 self._rewind(selected)
                 consumer.add_credit(len(selected))
@@ -698,7 +711,14 @@ class DueQueue:
         try:
             claim = consumer.claim
             command = context.commands.lease(
-                consumer.name, lease_until_us, selected, claim.session, claim.stream, is_unary=claim.is_unary
+                consumer.name,
+                lease_until_us,
+                selected,
+                claim.session,
+                claim.stream,
+                is_unary=claim.is_unary,
+                timeout_ms=timeout_ms,
+                report_start=claim.report_start,
             )
             context.propose(command, ended)
         except NotAccepted:
@@ -718,7 +738,14 @@ class DueQueue:
         return True
 
     def _on_leased(
-        self, consumer: Consumer, selected: list[Due], tokens: list[int], lease_until_us: int, lease_us: int
+        self,
+        consumer: Consumer,
+        selected: list[Due],
+        tokens: list[int],
+        lease_until_us: int,
+        lease_us: int,
+        *,
+        timeout_ms: int,
     ) -> None:
         leases = [
             TaskLease(
@@ -730,7 +757,8 @@ class DueQueue:
                 consumer,
                 at_time_us=None if due_task.offset_us is None else due_task.next_attempt_at_us,
                 started_us=lease_until_us - lease_us,
-                timeout_ms=consumer.claim.timeout_ms,
+                is_unary=consumer.claim.is_unary,
+                timeout_ms=timeout_ms,
             )
             for due_task, token in zip(selected, tokens, strict=True)
             if token

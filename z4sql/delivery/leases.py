@@ -1,34 +1,33 @@
 """Tracks task leases on the leader, and writes their acks, nacks, extensions and expiry to the log.
 
-The replicated state is authoritative, and the in-memory table only makes lookups fast. A new leader starts
-with an empty table. It finds the leases of earlier leaders in the due-time index (`LeaseTable.leasable`) and
-in the log (`LeaseLog`).
+The replicated state is authoritative, and the in-memory table adds only what the leader knows about its
+consumers. A new leader fills the table from the state (`z4sql.delivery.takeover`).
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby, islice
 from typing import Final, NamedTuple, Protocol
 
-from raftcore import Entry, EntryKind, Index, NotAccepted, Pacer, RaftError, decode_group
+from raftcore import NotAccepted, Pacer, RaftError
 from z4sql.delivery.context import (
     Applied,
     DeliveryContext,
     DeliveryObserver,
-    ReplicatedLog,
-    ReplicatedState,
     decode_namespace,
 )
+from z4sql.delivery.revocations import Revocations
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.due import Due
+from z4sql.tasks.events import EventKind, decode_events
 from z4sql.tasks.keys import SEQUENCE_BITS, SUFFIX_BYTES
 from z4sql.tasks.lifecycle import (
     MAX_RETIRED,
@@ -39,10 +38,10 @@ from z4sql.tasks.lifecycle import (
     settle_outcome,
 )
 from z4sql.tasks.namespaces import NamespaceSettings, backoff_ms
-from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import (
     FLAG_BY_CLOCK,
     MAX_TRACEBACK_BYTES,
+    STATE_AT,
     Interruptions,
     Record,
     State,
@@ -52,7 +51,6 @@ from z4sql.tasks.record import (
 
 _EXPIRED_ERROR: Final = "the lease expired before the task was acknowledged"
 _DISCONNECTED_ERROR: Final = "the consumer disconnected before acknowledging the task"
-_V3_DISCONNECTED_ERROR: Final = "the consumer left without an answer"
 _REVOKED_END: Final = pb.AttemptEnd(is_revoked=True)
 _BUSY_PAUSE_S: Final = 0.1
 _ENDING_TIMEOUT_S: Final = 30.0
@@ -89,14 +87,8 @@ RELEASES_PER_ITERATION: Final = 1_000
 """The number of leases that are released in one loop iteration."""
 
 SettleCallback = Callable[[Settlement, SettleOutcome], None]
-
-_MAX_CACHED_ENTRIES: Final = 256
-_MAX_READS: Final = 500
-_READS_PER_SECOND: Final = 200
-"""The maximum rate of Raft log reads for unknown lease tokens.
-
-Without a limit, a client could overload the leader by sending forged tokens.
-"""
+_NO_TASK: Final = Settlement(bytes(1 + SUFFIX_BYTES), 0, SettleKind.ACK)
+"""An item that changes nothing. Its commit proves that this peer was still the leader."""
 
 
 class LeaseHolder(Protocol):
@@ -154,16 +146,14 @@ class TaskLease:
     """
     last_contact_s: float = 0.0
     """The event loop time at which the consumer last reported that it is working on the task."""
-    acknowledged: bool = False
-    """True if the lease has already ended with an ack.
-
-    The leader reconstructs such a lease from the Raft log, so that a client that retries its ack receives a
-    successful response. Any other operation on the lease is rejected.
-    """
     started_us: int = 0
     """The time at which the attempt started, from which its timeout is measured."""
+    has_unsaved_start: bool = False
+    """True if ``started_us`` must still be written to the task's record, with the next settlement."""
+    is_unary: bool = False
+    """True if the task was delivered by a unary call, so that its consumer has no connection."""
     timeout_ms: int = 0
-    """The consumer's time limit per attempt in milliseconds, or 0 if it has none."""
+    """The attempt's time limit in milliseconds, or 0 if it had none when the task was leased."""
     losses: int = 0
     """The number of earlier attempts at this task that ended because the worker was lost."""
     companions: Sequence[TaskLease] = field(default=(), repr=False, compare=False)
@@ -179,6 +169,15 @@ class TaskLease:
         If the consumer reports task starts, it must also have reported the start of this task.
         """
         return self.sent and self.started is not False and not self.settling
+
+    @property
+    def is_known_unstarted(self) -> bool:
+        """True if the task has certainly not started.
+
+        A stream reports a start before it happens. A unary caller reports it afterward, and a report to an
+        earlier leader may have been lost, so in those cases the task may have crashed its worker.
+        """
+        return not self.sent or (self.started is False and not self.is_unary and bool(self.sent_s))
 
     @property
     def is_suspect(self) -> bool:
@@ -203,6 +202,11 @@ class TaskLease:
         )
 
 
+def choose_timeout_ms(first_ms: int, second_ms: int) -> int:
+    """Return the shorter of two attempt timeouts. The value 0 means no timeout."""
+    return min(first_ms or second_ms, second_ms or first_ms)
+
+
 class SettleResult(NamedTuple):
     """The result of an ack, a nack or a lease extension.
 
@@ -222,7 +226,14 @@ class LeaseTable:
         self._loop = asyncio.get_running_loop()
         self._leases: dict[int, TaskLease] = {}
         self._settlements = SettlementBatcher(context.propose, context.commands, context.observer)
-        self._log = LeaseLog(context.log, context.state, context.reader)
+        self._revocations = Revocations(context)
+        self._undecided: dict[int, list[Callable[[], None]]] | None = {}
+        """The settlements that wait until the takeover has found their leases, by token.
+
+        The value is None once the takeover is complete.
+        """
+        self._started: list[int] = []
+        """The tokens of the leases that `take_started` has not returned yet."""
         self._releases = Pacer(RELEASES_PER_ITERATION)
         self.reported_revocations: set[int] = set()
         """The tokens of the revoked leases that were reported to a consumer."""
@@ -242,6 +253,13 @@ class LeaseTable:
     def __contains__(self, lease: TaskLease) -> bool:
         return self._leases.get(lease.token) is lease
 
+    def find_running(self, token: int) -> TaskLease | None:
+        """Return the lease ``token`` if its attempt is running and it has not been revoked."""
+        lease = self._leases.get(token)
+        if lease is None or not lease.is_running or token in self._context.state.revoked().leases:
+            return None
+        return lease
+
     def oldest(self, max_count: int) -> list[TaskLease]:
         """Return up to ``max_count`` leases, in the order in which they were added."""
         return list(islice(self._leases.values(), max_count))
@@ -249,6 +267,102 @@ class LeaseTable:
     def add(self, leases: Sequence[TaskLease]) -> None:
         """Track leases that have been committed to the Raft log."""
         self._leases.update((lease.token, lease) for lease in leases)
+
+    def inherit(self, task_keys: Mapping[int, bytes]) -> list[TaskLease]:
+        """Load leases of earlier leaders from the replicated state, and return those that are still open.
+
+        ``task_keys`` maps the token of each lease to the key of its task.
+        """
+        records = self._context.reader.records_at(list(task_keys.values()))
+        leases = []
+        for (token, task_key), record in zip(task_keys.items(), records, strict=True):
+            lease = self._leases.get(token) or self._read_lease(token, task_key, record)
+            if lease is not None:
+                self._leases[token] = lease
+                self._started.append(token)
+                leases.append(lease)
+            for retry in self._undecided.pop(token, ()) if self._undecided else ():
+                self._loop.call_soon(retry)
+        return leases
+
+    def _read_lease(self, token: int, task_key: bytes, data: bytes | None) -> TaskLease | None:
+        """Build a lease from the replicated state, or return None if it has ended."""
+        context = self._context
+        if (revoked := context.state.revoked().leases.get(token)) is not None:
+            return TaskLease(task_key, token, 0, revoked.until_us, 1, None, sent=True)
+        if data is None or data[STATE_AT] != State.LEASED or decode_token(data) != token:
+            return None
+        record, grant = Record(data), context.state.grants().by_token.get(token)
+        terms = self._infer_terms(task_key, record) if grant is None else grant.terms
+        lease = TaskLease(
+            task_key,
+            token,
+            record.next_attempt_at_us,
+            record.lease_until_us,
+            max(terms.length_us, 1),
+            None,
+            at_time_us=record.next_attempt_at_us if record.flags & FLAG_BY_CLOCK else None,
+            attempts=record.attempts,
+            task_id=decode_task_id(task_key, data),
+            sent=True,
+            started=record.last_attempt_at_us != terms.granted_us if terms.report_start else None,
+            started_us=record.last_attempt_at_us,
+            is_unary=terms.is_unary,
+            timeout_ms=terms.timeout_ms,
+            losses=Interruptions.from_record(data).losses,
+        )
+        if lease.started is False and not terms.is_unary and not terms.session:
+            # The stream may have reported the start just before the leader changed, and cannot be resumed to
+            # report it again.
+            self.record_start(lease)
+        return lease
+
+    def _infer_terms(self, task_key: bytes, record: Record) -> pb.LeaseTerms:
+        """Return the most likely terms of a lease of cluster version 4 that has no grant."""
+        settings = self._context.settings(decode_namespace(task_key))
+        event = decode_events(record.events)[-1]
+        length_us = record.lease_until_us - event.at_us
+        if event.kind is EventKind.EXTENDED:
+            # The extension may have been shorter than the original lease, which the consumer relies on.
+            length_us = max(length_us, settings.ack_deadline_seconds * 1_000_000)
+        return pb.LeaseTerms(length_us=length_us, timeout_ms=settings.attempt_timeout_ms)
+
+    async def on_takeover_complete(self) -> None:
+        """Record that the table has every open lease, and reject the settlements that still wait for one."""
+        undecided, self._undecided = self._undecided or {}, None
+        for position, retry in enumerate(retry for retries in undecided.values() for retry in retries):
+            if position % MAX_ITEMS_PER_COMMAND == 0:
+                await asyncio.sleep(0)
+            retry()
+
+    def watch(self, leases: Iterable[TaskLease]) -> None:
+        """Have the attempt monitor examine leases whose attempts may have started."""
+        self._started += [lease.token for lease in leases]
+
+    def take_started(self) -> list[int]:
+        """Return the tokens of the leases whose attempts may have started since the last call."""
+        started, self._started = self._started, []
+        return started
+
+    def record_start(self, lease: TaskLease, running_ms: int = 0) -> None:
+        """Record that a consumer started a task ``running_ms`` ago. Only the first report has an effect.
+
+        The start is replicated with the lease's next settlement, or by `save_start` if that takes too long.
+        """
+        if lease.started is False:
+            lease.started_us = max(lease.started_us, self._context.builder.stamp_us() - running_ms * 1000)
+            lease.started = lease.has_unsaved_start = True
+            self._started.append(lease.token)
+
+    def save_start(self, lease: TaskLease) -> None:
+        """Replicate the start of a running attempt, if that has not been done."""
+        if lease.has_unsaved_start and self._context.builder.cluster_version() >= 5:
+            self._submit(lease, Settlement(lease.task_key, lease.token, SettleKind.START), lambda *_: None)
+
+    def _submit(self, lease: TaskLease, item: Settlement, done: SettleCallback) -> None:
+        if lease.has_unsaved_start:
+            item, lease.has_unsaved_start = item._replace(started_us=lease.started_us), False
+        self._settlements.add(item, done)
 
     def stop(self) -> None:
         self._settlements.stop()
@@ -292,6 +406,8 @@ class LeaseTable:
                 self._acked_s.append(self._loop.time() - lease.sent_s)
             if lease is not None and lease.consumer is not None:
                 lease.consumer.remove_lease(lease)
+            if outcome is not SettleOutcome.DONE:
+                self._forget_revocation(item.token)
             done(item.token, outcome)
 
         for token in tokens:
@@ -306,7 +422,10 @@ class LeaseTable:
                 )
                 continue
             lease.settling = True
-            self._settlements.add(Settlement(lease.task_key, token, SettleKind.ACK), ended)
+            started_us = lease.started_us if lease.has_unsaved_start else 0
+            self._settlements.add(
+                Settlement(lease.task_key, token, SettleKind.ACK, started_us=started_us), ended
+            )
 
     def settle(
         self,
@@ -321,6 +440,7 @@ class LeaseTable:
         traceback: str = "",
         result: bytes = b"",
         progress: bytes | None = None,
+        running_ms: int = 0,
     ) -> None:
         """Apply the operation ``kind``, such as an ack, a nack or an extension, to the lease ``token``.
 
@@ -330,18 +450,28 @@ class LeaseTable:
 
         See `z4sql.delivery.consumer.Consumer.settle` for the other arguments.
         """
-        lease = self._leases.get(token) or self._find_revoked(token) or self._log.find(token)
-        is_finished = lease is not None and lease.acknowledged and kind is not SettleKind.ACK
-        if lease is None or is_finished or decode_namespace(lease.task_key) not in namespaces:
-            self._context.observer.record_settled(kind.name.lower(), SettleOutcome.STALE, "", 1)
-            self._loop.call_soon(done, SettleResult(token, SettleOutcome.STALE))
+        if self._context.ended:
             return
+        lease = self._leases.get(token) or self._find(token)
+        if lease is None or decode_namespace(lease.task_key) not in namespaces:
+            retry = partial(
+                self.settle,
+                *(namespaces, token, kind, done),
+                delay_ms=delay_ms,
+                lease_ms=lease_ms,
+                error=error,
+                traceback=traceback,
+                result=result,
+                progress=progress,
+            )
+            self._settle_unknown(namespaces, token, kind, done, retry)
+            return
+        if running_ms:
+            self.record_start(lease, running_ms)
         item = Settlement(lease.task_key, token, kind, 0, error, result, progress)
         if kind is SettleKind.EXTEND:
             at_us = self._context.builder.stamp_us() + (lease_ms * 1000 or lease.length_us)
             item = item._replace(at_us=at_us)
-            # Track the lease if it is from an earlier leader, so that it can time out.
-            self._leases.setdefault(token, lease)
             lease.sent_s = lease.sent_s or self._loop.time()
         elif kind is not SettleKind.ACK:
             item = self._plan_retry(lease, item, delay_ms, traceback)
@@ -358,13 +488,52 @@ class LeaseTable:
         if kind is not SettleKind.EXTEND:
             # The companions include the lease itself, which would leave a reference cycle.
             lease.settling, lease.companions = True, ()
-        self._settlements.add(item, ended)
+        self._submit(lease, item, ended)
 
-    def _find_revoked(self, token: int) -> TaskLease | None:
-        revoked = self._context.state.revoked().leases.get(token)
-        if revoked is None:
+    def _find(self, token: int) -> TaskLease | None:
+        """Load a lease that is not in the table, if it has a grant or has been revoked."""
+        state = self._context.state
+        if (grant := state.grants().by_token.get(token)) is not None:
+            task_key = grant.get_task_key(token)
+        elif (revoked := state.revoked().leases.get(token)) is not None:
+            task_key = revoked.task_key
+        else:
             return None
-        return TaskLease(revoked.task_key, token, 0, revoked.until_us, 1, None, sent=True)
+        return next(iter(self.inherit({token: task_key})), None)
+
+    def _settle_unknown(
+        self,
+        namespaces: Container[str],
+        token: int,
+        kind: SettleKind,
+        done: Callable[[SettleResult], None],
+        retry: Callable[[], None],
+    ) -> None:
+        """Respond to a settlement whose token is not that of a known, open lease in ``namespaces``.
+
+        A rejection is final for the consumer, so it is delayed until the lease is certain to have ended. If
+        the takeover may still find the lease, ``retry`` is called later instead.
+        """
+        context = self._context
+
+        def respond(outcome: SettleOutcome) -> None:
+            context.observer.record_settled(kind.name.lower(), outcome, "", 1)
+            done(SettleResult(token, outcome))
+
+        if token >> SEQUENCE_BITS > context.state.applied_index():
+            # The token is either forged or from a newer leader that this peer has not heard of yet.
+            self._settlements.add(_NO_TASK, lambda _, outcome: respond(outcome))
+            return
+        task_key = context.state.grants().find_task_key(token)
+        if task_key is None and self._undecided is not None and token not in self._leases:
+            self._undecided.setdefault(token, []).append(retry)
+            return
+        outcome = SettleOutcome.STALE
+        if kind is SettleKind.ACK and task_key is not None and decode_namespace(task_key) in namespaces:
+            (record,) = context.reader.records_at([task_key])
+            if record is not None and record[STATE_AT] == State.DONE and decode_token(record) == token:
+                outcome = SettleOutcome.REPEATED
+        self._loop.call_soon(respond, outcome)
 
     def _plan_retry(
         self, lease: TaskLease, item: Settlement, delay_ms: int | None = None, traceback: str = ""
@@ -374,17 +543,16 @@ class LeaseTable:
         Return a copy of ``item`` that contains the decision.
         """
         settings = self._context.settings(decode_namespace(lease.task_key))
-        kind, error, end = item.kind, item.error, None
-        if self._context.builder.cluster_version() >= 4:
-            tail = traceback.encode()[-MAX_TRACEBACK_BYTES:].decode(errors="ignore").encode()
-            end = pb.AttemptEnd(traceback=tail) if tail else item.end
-            if kind in (SettleKind.SNOOZE, SettleKind.RELEASE):
-                snoozes, losses = self._read_interruptions(lease)
-                end = pb.AttemptEnd(interruptions=Interruptions(snoozes + 1, losses).encode())
-                if snoozes >= settings.max_snoozes:
-                    kind = SettleKind.NACK
-                    limit = f"snoozed or released more often than max_snoozes ({settings.max_snoozes})"
-                    error = f"{limit}: {error}" if error else limit
+        kind, error = item.kind, item.error
+        tail = traceback.encode()[-MAX_TRACEBACK_BYTES:].decode(errors="ignore").encode()
+        end = pb.AttemptEnd(traceback=tail) if tail else item.end
+        if kind in (SettleKind.SNOOZE, SettleKind.RELEASE):
+            snoozes, losses = self._read_interruptions(lease)
+            end = pb.AttemptEnd(interruptions=Interruptions(snoozes + 1, losses).encode())
+            if snoozes >= settings.max_snoozes:
+                kind = SettleKind.NACK
+                limit = f"snoozed or released more often than max_snoozes ({settings.max_snoozes})"
+                error = f"{limit}: {error}" if error else limit
         if kind is SettleKind.NACK and lease.attempts >= settings.max_attempts:
             kind = SettleKind.DEAD
         at_us = self._due_again_us(lease) if kind is SettleKind.RELEASE else 0
@@ -399,17 +567,13 @@ class LeaseTable:
         (record,) = self._context.reader.records_at([lease.task_key])
         return Interruptions() if record is None else Interruptions.from_record(record)
 
-    def _count_loss(self, lease: TaskLease) -> pb.AttemptEnd | None:
+    def _count_loss(self, lease: TaskLease) -> pb.AttemptEnd:
         """Build the `AttemptEnd` message, which records that a task's worker crashed or disconnected.
 
         The attempt does not count toward ``max_attempts`` if the task may not have caused the crash (see
         `TaskLease.is_blameless`). So that a task cannot be retried forever, this exemption ends once
         `MAX_FREE_LOSSES` workers have been lost while they held the task.
-
-        Return None if the cluster version is below 4, because older versions do not support this message.
         """
-        if self._context.builder.cluster_version() < 4:
-            return None
         snoozes, losses = self._read_interruptions(lease)
         return pb.AttemptEnd(
             interruptions=Interruptions(snoozes, losses + 1).encode(),
@@ -417,10 +581,7 @@ class LeaseTable:
         )
 
     def time_out(self, lease: TaskLease, timeout_ms: int) -> None:
-        """Fail an attempt that has exceeded its timeout, and revoke its lease.
-
-        This requires cluster version 4 or later.
-        """
+        """Fail an attempt that has exceeded its timeout, and revoke its lease."""
         if lease not in self or self._is_ending(lease.task_key, lease.started_us):
             return
         error = f"the attempt timed out after {timeout_ms / 1000:g} s"
@@ -432,20 +593,31 @@ class LeaseTable:
             if lease.token not in self._context.state.revoked().leases and not lease.settling:
                 self._drop_unsettled(lease)
 
-        self._settlements.add(self._plan_retry(lease, item), ended)
+        self._submit(lease, self._plan_retry(lease, item), ended)
 
-    def expire_revoked(self) -> None:
-        """Propose the removal of revoked leases whose deadlines have passed.
+    def on_revoked(self, tokens: Iterable[int]) -> None:
+        """Track revoked leases until they end, and end the oldest ones if a tenant has too many."""
+        for token in self._revocations.add(tokens):
+            self._end_revoked(token)
 
-        Until a revoked lease is removed, it counts against concurrency limits.
+    def expire_revoked(self, max_count: int) -> int:
+        """End up to ``max_count`` revoked leases whose deadlines have passed, and return their number.
+
+        Until a revoked lease ends, it counts against concurrency limits.
         """
-        revoked, now_us = self._context.state.revoked().leases, self._context.builder.stamp_us()
-        self.reported_revocations &= revoked.keys()
-        for token, lease in revoked.items():
-            if lease.until_us <= now_us and not self._is_ending(lease.task_key, lease.until_us):
-                self._propose_expiry(
-                    Settlement(lease.task_key, token, SettleKind.LEASE_EXPIRED, now_us), lease.until_us
-                )
+        expired = self._revocations.take_expired(self._context.builder.stamp_us(), max_count)
+        for token in expired:
+            self._end_revoked(token)
+        return len(expired)
+
+    def _end_revoked(self, token: int) -> None:
+        def ended(_: Settlement, __: SettleOutcome) -> None:
+            self._forget_revocation(token)
+            if (lease := self._leases.get(token)) is not None:
+                self._drop_unsettled(lease)
+
+        if (revoked := self._context.state.revoked().leases.get(token)) is not None:
+            self._settlements.add(Settlement(revoked.task_key, token, SettleKind.RELEASE), ended)
 
     def release(self, lease: TaskLease) -> None:
         """End a lease that its consumer will never ack or nack, so that the task can be delivered again.
@@ -462,18 +634,19 @@ class LeaseTable:
         kind, at_us, error = SettleKind.RELEASE, self._due_again_us(lease), ""
         end = None
         if lease.sent:
-            kind, at_us = SettleKind.NACK, self._context.builder.stamp_us()
-            error = (
-                _DISCONNECTED_ERROR
-                if self._context.builder.cluster_version() >= 4
-                else _V3_DISCONNECTED_ERROR
-            )
+            kind, at_us, error = SettleKind.NACK, self._context.builder.stamp_us(), _DISCONNECTED_ERROR
             end = self._count_loss(lease)
             is_last = lease.attempts >= self._context.settings(decode_namespace(lease.task_key)).max_attempts
-            if is_last and not (end is not None and end.is_refunded):
+            if is_last and not end.is_refunded:
                 kind = SettleKind.DEAD
-        ended = self._mark_ending(lease.task_key, lease.until_us)
-        self._settlements.add(Settlement(lease.task_key, lease.token, kind, at_us, error, end=end), ended)
+        clear_mark = self._mark_ending(lease.task_key, lease.until_us)
+
+        def ended(item: Settlement, outcome: SettleOutcome) -> None:
+            clear_mark(item, outcome)
+            # A settlement may have loaded the lease again before the release was applied.
+            self._remove(self._leases.get(lease.token, lease))
+
+        self._submit(lease, Settlement(lease.task_key, lease.token, kind, at_us, error, end=end), ended)
 
     def _due_again_us(self, lease: TaskLease) -> int:
         """Return the monotonic time at which a task is due after its lease is released."""
@@ -482,25 +655,17 @@ class LeaseTable:
         return lease.at_time_us - self._context.state.clock().offset_us
 
     def release_unsent(self) -> None:
-        """Release all leases whose tasks have not been sent to a consumer."""
+        """Release all leases whose tasks have not been sent, and replicate the starts of the others."""
         for lease in list(self._leases.values()):
             if not lease.sent and not lease.settling:
                 self.release(lease)
+            elif not lease.settling:
+                self.save_start(lease)
 
     async def settled(self) -> None:
         """Wait until all pending acks, nacks, extensions and releases of leases have been applied."""
         await self._releases.wait_until_idle()
         await self._settlements.drained()
-
-    def drop_lost(self, ended_before_us: int) -> None:
-        """Remove the leases that expired before ``ended_before_us`` from the in-memory table.
-
-        The leader normally removes an expired lease when it finds the task in the due-time index. A task that
-        was canceled or deleted is no longer in that index, so its lease would otherwise stay in the table.
-        """
-        for lease in [lease for lease in self._leases.values() if lease.until_us < ended_before_us]:
-            if not lease.settling:
-                self._drop_unsettled(lease)
 
     def survey(self) -> None:
         """Update the ack latency metric with the acks that have completed since the last call."""
@@ -517,9 +682,14 @@ class LeaseTable:
     def _remove(self, lease: TaskLease) -> bool:
         """Remove a lease from the table and from its consumer, and return True if it was in the table."""
         known = self._leases.pop(lease.token, None) is not None
+        self._forget_revocation(lease.token)
         if lease.consumer is not None:
             lease.consumer.remove_lease(lease)
         return known
+
+    def _forget_revocation(self, token: int) -> None:
+        self._revocations.discard(token)
+        self.reported_revocations.discard(token)
 
     def _mark_ending(self, task_key: bytes, due_us: int) -> SettleCallback:
         """Record that a command to end a task's lease is in flight, so that it is not proposed twice.
@@ -541,7 +711,7 @@ class LeaseTable:
             return
         token = due.lease_token
         known = self._leases.get(token)
-        if known is not None and (not known.sent or known.started is False) and not known.settling:
+        if known is not None and known.is_known_unstarted and not known.settling:
             # The log or the consumer was slow and the task never started, so the attempt does not count.
             consumer, known.sent = known.consumer, False
             self.release(known)
@@ -554,20 +724,17 @@ class LeaseTable:
         end = None if is_connected else self._count_loss(lost)
         is_dead = task.attempts >= settings.max_attempts and not (end is not None and end.is_refunded)
         kind = SettleKind.LEASE_EXPIRED_DEAD if is_dead else SettleKind.LEASE_EXPIRED
-        # If the error is empty, the state machine stores the text that cluster version 3 uses.
-        error = _EXPIRED_ERROR if self._context.builder.cluster_version() >= 4 else ""
         self._propose_expiry(
-            Settlement(due.task_key, token, kind, now_us, error, end=end), due.next_attempt_at_us
+            Settlement(due.task_key, token, kind, now_us, _EXPIRED_ERROR, end=end), due.next_attempt_at_us
         )
 
     def _propose_expiry(self, item: Settlement, until_us: int) -> None:
         clear_mark = self._mark_ending(item.task_key, until_us)
-        was_revoked = item.token in self._context.state.revoked().leases
 
         def ended(_: Settlement, outcome: SettleOutcome) -> None:
             clear_mark(item, outcome)
             lease = self._leases.get(item.token)
-            if (outcome is SettleOutcome.DONE or was_revoked) and lease is not None:
+            if outcome is SettleOutcome.DONE and lease is not None:
                 self._drop_unsettled(lease)
 
         self._settlements.add(item, ended)
@@ -719,136 +886,10 @@ class SettlementBatcher:
             counts = Counter(
                 (item.kind, outcome, decode_namespace(item.task_key))
                 for (item, _), outcome in zip(batch, outcomes, strict=True)
+                if item is not _NO_TASK
             )
             for (kind, outcome, namespace), count in counts.items():
                 self._observer.record_settled(kind.name.lower(), outcome, namespace, count)
         self._schedule()
         if not self._waiting and not self._in_flight:
             self._drained.set()
-
-
-class _LoggedLease(NamedTuple):
-    """The task key and the original deadline of a lease, as recorded in its log entry."""
-
-    task_key: bytes
-    until_us: int
-
-
-class LeaseLog:
-    """Reconstructs leases from the Raft log when a client presents a token that the leader does not know.
-
-    This lets a consumer ack its task after a failover, so that the task is not run twice. It also lets a
-    consumer safely retry an ack whose response was lost.
-
-    The lookup is possible because a token contains the index of the log entry that granted the lease.
-    """
-
-    def __init__(self, log: ReplicatedLog, state: ReplicatedState, reader: TaskReader) -> None:
-        self._log = log
-        self._state = state
-        self._reader = reader
-        self._loop = asyncio.get_running_loop()
-        self._reads_left = float(_MAX_READS)
-        self._read_s = self._loop.time()
-        self._known: OrderedDict[int, dict[int, _LoggedLease]] = OrderedDict()
-        """A cache of the leases found in recently read log entries, keyed by log index and then by token."""
-
-    def find(self, token: int) -> TaskLease | None:
-        """Reconstruct the lease ``token`` from the Raft log.
-
-        Both active leases and leases that ended with an ack can be reconstructed.
-
-        Return None in any of these cases:
-
-        - The token is unknown, or its lease ended without an ack.
-        - The log entry that granted the lease has been compacted.
-        - The rate limit for log reads has been reached.
-        """
-        index = token >> SEQUENCE_BITS
-        if not 0 < index <= self._state.applied_index():
-            return None
-        known = self._known.get(index)
-        if known is None:
-            if not self._acquire_read_permit():
-                return None
-            known = self._known[index] = self._read(Index(index))
-            if len(self._known) > _MAX_CACHED_ENTRIES:
-                self._known.popitem(last=False)
-        logged = known.get(token)
-        if logged is None:
-            return None
-        (record,) = self._reader.records_at([logged.task_key])
-        return None if record is None or decode_token(record) != token else _lease(logged, record)
-
-    def _acquire_read_permit(self) -> bool:
-        now_s = self._loop.time()
-        self._reads_left += (now_s - self._read_s) * _READS_PER_SECOND
-        self._reads_left = min(self._reads_left, _MAX_READS)
-        self._read_s = now_s
-        if self._reads_left < 1:
-            return False
-        self._reads_left -= 1
-        return True
-
-    def _read(self, index: Index) -> dict[int, _LoggedLease]:
-        try:
-            entries = self._log.entries(index, 1)
-        except RaftError:
-            return {}
-        if not entries or entries[0].index != index or entries[0].kind is not EntryKind.COMMANDS:
-            return {}
-        found = {}
-        for data in decode_group(entries[0].data):
-            command = pb.Command.FromString(bytes(data)).lease
-            for task_key, record in _tasks_leased_by(command, index, self._reader):
-                found[decode_token(record)] = _LoggedLease(task_key, command.lease_until_us)
-        return found
-
-
-_SESSION_TAG: Final = pb.Lease(session=b"s").SerializeToString()[:-2]
-
-
-def read_session_leases(entry: Entry, reader: TaskReader) -> Iterator[tuple[pb.Lease, list[TaskLease]]]:
-    """Yield each lease command in a log entry, together with its leases that are still active.
-
-    Commands without a consumer session are skipped.
-    """
-    if entry.kind is not EntryKind.COMMANDS or _SESSION_TAG not in entry.data:
-        return
-    for data in decode_group(entry.data):
-        command = pb.Command.FromString(bytes(data)).lease
-        if command.session:
-            found = [
-                _lease(_LoggedLease(task_key, command.lease_until_us), record)
-                for task_key, record in _tasks_leased_by(command, entry.index, reader)
-            ]
-            yield command, [lease for lease in found if not lease.acknowledged]
-
-
-def _tasks_leased_by(command: pb.Lease, index: Index, reader: TaskReader) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the key and record of each task whose most recent lease was granted by ``command``.
-
-    ``index`` is the index of the log entry that contains the command.
-    """
-    for task_key, record in zip(command.task_keys, reader.records_at(command.task_keys), strict=True):
-        if record is not None and decode_token(record) >> SEQUENCE_BITS == index:
-            yield task_key, record
-
-
-def _lease(logged: _LoggedLease, record: bytes) -> TaskLease:
-    fields = Record(record)
-    return TaskLease(
-        logged.task_key,
-        fields.lease_token,
-        fields.next_attempt_at_us,
-        fields.lease_until_us,
-        max(logged.until_us - fields.last_attempt_at_us, 1),
-        None,
-        at_time_us=fields.next_attempt_at_us if fields.flags & FLAG_BY_CLOCK else None,
-        attempts=fields.attempts,
-        task_id=decode_task_id(logged.task_key, record),
-        sent=True,
-        acknowledged=fields.state == State.DONE,
-        started_us=fields.last_attempt_at_us,
-        losses=Interruptions.from_record(record).losses,
-    )

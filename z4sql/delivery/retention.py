@@ -36,7 +36,6 @@ _STEPS_PER_ROUND: Final = 20
 _NAMESPACES_PER_STEP: Final = 64
 _LANES_PER_STEP: Final = 256
 _END: Final = bytes([NAMESPACE[0] + 1])
-_LEASE_GRACE_US: Final = 10_000_000
 _STEP_S: Final = 0.05
 """The threshold for detecting a jump in cluster time relative to the event loop's clock, in seconds.
 
@@ -175,6 +174,7 @@ class Retention:
                 name = key[2:].decode()
                 await self._sweep_namespace(name, settings)
                 self._expire_waiting(name, settings)
+                self._attempts.apply_timeout(key[1:], settings.attempt_timeout_ms)
                 if checking:
                     self._check_archive(name, settings)
                     await self._check_missed(name)
@@ -192,7 +192,6 @@ class Retention:
                 break
         if surveying:
             self._context.observer.on_survey_complete()
-        self._leases.drop_lost(self._context.builder.stamp_us() - _LEASE_GRACE_US)
 
     async def _measure_quotas(self) -> None:
         """Continue to compute the initial usage of each new quota.
@@ -358,7 +357,7 @@ class Retention:
         counts = {STATE_NAMES[state]: count for state, count in context.reader.counts(name).items()}
         due_tasks = self._due_counter.estimate(name, now_us, self._scan_start(name))
         context.observer.record_task_counts(name, counts, age_us / 1e6, due_tasks)
-        if running_s := self._attempts.longest_s.get(namespace_prefix(name.encode())):
+        if running_s := self._attempts.find_longest_s(namespace_prefix(name.encode())):
             context.observer.record_longest_attempt(name, running_s)
         self._worked_s += self._loop.time() - started_s
 

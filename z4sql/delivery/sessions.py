@@ -3,11 +3,11 @@
 A consumer that reconnects lists the leases that it holds. The listed leases stay valid. The session's other
 leases never reached the consumer, so the leader releases them immediately. If a streaming consumer does not
 reconnect in time, the leader releases all its leases. Leases obtained through the `Lease` RPC last until they
-expire instead. A new leader rebuilds recent sessions from the log.
+expire instead. A new leader rebuilds the sessions from the grants in the replicated state.
 
 Clients choose session IDs, so an ID proves nothing. A session is identified by its ID and its *scope*, the
 set of namespaces and patterns that its consumer subscribed to. A consumer can take over a session only if its
-own subscription, which was authorized, covers that scope. The log does not record subscriptions, so a new
+own subscription, which was authorized, covers that scope. Grants do not record subscriptions, so a new
 leader creates one session for each ID and namespace.
 """
 
@@ -18,12 +18,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-import structlog
-
-from raftcore import Entry, Index, RaftError, require
+from raftcore import require
 from z4sql.delivery.consumer import Consumer
 from z4sql.delivery.context import DeliveryContext, decode_namespace
-from z4sql.delivery.leases import LeaseTable, TaskLease, read_session_leases
+from z4sql.delivery.leases import LeaseTable, TaskLease
+from z4sql.tasks._pb import command_pb2 as pb
 
 RECONNECT_TIMEOUT_S: Final = 3.0
 """How long a consumer has to reconnect after its stream breaks, in seconds."""
@@ -33,19 +32,9 @@ FAILOVER_RECONNECT_TIMEOUT_S: Final = 30.0
 This timeout is longer than `RECONNECT_TIMEOUT_S`, because a client may not notice that the old leader is
 unreachable until a keepalive ping times out.
 """
-MAX_ENTRIES: Final = 10_000
-"""The maximum number of recent log entries that a new leader scans to recover consumer sessions.
-
-The main purpose of recovery is to release tasks that were leased just before the failover but never reached
-their consumer. Those leases are always near the end of the log.
-"""
-_READ_BYTES: Final = 128 << 10
-"""How many bytes of the Raft log are read per event loop iteration during session recovery.
-
-This amount holds about 3,000 leases.
-"""
-
-_log = structlog.get_logger()
+_SWEEP_S: Final = 30.0
+"""The interval at which sessions of unary callers are checked for having no leases left, in seconds."""
+_LEASES_PER_STEP: Final = 5_000
 
 
 class SessionTakenOver(Exception):
@@ -69,7 +58,7 @@ class Sessions:
 
     def __init__(self, context: DeliveryContext, leases: LeaseTable) -> None:
         self.found = asyncio.Event()
-        """An event that is set when the sessions have been recovered from the log, or when delivery stops."""
+        """An event that is set when the sessions of earlier leaders are known, or when delivery stops."""
         self._context = context
         self._leases = leases
         self._loop = asyncio.get_running_loop()
@@ -77,14 +66,47 @@ class Sessions:
         """The sessions, keyed first by session ID and then by the set of subscribed namespaces and
         patterns.
         """
-        self._recovery_task: asyncio.Task[None] | None = None
+        self._unclaimed: dict[int, TaskLease] = {}
+        """The leases of cluster version 4 whose sessions are unknown, by token.
 
-    def start(self) -> None:
-        self._recovery_task = asyncio.create_task(self._recover(), name="session recovery")
+        Each joins the first session that lists it as held.
+        """
+        self._claims: dict[int, Consumer] | None = {}
+        """The consumers that have listed each token as held, or None once all inherited leases are known."""
+        self._sweeping = asyncio.create_task(self._sweep(), name="session sweep")
+
+    def inherit(self, lease: TaskLease, terms: pb.LeaseTerms | None) -> None:
+        """Add a lease of an earlier leader to its session. ``terms`` is None if the lease has no grant."""
+        namespace = decode_namespace(lease.task_key)
+        if terms is None:
+            consumer = (self._claims or {}).get(lease.token)
+            if consumer is not None and not consumer.closed and namespace in consumer.namespaces:
+                consumer.adopt(lease)
+            else:
+                self._unclaimed[lease.token] = lease
+        elif terms.session:
+            sessions = self._sessions.setdefault(terms.session, {})
+            session = sessions.setdefault(frozenset([namespace]), _Session(0, is_unary=terms.is_unary))
+            session.stream = max(session.stream, terms.session_stream)
+            session.leases.append(lease)
+
+    def open(self) -> None:
+        """Let consumers resume the inherited sessions, and start the time limit for doing so."""
+        if self.found.is_set():
+            return
+        for name, sessions in self._sessions.items():
+            for scope, session in sessions.items():
+                if not session.is_unary:
+                    session.timer = self._loop.call_later(
+                        FAILOVER_RECONNECT_TIMEOUT_S, self._expire, name, scope
+                    )
+        self.found.set()
+
+    def on_takeover_complete(self) -> None:
+        self._claims = None
 
     def stop(self) -> None:
-        if self._recovery_task is not None:
-            self._recovery_task.cancel()
+        self._sweeping.cancel()
         for sessions in self._sessions.values():
             for session in sessions.values():
                 if session.timer is not None:
@@ -127,6 +149,7 @@ class Sessions:
                 previous.timer.cancel()
             leases += self._active_leases(sessions.pop(previous_scope))
         sessions[scope] = _Session(claim.stream, consumer, is_unary=claim.is_unary)
+        leases += self._claim_unclaimed(consumer)
         for lease in leases:
             if lease.consumer is not None:
                 # The lease still belongs to the session's previous unary call.
@@ -137,6 +160,18 @@ class Sessions:
                 # The client never received the task, so the attempt does not count.
                 lease.sent = False
                 self._leases.release(lease)
+
+    def _claim_unclaimed(self, consumer: Consumer) -> list[TaskLease]:
+        """Remove and return the leases without a known session that ``consumer`` lists as held."""
+        held = consumer.claim.held
+        if self._claims is not None:
+            self._claims.update(dict.fromkeys(held, consumer))
+        leases = [
+            self._unclaimed.pop(token)
+            for token in sorted(self._unclaimed.keys() & held if self._unclaimed else ())
+            if decode_namespace(self._unclaimed[token].task_key) in consumer.namespaces
+        ]
+        return [lease for lease in leases if lease in self._leases and not lease.settling]
 
     def left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
         """Save the ``leases`` of a disconnected consumer in its session, so that its client can resume them.
@@ -159,7 +194,7 @@ class Sessions:
         session = sessions[scope]
         session.leases = self._active_leases(session)
         if session.is_unary and session.leases:
-            session.timer = self._loop.call_later(FAILOVER_RECONNECT_TIMEOUT_S, self._expire, name, scope)
+            session.timer = None
             return
         del sessions[scope]
         if not sessions:
@@ -170,44 +205,19 @@ class Sessions:
     def _active_leases(self, session: _Session) -> list[TaskLease]:
         return [lease for lease in session.leases if lease in self._leases and not lease.settling]
 
-    async def _recover(self) -> None:
-        """Restore consumer sessions and their leases after this peer has become the leader.
-
-        They are rebuilt from the lease commands that previous leaders wrote to the Raft log. Only the most
-        recent entries, at most `MAX_ENTRIES`, are read.
-        """
-        context = self._context
-        end = context.state.applied_index() + 1
-        try:
-            lookback = MAX_ENTRIES
-            while (
-                entries := context.log.entries(Index(max(end - lookback, 1)), _READ_BYTES)
-            ) is None and lookback > 1:
-                # The start of the range was compacted, so try a shorter range.
-                lookback //= 2
-            while entries and entries[0].index < end:
-                for entry in entries:
-                    self._inherit(entry)
-                await asyncio.sleep(0)
-                entries = context.log.entries(Index(entries[-1].index + 1), _READ_BYTES)
-        except RaftError as error:
-            # Leases that were not recovered remain valid until they expire.
-            _log.warning("session_recovery_failed", reason=f"{type(error).__name__}: {error}")
-        except Exception as error:
-            context.failed(error)
-            return
-        for name, sessions in self._sessions.items():
-            for scope, session in sessions.items():
-                session.timer = self._loop.call_later(FAILOVER_RECONNECT_TIMEOUT_S, self._expire, name, scope)
-        self.found.set()
-
-    def _inherit(self, entry: Entry) -> None:
-        for command, leases in read_session_leases(entry, self._context.reader):
-            # A command leases tasks of one namespace.
-            scope = frozenset(map(decode_namespace, command.task_keys[:1]))
-            sessions = self._sessions.setdefault(command.session, {})
-            session = sessions.setdefault(scope, _Session(command.session_stream))
-            session.is_unary = command.is_unary
-            session.stream = max(session.stream, command.session_stream)
-            session.leases += leases
-            self._leases.add(leases)
+    async def _sweep(self) -> None:
+        """Delete the sessions of unary callers that have stopped calling, once their leases have ended."""
+        swept_index, examined = 0, 0
+        await self.found.wait()
+        while True:
+            await asyncio.sleep(_SWEEP_S)
+            if swept_index == (swept_index := self._context.state.applied_index()):
+                continue
+            for name in list(self._sessions):
+                for scope, session in list(self._sessions.get(name, {}).items()):
+                    examined += 1 + len(session.leases)
+                    if session.consumer is None and session.timer is None:
+                        self._expire(name, scope)
+                if examined >= _LEASES_PER_STEP:
+                    examined = 0
+                    await asyncio.sleep(0)

@@ -79,6 +79,7 @@ class Leasing:
             request.session_call,
             frozenset((*request.held, *settling)),
             is_unary=True,
+            report_start=request.report_start,
             timeout_ms=request.timeout_ms,
             process_id=request.process_id,
         )

@@ -91,9 +91,11 @@ class Settler:
                 "messages",
             )
         held = self._consumer.held  # It is empty once the consumer is closed.
-        tokens = [token for ack in acks if (token := ack.lease_token) in held and not ack.result]
+        tokens = [
+            token for ack in acks if (token := ack.lease_token) in held and not (ack.result or ack.running_ms)
+        ]
         others = (
-            [ack for ack in acks if ack.result or ack.lease_token not in held]
+            [ack for ack in acks if ack.result or ack.running_ms or ack.lease_token not in held]
             if len(tokens) < len(acks)
             else ()
         )
@@ -144,8 +146,8 @@ class Settler:
         elif len(ack.result) > MAX_SMALL_RESULT_BYTES and self._consumer.cluster_version < 4:
             problem = f"result: cannot have more than {MAX_SMALL_RESULT_BYTES} bytes"
             self._reject(ack.lease_token, upgrade_incomplete(problem))
-        elif ack.result:
-            self._settle(ack.lease_token, SettleKind.ACK, result=ack.result)
+        elif ack.result or ack.running_ms:
+            self._settle(ack.lease_token, SettleKind.ACK, result=ack.result, running_ms=ack.running_ms)
         else:
             self._on_submitted(1)
             self._consumer.acknowledge((ack.lease_token,), self._on_acknowledged)
@@ -162,7 +164,13 @@ class Settler:
         elif progress is not None and self._consumer.cluster_version < 4:
             self._reject(extension.lease_token, upgrade_incomplete("progress: cannot be reported"))
         else:
-            self._settle(extension.lease_token, SettleKind.EXTEND, lease_ms=lease_ms, progress=progress)
+            self._settle(
+                extension.lease_token,
+                SettleKind.EXTEND,
+                lease_ms=lease_ms,
+                progress=progress,
+                running_ms=extension.running_ms,
+            )
 
     def _nack(self, nack: pb.Nack) -> None:
         kinds = [kind for name, kind in _NACKS.items() if getattr(nack, name)]
@@ -176,7 +184,14 @@ class Settler:
             self._reject(nack.lease_token, invalid("delay_ms", f"must not exceed {_MAX_DELAY_MS}"))
             return
         error = nack.error[:MAX_LAST_ERROR_BYTES]
-        self._settle(nack.lease_token, kind, delay_ms=delay_ms, error=error, traceback=nack.traceback)
+        self._settle(
+            nack.lease_token,
+            kind,
+            delay_ms=delay_ms,
+            error=error,
+            traceback=nack.traceback,
+            running_ms=nack.running_ms,
+        )
 
     def _settle(
         self,
@@ -189,6 +204,7 @@ class Settler:
         traceback: str = "",
         result: bytes = b"",
         progress: bytes | None = None,
+        running_ms: int = 0,
     ) -> None:
         def on_settled(settled: SettleResult) -> None:
             self._pending_result_bytes -= len(result)
@@ -206,6 +222,7 @@ class Settler:
             traceback=traceback,
             result=result,
             progress=progress,
+            running_ms=running_ms,
         )
 
     def _on_submitted(self, count: int) -> None:

@@ -867,11 +867,13 @@ class LifecycleCommands:
         session_stream: int = 0,
         *,
         is_unary: bool = False,
+        timeout_ms: int = 0,
+        report_start: bool = False,
     ) -> bytes:
         """Return a command that leases due tasks to one consumer until ``lease_until_us``.
 
         The command skips a task if its due time no longer matches ``due_tasks``, or if it is not due yet. The
-        command includes the consumer's session, so that a future leader can recover the session from the log.
+        other arguments become the terms of the leases, which ``LeaseTerms`` in ``command.proto`` documents.
         Decode the result with `lease_outcome`.
         """
         command = pb.Lease(
@@ -879,10 +881,12 @@ class LifecycleCommands:
             next_attempt_at_us=[due.next_attempt_at_us for due in due_tasks],
             lease_until_us=lease_until_us,
             owner=truncate_utf8(owner.encode(errors="replace"), MAX_LEASE_OWNER_BYTES),
+            is_unary=is_unary,
+            timeout_ms=timeout_ms,
+            report_start=report_start and self.cluster_version() >= 5,
         )
         if session:
             command.session, command.session_stream = session, session_stream
-            command.is_unary = is_unary
         return self._command(lease=command)
 
     def settle(self, items: Sequence[Settlement]) -> bytes:
@@ -908,6 +912,8 @@ class LifecycleCommands:
                 if item.error
             },
         )
+        if any(starts := [item.started_us for item in items]) and self.cluster_version() >= 5:
+            command.started_us.extend(starts)
         return self._command(settle=command)
 
     def change_task(self, change: TaskChange, request_id: str = "") -> bytes:

@@ -24,8 +24,10 @@ name or a big-endian number. Each row below shows the first byte, the purpose, a
 ``q``  Quotas: namespace or pattern, without a length byte -> limits and usage (`z4sql.tasks.quotas`)
 ``k``  Copies of tasks that were redriven before being archived: same key as ``f`` -> record
 ``j``  Large payloads of those copies: same key as ``k`` -> payload
+``g``  Grants with open leases: last lease token -> tasks and terms (`z4sql.tasks.grants`)
+``e``  Grants whose leases have ended: last lease token -> tasks
 ``z``  Revoked leases: lease token -> lease (`z4sql.tasks.table.RevokedLeases`)
-``x``  Request IDs and unique keys by age: timestamp | ``r`` or ``u`` key -> empty
+``x``  Request IDs and unique keys by age: timestamp | ``r``, ``u`` or ``e`` key -> empty
 ``m``  Metadata: name -> applied index, leader clock or member addresses
 0xff   Column cache and search index of the SQL process (not replicated or hashed)
 =====  ==========================================================================
@@ -82,6 +84,8 @@ QUOTA = b"q"
 RETAINED = b"k"
 RETAINED_PAYLOAD = b"j"
 EXPIRY = b"x"
+GRANT = b"g"
+ENDED_GRANT = b"e"
 REVOKED = b"z"
 META = b"m"
 COLUMNS = b"\xff"

@@ -42,6 +42,7 @@ from z4sql.tasks.record import (
     State,
     apply_ack,
     apply_lease,
+    apply_start,
     decode_order,
     decode_token,
     etag,
@@ -101,6 +102,8 @@ class SettleKind(IntEnum):
     """Like `LEASE_EXPIRED`, but no attempts remain and the task becomes dead."""
     SNOOZE = 7
     """The task is postponed until ``at_us``. The attempt does not count."""
+    START = 8
+    """The lease continues, and only `Settlement.started_us` is recorded. This requires cluster version 5."""
 
 
 class Settlement(NamedTuple):
@@ -120,6 +123,8 @@ class Settlement(NamedTuple):
 
     This field requires cluster version 4.
     """
+    started_us: int = 0
+    """The time at which the attempt started, or 0 to leave it unchanged. This requires cluster version 5."""
 
 
 class SettleOutcome(IntEnum):
@@ -395,6 +400,16 @@ def lease(table: TaskTable, command: pb.Lease, now: ClusterMoment, token: int) -
             )
     table.put_encoded(taken, old_index_entries, DUE, until)
     table.count(taken.keys() - counted if counted else taken, State.SCHEDULED, State.LEASED)
+    terms = pb.LeaseTerms(
+        granted_us=stamp_us,
+        length_us=until_us - stamp_us,
+        session=command.session,
+        session_stream=command.session_stream,
+        is_unary=command.is_unary,
+        timeout_ms=command.timeout_ms,
+        report_start=command.report_start,
+    )
+    table.grants.add(terms, task_keys, tokens)
     return lease_result(tokens)
 
 
@@ -424,7 +439,8 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
     old_index_entries: list[bytes] = []
     errors, results = dict(command.errors), dict(command.results)
     loops = accelerator.loops
-    revoked = table.revoked.leases
+    revoked, starts = table.revoked.leases, list(command.started_us)
+    ended: list[tuple[int, bytes]] = []
     items = zip(
         task_keys, table.find_many(task_keys), command.tokens, command.kinds, command.at_us, strict=True
     )
@@ -441,11 +457,14 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
         if number == _ACK and data[STATE_AT] == _DONE and decode_token(data) == token:
             outcomes[position] = SettleOutcome.REPEATED
             continue
+        if starts and starts[position]:
+            data = apply_start(data, starts[position])
         is_plain = position not in errors and position not in results and not data[FLAGS_AT] & FLAG_IN_BATCH
         if number == _ACK and is_plain:
             acked = (loops and loops.apply_ack(data, token, stamp_us)) or apply_ack(data, token, stamp_us)
             if acked is not None:
                 done[task_key] = acked[0]
+                ended.append((token, task_key))
                 old_index_entries.append(index_key(DUE, task_key, acked[1]))
                 if data[FLAGS_AT] & FLAG_EXTRAS and (order := decode_order(data)):
                     table.lanes.ended(task_key, order)
@@ -467,7 +486,10 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
             continue
         _record_end(record, end)
         table.put(task_key, record)
+        if record.state != _LEASED and token not in revoked:
+            ended.append((token, task_key))
         outcomes[position] = _OUTCOME_DONE
+    table.grants.end(ended, stamp_us)
     table.put_encoded(done, old_index_entries, FINISH, finished)
     table.count(done, State.LEASED, State.DONE)
     return bytes(outcomes)
@@ -495,7 +517,8 @@ def _settle_revoked(
     if kind in (SettleKind.LEASE_EXPIRED, SettleKind.LEASE_EXPIRED_DEAD):
         has_ended = table.revoked.leases[token].until_us <= stamp_us
     else:
-        has_ended = kind is not SettleKind.EXTEND and not (end is not None and end.is_revoked)
+        is_running = kind in (SettleKind.EXTEND, SettleKind.START)
+        has_ended = not is_running and not (end is not None and end.is_revoked)
     if has_ended:
         table.revoked.end(token)
 
@@ -556,6 +579,8 @@ def _settle(record: Record, kind: SettleKind, stamp_us: int, at_us: int, error: 
         case SettleKind.DEAD:
             record.add_event(EventKind.DEAD, stamp_us, error)
             _mark_dead(record, stamp_us, error)
+        case SettleKind.START:
+            pass
         case _ if record.lease_until_us > stamp_us:
             # The lease was extended first, and the consumer may rely on that extension.
             return False

@@ -56,6 +56,7 @@ from z4sql.tasks.commands import (
 )
 from z4sql.tasks.costs import estimate_cost_us
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, UnsupportedCommand
+from z4sql.tasks.grants import GrantTable
 from z4sql.tasks.keys import (
     AT_TIME,
     DUE,
@@ -177,7 +178,8 @@ class TaskMachine:
         self.namespaces = NamespaceTable()
         self.requests = RequestTable()
         self.lanes = LaneTable()
-        self.revoked = RevokedLeases(self.lanes)
+        self.grants = GrantTable(self.requests)
+        self.revoked = RevokedLeases(self.lanes, self.grants)
         self.schedules = ScheduleTable()
         self.counters = CounterTable()
         self.quotas = QuotaTable()
@@ -331,6 +333,7 @@ class TaskMachine:
         self.schedules.open(self.store)
         self.archives.open(self.store)
         self.counters.open(self.store)
+        self.grants.open(self.store)
         self.revoked.open(self.store)
         self.quotas.open(self.store)
         self.lanes.open(self.store, self.namespaces.limited, self._count_leases, indexed=self.with_due_index)
@@ -395,6 +398,7 @@ class _ApplyBatch:
             UniqueKeys(machine.requests),
             machine.archives,
             quotas=machine.quotas,
+            grants=machine.grants,
             revoked=machine.revoked,
             indexed=machine.with_due_index,
         )
@@ -503,6 +507,7 @@ class _ApplyBatch:
         self._cluster_version = max(self._cluster_version, command.version)
         self._namespaces.applies_patterns = self._cluster_version >= 3
         self._tasks.archives.counts_copies = self._tasks.revoked.is_enabled = self._cluster_version >= 4
+        self._tasks.grants.is_stored = self._cluster_version >= 5
         if self._requests.due(clock_us):
             self._expire_requests(command)
         now = self._lanes.now = ClusterMoment(clock_us, clock_us + self._clock.offset_us)

@@ -216,6 +216,8 @@ _LENGTHS: Final = struct.Struct("<I4xHHH")
 They hold the lengths of the metadata, the lease owner, the last error and the request ID. Their sum is used
 to locate the record's optional fields.
 """
+_TIMESTAMP: Final = struct.Struct("<q")
+_LAST_ATTEMPT_AT: Final = _header_slice("last_attempt_at_us", "last_attempt_at_us").start
 _NEXT_ATTEMPT_AT: Final = _header_slice("next_attempt_at_us", "next_attempt_at_us").start
 _TIMES: Final = struct.Struct(f"<q{DUE_VALUE.stop - _NEXT_ATTEMPT_AT - 16}xq")
 """The layout for reading next_attempt_at and expire_at in one call."""
@@ -581,6 +583,16 @@ def apply_ack(record: bytes, token: int, stamp_us: int) -> tuple[bytes, int] | N
     header.next_attempt_at_us = header.lease_until_us = NONE
     header.finished_at_us = stamp_us
     return _with_event(header, record, b"", _ACKED_EVENT, stamp_us), lease_until_us
+
+
+def apply_start(record: bytes, started_us: int) -> bytes:
+    """Return the record of a leased task whose attempt started at ``started_us``.
+
+    The time always moves forward, so that a started attempt can be distinguished from one that is waiting.
+    """
+    at = _LAST_ATTEMPT_AT
+    started_us = max(started_us, _TIMESTAMP.unpack_from(record, at)[0] + 1)
+    return b"".join((record[:at], _TIMESTAMP.pack(started_us), record[at + _TIMESTAMP.size :]))
 
 
 def _with_event(header: Header, record: bytes, owner: bytes, kind: int, at_us: int) -> bytes:

@@ -1,6 +1,6 @@
 """Stores recent request IDs and their original results, which makes retries idempotent.
 
-Unique keys (`z4sql.tasks.unique_keys`) are stored in the same table.
+Unique keys (`z4sql.tasks.unique_keys`) and ended grants (`z4sql.tasks.grants`) are stored in the same table.
 
 The deduplication window is measured with command stamps, so every replica expires the same IDs at the same
 log entry. An ID that is older than the window is treated as unknown, even if it has not been deleted yet.
@@ -46,6 +46,11 @@ def command_key(request_id: str, scope: bytes = b"") -> bytes:
 def task_request_key(ns_prefix: bytes, request_id: str) -> bytes:
     """Return the key for the request ID of a single task, which is scoped to its namespace."""
     return REQUEST + ns_prefix + request_id.encode()
+
+
+def decode_result(value: bytes) -> bytes:
+    """Return the result in a value that `RequestTable.remember` stored."""
+    return value[_VALUE.size + _VALUE.unpack_from(value)[1] :]
 
 
 class RequestTable:

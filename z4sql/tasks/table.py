@@ -17,6 +17,7 @@ from typing import Final
 from raftcore import Batch, Store, require
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.archives import ArchiveTable
+from z4sql.tasks.grants import GrantTable
 from z4sql.tasks.keys import (
     AT_TIME,
     COUNTER,
@@ -151,7 +152,7 @@ class RevokedLeases:
     to the lease.
     """
 
-    def __init__(self, lanes: LaneTable) -> None:
+    def __init__(self, lanes: LaneTable, grants: GrantTable) -> None:
         self.leases: dict[int, pb.RevokedLease] = {}
         """The revoked leases by token."""
         self.counts: Counter[bytes] = Counter()
@@ -162,6 +163,7 @@ class RevokedLeases:
         Below cluster version 4, canceling a task ends its lease instead.
         """
         self._lanes = lanes
+        self._grants = grants
         self._new: set[int] = set()
         self._batch: Batch
 
@@ -181,7 +183,10 @@ class RevokedLeases:
 
         Call this before the lease fields of ``record`` are cleared.
         """
-        if record.state != State.LEASED or not self.is_enabled:
+        if record.state != State.LEASED:
+            return
+        if not self.is_enabled:
+            self._grants.end([(record.lease_token, task_key)], self._lanes.now.monotonic_us)
             return
         lease = self.leases[record.lease_token] = pb.RevokedLease(
             task_key=task_key, order=record.order, until_us=record.lease_until_us, reason=reason
@@ -201,6 +206,7 @@ class RevokedLeases:
         if not self.counts[ns_prefix]:
             del self.counts[ns_prefix]
         self._lanes.ended(lease.task_key, lease.order)
+        self._grants.end([(token, lease.task_key)], self._lanes.now.monotonic_us)
 
     def take_new(self) -> set[int]:
         """Return the tokens of the leases that were revoked since the last call. Ended leases are omitted."""
@@ -224,10 +230,12 @@ class TaskTable:
         archives: ArchiveTable,
         *,
         quotas: QuotaTable,
+        grants: GrantTable,
         revoked: RevokedLeases,
         indexed: bool,
     ) -> None:
         self.quotas = quotas
+        self.grants = grants
         self.revoked = revoked
         self.lanes = lanes
         self.unique_keys = unique_keys
@@ -246,6 +254,7 @@ class TaskTable:
         """Use ``batch`` for all further writes. The previous batch must already be written to the store."""
         self._batch = batch
         self.archives.begin(batch)
+        self.grants.begin(batch)
         self.revoked.begin(batch)
         self.unique_keys.begin(batch, lambda id_key: self.find(self.resolve_key(id_key)))
         self._records.clear()

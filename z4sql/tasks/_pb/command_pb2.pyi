@@ -106,7 +106,7 @@ class CopyUsage(_message.Message):
     def __init__(self, tasks: _Optional[int] = ..., size_bytes: _Optional[int] = ..., last: _Optional[bytes] = ...) -> None: ...
 
 class Lease(_message.Message):
-    __slots__ = ("task_keys", "next_attempt_at_us", "lease_until_us", "owner", "session", "session_stream", "is_unary")
+    __slots__ = ("task_keys", "next_attempt_at_us", "lease_until_us", "owner", "session", "session_stream", "is_unary", "timeout_ms", "report_start")
     TASK_KEYS_FIELD_NUMBER: _ClassVar[int]
     NEXT_ATTEMPT_AT_US_FIELD_NUMBER: _ClassVar[int]
     LEASE_UNTIL_US_FIELD_NUMBER: _ClassVar[int]
@@ -114,6 +114,8 @@ class Lease(_message.Message):
     SESSION_FIELD_NUMBER: _ClassVar[int]
     SESSION_STREAM_FIELD_NUMBER: _ClassVar[int]
     IS_UNARY_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    REPORT_START_FIELD_NUMBER: _ClassVar[int]
     task_keys: _containers.RepeatedScalarFieldContainer[bytes]
     next_attempt_at_us: _containers.RepeatedScalarFieldContainer[int]
     lease_until_us: int
@@ -121,10 +123,42 @@ class Lease(_message.Message):
     session: bytes
     session_stream: int
     is_unary: bool
-    def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., next_attempt_at_us: _Optional[_Iterable[int]] = ..., lease_until_us: _Optional[int] = ..., owner: _Optional[bytes] = ..., session: _Optional[bytes] = ..., session_stream: _Optional[int] = ..., is_unary: _Optional[bool] = ...) -> None: ...
+    timeout_ms: int
+    report_start: bool
+    def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., next_attempt_at_us: _Optional[_Iterable[int]] = ..., lease_until_us: _Optional[int] = ..., owner: _Optional[bytes] = ..., session: _Optional[bytes] = ..., session_stream: _Optional[int] = ..., is_unary: _Optional[bool] = ..., timeout_ms: _Optional[int] = ..., report_start: _Optional[bool] = ...) -> None: ...
+
+class LeaseTerms(_message.Message):
+    __slots__ = ("granted_us", "length_us", "session", "session_stream", "is_unary", "timeout_ms", "report_start")
+    GRANTED_US_FIELD_NUMBER: _ClassVar[int]
+    LENGTH_US_FIELD_NUMBER: _ClassVar[int]
+    SESSION_FIELD_NUMBER: _ClassVar[int]
+    SESSION_STREAM_FIELD_NUMBER: _ClassVar[int]
+    IS_UNARY_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    REPORT_START_FIELD_NUMBER: _ClassVar[int]
+    granted_us: int
+    length_us: int
+    session: bytes
+    session_stream: int
+    is_unary: bool
+    timeout_ms: int
+    report_start: bool
+    def __init__(self, granted_us: _Optional[int] = ..., length_us: _Optional[int] = ..., session: _Optional[bytes] = ..., session_stream: _Optional[int] = ..., is_unary: _Optional[bool] = ..., timeout_ms: _Optional[int] = ..., report_start: _Optional[bool] = ...) -> None: ...
+
+class Grant(_message.Message):
+    __slots__ = ("terms", "first_token", "ns_prefix", "suffixes")
+    TERMS_FIELD_NUMBER: _ClassVar[int]
+    FIRST_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    NS_PREFIX_FIELD_NUMBER: _ClassVar[int]
+    SUFFIXES_FIELD_NUMBER: _ClassVar[int]
+    terms: LeaseTerms
+    first_token: int
+    ns_prefix: bytes
+    suffixes: bytes
+    def __init__(self, terms: _Optional[_Union[LeaseTerms, _Mapping]] = ..., first_token: _Optional[int] = ..., ns_prefix: _Optional[bytes] = ..., suffixes: _Optional[bytes] = ...) -> None: ...
 
 class Settle(_message.Message):
-    __slots__ = ("task_keys", "tokens", "kinds", "at_us", "errors", "results", "progress", "ends")
+    __slots__ = ("task_keys", "tokens", "kinds", "at_us", "errors", "results", "progress", "ends", "started_us")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         ACK: _ClassVar[Settle.Kind]
@@ -135,6 +169,7 @@ class Settle(_message.Message):
         LEASE_EXPIRED: _ClassVar[Settle.Kind]
         LEASE_EXPIRED_DEAD: _ClassVar[Settle.Kind]
         SNOOZE: _ClassVar[Settle.Kind]
+        START: _ClassVar[Settle.Kind]
     ACK: Settle.Kind
     NACK: Settle.Kind
     DEAD: Settle.Kind
@@ -143,6 +178,7 @@ class Settle(_message.Message):
     LEASE_EXPIRED: Settle.Kind
     LEASE_EXPIRED_DEAD: Settle.Kind
     SNOOZE: Settle.Kind
+    START: Settle.Kind
     class ErrorsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -179,6 +215,7 @@ class Settle(_message.Message):
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     ENDS_FIELD_NUMBER: _ClassVar[int]
+    STARTED_US_FIELD_NUMBER: _ClassVar[int]
     task_keys: _containers.RepeatedScalarFieldContainer[bytes]
     tokens: _containers.RepeatedScalarFieldContainer[int]
     kinds: bytes
@@ -187,7 +224,8 @@ class Settle(_message.Message):
     results: _containers.ScalarMap[int, bytes]
     progress: _containers.ScalarMap[int, bytes]
     ends: _containers.MessageMap[int, AttemptEnd]
-    def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., tokens: _Optional[_Iterable[int]] = ..., kinds: _Optional[bytes] = ..., at_us: _Optional[_Iterable[int]] = ..., errors: _Optional[_Mapping[int, bytes]] = ..., results: _Optional[_Mapping[int, bytes]] = ..., progress: _Optional[_Mapping[int, bytes]] = ..., ends: _Optional[_Mapping[int, AttemptEnd]] = ...) -> None: ...
+    started_us: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., tokens: _Optional[_Iterable[int]] = ..., kinds: _Optional[bytes] = ..., at_us: _Optional[_Iterable[int]] = ..., errors: _Optional[_Mapping[int, bytes]] = ..., results: _Optional[_Mapping[int, bytes]] = ..., progress: _Optional[_Mapping[int, bytes]] = ..., ends: _Optional[_Mapping[int, AttemptEnd]] = ..., started_us: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class AttemptEnd(_message.Message):
     __slots__ = ("traceback", "interruptions", "is_refunded", "is_revoked")

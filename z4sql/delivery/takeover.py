@@ -1,0 +1,124 @@
+"""Loads the leases of earlier leaders from the replicated state, when this peer becomes the leader.
+
+Most leases are listed in their grants (`z4sql.tasks.grants`). A lease of cluster version 4 may have no grant.
+The task counters show whether a namespace has such leases, and a scan of its due-time index finds them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, deque
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from z4sql.delivery.consumer import MAX_LEASE_MS
+from z4sql.delivery.context import DeliveryContext, decode_namespace
+from z4sql.delivery.leases import LeaseTable
+from z4sql.delivery.sessions import Sessions
+from z4sql.tasks.due import cursor_before
+from z4sql.tasks.keys import SEQUENCE_BITS
+from z4sql.tasks.record import State
+
+LEASES_PER_STEP: Final = 500
+"""The maximum number of leases that are loaded in one event loop iteration."""
+_SLICE_S: Final = 0.004
+_SESSION_WAIT_S: Final = 1.0
+"""How long the scan for leases without a grant may delay consumers that have a session, in seconds."""
+_MIN_SPAN_US: Final = 2_000_000
+_SPANS_PER_DISTANCE: Final = 50
+"""The ratio between a scan's distance from the present and the span of deadlines that its next step covers.
+
+Every acknowledged lease leaves a tombstone at its deadline. Short spans limit how many of them a step skips.
+"""
+
+
+class Takeover:
+    """A background job that fills a new leader's lease table and sessions.
+
+    Tasks are delivered and settled while it runs. `LeaseTable` loads a lease that has a grant as soon as a
+    consumer presents its token, and delays the response to an unknown token until this job has finished.
+    """
+
+    def __init__(self, context: DeliveryContext, leases: LeaseTable, sessions: Sessions) -> None:
+        self._context = context
+        self._leases = leases
+        self._sessions = sessions
+        self._loop = asyncio.get_running_loop()
+        # These values must describe the same log position.
+        self._grants = dict(context.state.grants().by_token)
+        self._revoked = dict(context.state.revoked().leases)
+        self._end_token = context.state.applied_index() + 1 << SEQUENCE_BITS
+        self._missing = Counter(
+            {name: counts[State.LEASED] for name, counts in context.reader.counts_of_namespaces().items()}
+        )
+        """The number of leased tasks in each namespace that have not been found yet."""
+        self._task = asyncio.create_task(self._run(), name="lease takeover")
+
+    def stop(self) -> None:
+        self._task.cancel()
+
+    async def _run(self) -> None:
+        try:
+            await self._load_known()
+            timer = self._loop.call_later(_SESSION_WAIT_S, self._sessions.open)
+            await self._scan_missing()
+            timer.cancel()
+            self._sessions.open()
+            self._sessions.on_takeover_complete()
+            await self._leases.on_takeover_complete()
+        except Exception as error:
+            self._context.failed(error)
+        self._grants, self._revoked = {}, {}
+
+    async def _load_known(self) -> None:
+        """Load the leases that have a grant or have been revoked."""
+        granted = ((token, grant.get_task_key(token)) for token, grant in self._grants.items())
+        while batch := dict(islice(granted, LEASES_PER_STEP)):
+            self._missing.subtract(
+                decode_namespace(task_key) for token, task_key in batch.items() if token not in self._revoked
+            )
+            self._load(batch)
+            await asyncio.sleep(0)
+        revoked = ((token, lease.task_key) for token, lease in self._revoked.items())
+        while batch := dict(islice(revoked, LEASES_PER_STEP)):
+            self._load({token: task_key for token, task_key in batch.items() if token not in self._grants})
+            self._leases.on_revoked(batch)
+            await asyncio.sleep(0)
+
+    def _load(self, task_keys: dict[int, bytes]) -> None:
+        for lease in self._leases.inherit(task_keys):
+            grant = self._grants.get(lease.token)
+            self._sessions.inherit(lease, None if grant is None else grant.terms)
+
+    async def _scan_missing(self) -> None:
+        """Find the leases that have no grant. The namespaces take turns, so that none delays the others."""
+        now_us = self._context.builder.stamp_us()
+        scans = deque(self._scan(name, now_us) for name, count in self._missing.items() if count > 0)
+        while scans:
+            until_s, examined = self._loop.time() + _SLICE_S, 0
+            while scans and examined < LEASES_PER_STEP and self._loop.time() < until_s:
+                scan = scans.popleft()
+                if (count := next(scan, None)) is not None:
+                    examined += count
+                    scans.append(scan)
+            await asyncio.sleep(0)
+
+    def _scan(self, namespace: str, now_us: int) -> Iterator[int]:
+        """Load a namespace's unexpired leases in steps, and yield the number of index entries in each."""
+        name, found = namespace.encode(), set[int]()
+        after, until_us = cursor_before(name, now_us), now_us + _MIN_SPAN_US
+        while len(found) < self._missing[namespace]:
+            task_keys, examined, after = self._context.due.find_leases(name, after, until_us, LEASES_PER_STEP)
+            task_keys = {
+                token: task_key
+                for token, task_key in task_keys.items()
+                if token < self._end_token and token not in self._grants and token not in found
+            }
+            found.update(task_keys)
+            self._load(task_keys)
+            if examined < LEASES_PER_STEP:
+                if until_us - now_us > MAX_LEASE_MS * 1000:
+                    return
+                until_us += max(_MIN_SPAN_US, (until_us - now_us) // _SPANS_PER_DISTANCE)
+            yield examined

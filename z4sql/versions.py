@@ -3,10 +3,8 @@
 The *cluster version* defines the format of commands in the Raft log, their effect on the state, and the
 format of that state. It is stored in the replicated state (`TaskMachine.cluster_version`). A new cluster
 starts at `NEWEST`. An existing cluster moves to the next version once every member runs a release that
-supports it, and it never moves back. A release writes its new commands and fields only after that::
-
-    if builder.cluster_version() < 4:
-        raise old_members("quotas cannot be set")
+supports it, and it never moves back. A release writes its new commands and fields only after that.
+Until then, it rejects the RPCs and request fields that declare a newer version; see `z4sql.proto.since`.
 
 Applying a command is a function of the state, the command and the cluster version, and that function is the
 same in every release that supports the version.

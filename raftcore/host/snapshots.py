@@ -685,7 +685,7 @@ class _Pull:
     async def _verify(self, pull: SnapshotPull) -> None:
         """Verify the checksums of the downloaded store, and raise `BadFrame` if it is damaged.
 
-        The receiver must check, because hosts that run release 0.2.0 send snapshots without verifying them.
+        The sender has verified its files, but they can be damaged afterwards or on this host's disk.
         """
         try:
             await verify_in_background(self._files)

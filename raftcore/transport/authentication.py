@@ -61,12 +61,6 @@ class PeerAuthenticator:
     def __init__(self, name: str, secrets: SecretSource) -> None:
         self._name = name
         self._read_secrets = secrets
-        self.allows_unauthenticated = False
-        """Whether to accept hosts that do not authenticate, during a rolling upgrade from a release without
-        peer authentication.
-
-        Call `close_revoked` after setting this back to False.
-        """
         self.certificates: dict[str, bytes] = {}
         """The TLS certificate (PEM) with which each host last authenticated, by host name."""
         self._proven: WeakKeyDictionary[Http2Connection, frozenset[str]] = WeakKeyDictionary()
@@ -161,8 +155,7 @@ class PeerAuthenticator:
                 pass  # A malformed response is treated like a response without proofs.
         if not self._accept(connection, _LISTENER, proofs):
             raise PermissionError(
-                "peer authentication failed: the cluster secrets of the two peers do not match, or one of "
-                "them runs a release without peer authentication"
+                "peer authentication failed: the cluster secrets of the two peers do not match"
             )
         self._record_certificate(connection, name)
 
@@ -170,7 +163,7 @@ class PeerAuthenticator:
         """Close each connection that was not authenticated with a secret that is still valid."""
         secrets = self.secrets
         for connection, proven in list(self._proven.items()):
-            if secrets and not self.allows_unauthenticated and proven.isdisjoint(secrets):
+            if secrets and proven.isdisjoint(secrets):
                 del self._proven[connection]
                 if not connection.transport.is_closing():
                     connection.transport.abort()
@@ -183,7 +176,7 @@ class PeerAuthenticator:
             for secret in secrets
             if any(hmac.compare_digest(expected[secret], item) for item in received)
         )
-        if secrets and not proven and not self.allows_unauthenticated:
+        if secrets and not proven:
             return False
         self._proven[connection] = proven
         return True

@@ -45,7 +45,7 @@ def two_clusters(directory: Path, release: str = "") -> Iterator[list[PeerProces
         yield local.peers
 
 
-@pytest.fixture(scope="module", params=["", pytest.param("0.2.0", marks=pytest.mark.long)])
+@pytest.fixture(scope="module", params=["", pytest.param("0.3.0", marks=pytest.mark.long)])
 def peers(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[list[PeerProcess]]:

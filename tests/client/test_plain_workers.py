@@ -122,7 +122,7 @@ def test_typescript_worker_behaves_like_the_python_worker(cluster: TestCluster, 
 @pytest.mark.long
 def test_typescript_worker_runs_tasks_on_the_previous_release(package: Path, tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(1), sql=False) as previous:
-        run_source(previous.peers[0], source_of("0.2.0", tmp_path))
+        run_source(previous.peers[0], source_of("0.3.0", tmp_path))
         previous.form()
         address = previous.peers[0].service_address
         argv = ["node", "typescript_worker.mjs", address]
@@ -141,7 +141,7 @@ def test_typescript_worker_runs_tasks_on_the_previous_release(package: Path, tmp
                     assert wait_for_outcome(client, "typescript", task_id) == outcome
             worker.send_signal(signal.SIGTERM)
             output, _ = worker.communicate(timeout=60)
-            assert "progress_rejected" in output and output.splitlines()[-1] == "stopped", output
+            assert "progress_rejected" not in output and output.splitlines()[-1] == "stopped", output
             assert "release_failed" not in output
         finally:
             worker.kill()

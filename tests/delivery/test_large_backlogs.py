@@ -1,7 +1,6 @@
 """Tests for namespaces that have too many tasks to scan in one step.
 
-The tests cover counting the due tasks and deleting dead tasks after their retention period. They also check
-which requests are rejected at cluster version 3.
+The tests cover counting the due tasks and deleting dead tasks after their retention period.
 """
 
 from __future__ import annotations
@@ -14,9 +13,6 @@ import pytest
 
 from tests.delivery.world import World, run
 from z4sql.delivery.due_counter import DueCounter
-from z4sql.proto import z4_pb2 as pb
-from z4sql.services.consume import StreamEnd
-from z4sql.services.leasing import apply_settlements
 from z4sql.tasks.due import DueReader
 from z4sql.tasks.lifecycle import SettleKind, Settlement, lease_outcome
 from z4sql.tasks.model import NewTask
@@ -55,26 +51,6 @@ def test_retention_passes_many_dead_tasks_and_deletes_them_after_a_failover(tmp_
         world.depose()
         await asyncio.sleep(60)
         assert not any(world.reader.counts("n").values())
-        world.machine.close()
-
-    run(scenario())
-
-
-def test_progress_and_large_results_are_rejected_until_the_upgrade(tmp_path: Path) -> None:
-    class OldWorld(World):
-        def cluster_version(self) -> int:
-            return 3
-
-    async def scenario() -> None:
-        world = OldWorld(tmp_path, 0)
-        request = pb.SettleRequest(
-            acks=[pb.Ack(lease_token=1, result=bytes(4_097)), pb.Ack(lease_token=2, result=bytes(4_096))],
-            extensions=[pb.Extension(lease_token=3, progress="")],
-        )
-        consumer = world.dispatcher.register(["n"], "w", end := StreamEnd())
-        response = pb.SettleResponse.FromString(await apply_settlements(consumer, end, request, 10))
-        # An item that passes validation is stale (9), because these leases do not exist.
-        assert {item.lease_token: item.status for item in response.settled} == {1: 3, 2: 9, 3: 3}
         world.machine.close()
 
     run(scenario())

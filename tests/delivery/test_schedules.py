@@ -17,14 +17,15 @@ from tests.delivery.world import World, run
 from tests.services.contexts import build_context
 from tests.tasks.audit import audit
 from z4sql.proto import z4_pb2 as api_pb
-from z4sql.rpc.errors import CallError
 from z4sql.rpc.methods import Context
 from z4sql.services.schedules import Schedules
 from z4sql.tasks import table
 from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.model import NewTask, Task
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.schedules import ScheduleCommands, format_next_times, validate_plan
+from z4sql.versions import OLDEST
 
 MINUTE_US = 60_000_000
 IN_TIME_US = 200_000
@@ -357,24 +358,23 @@ def test_failing_or_late_schedule_is_reported_and_can_be_changed(
         await asyncio.sleep(5)
         assert world.observed.schedule_lateness_s < 1
         if change == "pause" and field:
-            with pytest.raises(CallError) as caught:
+            with pytest.raises(InvalidTask) as caught:
                 await calls.change("resume")
             assert caught.value.field == field
 
     run(history())
 
 
-@pytest.mark.parametrize("cluster_version", [pytest.param(3, marks=pytest.mark.long), 4])
-def test_backlog_is_kept_when_a_schedule_is_set_again(tmp_path: Path, cluster_version: int) -> None:
+def test_backlog_is_kept_when_a_schedule_is_set_again(tmp_path: Path) -> None:
     async def history() -> None:
         world = World(tmp_path / "state", 1)
         calls = Calls(world)
-        await world.execute_command(world.builder.raise_cluster_version(cluster_version))
+        await world.execute_command(world.builder.raise_cluster_version(OLDEST))
         plan = pb.Schedule(every_ms=1_000, overlap="all", catch_up="all")
         await store_unchecked(world, "n", "n", plan, 900)
         again = api_pb.Schedule(namespace="n", every_ms=1_000, overlap="all", catch_up="all")
-        again.payload = b"new" if cluster_version == 4 else b""
-        request = api_pb.SetScheduleRequest(schedule=again).SerializeToString()
+        again.payload = b"new"
+        request = api_pb.SetScheduleRequest(schedule=again)
         await calls.service.set(request, cast("Context", calls))
         assert (await calls.get()).lateness_ms > 0
         await asyncio.sleep(3)

@@ -12,6 +12,7 @@ import pymysql
 import pytest
 
 from tests.system.releases import ROOT, run_source, source_of
+from tests.waiting import wait_for
 from z4sql.archive import archiver as archive
 from z4sql.archive.paths import format_folder_name
 from z4sql.cli import z4
@@ -147,6 +148,11 @@ def test_archiver_ignores_forged_records_that_0_2_0_stored(tmp_path: Path) -> No
         for number, namespace in enumerate(tenants):
             set_archive(peer, namespace, f"file://{root}", foreign_names(namespace, outside)[number])
         assert set_archive(peer, "secret", SECRET_URL).location == SECRET_URL
+        peer.stop()
+        run_source(peer, source_of("0.3.0", tmp_path))
+        cluster.form()
+        with Client([peer.service_address]) as client:
+            wait_for(lambda: client.cluster_info().cluster_version == 4, 60, "cluster version 4")
         peer.stop()
         run_source(peer, ROOT)
         cluster.form()

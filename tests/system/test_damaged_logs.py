@@ -193,7 +193,7 @@ def test_single_peer_refuses_a_damaged_log_and_continues_after_recover(
 
 @pytest.mark.long
 def test_log_is_shared_with_the_previous_release_across_upgrade_and_rollback(tmp_path: Path) -> None:
-    previous = source_of("0.2.0", tmp_path)
+    previous = source_of("0.3.0", tmp_path)
     with FaultyCluster(tmp_path / "cluster") as cluster:
         for peer in cluster.members:
             run_source(peer, previous)
@@ -211,6 +211,4 @@ def test_log_is_shared_with_the_previous_release_across_upgrade_and_rollback(tmp
         lost_file(peer.directory / "peer", 0)
         peer.start()
         wait_for(lambda: info_of(peer), 30, "the peer runs")
-        # A leader of 0.2.0 never resends acknowledged entries, but its successor does.
-        cluster.leader(cluster.others(peer)).kill()
         verify_repaired(cluster)

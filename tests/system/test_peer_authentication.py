@@ -8,18 +8,14 @@ import shutil
 import socket
 import ssl
 import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from queue import SimpleQueue
 
 import grpc
 import pytest
 from structlog.testing import capture_logs
 
-from raftcore.transport.frames import VERSION
-from tests.system.releases import ROOT, run_source, source_of
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import AccessFileError, new_token, token_hash
 from z4sql.backup.restore import RecoveryError, Survivor, find_live_members
@@ -52,8 +48,7 @@ def write_access(path: Path, *peer_tokens: str) -> None:
 class SecuredCluster(LocalCluster):
     """A cluster whose peers require client certificates.
 
-    The attacker ``mallory`` has a certificate from the same CA as the peers, a setup that release 0.2.0
-    documented.
+    The attacker ``mallory`` has a certificate from the same CA as the peers.
     """
 
     def __init__(self, directory: Path, count: int) -> None:
@@ -165,58 +160,23 @@ def test_token_and_certificates_rotate_without_a_restart(tmp_path: Path) -> None
 
 
 @pytest.mark.long
-def test_allowance_for_0_2_0_peers_ends_permanently_with_the_rolling_upgrade(tmp_path: Path) -> None:
-    former = source_of("0.2.0", tmp_path)
-    with SecuredCluster(tmp_path, 3) as cluster, ThreadPoolExecutor(1) as pool:
-        first, replaced, last = cluster.peers
-        for peer in cluster.peers:
-            run_source(peer, former)
+def test_peer_requires_authentication_from_its_first_response_after_a_crash_or_data_loss(
+    tmp_path: Path,
+) -> None:
+    with SecuredCluster(tmp_path, 3) as cluster:
+        last = cluster.peers[2]
         cluster.start_joining()
         cluster.wait_until_all_write()
-
-        def upgrade(peer: PeerProcess, *, loses_data: bool = False) -> None:
-            peer.stop()
-            for name in ("db", "peer") if loses_data else ():
-                shutil.rmtree(peer.directory / name)
-            run_source(peer, ROOT)
-            peer.start()
-
-        upgrade(first)
-        cluster.wait_until_all_write()
-        replaced.environment["Z4_JOIN_UNAUTHENTICATED_PEERS"] = "true"
-        upgrade(replaced, loses_data=True)
-        cluster.wait_until_all_write()
-        assert cluster.hello(first) is grpc.StatusCode.OK and cluster.info(first).cluster_version == 3
-
-        frames = SimpleQueue[bytes | None]()
-        metadata = (
-            ("raftcore-cluster-bin", cluster.info(first).cluster_id.encode()),
-            ("raftcore-address-bin", b"127.0.0.1:1"),
-            ("raftcore-version", str(VERSION)),
-        )
-        with cluster.dial(first.peer_address) as channel:
-            requests: Iterator[bytes | None] = iter(frames.get, None)
-            stream = channel.stream_unary("/raftcore.Peer/Control").future(requests, metadata=metadata)
-            try:
-                assert cluster.create(first) and not stream.done()
-                upgrade(last)
-                cluster.wait_until_all_write()
-                for peer in cluster.peers:
-                    until(lambda peer=peer: cluster.info(peer).cluster_version == 4, "version 4")
-                    assert cluster.hello(peer) is grpc.StatusCode.UNAUTHENTICATED
-                assert pool.submit(stream.code).result(_TIMEOUT_S) is grpc.StatusCode.UNAVAILABLE
-            finally:
-                stream.cancel()
-                frames.put(None)
-
-        # After a crash the state is older than the log. A peer that joins replays version 3, too.
         for peer in cluster.peers:
             peer.kill()
         for peer in cluster.peers:
             peer.start()
             cluster.assert_rejects_from_its_first_response(peer)
         cluster.wait_until_all_write()
-        upgrade(last, loses_data=True)
+        last.stop()
+        for name in ("db", "peer"):
+            shutil.rmtree(last.directory / name)
+        last.start()
         cluster.assert_rejects_from_its_first_response(last)
         until(lambda: cluster.hello(last) is grpc.StatusCode.OK or cluster.create(last), "it has joined")
         assert cluster.hello(last) is grpc.StatusCode.UNAUTHENTICATED

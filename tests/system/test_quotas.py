@@ -1,4 +1,4 @@
-"""Tests quotas, request IDs and overdue schedules across an upgrade from the last release and a failover."""
+"""Tests quotas, request IDs and overdue schedules that release 0.2.0 stored, after two upgrades."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from tests.waiting import wait_for
 from z4sql.cli.cluster.members import EQUAL, check
 from z4sql.client import Client, NewTask, Quota, QuotaExceeded
 from z4sql.proto import z4_pb2 as pb
+from z4sql.versions import NEWEST
 
 
 def create_batch(peer: FaultyPeer, namespace: str) -> pb.CreateTaskResult:
@@ -25,7 +26,7 @@ def create_batch(peer: FaultyPeer, namespace: str) -> pb.CreateTaskResult:
 
 
 @pytest.mark.long
-def test_tenants_are_isolated_with_data_from_the_last_release(tmp_path: Path) -> None:
+def test_tenants_are_isolated_with_data_from_release_0_2_0(tmp_path: Path) -> None:
     source = source_of("0.2.0", tmp_path)
     with FaultyCluster(tmp_path) as cluster:
         for peer in cluster.members:
@@ -40,14 +41,10 @@ def test_tenants_are_isolated_with_data_from_the_last_release(tmp_path: Path) ->
             client.schedule("heavy", every=timedelta(seconds=2), payload=bytes(1 << 20))
             client.schedule("ticks", every=timedelta(seconds=1), overlap="all")
 
-            for peer in cluster.members[:2]:
-                replace(cluster, peer.name, ROOT)
-            with grpc.insecure_channel(cluster.members[0].service_address) as channel:
-                with pytest.raises(grpc.RpcError) as caught:
-                    call(channel, "Admin/SetQuota", pb.SetQuotaRequest(namespace="a_*", max_tasks=1))
-                assert caught.value.code() is grpc.StatusCode.FAILED_PRECONDITION
-            replace(cluster, cluster.members[2].name, ROOT)
-            wait_for(lambda: versions_of(cluster) == {4}, 60, "cluster version 4")
+            for source, version in ((source_of("0.3.0", tmp_path), 4), (ROOT, NEWEST)):
+                for peer in cluster.members:
+                    replace(cluster, peer.name, source)
+                wait_for(lambda version=version: versions_of(cluster) == {version}, 60, "the new version")
 
             client.quotas.set("a_*", max_tasks=5_001)
             leader = cluster.leader()

@@ -195,26 +195,6 @@ def test_empty_list_that_is_not_a_filter_is_accepted() -> None:
     assert request == pb.LeaseRequest(namespaces=["mail"])
 
 
-@pytest.mark.parametrize(
-    ("given", "expected"),
-    [
-        ({"tasks_max": 3}, pb.LeaseRequest(max_tasks=3)),
-        ({"name": "a", "copies": 3}, pb.CreateShardRequest(name="a", replicas=3)),
-        ({"runningMax": 1, "starts_per_second": 2}, pb.SetLimitRequest(max_concurrency=1, rate_limit=2)),
-        (
-            {"attemptsMax": 1, "backoff_min_ms": 2, "backoffMaxMs": 3, "key_running_max": 4},
-            pb.UpdateNamespaceRequest(
-                max_attempts=1, min_backoff_ms=2, max_backoff_ms=3, max_concurrency_per_key=4
-            ),
-        ),
-    ],
-)
-def test_json_keys_of_previous_release_are_accepted(given: dict[str, object], expected: Message) -> None:
-    request = type(expected)()
-    read_message(json.dumps(given).encode(), request)
-    assert request == expected
-
-
 def test_change_request_accepts_only_one_kind_of_change() -> None:
     change = read(
         '{"update": {"metadata": {"pairs": {"a": "b"}}, "payload_text": "x"}}', pb.ChangeTaskRequest

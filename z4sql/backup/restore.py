@@ -498,8 +498,6 @@ async def find_live_members(
     transport = GrpcTransport(
         GrpcTransportConfig(found.name, address="", listen="", client_tls=tls, secrets=lambda: peer_tokens)
     )
-    # A response can only prevent the recovery, so one from a 0.2.0 peer counts too.
-    transport.authenticator.allows_unauthenticated = True
     responses = await probe_addresses(transport, dict.fromkeys((*found.addresses, *addresses)))
     if rejecting := [response.address for response in responses if response.is_rejected]:
         raise RecoveryError(

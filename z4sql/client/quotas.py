@@ -73,7 +73,6 @@ class AsyncQuotas:
         Raises:
             AccessDenied: The caller is not an administrator.
             InvalidArgument: The name is invalid, a limit is negative, or both limits are omitted.
-            PreconditionFailed: The cluster still has members that run 0.2.0.
         """
         request = build_message(
             pb.SetQuotaRequest,
@@ -94,7 +93,6 @@ class AsyncQuotas:
         Raises:
             AccessDenied: The caller is not an administrator.
             InvalidArgument: The name is invalid.
-            PreconditionFailed: The cluster still has members that run 0.2.0.
         """
         await self.set(namespace, max_tasks=None, max_bytes=None)
 

@@ -79,13 +79,6 @@ class PeerState:
         """
         return NEWEST if self.machine is None else self.machine.cluster_version
 
-    def stored_version(self) -> int | None:
-        """Return the cluster version that is stored in the local replica.
-
-        The result is 0 if the replica is empty, and None if this peer has no replica.
-        """
-        return None if self.machine is None else self.machine.command_version
-
     def clock(self) -> ClockSteps:
         """Return the mapping from monotonic cluster time to wall-clock time."""
         return NEVER_SET if self.machine is None else self.machine.clock

@@ -571,7 +571,7 @@ class Dialer:
 
     def _peer_certificates(self) -> frozenset[bytes] | None:
         peers = self.authenticator
-        if peers is None or peers.allows_unauthenticated or not peers.secrets:
+        if peers is None or not peers.secrets:
             return None
         return frozenset(peers.certificates.values())
 

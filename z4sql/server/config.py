@@ -451,12 +451,6 @@ class Settings:
         "proxy on the same machine. A rejected login fails with MySQL error 3159.",
         default_text="with certificates, reject them except from loopback",
     )
-    join_unauthenticated_peers: bool = _setting(
-        _parse_boolean,
-        "false",
-        "allow a peer without data to join a cluster that still has 0.2.0 peers",
-        details="See [Peer authentication](../how-to/secure-a-cluster.md#peer-authentication).",
-    )
     metrics_host: str | None = _setting(
         _parse_ip_address,
         None,

@@ -99,8 +99,6 @@ class Peer:
         with _using("peer_port", of=CannotListen):
             await self.host.start(settings.bootstrap_cluster)
         # The host has locked the directories, so other components may now write to them.
-        with _using("peer_data_dir"):
-            self._trust.start(cluster.state.stored_version())
         self._background_tasks.append(asyncio.create_task(self._trust.run()))
         await self._feed.start(
             discard_checkpoints=not settings.sql_enabled or cluster.disks.tightest().is_low
@@ -187,8 +185,6 @@ class Peer:
     def _subscribe_to_host(self) -> None:
         host, cluster = self.host, self._cluster
         host.on_role_change(self._on_role_change)
-        for subscribe in (host.on_apply, host.on_install):
-            subscribe(lambda _: self._trust.on_version(cluster.state.stored_version() or 0))
         host.on_apply(self._feed.applied)
         host.on_install(self._feed.replaced)
         host.on_reclaim(self._feed.renew)

@@ -18,7 +18,7 @@ from z4sql.delivery.consumer import NO_SESSION, Consumer, Delivery, SessionClaim
 from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
-from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, invalid, upgrade_incomplete
+from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, invalid
 from z4sql.rpc.forwarding import TIMEOUT_S, broken_stream, time_left_s
 from z4sql.rpc.messages import encode_deliveries, encode_revocations, parse
 from z4sql.rpc.methods import Context, Methods
@@ -38,7 +38,6 @@ class Leasing:
     """The handlers of Lease and Settle."""
 
     def __init__(self, context: ServiceContext, dispatcher: Dispatcher) -> None:
-        self._builder = context.builder
         self._forwarding = context.forwarding
         self._metrics = context.metrics
         self._dispatcher = dispatcher
@@ -107,8 +106,7 @@ class Leasing:
         """Validate a Lease request.
 
         Raises:
-            CallError: If a field is invalid, or if the request contains acks or nacks before all members have
-                been upgraded. A leader that runs an older release would ignore those acks and nacks.
+            CallError: If a field is invalid.
         """
         if request.wait_ms > MAX_WAIT_MS:
             raise invalid("wait_ms", f"must not exceed {MAX_WAIT_MS}. To wait longer, repeat the call")
@@ -119,8 +117,6 @@ class Leasing:
             raise invalid(
                 "session_call", "must be at least 1, and must increase with each call of the session"
             )
-        if (request.acks or request.nacks) and self._builder.cluster_version() < 4:
-            raise upgrade_incomplete("a Lease request cannot include acks or nacks")
 
     async def _wait_for_deliveries(
         self, consumer: Consumer, end: StreamEnd, until_s: float
@@ -153,14 +149,12 @@ class Leasing:
     async def settle(self, data: bytes, context: Context) -> bytes:
         """Handle a Settle call: apply its acks, nacks and lease extensions, and return the result of each."""
         request = parse(pb.SettleRequest, data)
-        is_upgraded = self._builder.cluster_version() >= 4
         try:
             forwarded_response = await self._forwarding.unary(Rpc.SETTLE, data, context)
         except CallError as problem:
             raise _settlement_outcome_unknown() if problem.reason in _POSSIBLY_APPLIED else problem from None
         if forwarded_response is not None:
-            response = forwarded_response.data
-            return response if is_upgraded else _reject_progress(request, response)
+            return forwarded_response.data
         start, end = pb.ConsumeStart(namespaces=request.namespaces), StreamEnd()
         consumer = register_consumer(self._dispatcher, start, NO_SESSION, end, "")
         try:
@@ -192,17 +186,6 @@ async def apply_settlements(
         raise _settlement_outcome_unknown() if problem.reason in _POSSIBLY_APPLIED else problem from None
     response = pb.SettleResponse if is_settle else pb.LeaseResponse
     return settler.take(response.SETTLED_FIELD_NUMBER, settler.pending)
-
-
-def _reject_progress(request: pb.SettleRequest, data: bytes) -> bytes:
-    """Mark the progress reports in a response as rejected, because a leader of 0.2.0 does not store them."""
-    tokens = {extension.lease_token for extension in request.extensions if extension.HasField("progress")}
-    response = pb.SettleResponse.FromString(data)
-    for settlement in response.settled:
-        if settlement.lease_token in tokens and settlement.HasField("lease_until"):
-            settlement.status = StatusCode.INVALID_ARGUMENT.value[0]
-            settlement.message = upgrade_incomplete("progress: cannot be reported").message
-    return response.SerializeToString()
 
 
 _POSSIBLY_APPLIED: Final = frozenset({OUTCOME_UNKNOWN, "LEADERSHIP_MOVED", "STOPPING"})

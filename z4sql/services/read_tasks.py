@@ -67,7 +67,8 @@ class TaskReads:
         """Return the requested task. A linearizable request first waits for this peer to catch up.
 
         Raises:
-            CallError: If `read_task` fails, or if this peer cannot confirm that its replica is up to date.
+            InvalidTask: If the namespace or ID is invalid.
+            CallError: If the task does not exist, or if this peer cannot confirm that it is up to date.
         """
 
         def read() -> Task:
@@ -145,15 +146,10 @@ def read_task(reader: TaskReader, request: pb.GetTaskRequest, clock_us: int) -> 
         clock_us: The wall-clock time of the cluster.
 
     Raises:
-        CallError: INVALID_ARGUMENT if the namespace or ID is invalid, or NOT_FOUND if the task does not
-            exist.
+        InvalidTask: If the namespace or ID is invalid.
+        CallError: NOT_FOUND if the task does not exist.
     """
-    try:
-        task = lookup_task(reader, request)
-    except InvalidTask as error:
-        raise CallError(
-            StatusCode.INVALID_ARGUMENT, str(error), reason="INVALID_FIELD", field=error.field
-        ) from None
+    task = lookup_task(reader, request)
     if task is None:
         raise task_not_found(request)
     if task.state is not State.SCHEDULED:

@@ -18,7 +18,7 @@ from z4sql.delivery.consumer import (
 from z4sql.delivery.dispatcher import SLICE_S
 from z4sql.delivery.leases import SettleResult
 from z4sql.proto import z4_pb2 as pb
-from z4sql.rpc.errors import CallError, invalid, upgrade_incomplete
+from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.limits import MAX_SETTLEMENTS
 from z4sql.rpc.messages import (
     encode_repeated,
@@ -31,7 +31,6 @@ from z4sql.tasks.record import (
     MAX_LAST_ERROR_BYTES,
     MAX_PROGRESS_BYTES,
     MAX_RESULT_BYTES,
-    MAX_SMALL_RESULT_BYTES,
 )
 
 MAX_PENDING_SETTLEMENTS: Final = 20_000
@@ -143,9 +142,6 @@ class Settler:
         if len(ack.result) > MAX_RESULT_BYTES:
             problem = f"has {len(ack.result)} bytes; the limit is {MAX_RESULT_BYTES}"
             self._reject(ack.lease_token, invalid("result", problem))
-        elif len(ack.result) > MAX_SMALL_RESULT_BYTES and self._consumer.cluster_version < 4:
-            problem = f"result: cannot have more than {MAX_SMALL_RESULT_BYTES} bytes"
-            self._reject(ack.lease_token, upgrade_incomplete(problem))
         elif ack.result or ack.running_ms:
             self._settle(ack.lease_token, SettleKind.ACK, result=ack.result, running_ms=ack.running_ms)
         else:
@@ -161,8 +157,6 @@ class Settler:
         elif progress is not None and len(progress) > MAX_PROGRESS_BYTES:
             problem = f"has {len(progress)} bytes; the limit is {MAX_PROGRESS_BYTES}"
             self._reject(extension.lease_token, invalid("progress", problem))
-        elif progress is not None and self._consumer.cluster_version < 4:
-            self._reject(extension.lease_token, upgrade_incomplete("progress: cannot be reported"))
         else:
             self._settle(
                 extension.lease_token,

@@ -555,7 +555,7 @@ class CommandBuilder:
             namespace: A namespace or a pattern.
             change: The settings to change.
             request_id: If given, makes the command idempotent.
-            targets: Restricts a pattern to these names. This requires cluster version 4.
+            targets: Restricts a pattern to these names.
 
         Raises:
             InvalidTask: If the name or the request ID is invalid, or if a setting is out of range.
@@ -621,7 +621,7 @@ class CommandBuilder:
                 unchanged.
             rate_limit: The rate limit. 0 restores the namespace's default, and None leaves it
                 unchanged.
-            burst: The burst size, with the same special values. It requires cluster version 4.
+            burst: The burst size, with the same special values.
 
         Raises:
             InvalidTask: If a name is invalid or a limit is out of range.
@@ -645,7 +645,7 @@ class CommandBuilder:
 
         A new quota must add up the sizes of the tasks that already exist. Each command does this for a
         limited number of tasks. Its result is 1 if the command must be repeated to count more tasks, and
-        otherwise 0. The command requires cluster version 4.
+        otherwise 0.
 
         Args:
             namespace: A namespace or a pattern.
@@ -656,7 +656,6 @@ class CommandBuilder:
         Raises:
             InvalidTask: If the name or a limit is invalid.
         """
-        require(self.cluster_version() >= 4, "quotas require cluster version 4")
         validate_new_namespace(namespace, may_be_pattern=True)
         for name, limit in (("max_tasks", max_tasks), ("max_bytes", max_bytes)):
             if limit is not None and limit < NO_LIMIT:

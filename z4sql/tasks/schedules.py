@@ -613,7 +613,7 @@ class ScheduleCommands:
             name: Its name.
             plan: The result of `validate_plan`, or None to delete the schedule.
             now_us: The schedule continues with its first occurrence after this time (default: now).
-            keep_next: Keep the stored next time instead. This requires cluster version 4.
+            keep_next: Keep the stored next time instead.
 
         Raises:
             InvalidTask: If a name is invalid, or if the plan would create invalid tasks.
@@ -678,7 +678,7 @@ class ScheduleCommands:
             next_us=next_us or _NEVER,
             last_us=times[-1] if times else _NEVER,
         )
-        if schedule.is_due(now_us) and self._builder.cluster_version() >= 4:
+        if schedule.is_due(now_us):
             before_us = times[0] if times else now_us + 1
             occurrence.missed = Calendar(schedule.plan).count(occurrence.due_us, before_us)
         tasks = [_task(schedule.namespace, schedule.name, schedule.plan, at_us) for at_us in times]

@@ -14,10 +14,11 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.auth import EXPLAIN, Guard
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.messages import namespace_message, task_message
-from z4sql.rpc.methods import LocalCall, require_open
+from z4sql.rpc.methods import LocalCall, as_call_error, require_open
 from z4sql.services.context import ServiceContext
 from z4sql.services.live_tables import LiveTables
 from z4sql.services.read_tasks import TaskReads
+from z4sql.tasks.errors import InvalidTask
 from z4sql.web.gateway import error_response
 
 
@@ -48,8 +49,8 @@ class ExplainEndpoint:
             task = await self._reads.find(get_request, LocalCall((), None))
             reader, now_us = require_open(self._state.reader()), self._clock.now_us()
             settings = reader.settings(namespace)
-        except CallError as error:
-            return error_response(error)
+        except (CallError, InvalidTask) as error:
+            return error_response(as_call_error(error, EXPLAIN))
         namespace_info = None if settings is None else namespace_message(namespace, settings, reader.clock())
         explanation = explain(
             Task.from_message(task_message(task)),

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from difflib import get_close_matches
 from functools import lru_cache
-from itertools import chain, islice
+from itertools import islice
 from json.decoder import JSONArray, JSONObject  # type: ignore[attr-defined]  # typeshed leaves them out
 from json.scanner import py_make_scanner  # type: ignore[attr-defined]
 from typing import Any, Final, NamedTuple
@@ -51,20 +51,6 @@ _TIME: Final = re.compile(
 _BASE64: Final = re.compile(r"([A-Za-z0-9+/_-]{2,}={0,2})?")
 _FILTERS: Final = frozenset({"from", "to", "states", "task_ids"})
 _TIMESTAMP: Final = "google.protobuf.Timestamp"
-_LEGACY_KEYS: Final = {
-    "max_attempts": ("attempts_max", "attemptsMax"),
-    "max_tasks": ("tasks_max", "tasksMax"),
-    "max_concurrency": ("running_max", "runningMax"),
-    "max_concurrency_per_key": ("key_running_max", "keyRunningMax"),
-    "rate_limit": ("starts_per_second", "startsPerSecond"),
-    "rate_limit_per_key": ("key_starts_per_second", "keyStartsPerSecond"),
-    "min_backoff_ms": ("backoff_min_ms", "backoffMinMs"),
-    "max_backoff_ms": ("backoff_max_ms", "backoffMaxMs"),
-    "report_start": ("says_begun", "saysBegun"),
-    "started_tokens": ("begun",),
-    "replicas": ("copies",),
-}
-"""The JSON keys that request fields had in release 0.2.0. They are accepted until release 0.4.0."""
 
 
 class _FieldRef(NamedTuple):
@@ -200,7 +186,7 @@ def _fill(message: Message, source: object, prefix: str) -> None:
         ref = refs.get(name)
         if ref is None:
             known = ", ".join(field.name for field in message.DESCRIPTOR.fields) or "none"
-            hint = did_you_mean(name, refs.keys() - chain(*_LEGACY_KEYS.values())) or f"valid fields: {known}"
+            hint = did_you_mean(name, refs.keys()) or f"valid fields: {known}"
             raise invalid(prefix + truncate(name), f"unknown field; {hint}")
         field = ref.field
         # An omitted filter selects all tasks, which an explicitly empty one must never do.
@@ -357,8 +343,6 @@ def _fields_by_key(kind: Descriptor) -> dict[str, _FieldRef]:
     refs = {}
     for field in kind.fields:
         refs[field.name] = refs[field.json_name] = _FieldRef(field, as_text=False)
-        for legacy_key in _LEGACY_KEYS.get(field.name, ()):
-            refs[legacy_key] = refs[field.name]
         if field.type == FieldDescriptor.TYPE_BYTES:
             refs[field.name + TEXT] = refs[f"{field.json_name}Text"] = _FieldRef(field, as_text=True)
     return refs

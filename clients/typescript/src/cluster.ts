@@ -15,12 +15,10 @@ const INITIAL_BACKOFF_MS = 50,
     "canceled",
     "internal",
     "aborted",
-  ]),
-  /** The text with which a peer of release 0.2.0 rejects a JSON field that was added in a later release. */
-  LEGACY_UNKNOWN_FIELD = "there is no such field";
+  ]);
 
 interface Identity {
-  /** Empty if the peer belongs to no cluster, or runs release 0.2.0 and denies the call. */
+  /** Empty if the peer belongs to no cluster. */
   clusterId?: string;
   formerClusterIds?: string[];
 }
@@ -47,14 +45,13 @@ export class Cluster {
   /**
    * Send a call, and retry it until a peer responds, `signal` aborts or `performance.now()` reaches `deadlineMs`.
    *
-   * `request` builds the message for each attempt. Its argument is true if the message may contain only the fields
-   * of release 0.2.0. Every call tries the current format first, because a peer can be upgraded at any time.
+   * `request` builds the message for each attempt.
    *
    * @throws {Rejected} If the cluster rejects the call permanently.
    */
   async call<Result>(
     method: string,
-    request: (isLegacy: boolean) => object,
+    request: () => object,
     { timeoutMs, deadlineMs = Infinity, signal }: { timeoutMs: number; deadlineMs?: number; signal?: AbortSignal },
   ): Promise<Result> {
     for (let backoffMs = INITIAL_BACKOFF_MS; ; backoffMs = Math.min(2 * backoffMs, MAX_BACKOFF_MS)) {
@@ -63,7 +60,7 @@ export class Cluster {
         if (!this.usable.length) await (this.probing ??= this.probe().finally(() => (this.probing = undefined)));
         signal?.throwIfAborted();
         url = this.usable[0];
-        if (url) return await this.callWithFallback<Result>(url, method, request, timeoutMs, signal);
+        if (url) return await this.callOnce<Result>(url, method, request(), timeoutMs, signal, this.id);
       } catch (error) {
         if (error instanceof Rejected || signal?.aborted || performance.now() + backoffMs >= deadlineMs) throw error;
         this.usable = this.usable.filter((item) => item !== url);
@@ -110,31 +107,12 @@ export class Cluster {
   }
 
   private async identify(url: string, signal: AbortSignal): Promise<Identity> {
-    // Release 0.2.0 reports its cluster ID only in the second call.
-    for (const method of ["Admin/GetClusterId", "Admin/GetClusterInfo"]) {
-      try {
-        return await this.callOnce<Identity>(url, method, {}, PROBE_TIMEOUT_MS, signal, "");
-      } catch (error) {
-        if (!(error instanceof Rejected)) throw error;
-      }
-    }
-    return {};
-  }
-
-  /** Send a call to one peer. If it rejects a field because it runs release 0.2.0, resend the call in that format. */
-  private async callWithFallback<Result>(
-    url: string,
-    method: string,
-    request: (isLegacy: boolean) => object,
-    timeoutMs: number,
-    signal: AbortSignal | undefined,
-  ): Promise<Result> {
     try {
-      return await this.callOnce<Result>(url, method, request(false), timeoutMs, signal, this.id);
+      return await this.callOnce<Identity>(url, "Admin/GetClusterId", {}, PROBE_TIMEOUT_MS, signal, "");
     } catch (error) {
-      if (!(error instanceof Rejected && error.message.includes(LEGACY_UNKNOWN_FIELD))) throw error;
-      signal?.throwIfAborted();
-      return await this.callOnce<Result>(url, method, request(true), timeoutMs, signal, this.id);
+      // The call itself then reports why the endpoint rejects this worker.
+      if (error instanceof Rejected) return {};
+      throw error;
     }
   }
 

@@ -72,16 +72,11 @@ export class Leases {
     while (this.pending.length) {
       const batch = this.takeBatch();
       let sent = batch;
-      const request = (isLegacy: boolean) => {
+      const request = () => {
         const message: Record<string, unknown> = { namespaces: this.namespaces };
         sent = batch.filter(({ clusterId }) => !clusterId || clusterId === this.cluster.id);
-        for (const { change, resolve } of sent) {
+        for (const { change } of sent) {
           const { kind, ...fields } = change;
-          if (isLegacy) delete fields.traceback;
-          if (isLegacy && fields.progress !== undefined) {
-            resolve({ leaseToken: change.leaseToken, status: 3, message: "release 0.2.0 cannot store progress" });
-            continue;
-          }
           ((message[kind] ??= []) as object[]).push(fields);
         }
         return message;

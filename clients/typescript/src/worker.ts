@@ -219,7 +219,7 @@ class HandlerRunner {
 
   private async lease(maxTasks: number, signal?: AbortSignal): Promise<Delivery[]> {
     let clusterId = "";
-    const request = (isLegacy: boolean) => {
+    const request = () => {
       const { timeoutMs, processId } = this.options;
       clusterId = this.cluster.id;
       const held = [...this.held.keys()].filter((item) => !item.clusterId || item.clusterId === clusterId);
@@ -227,8 +227,9 @@ class HandlerRunner {
         namespaces: this.namespaces,
         consumer: this.options.name,
         leaseMs: this.leaseMs,
-        // A peer of release 0.2.0 does not enforce the timeout, but the worker still does.
-        ...(isLegacy ? { tasksMax: maxTasks } : { maxTasks, timeoutMs, processId }),
+        maxTasks,
+        timeoutMs,
+        processId,
         waitMs: maxTasks ? LONG_POLL_MS : 0,
         session: this.session,
         sessionCall: ++this.calls,

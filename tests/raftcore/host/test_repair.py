@@ -271,7 +271,7 @@ async def test_damaged_snapshot_is_never_installed(
 ) -> None:
     """The receiver of a damaged snapshot does not install it.
 
-    The receiver must verify snapshots itself, because a sender that runs release 0.2.0 does not verify them.
+    The receiver must verify snapshots itself, because files can be damaged after the sender's check.
     """
 
     async def skip(*_: object) -> None: ...

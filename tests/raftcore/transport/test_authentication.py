@@ -65,13 +65,13 @@ async def test_every_method_rejects_a_caller_without_the_secret(tls: dict[str, A
 
 @pytest.mark.parametrize("secrets", [[], ["guess"]])
 async def test_nothing_is_sent_to_a_listener_without_the_secret(
-    tls: dict[str, Any], secrets: list[str]
+    tls: dict[str, Any], secrets: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with (
         station("c", "peer1", secrets=lambda: ["s"], **tls) as (one, here, _),
         station("c", "peer2", secrets=lambda: secrets, **tls) as (impostor, remote, address),
     ):
-        impostor.authenticator.allows_unauthenticated = True
+        monkeypatch.setattr(impostor.authenticator, "_accept", lambda *_: True)
         one.send(address, heartbeat(1))
         one.flush()
         await until(lambda: here.lost)
@@ -125,21 +125,12 @@ async def test_hosts_stay_connected_through_every_step_of_a_rotation(tls: dict[s
                 assert (await two.hello(address1, 60)).name == "peer1"
 
 
-@pytest.mark.parametrize("is_upgrade", [True, False])
-async def test_open_streams_are_closed_in_both_directions_when_trust_ends(
-    tls: dict[str, Any], is_upgrade: bool
-) -> None:
-    """A host closes its incoming and outgoing streams with another host that it no longer trusts.
-
-    In one case, the other host has no secret, which was allowed only during an upgrade. In the other case, it
-    uses a secret that is withdrawn.
-    """
-    own, others = ["old", "new"], [] if is_upgrade else ["old"]
+async def test_open_streams_are_closed_in_both_directions_when_trust_ends(tls: dict[str, Any]) -> None:
+    own, others = ["old", "new"], ["old"]
     async with (
         station("c", "peer1", secrets=lambda: own, **tls) as (one, here, address1),
         station("c", "peer2", secrets=lambda: others, **tls) as (two, remote, address2),
     ):
-        one.authenticator.allows_unauthenticated = is_upgrade
 
         def exchange(commit: int) -> None:
             for transport, address in ((one, address2), (two, address1)):
@@ -149,7 +140,6 @@ async def test_open_streams_are_closed_in_both_directions_when_trust_ends(
         await until(lambda: exchange(1) or (here.received and remote.received))
         here.lost.clear()
         remote.lost.clear()
-        one.authenticator.allows_unauthenticated = False
         own.remove("old")
         await until(lambda: here.lost and remote.lost)
         await until(lambda: exchange(2) or min(len(here.lost), len(remote.lost)) > 2)

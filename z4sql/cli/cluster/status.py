@@ -14,7 +14,7 @@ from z4sql.cli.base.connection import (
     identify_each,
     read_access,
 )
-from z4sql.cli.base.errors import FAILED, OK, UNAVAILABLE, CommandError, report
+from z4sql.cli.base.errors import FAILED, OK, UNAVAILABLE, CommandError
 from z4sql.cli.base.output import format_pause_state, print_json, print_table
 from z4sql.cli.base.parser import Commands, add_command
 from z4sql.cli.cluster.members import call_admin
@@ -144,14 +144,6 @@ def _fetch_leader_view(options: argparse.Namespace, info: pb.ClusterInfo) -> pb.
         call_admin(
             options, Rpc.GET_CLUSTER_INFO, request, view, RESPONSE_TIMEOUT_S, target=choose_endpoint(options)
         )
-        if view.leader_id not in ("", view.server_id):
-            # A follower that runs release 0.2.0 does not forward the call.
-            address = view.leader_service_address
-            cluster_ids, _ = identify_each([address], read_access(options), _PROBE_TIMEOUT_S)
-            if cluster_ids.get(address) == view.cluster_id:
-                call_admin(options, Rpc.GET_CLUSTER_INFO, request, view, RESPONSE_TIMEOUT_S, target=address)
-            else:
-                report(f"cannot verify the leader at {address}; showing the view of {view.server_id}")
     except (CommandError, grpc.RpcError):
         info.leader_id = ""
         return info

@@ -205,8 +205,7 @@ class Delivery:
             Whether the change was applied. See `Outcome`.
 
         Raises:
-            InvalidArgument: `progress` is too long, or the cluster is not fully upgraded.
-            PreconditionFailed: The leader runs release 0.2.0.
+            InvalidArgument: `progress` is too long.
             TypeError: `progress` cannot be encoded as JSON.
             RuntimeError: The task is already settled.
         """

@@ -16,7 +16,6 @@ from typing import Final
 
 import grpc
 
-from z4sql.client.compatibility import upgrade_incomplete
 from z4sql.client.consumer.credit import Credit
 from z4sql.client.errors import error_from_status
 from z4sql.proto import z4_pb2 as pb
@@ -74,8 +73,6 @@ class Outbox:
         self.credit = credit
         self.wake = asyncio.Event()
         """Wakes `write`. Set it after changing `credit`, `is_draining` or `is_closing`."""
-        self.has_old_leader = False
-        """True if the leader runs release 0.2.0, which confirms progress without storing it."""
         self.is_draining = False
         self.is_closing = False
         self.is_closed = False
@@ -180,9 +177,6 @@ class Outbox:
             if settlement.HasField("lease_until") != request.is_extension:
                 # This is a late response to an earlier request that timed out.
                 return
-            has_progress = isinstance(request.message, pb.Extension) and request.message.HasField("progress")
-            if self.has_old_leader and has_progress and not request.outcome.done():
-                request.outcome.set_exception(upgrade_incomplete("progress"))
             request.resolve(Outcome.DONE)
         elif settlement.status == _FAILED_PRECONDITION:
             is_uncertain = request.is_resent and not request.is_extension

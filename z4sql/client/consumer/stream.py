@@ -188,7 +188,6 @@ class ConsumeStream:
             log.info("cluster_reconnected namespaces=%s", ",".join(self.start.namespaces))
         if response.HasField("started"):
             self.start.consumer = response.started.consumer
-            self._outbox.has_old_leader = not response.started.cluster_version
             if session_loss.is_set():
                 # The leader may have released these tasks. Only an extension can confirm their leases.
                 for delivery in self._leases.open.values():

@@ -29,6 +29,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.messages import encode_task, task_message
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
+from z4sql.tasks.effects import Effects
 from z4sql.tasks.grants import GrantTable
 from z4sql.tasks.lifecycle import ChangeKind, SettleKind, SettleOutcome, TaskChange
 from z4sql.tasks.machine import TaskMachine
@@ -201,8 +202,8 @@ class World:
     def revoked(self) -> RevokedLeases:
         return self.machine.revoked
 
-    def take_insertions(self) -> Mapping[bytes, bytes]:
-        return self.machine.lanes.take_insertions()
+    def effects(self) -> Effects:
+        return self.machine.effects
 
     def cluster_version(self) -> int:
         return self.machine.command_version or self._first_version

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
 from raftcore import Host, NodeId, ShardId, StateMachine, Store, state_directory
 from z4sql.cluster.shards import TASKS, create_kv_machine
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
+from z4sql.tasks.effects import Effects
 from z4sql.tasks.grants import GrantTable
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reader import TaskReader
@@ -100,12 +101,10 @@ class PeerState:
         assert self.machine is not None
         return self.machine.revoked
 
-    def take_insertions(self) -> Mapping[bytes, bytes]:
-        """Return the places where the due-time index has gained entries since the last call.
-
-        See `z4sql.tasks.lanes.LaneTable.take_insertions`.
-        """
-        return {} if self.machine is None else self.machine.lanes.take_insertions()
+    def effects(self) -> Effects:
+        """Return the effects of the applied entries. This peer must have a replica of the task shard."""
+        assert self.machine is not None
+        return self.machine.effects
 
     def snapshot_at_s(self) -> float:
         """Return when the last snapshot was created or installed, or 0 if there was none."""

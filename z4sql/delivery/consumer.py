@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from enum import IntEnum
+from itertools import chain
 from typing import Final, NamedTuple, Protocol
 
 from z4sql.delivery.context import DeliveryContext, decode_namespace
@@ -125,51 +126,35 @@ class Delivery(NamedTuple):
 class Subscription:
     """The namespaces from which a consumer receives tasks, given as names or patterns such as ``mail.*``.
 
-    Iteration yields the explicit names and the matches known so far. The ``in`` operator also accepts
-    matching namespaces that do not exist yet.
+    The ``in`` operator also accepts matching namespaces that do not exist yet.
+
+    Attributes:
+        scope: The names and patterns that the consumer requested.
+        matches: The namespaces that are known to match each of them, which the dispatcher keeps up to date.
     """
 
-    __slots__ = ("_names", "_prefixes", "patterns", "scope")
+    __slots__ = ("_prefixes", "matches", "scope")
 
     def __init__(self, names: Sequence[str]) -> None:
         self.scope = frozenset(names)
-        """The names and patterns that the consumer requested."""
-        self._names = dict.fromkeys(name for name in names if not name.endswith(ANY))
-        self.patterns = tuple(dict.fromkeys(name for name in names if name.endswith(ANY)))
-        self._prefixes = tuple(name.removesuffix(ANY) for name in self.patterns)
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._names)
+        self.matches: dict[str, Collection[str]] = dict.fromkeys(names, ())
+        self._prefixes = tuple(name.removesuffix(ANY) for name in names if name.endswith(ANY))
 
     def __contains__(self, namespace: object) -> bool:
-        return isinstance(namespace, str) and (
-            namespace in self._names or namespace.startswith(self._prefixes)
+        return namespace in self.scope or (
+            isinstance(namespace, str) and namespace.startswith(self._prefixes)
         )
 
     def select(self, wanted: str) -> Sequence[str]:
-        """Return the namespace names and wildcard patterns to which the consumer subscribes.
+        """Return the names and patterns to which the consumer subscribes, and the namespaces that they match.
 
         Args:
             wanted: The exact name or pattern to look for, or an empty string to return all of them.
         """
         if not wanted:
-            return (*self._names, *self.patterns)
-        return (wanted,) if wanted in self._names or wanted in self.patterns else ()
-
-    def add_if_matching(self, namespace: str) -> bool:
-        """Add a namespace if it matches one of the patterns, and return True if it was newly added."""
-        is_new = namespace not in self._names and namespace.startswith(self._prefixes)
-        if is_new:
-            self._names[namespace] = None
-        return is_new
-
-    def add_all(self, known: Subscription) -> None:
-        """Copy the namespace names of the subscription ``known`` into this subscription.
-
-        This saves matching every existing namespace against the wildcard patterns again. Both subscriptions
-        must have the same patterns.
-        """
-        self._names |= known._names
+            return list(dict.fromkeys(chain(*self.matches.values(), self.matches)))
+        is_known = wanted in self.scope or any(wanted in names for names in self.matches.values())
+        return (wanted,) if is_known else ()
 
 
 class ConsumerListener(Protocol):
@@ -263,7 +248,7 @@ class Consumer:
         self.held: dict[int, TaskLease] = {}
         self.last_round = 0
         """A sequence number that shows how recently the consumer received tasks, for round-robin delivery."""
-        self.served = dict.fromkeys(self.namespaces, 0)
+        self.served: dict[str, int] = {}
         """The number of tasks received from each namespace, used to serve all namespaces equally."""
         self._context = context
         self._leases = leases

@@ -9,6 +9,7 @@ from raftcore import RaftError, Store
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
 from z4sql.tasks.due import DueReader
+from z4sql.tasks.effects import Effects
 from z4sql.tasks.grants import GrantTable
 from z4sql.tasks.keys import SUFFIX_BYTES
 from z4sql.tasks.lifecycle import SettleOutcome
@@ -56,16 +57,8 @@ class ReplicatedState(Protocol):
         This method may be called only if this peer has a replica of the task state.
         """
 
-    def take_insertions(self) -> Mapping[bytes, bytes]:
-        """Report which sections of the due-time index have received new entries since the last call.
-
-        The due-time index lists tasks in the order in which they are due. It is divided into sections by
-        namespace and priority.
-
-        Returns:
-            A mapping from the key prefix of each changed section to the key from which a scan must start in
-            order to find the new entries.
-        """
+    def effects(self) -> Effects:
+        """Return the changes that applied entries have made. This peer must have a replica of the state."""
 
 
 class LeaderStatus(Protocol):

@@ -165,14 +165,14 @@ class Dispatcher:
         consumer.add_credit(credit)
         return consumer
 
-    def applied(self, entries: Sequence[Entry]) -> None:
-        """Process newly applied log entries, and start delivery if this peer has become the leader.
+    def applied(self, _entries: Sequence[Entry]) -> None:
+        """Process the effects of new log entries, and start delivery if this peer has become the leader.
 
         This method never raises, because the Raft host would treat an exception as a sign of corrupt state.
         """
         try:
             if self._leadership is not None:
-                self._leadership.applied(entries)
+                self._leadership.applied()
             else:
                 self._start_if_leader()
         except Exception as error:
@@ -239,6 +239,9 @@ class _Leadership:
 
     def __init__(self, context: DeliveryContext) -> None:
         self.context = context
+        self._effects = context.state.effects()
+        self._effects.clear()
+        self._effects.has_reader = True
         self.leases = LeaseTable(context)
         self.queues = DueQueues(context, self.leases)
         self.on_credit = self.queues.on_credit
@@ -256,7 +259,7 @@ class _Leadership:
         self._scheduler = Scheduler(context)
         self._scheduler.start()
 
-    def applied(self, entries: Sequence[Entry]) -> None:
+    def applied(self) -> None:
         steps = self.context.state.clock()
         if steps is not self._clock_steps:
             self._clock_steps = steps
@@ -264,10 +267,11 @@ class _Leadership:
             self.queues.reset()
             self._retention.reset()
         self._attempts.notify(self.queues.consumers)
-        self._retention.on_insert(self.queues.applied(entries))
-        if levels := self.context.state.take_insertions():
-            self.queues.on_level_insert(levels)
-            self._retention.on_level_insert(levels)
+        self.queues.applied(self._effects)
+        for insertion in self._effects.group_insertions(steps.offset_us):
+            self.queues.on_insert(insertion)
+            self._retention.on_insert(insertion)
+        self._effects.clear()
 
     def find_leases_of_process(self, consumer: Consumer) -> list[TaskLease]:
         """Return the leases that are held by the client process in which ``consumer`` runs.
@@ -303,6 +307,7 @@ class _Leadership:
             return
         self.context.ended = True
         self._takeover.stop()
+        self._effects.has_reader = False
         self._attempts.stop()
         self._retention.stop()
         self._scheduler.stop()

@@ -3,38 +3,34 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from bisect import bisect_left, insort
+from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
 from functools import partial
 from heapq import heappop, heappush, nsmallest
 from itertools import islice
 from typing import Final
 
-from raftcore import Entry, EntryKind, NotAccepted, Pacer, RaftError, decode_group
-from z4sql.delivery.consumer import Consumer, Subscription
+from raftcore import NotAccepted, Pacer, RaftError
+from z4sql.delivery.consumer import Consumer
 from z4sql.delivery.context import DeliveryContext
 from z4sql.delivery.leases import LeaseTable, TaskLease, choose_timeout_ms
 from z4sql.delivery.levels import NEVER_US, Levels
-from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps, ClusterMoment
+from z4sql.delivery.pools import Pool, Queue
+from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.due import Due, DueReader, cursor_before
+from z4sql.tasks.effects import Effects, Insertion
 from z4sql.tasks.keys import (
     BIAS,
     LANE,
-    SEQUENCE_BITS,
-    SUFFIX_BYTES,
-    TIME_BYTES,
-    index_key,
     namespace_of_level,
     namespace_prefix,
     time_bytes,
 )
 from z4sql.tasks.lanes import EXPIRING, Lane, Limits
-from z4sql.tasks.lifecycle import SettleKind, lease_outcome
-from z4sql.tasks.namespaces import NamespaceSettings, match_namespaces, namespaces_in
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import FLAG_BY_CLOCK, State, read_header
+from z4sql.tasks.lifecycle import lease_outcome
+from z4sql.tasks.namespaces import ANY, NamespaceSettings, namespaces_in
+from z4sql.tasks.record import State
 
 MAX_TASKS_PER_ROUND: Final = 256
 MAX_ROUNDS_IN_FLIGHT: Final = 3
@@ -51,33 +47,23 @@ _BUSY_PAUSE_S: Final = 0.02
 _SLICE_S: Final = 0.004
 """The maximum time that all queues together may run in one event loop iteration, in seconds."""
 MAX_MARKS: Final = 4096
-_MAX_PATTERNS: Final = 8
-"""The maximum number of wildcard subscriptions for which the matching namespaces are cached."""
 JOINS_PER_ITERATION: Final = 1_000
-"""The maximum number of times that a consumer is added to a queue in one event loop iteration.
+"""The maximum number of times that a queue is added to or removed from a pool in one event loop iteration.
 
 The limit keeps a wildcard subscription that matches many namespaces from blocking the event loop.
 """
-_LEAVES_PER_JOIN: Final = 8
-"""The number of consumer removals from a queue that cost as much time as one addition.
-
-Removals and additions share one work budget per event loop iteration.
-"""
+PATTERN_LINGER_S: Final = 60.0
+"""How long the pool of a pattern outlives its last consumer, so that a polling client can reuse it."""
 _MAX_COMPARED_QUEUES: Final = 128
 """The maximum number of queues that are compared to share a consumer fairly among its namespaces."""
-_REQUEUING_KINDS = frozenset(SettleKind) - {
-    SettleKind.ACK,
-    SettleKind.DEAD,
-    SettleKind.LEASE_EXPIRED_DEAD,
-    SettleKind.START,
-}
-_COMMANDS = int(EntryKind.COMMANDS)
+_MAX_COMPARISONS: Final = 1_024
+"""The maximum number of such comparisons for all consumers of one batch of leases."""
 
 
 class DueQueues:
     """The leader's collection of delivery queues, each of which leases the tasks of one namespace.
 
-    A queue is created when a consumer first requests tasks from its namespace.
+    A queue is created when a consumer first subscribes to its namespace.
     """
 
     def __init__(self, context: DeliveryContext, leases: LeaseTable) -> None:
@@ -85,23 +71,12 @@ class DueQueues:
         self.leases = leases
         self.consumers: dict[Consumer, None] = {}
         """The registered consumers, in registration order so that simulations are reproducible."""
-        self._by_pattern: dict[Consumer, None] = {}
-        """The consumers that subscribe to patterns, which can match namespaces that are created later."""
-        self._known: dict[tuple[str, ...], Subscription] = {}
-        """A cache of the namespaces that match each list of wildcard patterns.
-
-        Polling clients send the same patterns with every call.
-        """
-        self._idle: dict[Consumer, None] = {}
-        """The consumers that have not requested a task yet, and so have not been added to any queue.
-
-        Some consumers connect only to ack or nack tasks.
-        """
-        self._offered: set[bytes] = set()
-        """The namespaces that have already been checked against every wildcard subscription.
-
-        They need not be checked again when they receive more tasks. Each name is preceded by a length byte.
-        """
+        self._pools: dict[str, Pool] = {}
+        """The pool of each name and pattern to which a consumer subscribes."""
+        self._pattern_lengths: Counter[int] = Counter()
+        """The number of patterns in ``_pools`` by the length of their prefix."""
+        self._names = sorted(ns_prefix[1:].decode() for ns_prefix in namespaces_in(context.store))
+        """The namespaces that exist, in order."""
         self._joins = Pacer(JOINS_PER_ITERATION)
         self._loop = asyncio.get_running_loop()
         self._queues: dict[str, DueQueue] = {}
@@ -112,128 +87,147 @@ class DueQueues:
         self._round_finished = asyncio.Event()
         self.round_count = 0
         """The number of lease commands that all queues together have proposed."""
-        self.throttled: dict[DueQueue, None] = {}
-        """The queues that are blocked by their namespace's concurrency limit."""
+        self.rounds_in_flight = 0
 
     def register(self, consumer: Consumer) -> None:
-        """Register a new consumer.
-
-        The consumer is not added to the queues of its namespaces until it first requests tasks.
-        """
+        """Add a new consumer to the pools of its names and patterns."""
         self.consumers[consumer] = None
-        if patterns := consumer.namespaces.patterns:
-            self._by_pattern[consumer] = None
-            consumer.namespaces.add_all(self._matching_namespaces(patterns))
-        self._idle[consumer] = None
-
-    def _matching_namespaces(self, patterns: tuple[str, ...]) -> Subscription:
-        known = self._known.get(patterns)
-        if known is None:
-            known = Subscription(patterns)
-            parts = list(namespaces_in(self.context.store))
-            for ns_prefix in parts:
-                known.add_if_matching(ns_prefix[1:].decode())
-            # The new subscription lacks namespaces that do not exist, so they must be offered again.
-            self._offered.intersection_update(parts)
-            if len(self._known) == _MAX_PATTERNS:
-                del self._known[next(iter(self._known))]
-            self._known[patterns] = known
-        return known
-
-    def _join_soon(self, consumer: Consumer, namespaces: Sequence[str]) -> None:
-        for at in range(0, len(namespaces), JOINS_PER_ITERATION):
-            # Many consumers can share one short list.
-            batch = (
-                namespaces
-                if len(namespaces) <= JOINS_PER_ITERATION
-                else namespaces[at : at + JOINS_PER_ITERATION]
-            )
-            self._joins.submit(partial(self._join, consumer, batch), len(batch))
-
-    def _join(self, consumer: Consumer, namespaces: Sequence[str]) -> None:
-        """Add ``consumer`` to the delivery queues of ``namespaces``, creating the queues if necessary.
-
-        Namespaces to which the consumer does not subscribe are skipped.
-        """
-        if self.context.ended or consumer not in self.consumers:
-            return
-        for namespace in namespaces:
-            consumer.namespaces.add_if_matching(namespace)
-            if consumer in self._idle or namespace not in consumer.namespaces:
-                continue
-            queue = self._queues.get(namespace)
-            if queue is None:
-                queue = self._queues[namespace] = DueQueue(self, namespace)
-                self._by_prefix[namespace_prefix(namespace.encode())] = queue
-            if consumer not in queue.consumers:
-                queue.consumers[consumer] = None
-                consumer.served[namespace] = 0
-                if consumer.wants and not queue.asleep:
-                    queue.wake()
+        matches = consumer.namespaces.matches
+        for name in matches:
+            pool = self._pools.get(name) or self._open_pool(name)
+            if pool.expiry is not None:
+                pool.expiry.cancel()
+                pool.expiry = None
+            pool.consumer_count += 1
+            matches[name] = pool.queues
 
     def remove(self, consumer: Consumer) -> None:
-        """Unregister a consumer and remove it from all queues."""
-        self.consumers.pop(consumer, None)
-        self._by_pattern.pop(consumer, None)
-        if consumer in self._idle:
-            del self._idle[consumer]
-        elif consumer.namespaces.patterns:
-            # A closed consumer wants no tasks, so it can stay in the queues for a while.
-            self._joins.submit(
-                partial(self._leave_queues, consumer), len(consumer.served) // _LEAVES_PER_JOIN
-            )
-        else:
-            self._leave_queues(consumer)
+        """Unregister a consumer, unless that has been done."""
+        if consumer not in self.consumers:
+            return
+        del self.consumers[consumer]
+        for name in consumer.namespaces.matches:
+            pool = self._pools[name]
+            pool.ready.pop(consumer, None)
+            pool.consumer_count -= 1
+            if pool.consumer_count:
+                continue
+            if name.endswith(ANY) and pool.queues:
+                pool.expiry = self._loop.call_later(PATTERN_LINGER_S, self._close_pool, pool)
+            else:
+                self._close_pool(pool)
 
-    def _leave_queues(self, consumer: Consumer) -> None:
-        for namespace in consumer.served:
-            queue = self._queues.get(namespace)
-            if queue is not None:
-                queue.consumers.pop(consumer, None)
+    def _open_pool(self, name: str) -> Pool:
+        pool = self._pools[name] = Pool(name)
+        if name.endswith(ANY):
+            prefix = name.removesuffix(ANY)
+            self._pattern_lengths[len(prefix)] += 1
+            self._join_matches(pool, prefix)
+        else:
+            self._join(pool, name)
+        return pool
+
+    def _join_matches(self, pool: Pool, first: str) -> None:
+        """Add the matching namespaces from ``first`` on to the pool of a pattern, in steps."""
+        prefix, start = pool.name.removesuffix(ANY), bisect_left(self._names, first)
+        end = bisect_left(self._names, True, start, key=lambda name: not name.startswith(prefix))
+        names = self._names[start : min(end, start + JOINS_PER_ITERATION)]
+
+        def join() -> None:
+            if self._pools.get(pool.name) is pool and not self.context.ended:
+                for namespace in filter(self._exists, names):
+                    self._join(pool, namespace)
+                if start + len(names) < end:
+                    self._join_matches(pool, names[-1] + "\0")
+
+        if names:
+            self._joins.submit(join, len(names))
+
+    def _close_pool(self, pool: Pool) -> None:
+        del self._pools[pool.name]
+        if not pool.name.endswith(ANY):
+            self._leave(pool, [pool.name])
+            return
+        length = len(pool.name) - len(ANY)
+        self._pattern_lengths[length] -= 1
+        if not self._pattern_lengths[length]:
+            del self._pattern_lengths[length]
+        pool.starved.clear()
+        names = list(pool.queues)
+        for at in range(0, len(names), JOINS_PER_ITERATION):
+            batch = names[at : at + JOINS_PER_ITERATION]
+            self._joins.submit(partial(self._leave, pool, batch), len(batch))
+
+    def _join(self, pool: Pool, namespace: str) -> None:
+        """Add the queue of ``namespace`` to ``pool``, and create the queue if necessary."""
+        queue = self._queues.get(namespace)
+        if queue is None:
+            queue = self._queues[namespace] = DueQueue(self, namespace)
+            self._by_prefix[namespace_prefix(namespace.encode())] = queue
+        pool.queues[namespace], queue.pools[pool] = queue, None
+        if not queue.asleep:
+            pool.starved[queue] = None
+            pool.wake_next()
+
+    def _leave(self, pool: Pool, namespaces: Iterable[str]) -> None:
+        """Remove queues from ``pool``. Delete an unused queue if its namespace does not exist."""
+        for namespace in namespaces:
+            if pool.queues.pop(namespace, None) is not None:
+                queue = self._queues[namespace]
+                pool.starved.pop(queue, None)
+                pool.wake_next()
+                del queue.pools[pool]
+                self._delete_if_unused(queue)
+
+    def _delete_if_unused(self, queue: DueQueue) -> None:
+        if not queue.pools and not self._exists(queue.namespace):
+            queue.stop()
+            del self._queues[queue.namespace], self._by_prefix[namespace_prefix(queue.namespace.encode())]
+
+    def _exists(self, namespace: str) -> bool:
+        at = bisect_left(self._names, namespace)
+        return self._names[at : at + 1] == [namespace]
 
     def stop(self) -> None:
         self._round_finished.set()
         for queue in self._queues.values():
             queue.stop()
+        for pool in self._pools.values():
+            if pool.expiry is not None:
+                pool.expiry.cancel()
 
     def on_credit(self, consumer: Consumer) -> None:
-        """Look for due tasks for a consumer that can now accept more.
-
-        On the consumer's first request for tasks, this also adds the consumer to the queues of its
-        namespaces.
-        """
+        """Look for due tasks for a consumer that can now accept more."""
         if self.context.ended or consumer.closed:
             return
-        queues = self._queues
-        if consumer in self._idle:
-            del self._idle[consumer]
-            namespaces = list(consumer.namespaces)
-            if consumer.claim.is_unary:
-                # Each call is a new consumer, so the queue that delivered most recently goes last.
-                namespaces.sort(key=lambda name: queues[name].latest_round if name in queues else 0)
-            if consumer.namespaces.patterns:
-                self._join_soon(consumer, namespaces)
-            else:
-                self._join(consumer, namespaces)
-            return
-        for namespace in consumer.namespaces:
-            if (queue := queues.get(namespace)) is not None and not queue.asleep:
-                queue.wake()
+        starved: list[Queue] = []
+        pools = [self._pools[name] for name in consumer.namespaces.matches]
+        for pool in pools:
+            pool.ready[consumer] = None
+            # If these queues do not use up the credit, each of them wakes another one.
+            starved += islice(pool.starved, min(consumer.wants, _MAX_COMPARED_QUEUES // len(pools) or 1))
+        for queue in sorted(starved, key=lambda queue: queue.latest_round):
+            queue.wake()
 
-    def share(self, queue: DueQueue, consumer: Consumer) -> int:
+    def share(self, queue: DueQueue, consumer: Consumer, consumer_count: int) -> int:
         """Return the maximum number of tasks that ``queue`` may lease to ``consumer`` now.
 
         The limit keeps one busy namespace from using all of a consumer's capacity. The capacity is divided so
         that the consumer receives about the same number of tasks from each namespace that has tasks waiting.
+        The more consumers (``consumer_count``) the queue considers, the fewer namespaces are compared.
         """
-        wants, served = consumer.wants, consumer.served
-        waiting = islice(self._scheduled, _MAX_COMPARED_QUEUES)
-        others = [served[other.namespace] for other in waiting if other.namespace in served]
+        wants, served, namespaces = consumer.wants, consumer.served, consumer.namespaces
+        if not self._scheduled:
+            return wants
+        waiting = islice(self._scheduled, min(_MAX_COMPARED_QUEUES, _MAX_COMPARISONS // consumer_count))
+        others = [served.get(other.namespace, 0) for other in waiting if other.namespace in namespaces]
         if not wants or not others:
             return wants
         # A namespace that has supplied fewer tasks than the others gets a larger share until it catches up.
         # Its deficit is capped at `peak_credit` tasks.
-        own_count = served[queue.namespace] = max(served[queue.namespace], min(others) - consumer.peak_credit)
+        own_count = served.get(queue.namespace, 0)
+        if own_count < (lowest := min(others) - consumer.peak_credit):
+            own_count = served[queue.namespace] = lowest
         others.sort()
         while True:
             level = -(-(wants + own_count + sum(others)) // (len(others) + 1))
@@ -251,68 +245,44 @@ class DueQueues:
         for queue in self._queues.values():
             queue.reset()
 
-    def applied(self, entries: Iterable[Entry]) -> IndexInsertions | None:
-        """Wake the delivery queues that are affected by the newly applied Raft log entries in ``entries``.
+    def applied(self, effects: Effects) -> None:
+        """Update the queues of the namespaces whose settings or numbers of leases have changed."""
+        for ns_prefix, exists in effects.namespaces.items():
+            if (queue := self._by_prefix.get(ns_prefix)) is not None:
+                queue.settings_changed()
+            namespace = ns_prefix[1:].decode()
+            if exists and not self._exists(namespace):
+                insort(self._names, namespace)
+                self._joins.submit(partial(self._offer, namespace), 1 + len(self._pattern_lengths))
+            elif not exists and self._exists(namespace):
+                del self._names[bisect_left(self._names, namespace)]
+                if queue is not None:
+                    self._delete_if_unused(queue)
+                    for pool in [pool for pool in queue.pools if pool.name.endswith(ANY)]:
+                        self._leave(pool, [namespace])
+        # The order of a set would make simulations irreproducible.
+        for ns_prefix in sorted(effects.recounted):
+            if (queue := self._by_prefix.get(ns_prefix)) is not None and queue.is_throttled:
+                queue.wake()
 
-        A queue is affected if the entries changed the tasks or the settings of its namespace.
+    def _offer(self, namespace: str) -> None:
+        """Add a new namespace to the pools of the patterns that match it."""
+        if self._exists(namespace) and not self.context.ended:
+            for length in self._pattern_lengths:
+                if (pool := self._pools.get(namespace[:length] + ANY)) is not None:
+                    self._join(pool, namespace)
 
-        Returns:
-            A summary of the tasks that the entries added to the due-time index, or None if the entries were
-            not examined. They are not examined if there are no queues and no wildcard subscriptions.
-        """
-        if not self._queues and not self._by_pattern:
-            self._known.clear()
-            self.context.due.on_wall_clock_insert(None, b"")
-            return None
-        throttled, self.throttled = self.throttled, {}
-        for full in throttled:
-            full.wake()
-        found = find_insertions(entries, self.context.reader, self.context.state.clock())
-        if found.settings:
-            self._known.clear()  # Namespaces may have been deleted.
-        if self._by_pattern or self._known:
-            self._offer([ns_prefix for ns_prefix in found.found if ns_prefix not in self._offered])
-        for ns_prefix, cursor in found.times.items():
-            self.context.due.on_wall_clock_insert(ns_prefix[1:], cursor)
-        for ns_prefix in found.settings:
-            for match in match_namespaces(ns_prefix, self._by_prefix):
-                self._by_prefix[match].settings_changed()
-        for ns_prefix, arrival in found.found.items():
-            queue = self._by_prefix.get(ns_prefix)
+    def on_insert(self, insertion: Insertion) -> None:
+        """Notify the queue of a namespace of new entries in its due-time index."""
+        level = insertion.level
+        queue = self._by_prefix.get(namespace_of_level(level))
+        if level[0]:
+            if insertion.offset_us is not None:
+                self.context.due.on_wall_clock_insert(level[1:], insertion.cursor)
             if queue is not None:
-                queue.on_insert(arrival.cursor, arrival.times)
-        return found
-
-    def _offer(self, parts: Sequence[bytes]) -> None:
-        """Subscribe consumers to new namespaces that match their wildcard patterns.
-
-        For example, a consumer of ``mail.*`` starts to receive tasks from ``mail.eu`` once that namespace is
-        created.
-
-        Args:
-            parts: The storage key prefixes of the namespaces to check.
-        """
-        if not parts:
-            return
-        self._offered.update(parts)
-        namespaces = [ns_prefix[1:].decode() for ns_prefix in parts]
-        for known in self._known.values():
-            for namespace in namespaces:
-                known.add_if_matching(namespace)
-        for consumer in self._by_pattern:
-            self._join_soon(consumer, namespaces)
-
-    def on_level_insert(self, levels: Mapping[bytes, bytes]) -> None:
-        """Notify the delivery queues of new tasks that have a ``priority``, ``group`` or ``limit_key``.
-
-        Args:
-            levels: The sections of the due-time index that contain the new tasks. Each section's key prefix
-                is mapped to the key from which a scan must start in order to find the new tasks.
-        """
-        for level, cursor in levels.items():
-            queue = self._by_prefix.get(namespace_of_level(level))
-            if queue is not None and level[-1] != EXPIRING:
-                queue.on_insert(cursor, ())
+                queue.on_insert(insertion.cursor, insertion.times)
+        elif queue is not None and level[-1] != EXPIRING:
+            queue.on_insert(insertion.cursor, ())
 
     def reload_levels(self, namespace: str) -> None:
         """Make a namespace's queue rescan its per-priority indexes, to find any tasks that it has missed."""
@@ -343,12 +313,13 @@ class DueQueues:
 
     async def idle(self) -> None:
         """Wait until none of the delivery queues has a Raft command in flight that leases tasks."""
-        while not self.context.ended and any(queue.leasing for queue in self._queues.values()):
+        while not self.context.ended and self.rounds_in_flight:
             self._round_finished.clear()
             await self._round_finished.wait()
 
     def on_round_finished(self) -> None:
         """Wake the coroutines that are waiting in `idle`. Called whenever a lease command completes."""
+        self.rounds_in_flight -= 1
         self._round_finished.set()
 
     def schedule(self, queue: DueQueue) -> None:
@@ -389,13 +360,15 @@ class DueQueue:
     The queue reads the due-time index with a cursor, which it advances past each task that it selects. It can
     therefore select the next batch while the previous batch is being replicated, and it never rescans the
     entries of delivered tasks. The cursor moves back only when an entry is inserted before it (see
-    `find_insertions`).
+    `on_insert`).
     """
 
     def __init__(self, queues: DueQueues, namespace: str) -> None:
         self.namespace = namespace
-        self.consumers: dict[Consumer, None] = {}
-        """The consumers of this namespace, in the order in which they joined."""
+        self.pools: dict[Pool, None] = {}
+        """The pools of the names and patterns that match this namespace."""
+        self.is_throttled = False
+        """True if the queue is blocked by its namespace's concurrency limit."""
         self.cursor: bytes | None = None
         self.scheduled = False
         """True if the queue is waiting to be run by `DueQueues`."""
@@ -471,8 +444,7 @@ class DueQueue:
         if self._asleep_before is not None and cursor >= self._asleep_before:
             return
         self._asleep_before = None
-        if any(consumer.wants for consumer in self.consumers):
-            self.wake()
+        self.wake()
 
     def missed(self, due: Due) -> bool:
         """Return True if the queue has scanned past the task ``due`` without proposing a lease for it."""
@@ -486,11 +458,6 @@ class DueQueue:
     def asleep(self) -> bool:
         """True if the queue has no due tasks and is waiting for the next task to become due."""
         return self._asleep_before is not None
-
-    @property
-    def leasing(self) -> bool:
-        """True if this queue has proposed a lease command and is still waiting for its result."""
-        return self._rounds > 0
 
     def wake(self) -> None:
         """Schedule the queue to check for due tasks soon."""
@@ -506,13 +473,24 @@ class DueQueue:
     def run(self) -> None:
         """Lease one batch of due tasks to consumers, or retry later if none can be leased now."""
         self.stop()
-        context = self._context
-        if context.draining:
+        self.is_throttled = False
+        if self._context.draining:
             return
-        eligible = [consumer for consumer in self.consumers if consumer.wants]
-        if not eligible:
+        pools = [pool for pool in self.pools if pool.has_credit()]
+        if not pools:
             # The queue runs again when a consumer gains credit.
+            for pool in self.pools:
+                pool.starved[self] = None
             return
+        for pool in self.pools:
+            pool.starved.pop(self, None)
+        self._serve(pools)
+        for pool in pools:
+            pool.wake_next()
+
+    def _serve(self, pools: Sequence[Pool]) -> None:
+        """Lease due tasks to the consumers of ``pools``, unless the namespace is paused or at its limits."""
+        context = self._context
         settings = self.settings()
         now_us = context.builder.stamp_us()
         now = ClusterMoment(now_us, clock_us := context.clock_us(now_us))
@@ -522,8 +500,10 @@ class DueQueue:
             return
         if self._rounds and self._defer_round():
             return
+        count = max(MAX_TASKS_PER_ROUND // len(pools), 1)
+        eligible = [*{consumer: None for pool in pools for consumer in pool.sample(count)}]
         eligible = [consumer for consumer in eligible if not consumer.is_stalled] or eligible
-        shares = {consumer: self._queues.share(self, consumer) for consumer in eligible}
+        shares = {consumer: self._queues.share(self, consumer, len(eligible)) for consumer in eligible}
         limit = min(sum(shares.values()), MAX_TASKS_PER_ROUND)
         if settings.has_limits:
             capacity = self._available_starts(settings, now_us)
@@ -623,7 +603,7 @@ class DueQueue:
             if from_us > now_us:
                 self._sleep_until(from_us)
             else:
-                self._queues.throttled[self] = None
+                self.is_throttled = True
         return capacity
 
     def _rewind(self, selected: Iterable[Due]) -> None:
@@ -691,9 +671,6 @@ class DueQueue:
             if context.state.clock() is not steps:
                 # The clock has changed, which moved the tasks that are scheduled in wall-clock time.
                 self.reset()
-            until = time_bytes(lease_until_us)
-            # If the commit was slow, the leases may already have expired and be indexed before the cursor.
-            self.on_insert(namespace_prefix(self._name) + until, (until,))
             self.wake()
             if isinstance(result, bytes):
                 self._on_leased(
@@ -729,12 +706,13 @@ class DueQueue:
             for _ in selected:
                 self._next_start_us = limits.after_start_us(self._next_start_us, now_us)
         self._rounds += 1
+        self._queues.rounds_in_flight += 1
         self._queues.round_count += 1
         self.latest_round = self._queues.round_count
         consumer.leasing += 1
         consumer.credit -= len(selected)
         consumer.last_round = self._round_number
-        consumer.served[self.namespace] += len(selected)
+        consumer.served[self.namespace] = consumer.served.get(self.namespace, 0) + len(selected)
         return True
 
     def _on_leased(
@@ -836,160 +814,3 @@ class NextDue:
         found_us = self._due.next_due_us(self._namespace, after=max(self._beyond, cursor))
         self._beyond = cursor_before(self._namespace, NEVER_US if found_us is None else found_us)
         return found_us
-
-
-@dataclass(slots=True)
-class IndexInsertion:
-    """A summary of the tasks that were added to one namespace's due-time index.
-
-    Attributes:
-        cursor: An index position before all of the new entries.
-        times: The due times of the new entries, encoded as in storage keys.
-    """
-
-    cursor: bytes
-    times: set[bytes]
-
-
-@dataclass(slots=True)
-class IndexInsertions:
-    """The changes in a batch of log entries that affect delivery: new due times and changed settings.
-
-    Each dictionary is keyed by namespace name, with a length prefix.
-    """
-
-    found: dict[bytes, IndexInsertion] = field(default_factory=dict)
-    settings: dict[bytes, None] = field(default_factory=dict)
-    """The namespaces and patterns whose settings were changed or deleted."""
-    times: dict[bytes, bytes] = field(default_factory=dict)
-    """The namespaces that gained tasks scheduled for a wall-clock time.
-
-    Each namespace is mapped to a position in the due-time index that precedes all of those tasks.
-    """
-
-    def note(self, namespace: bytes, cursor: bytes, times: set[bytes], *, by_clock: bool = False) -> None:
-        """Record that tasks were added to a namespace's due-time index.
-
-        Args:
-            namespace: The namespace name, with a length prefix.
-            cursor: An index position before all of the new entries.
-            times: The due times of the new entries, encoded as in storage keys.
-            by_clock: True if any of the tasks is due at a wall-clock time.
-        """
-        if by_clock:
-            self.times[namespace] = min(self.times.get(namespace, cursor), cursor)
-        known = self.found.get(namespace)
-        if known is None:
-            self.found[namespace] = IndexInsertion(cursor, times)
-            return
-        known.cursor = min(known.cursor, cursor)
-        known.times |= times
-
-
-def find_insertions(
-    entries: Iterable[Entry], reader: TaskReader, clock: ClockSteps = NEVER_SET
-) -> IndexInsertions:
-    """Return the due-time index positions at which the Raft log ``entries`` inserted tasks.
-
-    A delivery queue scans the index from earlier to later due times, so it would miss a task that is created
-    with a due time in the past. The queue uses the result to rewind its scan and find such tasks.
-
-    The result becomes invalid if the cluster's wall clock is changed, because that moves the tasks that are
-    scheduled for a wall-clock time.
-
-    Args:
-        entries: The log entries that have just been applied.
-        reader: A reader of the task store, which must already include the changes from ``entries``.
-        clock: The current mapping between monotonic cluster time and wall-clock time.
-    """
-    found = IndexInsertions()
-    for entry in entries:
-        if entry.kind == _COMMANDS:
-            # Decoding the commands costs about 0.1 microseconds per created task.
-            for data in decode_group(entry.data):
-                _note_command(pb.Command.FromString(bytes(data)), entry.index, found, reader, clock)
-    return found
-
-
-def _note_command(
-    command: pb.Command, index: int, found: IndexInsertions, reader: TaskReader, clock: ClockSteps
-) -> None:
-    match command.WhichOneof("kind"):
-        case "create_tasks":
-            _note_created(command.create_tasks, index, found, clock)
-        case "settle":
-            _note_settled(command.settle, found, reader, clock)
-        case "change_task":
-            change = command.change_task
-            moved = change.kind == pb.ChangeTask.RESCHEDULE
-            at_us = change.deliver_at_us - clock.offset_us if moved else command.stamp_us
-            ns_prefix, time = change.id_key[:-SUFFIX_BYTES], time_bytes(at_us)
-            found.note(ns_prefix, ns_prefix + time, {time}, by_clock=moved)
-        case "change_tasks":
-            task_key = command.change_tasks.from_key
-            ns_prefix, time = task_key[: 1 + task_key[0]], time_bytes(command.stamp_us)
-            found.note(ns_prefix, ns_prefix + time, {time})
-        case "set_namespace":
-            name = command.set_namespace.namespace.encode()
-            found.settings[len(name).to_bytes(1, "big") + name] = None
-        case "delete_namespace":
-            found.settings[namespace_prefix(command.delete_namespace.namespace.encode())] = None
-        case _:
-            pass
-
-
-def _note_created(create: pb.CreateTasks, index: int, found: IndexInsertions, clock: ClockSteps) -> None:
-    """Record in ``found`` where a scan of the due-time index must start to find newly created tasks.
-
-    ``create`` is the command that created the tasks, and ``index`` is its position in the Raft log.
-    """
-    task_keys = create.task_keys
-    if not task_keys:
-        return
-    # Tasks with the same due time are ordered by sequence number, which grows with the log position, so the
-    # scan can skip the older ones. Unique keys are the exception: a new task may replace an older task and
-    # inherit its sequence number.
-    sequence = 0 if create.unique_tasks else (index << SEQUENCE_BITS) - 1
-    tail = sequence.to_bytes(8, "big")
-    if clock.offset_us or create.clock_us:
-        for task_key, record in zip(task_keys, create.records, strict=True):
-            header = read_header(record)
-            by_clock = bool(header.flags & FLAG_BY_CLOCK)
-            at_us = header.next_attempt_at_us - by_clock * clock.offset_us
-            cursor = index_key(b"", task_key + tail, at_us)
-            found.note(task_key[:-TIME_BYTES], cursor, {time_bytes(at_us)}, by_clock=by_clock)
-        return
-    first = min(task_keys)
-    ns_prefix = first[:-TIME_BYTES]
-    if not max(task_keys).startswith(ns_prefix):
-        for task_key in task_keys:
-            time = task_key[-TIME_BYTES:]
-            found.note(task_key[:-TIME_BYTES], task_key + time + tail, {time}, by_clock=create.by_clock)
-        return
-    times = {task_key[-TIME_BYTES:] for task_key in task_keys}
-    found.note(ns_prefix, first + first[-TIME_BYTES:] + tail, times, by_clock=create.by_clock)
-
-
-def _note_settled(settle: pb.Settle, found: IndexInsertions, reader: TaskReader, clock: ClockSteps) -> None:
-    if _REQUEUING_KINDS.isdisjoint(settle.kinds):
-        return
-    released = []
-    for task_key, kind, at_us in zip(settle.task_keys, settle.kinds, settle.at_us, strict=True):
-        if kind == SettleKind.RELEASE:
-            released.append(task_key)
-        elif kind in _REQUEUING_KINDS:
-            _note_requeued(task_key, at_us, found)
-    for task_key, record in zip(released, reader.records_at(released), strict=True):
-        if record is not None:
-            # Use the record's original due time, because the clock may have changed since the command was
-            # built.
-            header = read_header(record)
-            by_clock = bool(header.flags & FLAG_BY_CLOCK)
-            at_us = header.next_attempt_at_us - by_clock * clock.offset_us
-            _note_requeued(task_key, at_us, found, by_clock=by_clock)
-
-
-def _note_requeued(task_key: bytes, at_us: int, found: IndexInsertions, *, by_clock: bool = False) -> None:
-    # Dropping the last byte gives a cursor that sorts just before the key, so a scan includes the key.
-    cursor = index_key(b"", task_key, at_us)[:-1]
-    found.note(task_key[:-SUFFIX_BYTES], cursor, {time_bytes(at_us)}, by_clock=by_clock)

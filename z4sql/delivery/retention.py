@@ -7,7 +7,6 @@ then sleeps for at least its working time multiplied by `_IDLE_RATIO`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
 from itertools import islice
 from typing import Final
 
@@ -17,12 +16,13 @@ from raftcore import NotAccepted, RaftError
 from z4sql.delivery.attempts import AttemptMonitor
 from z4sql.delivery.context import DeliveryContext
 from z4sql.delivery.due_counter import DueCounter
-from z4sql.delivery.due_queue import DueQueues, IndexInsertions
+from z4sql.delivery.due_queue import DueQueues
 from z4sql.delivery.leases import LeaseTable
 from z4sql.delivery.levels import Level
 from z4sql.tasks.archives import position_us, read_archive_progress
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.due import Due, cursor_before
+from z4sql.tasks.effects import Insertion
 from z4sql.tasks.keys import NAMESPACE, SUFFIX_BYTES, level_prefix, namespace_of_level, namespace_prefix
 from z4sql.tasks.lanes import EXPIRING, LEVELS, lanes_in
 from z4sql.tasks.lifecycle import MAX_RETIRED, retire_outcome
@@ -111,28 +111,13 @@ class Retention:
         self._floors.clear()
         self._expiring.clear()
 
-    def on_insert(self, found: IndexInsertions | None) -> None:
-        """Move the saved scan positions back, so that later scans of the due-time index find new tasks.
-
-        ``found`` describes where tasks were added to the index. None means that this is unknown, in which
-        case later scans start from the beginning of the index.
-        """
-        if found is None:
-            self._floors.clear()
-            return
-        for ns_prefix, arrival in found.found.items():
-            if arrival.cursor < self._floors.get(ns_prefix, b""):
-                self._floors[ns_prefix] = arrival.cursor
-
-    def on_level_insert(self, levels: Mapping[bytes, bytes]) -> None:
-        """Rewind the readers of the expiry-time indexes so that they find newly added tasks.
-
-        ``levels`` maps the key prefix of each changed index section to a position before its new entries.
-        """
-        for level, cursor in levels.items():
-            ns_prefix = namespace_of_level(level)
-            if level[-1] == EXPIRING and ns_prefix in self._expiring:
-                self._expiring[ns_prefix].on_insert(cursor)
+    def on_insert(self, insertion: Insertion) -> None:
+        """Move the saved scan positions back, so that later scans find the new index entries."""
+        level = insertion.level
+        if level in self._floors:
+            self._floors[level] = min(self._floors[level], insertion.cursor)
+        elif not level[0] and level[-1] == EXPIRING and namespace_of_level(level) in self._expiring:
+            self._expiring[namespace_of_level(level)].on_insert(insertion.cursor)
 
     def _scan_start(self, name: str) -> bytes | None:
         """Return a cursor before all due tasks of a namespace, or None to scan from the start."""

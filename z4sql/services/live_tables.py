@@ -182,7 +182,9 @@ class LiveTables:
                 "draining": consumer.draining,
                 "long_attempt_seconds": long_attempts_s.get(namespace),
             }
-            for consumer in sorted(self._dispatcher.consumers, key=lambda item: len(item.served))
+            for consumer in sorted(
+                self._dispatcher.consumers, key=lambda item: sum(map(len, item.namespaces.matches.values()))
+            )
             for long_attempts_s in (consumer.find_long_attempts(),)
             for namespace in consumer.namespaces.select(wanted)
         )

@@ -120,16 +120,12 @@ class DueReader:
         self._offset_us = read_clock(self._store).offset_us
         self._times_from.clear()
 
-    def on_wall_clock_insert(self, namespace: bytes | None, cursor: bytes) -> None:
+    def on_wall_clock_insert(self, namespace: bytes, cursor: bytes) -> None:
         """Notify the reader that tasks with a wall-clock due time were added to the index.
 
         The new entries are located after the position ``cursor``.
-
-        If ``namespace`` is None, the new tasks may be at any position in any namespace.
         """
-        if namespace is None:
-            self._times_from.clear()
-        elif cursor < self._times_from.get(namespace, b""):
+        if cursor < self._times_from.get(namespace, b""):
             self._times_from[namespace] = cursor
 
     def due(self, namespace: bytes, *, after: bytes | None, until_us: int, limit: int) -> list[Due]:

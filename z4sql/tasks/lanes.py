@@ -35,6 +35,7 @@ from typing import Final, NamedTuple
 
 from raftcore import Batch, Store, require
 from z4sql.tasks.clock_steps import ClusterMoment
+from z4sql.tasks.effects import Effects
 from z4sql.tasks.keys import (
     AT_TIME,
     BIAS,
@@ -711,13 +712,11 @@ class LaneTable:
 
     Attributes:
         now: The time of the command that is being applied.
-        insertions: A lower bound on the position of new entries in each section of the due-time index.
-            `take_insertions` returns and resets these bounds.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, effects: Effects) -> None:
         self.now = ClusterMoment(0, 0)
-        self.insertions: dict[bytes, bytes] = {}
+        self._effects = effects
         self._store: Store
         self._batch: Batch
         self.limited: Mapping[bytes, NamespaceSettings]
@@ -1063,14 +1062,6 @@ class LaneTable:
         for arguments in wanted:
             self._index_head(*arguments)
 
-    def take_insertions(self) -> dict[bytes, bytes]:
-        """Return a lower bound on the position of the new entries in each section of the due-time index.
-
-        An entry is new if it was inserted since the previous call.
-        """
-        insertions, self.insertions = self.insertions, {}
-        return insertions
-
     @property
     def needs_reindex(self) -> bool:
         """True if the current command has made changes that require a call to `reindex`."""
@@ -1142,15 +1133,7 @@ class LaneTable:
     def _insert_index_entry(self, index: bytes, level: bytes, time: bytes, suffix: bytes) -> bytes:
         """Insert an entry into the monotonic or wall-clock due-time index, and return its key."""
         key = index + level + time + suffix
-        if not self._indexed:
-            return key
-        self._batch.put(key, b"")
-        # Dropping the last byte gives a cursor that sorts just before the key, so a scan includes the key.
-        cursor = key[1:-1]
-        if index == AT_TIME and (ahead_us := self.now.clock_us - self.now.monotonic_us):
-            at_us = int.from_bytes(time, "big") - BIAS - ahead_us
-            cursor = level + time_bytes(at_us) + suffix[:-1]
-        known = self.insertions.get(level)
-        if known is None or cursor < known:
-            self.insertions[level] = cursor
+        if self._indexed:
+            self._batch.put(key, b"")
+            self._effects.index_keys.append(key)
         return key

@@ -55,6 +55,7 @@ from z4sql.tasks.commands import (
     settings_result,
 )
 from z4sql.tasks.costs import estimate_cost_us
+from z4sql.tasks.effects import Effects
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, UnsupportedCommand
 from z4sql.tasks.grants import GrantTable
 from z4sql.tasks.keys import (
@@ -175,13 +176,14 @@ class TaskMachine:
         self._store: Store | None = None
         self.with_due_index = with_due_index
         self.observer = observer
-        self.namespaces = NamespaceTable()
+        self.effects = Effects()
+        self.namespaces = NamespaceTable(self.effects)
         self.requests = RequestTable()
-        self.lanes = LaneTable()
+        self.lanes = LaneTable(self.effects)
         self.grants = GrantTable(self.requests)
-        self.revoked = RevokedLeases(self.lanes, self.grants)
+        self.revoked = RevokedLeases(self.lanes, self.grants, self.effects)
         self.schedules = ScheduleTable()
-        self.counters = CounterTable()
+        self.counters = CounterTable(self.effects)
         self.quotas = QuotaTable()
         self.archives = ArchiveTable(self.quotas)
         self.applied_index = Index(0)
@@ -245,6 +247,8 @@ class TaskMachine:
             UnsupportedCommand: If the log has a command of a newer version. The replica must halt.
         """
         previous, results = self.applied_index, []
+        if not self.effects.has_reader:
+            self.effects.clear()
         try:
             application = _ApplyBatch(self)
             for entry in entries:
@@ -400,6 +404,7 @@ class _ApplyBatch:
             quotas=machine.quotas,
             grants=machine.grants,
             revoked=machine.revoked,
+            effects=machine.effects,
             indexed=machine.with_due_index,
         )
         self._index = machine.applied_index
@@ -844,15 +849,18 @@ class _ApplyBatch:
             put(TASK + key, record)
         if not self._machine.with_due_index:
             return
+        index_keys = self._machine.effects.index_keys
         if create.clock_us:
             for key, record in zip(keys, records, strict=True):
-                put(initial_index_key(key, record), due_value(record))
+                put(entry := initial_index_key(key, record), due_value(record))
+                index_keys.append(entry)
         else:
             # Without a clock offset, the due time equals deliver_at, so the index key repeats that time.
             for key, record in zip(keys, records, strict=True):
                 index = AT_TIME if record[FLAGS_AT] & FLAG_BY_CLOCK else DUE
                 value = b"" if record[EXPIRES_AT] == NEVER else record[DUE_VALUE]
-                put(index + key[:-8] + key[-16:], value)
+                put(entry := index + key[:-8] + key[-16:], value)
+                index_keys.append(entry)
 
     def _create_each_once(self, command: pb.Command, first: int) -> bytes:
         """Create tasks one by one, checking each task's request ID, unique key and quotas."""

@@ -15,6 +15,7 @@ from typing import Final
 
 from raftcore import Batch, Store
 from z4sql.tasks.clock_steps import ClusterMoment
+from z4sql.tasks.effects import Effects
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.keys import NAMESPACE
 from z4sql.tasks.model import MAX_DELIVER_AT_US, out_of_range
@@ -308,7 +309,8 @@ class NamespaceTable:
     Each namespace name starts with a length byte, as in storage keys.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, effects: Effects) -> None:
+        self._effects = effects
         self._store: Store
         self._known: set[bytes] = set()
         self._pattern_sizes: set[int] = set()
@@ -389,6 +391,7 @@ class NamespaceTable:
         batch.delete(NAMESPACE + name)
         self._known.discard(name)
         self._unwritten[name] = None
+        self._effects.namespaces[name] = False
         self.limited.pop(name, None)
 
     def written(self) -> None:
@@ -410,6 +413,7 @@ class NamespaceTable:
         batch.put(NAMESPACE + name, encode_settings(settings))
         self._add_name(name)
         self._unwritten[name] = settings
+        self._effects.namespaces[name] = True
         if settings.has_limits:
             self.limited[name] = settings
         else:

@@ -17,6 +17,7 @@ from typing import Final
 from raftcore import Batch, Store, require
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.archives import ArchiveTable
+from z4sql.tasks.effects import Effects
 from z4sql.tasks.grants import GrantTable
 from z4sql.tasks.keys import (
     AT_TIME,
@@ -69,7 +70,8 @@ class CounterTable:
     storage keys.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, effects: Effects) -> None:
+        self._effects = effects
         self._counts: dict[bytes, list[int]] = {}
         self._changed: set[bytes] = set()
 
@@ -106,6 +108,7 @@ class CounterTable:
             batch.put(COUNTER + name, _VALUE.pack(*self._counts[name]))
 
     def written(self) -> None:
+        self._effects.recounted |= self._changed
         self._changed.clear()
 
     def leased(self, name: bytes) -> int:
@@ -152,7 +155,8 @@ class RevokedLeases:
     to the lease.
     """
 
-    def __init__(self, lanes: LaneTable, grants: GrantTable) -> None:
+    def __init__(self, lanes: LaneTable, grants: GrantTable, effects: Effects) -> None:
+        self._effects = effects
         self.leases: dict[int, pb.RevokedLease] = {}
         """The revoked leases by token."""
         self.counts: Counter[bytes] = Counter()
@@ -203,6 +207,7 @@ class RevokedLeases:
         self._new.discard(token)
         ns_prefix = lease.task_key[:-SUFFIX_BYTES]
         self.counts[ns_prefix] -= 1
+        self._effects.recounted.add(ns_prefix)
         if not self.counts[ns_prefix]:
             del self.counts[ns_prefix]
         self._lanes.ended(lease.task_key, lease.order)
@@ -232,8 +237,10 @@ class TaskTable:
         quotas: QuotaTable,
         grants: GrantTable,
         revoked: RevokedLeases,
+        effects: Effects,
         indexed: bool,
     ) -> None:
+        self._index_keys = effects.index_keys
         self.quotas = quotas
         self.grants = grants
         self.revoked = revoked
@@ -344,7 +351,8 @@ class TaskTable:
         for task_key, data, order in zip(task_keys, records, orders, strict=True):
             put(TASK + task_key, data)
             if not order and self._indexed:
-                put(initial_index_key(task_key, data), due_value(data))
+                put(key := initial_index_key(task_key, data), due_value(data))
+                self._index_keys.append(key)
             if data[FLAGS_AT] & FLAG_IN_BATCH:
                 self.lanes.get_batch(task_key, Record(data)).add_member(self.lanes.now.monotonic_us)
         self.lanes.wait(task_keys, records, orders)
@@ -397,7 +405,11 @@ class TaskTable:
             if was_indexed and not (is_indexed and at_us == was_at_us and index is was_index):
                 batch.delete(index_key(was_index, task_key, was_at_us))
             if is_indexed:
-                batch.put(index_key(index, task_key, at_us), b"" if index is FINISH else due_value(data))
+                batch.put(
+                    key := index_key(index, task_key, at_us), b"" if index is FINISH else due_value(data)
+                )
+                if index is not FINISH:
+                    self._index_keys.append(key)
 
     def put_encoded(
         self, records: Mapping[bytes, bytes], old_index_entries: Sequence[bytes], index: bytes, time: bytes
@@ -425,6 +437,8 @@ class TaskTable:
         for task_key, data in records.items():
             key = b"".join((index, task_key[:-SUFFIX_BYTES], time, task_key[-SUFFIX_BYTES:]))
             put(key, data[DUE_VALUE] if index is DUE else b"")
+            if index is DUE:
+                self._index_keys.append(key)
 
     def count(self, task_keys: Iterable[bytes], before: State, after: State) -> None:
         """Update the counters for tasks that changed from the state ``before`` to the state ``after``."""

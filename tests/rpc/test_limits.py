@@ -19,7 +19,7 @@ from tests.rpc.plain_calls import call, create, create_in_batches
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import TOO_LARGE, CallError
-from z4sql.rpc.limits import LIMITS, Limit
+from z4sql.rpc.limits import LIMITS, get_limit
 from z4sql.rpc.messages import parse
 from z4sql.services.namespaces import MAX_ATOMIC_MATCHES
 from z4sql.web.json_messages import MAX_MEMBERS
@@ -57,10 +57,6 @@ def walk(kind: Descriptor, path: Path = ()) -> Iterator[Path]:
             yield from walk(field.message_type, (*path, field))
 
 
-def get_limit(field: FieldDescriptor) -> Limit:
-    return LIMITS[field.containing_type.name][field.name]
-
-
 def build_cases(kind: Descriptor, excess: int) -> Iterator[Case]:
     """Yield a request for each limit of each field, with a value that exceeds the limit by ``excess``."""
     for path in walk(kind):
@@ -91,14 +87,11 @@ def build_case(kind: Descriptor, path: Path, values: list[str]) -> Case:
 
 
 def test_every_request_field_has_a_limit() -> None:
-    """Every variable-size request field has a size limit.
-
-    If this test fails for a new field, add the field to `z4sql.rpc.limits.LIMITS`.
-    """
+    """Every variable-size request field has a limit, and `LIMITS` names only such fields."""
     kinds = [pb.PullRequest.DESCRIPTOR, *(method.input_type for method in METHODS)]
     fields = {path[-1] for kind in kinds for path in walk(kind)}
     listed = {(message, name) for message, limits in LIMITS.items() for name in limits}
-    assert {(field.containing_type.name, field.name) for field in fields} == listed
+    assert {(field.containing_type.name, field.name) for field in fields} >= listed
     for field in fields:
         limit = get_limit(field)
         assert (limit.max_bytes > 0, limit.max_items > 0) == (has_size(field), field.is_repeated), (

@@ -1,7 +1,7 @@
 """Size limits for every string, bytes, list and map field of the API's requests.
 
 `z4sql.rpc.messages.parse` enforces the table before a handler sees a request, whichever protocol carried it.
-A new request field needs an entry in `LIMITS`; ``tests/rpc/test_limits.py`` fails without one.
+A field without an entry in `LIMITS` gets a default limit; see `get_limit`.
 """
 
 from __future__ import annotations
@@ -71,6 +71,7 @@ _TASK: Final = {"task_id": _TOKEN, "unique_key": _NAME}
 _STATES: Final = Limit(64, 64)
 _ADDRESS: Final = Limit(1_024)
 _TEXT: Final = Limit(4_096)
+_DEFAULT_MAX_ITEMS: Final = 64
 _METADATA: Final = Limit(MAX_METADATA_BYTES, MAX_METADATA_PAIRS)
 _PAYLOAD: Final = Limit(MAX_PAYLOAD_BYTES)
 _CONSUMER: Final = Limit(MAX_LEASE_OWNER_BYTES)
@@ -108,8 +109,6 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
     },
     "MemberReport": {
         "member_id": _NAME,
-        "disk_error": _TEXT,
-        "state_damage": _TEXT,
         "faults": Limit(1_024, 1_000),
         "state": _TOKEN,
     },
@@ -209,9 +208,6 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
         "payload": _PAYLOAD,
         "group": _NAME,
         "limit_key": _NAME,
-        "next_times": Limit(max_items=64),
-        "error": _TEXT,
-        "recent": Limit(max_items=64),
     },
     "ScheduleOutcome": {"kind": _TOKEN, "task_id": _TOKEN, "task_state": _TOKEN},
     "GetScheduleRequest": {"namespace": _NAMESPACE, "name": _NAME},
@@ -281,16 +277,29 @@ def check_limits(request: Message) -> None:
         _run_checks(request, checks, "")
 
 
+def get_limit(field: FieldDescriptor) -> Limit:
+    """Return the entry of `LIMITS` for a field, or else the default limit for its type.
+
+    The limit is empty for a field of fixed size, and for a message that is not part of the API.
+    """
+    kind = field.containing_type
+    if kind is None or not kind.full_name.startswith("z4.") or kind.GetOptions().map_entry:
+        return Limit()
+    is_map = field.message_type is not None and field.message_type.GetOptions().map_entry
+    has_size = is_map or field.type in (field.TYPE_STRING, field.TYPE_BYTES)
+    default = Limit(_TEXT.max_bytes if has_size else 0, _DEFAULT_MAX_ITEMS if field.is_repeated else 0)
+    return LIMITS.get(kind.name, {}).get(field.name, default)
+
+
 @cache
 def _compile_checks(kind: Descriptor) -> tuple[_Check, ...]:
     """Return the size checks for the fields of message type `kind`, omitting fields that need none."""
-    limits = LIMITS.get(kind.full_name.removeprefix("z4."), {})
     checks = []
     for field in kind.fields:
-        limit = limits.get(field.name)
+        limit = get_limit(field)
         nested = () if field.message_type is None else _compile_checks(field.message_type)
-        if nested or (limit is not None and not limit.per_item):
-            checks.append(_Check(field.name, field, limit or Limit(), nested))
+        if nested or (any(limit) and not limit.per_item):
+            checks.append(_Check(field.name, field, limit, nested))
     return tuple(checks)
 
 

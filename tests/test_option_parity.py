@@ -106,8 +106,13 @@ def test_other_workers_offer_every_option() -> None:
             "tls": "ca_file",
             "timeout": "attempt_timeout",
             "namespace": "names",
+            "limit": "count",
         },
-        {"process": "programs are always processes", "middleware": "a shell command can wrap the program"},
+        {
+            "process": "programs are always processes",
+            "middleware": "a shell command can wrap the program",
+            "cleanup_s": "a canceled program is killed after a fixed time",
+        },
     )
     check(
         WORKER,
@@ -116,6 +121,7 @@ def test_other_workers_offer_every_option() -> None:
         {
             **dict.fromkeys(("endpoints", "namespace"), "is a positional argument"),
             "tls": "https:// endpoints and NODE_EXTRA_CA_CERTS configure it",
+            **dict.fromkeys(("limit", "cleanup_s"), "exists for z4t consume --exec"),
             "process": "JavaScript cannot fork a running program",
             "timeout_s": "the worker makes no calls for the application",
         },

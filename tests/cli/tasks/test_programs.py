@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from z4sql.cli.tasks.programs import Programs
+from z4sql.client import Worker
 
 pytestmark = pytest.mark.fast
 
@@ -31,7 +32,7 @@ async def test_a_program_that_cannot_be_started_leaves_no_pipe_open(monkeypatch:
         raise RuntimeError("can't start new thread")
 
     task: Any = None
-    programs = Programs("true", None, None)
+    programs = Programs(Worker(), "true", None, None)
     with monkeypatch.context() as threadless:
         threadless.setattr(os, "pipe", pipe)
         threadless.setattr(os, "close", close)

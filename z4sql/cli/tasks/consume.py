@@ -6,11 +6,12 @@ import argparse
 import base64
 import json
 import sys
+from collections.abc import Coroutine
 from contextlib import suppress
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from z4sql.cli.base.connection import TIMEOUT_S, create_async_client, order_endpoints
+from z4sql.cli.base.connection import TIMEOUT_S, create_async_client, order_endpoints, read_access
 from z4sql.cli.base.errors import INTERRUPTED, OK, USAGE, CommandError
 from z4sql.cli.base.parser import (
     Commands,
@@ -130,97 +131,95 @@ def _consume(options: argparse.Namespace) -> int:
             raise CommandError(f"{flag} requires --exec", USAGE)
     if options.program is not None and options.no_ack:
         raise CommandError("--no-ack cannot be combined with --exec", USAGE)
-    return asyncio.run(_run(options, namespaces, order_endpoints(options)))
+    consume = _print_tasks if options.program is None else _run_programs
+    return asyncio.run(_cancel_on_signals(consume(options, namespaces, order_endpoints(options))))
 
 
-async def _run(options: argparse.Namespace, namespaces: list[str], endpoints: list[str]) -> int:
-    """Consume tasks until ``--count`` is reached or a signal arrives, and return the exit code.
-
-    A second signal stops running programs instead of waiting for them. Unacknowledged tasks are released.
-    """
+async def _cancel_on_signals(work: Coroutine[Any, Any, None]) -> int:
+    """Run `work`, cancel it on each SIGTERM and SIGINT, and return the exit code."""
     import asyncio
     import signal
 
-    stopping = asyncio.Event()
-    interrupted = False
+    running = asyncio.create_task(work)
+    received: set[int] = set()
 
     def on_signal(number: int) -> None:
-        nonlocal interrupted
-        interrupted = interrupted or number == signal.SIGINT
-        if stopping.is_set():
-            consumer_task.cancel()
-        stopping.set()
+        received.add(number)
+        running.cancel()
 
-    loop = asyncio.get_running_loop()
-    async with create_async_client(options, endpoints, TIMEOUT_S) as client:
-        consumer_task = asyncio.create_task(_handle_deliveries(options, namespaces, client, stopping))
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, on_signal, number)
-        await asyncio.wait([consumer_task])
-    if not consumer_task.cancelled():
-        consumer_task.result()
-    return INTERRUPTED if interrupted else OK
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, on_signal, number)
+    with suppress(asyncio.CancelledError):
+        await running
+    return INTERRUPTED if signal.SIGINT in received else OK
 
 
-async def _handle_deliveries(
-    options: argparse.Namespace, namespaces: list[str], client: AsyncClient, stopping: asyncio.Event
-) -> None:
-    """Receive tasks and handle them concurrently, up to the consumer's prefetch limit."""
-    import asyncio
+async def _run_programs(options: argparse.Namespace, namespaces: list[str], endpoints: list[str]) -> None:
+    """Run the program for each task. A first cancellation starts the grace period, and a second ends it."""
+    from z4sql.cli.tasks.programs import CLEANUP_S, Programs
+    from z4sql.client import Worker
 
-    from z4sql.cli.tasks.programs import Programs
-
-    programs = None
-    if options.program is not None:
-        programs = Programs(
-            options.program, options.dead_on, options.snooze_on, stores_result=options.store_result
-        )
-    in_flight: set[asyncio.Task[None]] = set()
-    finished = asyncio.Event()
-    async with client.consume(
+    access = read_access(options)
+    worker = Worker(
+        endpoints,
+        name=options.consumer,
+        grace_s=options.grace.total_seconds(),
+        cleanup_s=CLEANUP_S,
+        timeout_s=options.timeout_s or TIMEOUT_S,
+        token=access.token,
+        tls=access.tls,
+    )
+    programs = Programs(
+        worker, options.program, options.dead_on, options.snooze_on, stores_result=options.store_result
+    )
+    worker.handler(
         namespaces,
-        prefetch=_PREFETCH if programs is None else options.concurrency,
+        concurrency=options.concurrency,
+        timeout=options.attempt_timeout or None,
         lease=options.lease,
         limit=options.count,
-        name=options.consumer,
-        timeout=options.attempt_timeout or None,
-    ) as deliveries:
+    )(programs.handle)
+    await worker.run_async()
+    if programs.has_lost_stdout:
+        raise BrokenPipeError
 
-        async def watch() -> None:
-            await stopping.wait()
-            finished.set()
-            await deliveries.drain()
 
-        watching = asyncio.create_task(watch())
-        try:
+async def _print_tasks(options: argparse.Namespace, namespaces: list[str], endpoints: list[str]) -> None:
+    """Print and settle each task. After a cancellation, finish the tasks that were already received."""
+    import asyncio
+
+    finished = asyncio.Event()
+    settling: set[asyncio.Task[object]] = set()
+    async with (
+        create_async_client(options, endpoints, TIMEOUT_S) as client,
+        client.consume(
+            namespaces,
+            prefetch=_PREFETCH,
+            lease=options.lease,
+            limit=options.count,
+            name=options.consumer,
+            timeout=options.attempt_timeout or None,
+        ) as deliveries,
+    ):
+
+        async def print_deliveries() -> None:
+            async for delivery in deliveries:
+                print(_format_task(options, delivery.task), flush=True)
+                task = asyncio.create_task(
+                    _release_later(delivery, finished) if options.no_ack else delivery.ack()
+                )
+                settling.add(task)
+                task.add_done_callback(settling.discard)
+
+        with suppress(asyncio.CancelledError):
             for namespace in namespaces:
                 await _warn_if_new_namespace(client, namespace)
-            async for delivery in deliveries:
-                if programs is not None:
-                    if _is_stdout_closed():
-                        await deliveries.drain()
-                        await delivery.release()
-                        raise BrokenPipeError
-                    handling = programs.handle(delivery)
-                else:
-                    print(_format_task(options, delivery.task), flush=True)
-                    handling = (
-                        _release_later(delivery, finished) if options.no_ack else _acknowledge(delivery)
-                    )
-                handled = asyncio.create_task(handling)
-                in_flight.add(handled)
-                handled.add_done_callback(in_flight.discard)
-            finished.set()
-            if in_flight:
-                await asyncio.wait(
-                    in_flight, timeout=options.grace.total_seconds() if stopping.is_set() else None
-                )
-        finally:
-            watching.cancel()
-            for handled in in_flight:
-                handled.cancel()
-            if in_flight:
-                await asyncio.wait(in_flight)
+            await print_deliveries()
+        finished.set()
+        await deliveries.drain()
+        await print_deliveries()
+        if settling:
+            await asyncio.wait(settling, timeout=options.grace.total_seconds())
 
 
 async def _warn_if_new_namespace(client: AsyncClient, namespace: str) -> None:
@@ -236,22 +235,6 @@ async def _warn_if_new_namespace(client: AsyncClient, namespace: str) -> None:
     except Z4Error:
         # The warning is optional, so ignore permission errors and temporary failures.
         return
-
-
-def _is_stdout_closed() -> bool:
-    """Return True if standard output is a pipe whose reader has closed it.
-
-    In that case, every ``--exec`` program that writes output would fail and waste an attempt of its task.
-    """
-    import select
-
-    poller = select.poll()
-    poller.register(1, 0)
-    return any(events & select.POLLERR for _, events in poller.poll(0))
-
-
-async def _acknowledge(delivery: Delivery) -> None:
-    await delivery.ack()
 
 
 async def _release_later(delivery: Delivery, finished: asyncio.Event) -> None:

@@ -6,18 +6,20 @@ import asyncio
 import contextlib
 import json
 import os
+import select
 import signal
 import sys
-from datetime import timedelta
 from typing import Final, NamedTuple
 
-from z4sql.client import Delivery, Task, Z4Error
-from z4sql.client.consumer.leases import INTERRUPTED, MAX_RESULT_BYTES, LeaseRenewer
+from z4sql.client import Dead, Retry, Snooze, Task, Worker
+from z4sql.client.consumer.leases import MAX_RESULT_BYTES
 from z4sql.client.tracing import get_traceparent
 from z4sql.client.workers.handlers import DaemonThreads
 from z4sql.times import format_timestamp
 
 _KILL_AFTER_S: Final = 2.0
+CLEANUP_S: Final = 2 * _KILL_AFTER_S + 1
+"""The time within which a canceled program is terminated or killed, in seconds."""
 _MAX_THREADS: Final = 10_000
 _POLL_INTERVAL_S: Final = 0.1
 _STDERR_GRACE_S: Final = 0.2
@@ -39,20 +41,11 @@ class _ProgramExit(NamedTuple):
     output: bytes
 
 
-class _ProgramRun(NamedTuple):
-    """A running ``--exec`` program, which is stopped as soon as its task's lease may have expired."""
-
-    task: asyncio.Task[_ProgramExit]
-
-    def on_lease_lost(self, reason: str) -> None:
-        if not self.task.cancelling():
-            self.task.cancel()
-
-
 class Programs:
     """A task handler that runs a shell command for each task.
 
     Args:
+        worker: The worker to stop if standard output is closed.
         command: The shell command. It receives the payload on standard input.
         dead_code: The exit code that marks the task as dead, if any.
         snooze_code: The exit code that snoozes the task, if any.
@@ -61,8 +54,17 @@ class Programs:
     """
 
     def __init__(
-        self, command: str, dead_code: int | None, snooze_code: int | None, *, stores_result: bool = False
+        self,
+        worker: Worker,
+        command: str,
+        dead_code: int | None,
+        snooze_code: int | None,
+        *,
+        stores_result: bool = False,
     ) -> None:
+        self.has_lost_stdout = False
+        """True if the worker was stopped because the reader of standard output closed it."""
+        self._worker = worker
         self._command = command
         self._stores_result = stores_result
         self._dead_code = dead_code
@@ -70,69 +72,40 @@ class Programs:
         self._stderr_threads = DaemonThreads("z4t errors", _MAX_THREADS)
         """Threads that write to stderr, so that a full pipe cannot block lease renewals."""
 
-    async def handle(self, delivery: Delivery) -> None:
-        """Run the command for one task, and report the task's outcome according to the exit code.
+    async def handle(self, task: Task) -> bytes:
+        """Run the command for `task`, and return the result to store.
 
-        The task's lease is renewed while the command runs.
+        Raises:
+            Snooze: The command exited with the snooze code, or standard output is closed.
+            Dead: The command exited with the dead code, or its output is too large to store.
+            Retry: The command failed in another way.
         """
-        if delivery.revocation:
-            await delivery.release()
-            return
-        running = asyncio.create_task(self._run(delivery.task))
-        renewer = LeaseRenewer(delivery, _ProgramRun(running))
+        if _is_stdout_closed():
+            # Every program that writes output would fail, and waste an attempt of its task.
+            self.has_lost_stdout = True
+            self._worker.stop()
+            raise Snooze(0, "z4t stopped before the program started")
         try:
-            await asyncio.wait([running])
-        except asyncio.CancelledError:
-            running.cancel()
-            await asyncio.wait([running])
-            await delivery.snooze(timedelta(0), "z4t stopped before the program finished")
-            raise
-        finally:
-            renewer.stop()
-        if running.cancelled():
-            # If the lease is still valid, the interruption must not cost the task an attempt.
-            await delivery.snooze(timedelta(0), INTERRUPTED)
-            return
-        try:
-            code, last_line, output = running.result()
+            code, last_line, output = await self._run(task)
         except (OSError, RuntimeError) as problem:
-            await delivery.nack(f"cannot start the program: {problem}")
-            return
-        if code == 0:
-            await self._complete(delivery, output)
-            return
+            raise Retry(f"cannot start the program: {problem}") from None
+        if code == 0 and len(output) <= MAX_RESULT_BYTES:
+            return output
         if code == self._snooze_code:
-            await delivery.snooze(reason=last_line)
-            return
-        error = f"exit code {code}" if code > 0 else f"killed by signal {-code}"
-        if last_line:
-            error += f": {last_line}"
-        if code == self._dead_code:
-            await delivery.dead(error)
-        else:
-            await delivery.nack(error)
-        await self._report(delivery.task, error)
-
-    async def _complete(self, delivery: Delivery, result: bytes) -> None:
-        """Acknowledge a task with its result, or mark the task as dead if the result is too large."""
-        if len(result) > MAX_RESULT_BYTES:
-            # A retry would repeat the work and fail again.
+            raise Snooze(reason=last_line)
+        if code == 0:
             error = (
                 f"the program finished, but its output exceeds the result limit of {MAX_RESULT_BYTES} bytes"
             )
-            await delivery.dead(error)
-            await self._report(delivery.task, error)
-            return
-        try:
-            await delivery.ack(result)
-        except Z4Error as problem:
-            # The server's limit on the result size is lower during an upgrade, so the ack can still be
-            # rejected. The task then runs again when its lease expires.
-            await self._report(delivery.task, f"cannot acknowledge the task: {problem}")
-
-    async def _report(self, task: Task, error: str) -> None:
-        message = f"z4t: task {task.id}: {error}\n".encode(errors="replace")
-        await asyncio.wrap_future(self._stderr_threads.submit(_write, message))
+        else:
+            error = f"exit code {code}" if code > 0 else f"killed by signal {-code}"
+            error += f": {last_line}" if last_line else ""
+        written = self._stderr_threads.submit(
+            _write, f"z4t: task {task.id}: {error}\n".encode(errors="replace")
+        )
+        # A full pipe must not delay the task's failure.
+        await asyncio.wait([asyncio.wrap_future(written)], timeout=_STDERR_GRACE_S)
+        raise Dead(error) if code in (0, self._dead_code) else Retry(error)
 
     async def _run(self, task: Task) -> _ProgramExit:
         """Run the shell command for `task`, and return its outcome.
@@ -174,6 +147,13 @@ class Programs:
         except asyncio.CancelledError:
             await _terminate(process)
             raise
+
+
+def _is_stdout_closed() -> bool:
+    """Return True if standard output is a pipe whose reader has closed it."""
+    poller = select.poll()
+    poller.register(1, 0)
+    return any(events & select.POLLERR for _, events in poller.poll(0))
 
 
 def environment(task: Task) -> dict[str, str]:
@@ -231,6 +211,7 @@ async def _terminate(process: asyncio.subprocess.Process) -> None:
     for number in (signal.SIGTERM, signal.SIGKILL):
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, number)
-        with contextlib.suppress(TimeoutError):
+        # The worker cancels a handler again if it stops during this wait.
+        with contextlib.suppress(TimeoutError, asyncio.CancelledError):
             await asyncio.wait_for(process.wait(), _KILL_AFTER_S)
             return

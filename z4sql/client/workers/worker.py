@@ -46,8 +46,6 @@ from z4sql.client.workers.processes import HandlerProcesses, ProcessCall, check_
 Handler = TypeVar("Handler", bound=Callable[[Task], object])
 
 _DRAIN_POLL_S: Final = 0.1
-_CANCEL_TIMEOUT_S: Final = 1.0
-"""How long to wait for a canceled handler to exit, in seconds."""
 _STOPPED: Final = "the worker stopped before the handler finished"
 _CANCELLED: Final = "the handler was canceled"
 
@@ -59,6 +57,7 @@ class _Registration:
     concurrency: int
     lease: timedelta | None
     process: bool
+    limit: int | None
 
 
 class Worker:
@@ -82,6 +81,7 @@ class Worker:
         *,
         name: str = "",
         grace_s: float = 30.0,
+        cleanup_s: float = 1.0,
         timeout_s: float = 10.0,
         token: str | TokenFile | None = None,
         tls: Tls | Literal[False] | None = None,
@@ -95,6 +95,8 @@ class Worker:
             name: The name that is recorded as the lease owner of each task (default: assigned by the leader).
             grace_s: How long running handlers may continue after the worker is stopped, in seconds (default:
                 30).
+            cleanup_s: How long a handler that is canceled after the grace period may take to exit before its
+                task is returned to the cluster, in seconds (default: 1).
             timeout_s: The timeout of each call in seconds, including its retries (default: 10).
             token: The access token (default: ``Z4_TOKEN``, or else the file ``Z4_TOKEN_FILE``, or else none).
                 It requires `tls` unless the endpoints are loopback addresses.
@@ -107,6 +109,7 @@ class Worker:
         self._endpoints = endpoints
         self._name = name
         self._grace_s = grace_s
+        self._cleanup_s = cleanup_s
         self._timeout_s = timeout_s
         self._token = token
         self._tls: Tls | Literal[False] | None = tls
@@ -125,6 +128,7 @@ class Worker:
         timeout: timedelta | None = None,
         lease: timedelta | None = None,
         process: bool = False,
+        limit: int | None = None,
         middleware: Sequence[Middleware] = (),
     ) -> Callable[[Handler], Handler]:
         """Return a decorator that registers a function as the handler of a namespace.
@@ -143,6 +147,8 @@ class Worker:
             process: Whether to run the handler in child processes, which can crash or be killed without
                 affecting the worker (default: False). They are forked with the program's state at the time
                 the worker starts running.
+            limit: The number of tasks to receive (default: no limit). The worker stops when the handler has
+                finished all of them.
             middleware: Middleware for this handler only, which runs inside the worker-wide middleware
                 (default: none).
 
@@ -172,7 +178,7 @@ class Worker:
                     "a handler must not be a generator function, because its body would never run"
                 )
             wrapped = WrappedHandler(function, (*self._middleware, *middleware), timeout)
-            self._registrations.append(_Registration(namespaces, wrapped, concurrency, lease, process))
+            self._registrations.append(_Registration(namespaces, wrapped, concurrency, lease, process, limit))
             return function
 
         return register
@@ -305,7 +311,11 @@ class Worker:
                     if processes is not None:
                         processes.watch(shutdown.stop)
                     create_runner = partial(
-                        _HandlerRunner, handlers=handlers, context=context, processes=processes
+                        _HandlerRunner,
+                        handlers=handlers,
+                        context=context,
+                        processes=processes,
+                        cleanup_s=self._cleanup_s,
                     )
                     await self._work(client, stack, create_runner, shutdown)
                     log.info("worker_stopped")
@@ -334,13 +344,14 @@ class Worker:
                     registration.namespaces,
                     prefetch=registration.concurrency,
                     lease=registration.lease,
+                    limit=registration.limit,
                     name=self._name,
                     report_start=True,
                     timeout=registration.function.timeout,
                 )
                 runners.append(create_runner(registration, await stack.enter_async_context(consumer)))
                 # Start immediately, so that its leases do not run down while other consumers connect.
-                consume_tasks.append(asyncio.create_task(runners[-1].consume()))
+                consume_tasks.append(asyncio.create_task(runners[-1].serve()))
             log.info("worker_started handlers=%d", len(runners))
             names = [name for item in self._registrations[: len(runners)] for name in item.namespaces]
             await asyncio.gather(*(_warn_if_unknown(client, name) for name in names))
@@ -423,8 +434,10 @@ class _HandlerRunner:
         handlers: asyncio.AbstractEventLoop,
         context: Context,
         processes: HandlerProcesses | None,
+        cleanup_s: float,
     ) -> None:
         self._consumer = consumer
+        self._cleanup_s = cleanup_s
         self._running: set[asyncio.Task[None]] = set()
         self._function = function = registration.function
         self._handlers = handlers
@@ -435,6 +448,12 @@ class _HandlerRunner:
             if registration.process or not function.is_async
             else None
         )
+
+    async def serve(self) -> None:
+        """Handle tasks until the consumer delivers no more and all handlers have ended."""
+        await self.consume()
+        if self._running:
+            await asyncio.wait(self._running)
 
     async def consume(self) -> None:
         """Start the handler for each received task. The prefetch limit bounds the concurrency.
@@ -501,7 +520,7 @@ class _HandlerRunner:
         except asyncio.CancelledError:
             # The worker is stopping.
             run.cancel(_STOPPED)
-            await asyncio.wait([run.ended], timeout=_CANCEL_TIMEOUT_S)
+            await asyncio.wait([run.ended], timeout=self._cleanup_s)
             renewer.stop()
             if delivery.is_settled:
                 return

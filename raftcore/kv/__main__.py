@@ -34,7 +34,7 @@ from google.protobuf.message import Message
 import raftcore as raft
 from raftcore.kv._pb import kv_pb2 as pb
 from raftcore.kv.client import KvClient
-from raftcore.kv.errors import BadRequest, Full, MembershipRejected, NotTheLeader, Unavailable
+from raftcore.kv.errors import BadRequest, Full, MembershipRejected, NotTheLeader, OverQuota, Unavailable
 from raftcore.kv.node import KvNode
 
 DONE, ABSENT, USAGE, UNAVAILABLE, UNKNOWN, REJECTED, FAILED = range(7)
@@ -46,6 +46,7 @@ _CODES: dict[type[Exception], int] = {
     raft.OutcomeUnknown: UNKNOWN,
     MembershipRejected: REJECTED,
     Full: REJECTED,
+    OverQuota: REJECTED,
 }
 
 

@@ -9,7 +9,8 @@ The tree shows the class hierarchy. For each error, it states the effect of the 
     │   ├── BadRequest          a field of the request is invalid; a retry cannot succeed
     │   ├── NotTheLeader        nothing was changed; retry at `address` (empty if no leader is known)
     │   ├── Unavailable         nothing was changed; it is safe to retry
-    │   ├── Full                nothing was changed; the store is full and accepts only deletions
+    │   ├── Full                nothing was changed; the write would enlarge a store that is full
+    │   │   └── OverQuota       nothing was changed; the write would exceed the quota of a prefix
     │   └── MembershipRejected  the membership was not changed; the message gives the reason
     └── OutcomeUnknown          the request may have been applied; retry with the same request ID
 """
@@ -46,6 +47,11 @@ class Full(KvError):
     pass
 
 
+class OverQuota(Full):
+    field = ""
+    """The name of the exceeded limit, if it is known."""
+
+
 class MembershipRejected(KvError):
     pass
 
@@ -55,6 +61,7 @@ _SENT: dict[str, type[RaftError]] = {
     "NotTheLeader": NotTheLeader,
     "Unavailable": Unavailable,
     "Full": Full,
+    "OverQuota": OverQuota,
     "Refused": MembershipRejected,
     "OutcomeUnknown": OutcomeUnknown,
 }

@@ -14,6 +14,7 @@ The first byte of a row's key determines its kind::
     c version             a `Change`, for watches; the oldest are evicted
     r request ID          the `WriteResult` of a write
     q number              request IDs in order of arrival; the oldest are evicted
+    u prefix              a `Quota`
     p                     the `Position`
 """
 
@@ -21,7 +22,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import islice
@@ -29,6 +30,7 @@ from zlib import crc32
 
 from raftcore import Index, RocksTable, TableMachine
 from raftcore.kv._pb import kv_pb2 as pb
+from raftcore.kv.quotas import Growth, KeyQuotas, find_prefix_end
 
 MAX_RESPONSE_BYTES = 2 << 20
 """The size limit of a response, in bytes. The item or log entry that reaches it is still included.
@@ -42,6 +44,8 @@ MAX_READ_BYTES = 64 << 20
 
 The limit applies only after a command has enabled it by setting `Command.bound_reads`.
 """
+MAX_LEASES = 100_000
+"""The maximum number of leases. It applies to commands that set `Command.max_store_bytes`."""
 _BYTES_PER_DROPPED_CHANGE = 2 << 10
 """The number of bytes of a new change that allow one more old change to be evicted from the history.
 
@@ -73,6 +77,10 @@ class KvMachine(TableMachine):
         super().__init__(table)
         self._bounds = bounds
         self._at = pb.Position()
+        self._quotas: KeyQuotas
+        self._lease_count = 0
+        self._max_store_bytes: int | None = None
+        """The size limit that the current command specifies."""
         self._read_budget_bytes = math.inf
         """The size of the stored keys and values that the current command may still read."""
         self._swept_us = 0
@@ -86,6 +94,8 @@ class KvMachine(TableMachine):
     def load(self) -> Index:
         self._at = pb.Position.FromString(self.table.get(b"p") or b"")
         self._swept_us = 0
+        self._quotas = KeyQuotas(self.table)
+        self._lease_count = sum(1 for _ in self.table.scan(b"l", b"m"))
         if self._at.version and not self._at.HasField("items_bytes"):
             items = (pb.Item.FromString(row) for _, row in self.table.scan(b"k", b"l"))
             self._at.items_bytes = sum(map(_size, items))
@@ -102,6 +112,7 @@ class KvMachine(TableMachine):
     def save(self) -> None:
         self._at.applied = self.applied
         self.table.put(b"p", self._at.SerializeToString())
+        self._quotas.save()
 
     def estimate_cost_us(self, data: bytes) -> int:
         """Return the estimated time to apply a command. See `raftcore.host.machine.CostedMachine`."""
@@ -109,7 +120,7 @@ class KvMachine(TableMachine):
         match command.WhichOneof("operation"):
             case "batch":
                 return _KEY_COST_US * (len(command.batch.operations) + len(command.batch.conditions))
-            case "sweep" | "end_lease":
+            case "sweep" | "end_lease" | "set_quota":
                 return _KEY_COST_US * SWEEP_LIMIT
             case _:
                 return _KEY_COST_US
@@ -125,12 +136,12 @@ class KvMachine(TableMachine):
         if command.bound_reads:
             self._at.bound_reads = True
         self._read_budget_bytes = MAX_READ_BYTES if self._at.bound_reads else math.inf
+        self._max_store_bytes = command.max_store_bytes if command.HasField("max_store_bytes") else None
         if not command.request_id:
             return self._execute(command).SerializeToString()
         is_scoped = command.scope_request_id
-        command.ClearField("stamp_us")
-        command.ClearField("scope_request_id")
-        command.ClearField("bound_reads")
+        for name in ("stamp_us", "scope_request_id", "bound_reads", "max_store_bytes"):
+            command.ClearField(name)
         checksum = crc32(command.SerializeToString())
         # A retry can differ from its original in scope_request_id, in either direction, so check both forms.
         scoped_id = _scoped_request_id(command)
@@ -140,10 +151,13 @@ class KvMachine(TableMachine):
             if is_scoped and known is not None and known.checksum != checksum:
                 known = None
         if known is None:
-            result = self._execute(command).SerializeToString()
-            row = result + pb.WriteResult(checksum=checksum).SerializeToString()
-            self._store_result(scoped_id if is_scoped else command.request_id, row)
-            return result
+            result = self._execute(command)
+            encoded = result.SerializeToString()
+            # A write that did not fit changed nothing, so it may be sent again later.
+            if not result.HasField("excess"):
+                row = encoded + pb.WriteResult(checksum=checksum).SerializeToString()
+                self._store_result(scoped_id if is_scoped else command.request_id, row)
+            return encoded
         if known.checksum not in (0, checksum):
             return pb.WriteResult(reused=True, index=self.applied).SerializeToString()
         known.ClearField("checksum")
@@ -166,6 +180,42 @@ class KvMachine(TableMachine):
         """The total size of all keys and values."""
         return self._at.items_bytes
 
+    @property
+    def quotas(self) -> Collection[pb.Quota]:
+        """All quotas with their usage. The caller must not modify them."""
+        return self._quotas.by_prefix.values()
+
+    def find_excess(self, command: pb.Command, max_store_bytes: int | None) -> pb.Excess | None:
+        """Return the limit that a set or a batch would exceed, or None.
+
+        The write is checked against the quotas, and against ``max_store_bytes`` unless that is None. Only its
+        net effect counts, so a write that does not increase a usage fits even if that is above its limit.
+        """
+        # The last operation on a key determines its size. None stands for a deleted key.
+        sizes = {
+            item.set.key or item.delete.key: len(item.set.key) + len(item.set.value) or None
+            for item in command.batch.operations or (command,)
+        }
+        free_bytes = math.inf if max_store_bytes is None else max(0, max_store_bytes - self.size_bytes)
+        if not self._quotas.by_prefix and sum(filter(None, sizes.values())) <= free_bytes:
+            return None
+        growths, read_bytes = {}, 0
+        for key, size_bytes in sizes.items():
+            item = self.get(key)
+            stored_bytes = 0 if item is None else _size(item)
+            read_bytes += stored_bytes
+            if read_bytes > MAX_READ_BYTES:
+                return None  # The batch replaces far more data than any batch can add.
+            keys = (size_bytes is not None) - (item is not None)
+            growths[b"k" + key] = Growth(keys, (size_bytes or 0) - stored_bytes)
+        added = sum(growth.size_bytes for growth in growths.values())
+        excess = self._quotas.find_excess(growths)
+        if excess is None and added > free_bytes:
+            return pb.Excess(
+                name="bytes of keys and values", limit=max_store_bytes, used=self.size_bytes, added=added
+            )
+        return excess
+
     def get(self, key: bytes) -> pb.Item | None:
         row = self.table.get(b"k" + key)
         return None if row is None else pb.Item.FromString(row)
@@ -178,7 +228,7 @@ class KvMachine(TableMachine):
         lo = b"k" + max(prefix, after + b"\0" if after else b"")
         found = pb.Items(index=self.applied)
         size_bytes = 0
-        for _, row in self.table.scan(lo, _prefix_end(b"k" + prefix)):
+        for _, row in self.table.scan(lo, find_prefix_end(b"k" + prefix)):
             if len(found.items) == limit or size_bytes >= MAX_RESPONSE_BYTES:
                 found.more = True
                 break
@@ -230,13 +280,16 @@ class KvMachine(TableMachine):
         result = pb.WriteResult(done=True, index=self.applied)
         match command.WhichOneof("operation"):
             case "set":
-                self._set(command.set, result)
+                self._set(command, result)
             case "delete":
                 self._delete(command.delete, result)
             case "batch":
-                self._write_all(command.batch, result)
+                self._write_all(command, result)
             case "lease":
-                result.version = self._renew_lease(command.lease)
+                if _accept(self._find_lease_excess(command.lease.name), result):
+                    result.version = self._renew_lease(command.lease)
+            case "set_quota":
+                result.done = self._quotas.change(command.set_quota)
             case "end_lease":
                 result.done = self._revoke_lease(command.end_lease.name)
                 self._remove_revoked_keys(SWEEP_LIMIT)
@@ -246,9 +299,14 @@ class KvMachine(TableMachine):
                 raise ValueError(f"unknown operation {unknown}: the log was written by a newer release")
         return result
 
-    def _set(self, write: pb.Set, result: pb.WriteResult) -> None:
+    def _set(self, command: pb.Command, result: pb.WriteResult) -> None:
+        write = command.set
         previous = self.get(write.key)
-        if _check_condition(write, previous, result) and self._has_lease(write, result):
+        if (
+            _check_condition(write, previous, result)
+            and self._has_lease(write, result)
+            and _accept(self.find_excess(command, self._max_store_bytes), result)
+        ):
             result.version = self._put(write, previous)
 
     def _delete(self, write: pb.Delete, result: pb.WriteResult) -> None:
@@ -257,7 +315,8 @@ class KvMachine(TableMachine):
             result.done = previous is not None
             self._remove(previous, "delete")
 
-    def _write_all(self, batch: pb.Batch, result: pb.WriteResult) -> None:
+    def _write_all(self, command: pb.Command, result: pb.WriteResult) -> None:
+        batch = command.batch
         keys = [operation.set.key or operation.delete.key for operation in batch.operations]
         stored = dict(self._read_within_budget([*(item.key for item in batch.conditions), *keys]))
         if self._read_budget_bytes < 0:
@@ -268,6 +327,8 @@ class KvMachine(TableMachine):
                 result.failed_condition = number
                 return
         if not all(self._has_lease(operation.set, result) for operation in batch.operations):
+            return
+        if not _accept(self.find_excess(command, self._max_store_bytes), result):
             return
         for key, operation in zip(keys, batch.operations, strict=True):
             # A key that occurs again was changed by this batch.
@@ -312,6 +373,7 @@ class KvMachine(TableMachine):
             self.table.put(_numbered(b"m", item.lease_number) + item.key, b"")
         self.table.put(b"k" + item.key, item.SerializeToString())
         self._at.items_bytes += _size(item)
+        self._quotas.count(b"k" + item.key, 1, _size(item))
         return item.version
 
     def _remove(self, item: pb.Item | None, kind: str) -> None:
@@ -325,6 +387,7 @@ class KvMachine(TableMachine):
         if previous is None:
             return
         self._at.items_bytes -= _size(previous)
+        self._quotas.count(b"k" + previous.key, -1, -_size(previous))
         if previous.expiry_us:
             self.table.delete(_numbered(b"x", previous.expiry_us) + previous.key)
         elif previous.lease:
@@ -344,6 +407,14 @@ class KvMachine(TableMachine):
         """Return the lease with this name. If there is none, return an empty record whose ``number`` is 0."""
         return pb.KeptLease.FromString(self.table.get(b"l" + name) or b"")
 
+    def _find_lease_excess(self, name: bytes) -> pb.Excess | None:
+        """Return the limit that creating or renewing a lease would exceed, or None."""
+        if self._get_lease(name).number:
+            return None
+        if self._max_store_bytes is not None and self._lease_count >= MAX_LEASES:
+            return pb.Excess(name="leases", limit=MAX_LEASES, used=self._lease_count, added=1)
+        return self._quotas.find_excess({b"l" + name: Growth(1, len(name))})
+
     def _renew_lease(self, write: pb.Lease) -> int:
         """Create or renew a lease, and return its ID number. Only a newly created lease gets a new number."""
         lease = self._get_lease(write.name)
@@ -352,6 +423,8 @@ class KvMachine(TableMachine):
         else:
             self._at.leases += 1
             lease.number = self._at.leases
+            self._lease_count += 1
+            self._quotas.count(b"l" + write.name, 1, len(write.name))
         lease.expiry_us = self._expiry_us(write.ttl_ms)
         self.table.put(_numbered(b"e", lease.expiry_us) + write.name, b"")
         self.table.put(b"l" + write.name, lease.SerializeToString())
@@ -363,6 +436,8 @@ class KvMachine(TableMachine):
         if lease.number:
             self.table.delete(_numbered(b"e", lease.expiry_us) + name)
             self.table.delete(b"l" + name)
+            self._lease_count -= 1
+            self._quotas.count(b"l" + name, -1, -len(name))
             self.table.put(_numbered(b"d", lease.number), b"")
         return bool(lease.number)
 
@@ -382,7 +457,7 @@ class KvMachine(TableMachine):
         """Remove up to ``limit`` keys that belong to expired or revoked leases."""
         for ended in [row for row, _ in islice(self.table.scan(b"d", b"e"), limit)]:
             lo = b"m" + ended[1:]
-            keys = [row[9:] for row, _ in islice(self.table.scan(lo, _prefix_end(lo)), limit)]
+            keys = [row[9:] for row, _ in islice(self.table.scan(lo, find_prefix_end(lo)), limit)]
             for _, item in self._read_within_budget(keys):
                 self._remove(item, "expire")
             limit -= len(keys)
@@ -465,6 +540,14 @@ def _check_condition(
     return holds
 
 
+def _accept(excess: pb.Excess | None, result: pb.WriteResult) -> bool:
+    """Return True if there is no ``excess``. Otherwise, mark ``result`` as failed because of it."""
+    if excess is not None:
+        result.done = False
+        result.excess.CopyFrom(excess)
+    return excess is None
+
+
 def _size(item: pb.Item) -> int:
     return len(item.key) + len(item.value)
 
@@ -472,9 +555,3 @@ def _size(item: pb.Item) -> int:
 def _numbered(kind: bytes, number: int) -> bytes:
     """Return a row key of the given kind that sorts in order of ``number``."""
     return kind + number.to_bytes(8, "big")
-
-
-def _prefix_end(prefix: bytes) -> bytes:
-    """Return the smallest key after all keys with this prefix. The prefix must not start with 0xff."""
-    stripped = prefix.rstrip(b"\xff")
-    return stripped[:-1] + bytes((stripped[-1] + 1,))

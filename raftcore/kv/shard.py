@@ -16,8 +16,9 @@ from google.protobuf.message import DecodeError
 
 import raftcore as raft
 from raftcore.kv._pb import kv_pb2 as pb
-from raftcore.kv.errors import BadRequest, Full, MembershipRejected, NotTheLeader, Unavailable
+from raftcore.kv.errors import BadRequest, Full, MembershipRejected, NotTheLeader, OverQuota, Unavailable
 from raftcore.kv.machine import MAX_READ_BYTES, SWEEP_LIMIT, KvMachine
+from raftcore.kv.quotas import NO_LIMIT
 from raftcore.kv.watches import Watches
 
 log = structlog.get_logger()
@@ -152,26 +153,36 @@ class KvShard:
         assert isinstance(machine, KvMachine)
         return machine
 
-    async def write(self, command: pb.Command, timeout_s: float) -> pb.WriteResult:
+    async def write(
+        self, command: pb.Command, timeout_s: float, *, replicate_limit: bool = False
+    ) -> pb.WriteResult:
         """Apply ``command`` on the leader. A failed condition is reported in the result, not raised.
+
+        Set ``replicate_limit`` if every replica supports `Command.max_store_bytes`. The size limit is then
+        exact. Otherwise, the leader checks it before proposing, and concurrent writes can exceed it.
 
         Raises:
             NotTheLeader: If this host is not the leader. Nothing was changed.
             Unavailable: If the command cannot be accepted now. Nothing was changed.
             BadRequest: If the command is invalid or too large. Nothing was changed.
-            Full: If the store would exceed its size limit. Nothing was changed.
+            Full: If the store would exceed its size limit, or a prefix its quota. Nothing was changed.
             OutcomeUnknown: If the command may have been applied. Retry it with the same request ID.
         """
         added = check(command)
+        command.ClearField("max_store_bytes")
         try:
-            if added and self.state().size_bytes + added > self._max_bytes:
-                raise Full(
-                    f"the store is full: it holds {self.state().size_bytes} bytes of keys and values, and "
-                    f"the limit is {self._max_bytes}. Delete keys to free space"
-                )
+            if replicate_limit:
+                command.max_store_bytes = self._max_bytes
+            elif added and self.state().size_bytes + added > self._max_bytes:
+                # An outdated state may lack the value that the write replaces.
+                await self._host.barrier(timeout_s, self._shard)
+                if (excess := self.state().find_excess(command, self._max_bytes)) is not None:
+                    raise _to_error(excess)
             result = await self._apply(command, timeout_s)
         except raft.RaftError as error:
             raise self.translate_error(error) from None
+        if result.HasField("excess"):
+            raise _to_error(result.excess)
         if result.too_large:
             raise BadRequest(
                 f"operations: the keys of the batch hold more than {MAX_READ_BYTES} bytes, so nothing was "
@@ -284,7 +295,7 @@ class KvShard:
             self._time.begin()
 
     async def _sweep(self) -> None:
-        """Periodically remove expired keys on the leader, and close the watches if there is no leader."""
+        """On the leader, remove expired keys and measure new quotas. Close the watches if there is none."""
         loop = asyncio.get_running_loop()
         last_contact_s = loop.time()
         while True:
@@ -296,6 +307,9 @@ class KvShard:
                     if state.is_due(_FOREVER_US if is_ahead else now_us):
                         await self._apply(pb.Command(sweep=pb.Sweep(limit=SWEEP_LIMIT)), _SWEEP_S)
                         continue
+                    if unmeasured := [quota.prefix for quota in state.quotas if quota.cursor]:
+                        await self._apply(pb.Command(set_quota=pb.SetQuota(prefix=unmeasured[0])), _SWEEP_S)
+                        continue
             except raft.RaftError as error:
                 log.debug("sweep_postponed", shard=self._shard, reason=str(error))
             if self._host.leader(self._shard) is not None:
@@ -305,6 +319,21 @@ class KvShard:
                     "this peer has no contact with a leader, so the watch cannot receive changes"
                 )
             await asyncio.sleep(_SWEEP_S)
+
+
+def _to_error(excess: pb.Excess) -> Full:
+    if not excess.HasField("prefix"):
+        return Full(
+            f"the store is full: it holds {excess.used} {excess.name}, the limit is {excess.limit}, and "
+            f"{excess.added} would be added. Delete keys or leases to free space"
+        )
+    pattern, unit = excess.prefix.decode(errors="replace") + "*", excess.name.rpartition("_")[2]
+    error = OverQuota(
+        f"quota exceeded for {pattern!r}: {excess.name} is {excess.limit}, {excess.used} {unit} are stored, "
+        f"and {excess.added} would be added. Delete keys, or ask an administrator to raise the quota"
+    )
+    error.field = excess.name
+    return error
 
 
 @contextmanager
@@ -328,7 +357,7 @@ def check(command: pb.Command) -> int:
         BadRequest: If a field is invalid. The message names the field.
     """
     kind = command.WhichOneof("operation")
-    if kind not in ("lease", "end_lease"):
+    if kind not in ("lease", "end_lease", "set_quota"):
         _check_size("request_id", command.request_id)
     match kind:
         case "set":
@@ -343,6 +372,11 @@ def check(command: pb.Command) -> int:
                 raise BadRequest(f"ttl_ms: must be between 1 and {MAX_TTL_MS}, got {command.lease.ttl_ms}")
         case "end_lease":
             _check_size("name", command.end_lease.name)
+        case "set_quota":
+            _check_size("prefix", command.set_quota.prefix)
+            for name in ("max_keys", "max_key_bytes"):
+                if (limit := getattr(command.set_quota, name)) < NO_LIMIT:
+                    raise BadRequest(f"{name}: must be at least 0, or -1 to remove the limit, got {limit}")
         case _:
             raise BadRequest(f"operation: unsupported operation {kind}")
     return 0

@@ -19,7 +19,7 @@ from grpc import StatusCode
 
 from raftcore import OutcomeUnknown, RaftError, ShardId
 from raftcore.kv._pb import kv_pb2 as kv
-from raftcore.kv.errors import BadRequest, Full, NotTheLeader, Unavailable
+from raftcore.kv.errors import BadRequest, Full, NotTheLeader, OverQuota, Unavailable
 from raftcore.kv.shard import KvShard
 from z4sql.cluster.kv_stores import KvStores
 from z4sql.proto import z4_pb2 as pb
@@ -28,6 +28,7 @@ from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.auth import FORWARDED
 from z4sql.rpc.errors import (
     OUTCOME_UNKNOWN,
+    QUOTA_EXCEEDED,
     CallError,
     from_raft,
     invalid,
@@ -230,7 +231,8 @@ class KeyValue:
         command.scope_request_id = command.bound_reads = True
 
         async def write(store: KvShard, left_s: float) -> R:
-            return build_response(await store.write(command, left_s))
+            replicate_limit = self._builder.cluster_version() >= 5
+            return build_response(await store.write(command, left_s, replicate_limit=replicate_limit))
 
         sets = any(item.HasField("set") for item in (command, *command.batch.operations))
         return await self._serve_or_forward(rpc, request, context, write, sets=sets)
@@ -326,6 +328,10 @@ def _convert_store_error(error: RaftError) -> CallError:
         case BadRequest():
             field, _, problem = str(error).partition(": ")
             return invalid(field, problem)
+        case OverQuota():
+            return CallError(
+                StatusCode.RESOURCE_EXHAUSTED, str(error), reason=QUOTA_EXCEEDED, field=error.field
+            )
         case Full():
             return CallError(StatusCode.RESOURCE_EXHAUSTED, str(error), reason="STORE_FULL")
         case NotTheLeader():

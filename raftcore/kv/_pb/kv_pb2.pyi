@@ -41,28 +41,32 @@ class Response(_message.Message):
     def __init__(self, result: _Optional[_Union[WriteResult, _Mapping]] = ..., items: _Optional[_Union[Items, _Mapping]] = ..., info: _Optional[_Union[Info, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., changes: _Optional[_Union[Changes, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., cluster_id: _Optional[str] = ...) -> None: ...
 
 class Command(_message.Message):
-    __slots__ = ("stamp_us", "request_id", "scope_request_id", "bound_reads", "set", "delete", "sweep", "batch", "lease", "end_lease")
+    __slots__ = ("stamp_us", "request_id", "scope_request_id", "bound_reads", "max_store_bytes", "set", "delete", "sweep", "batch", "lease", "end_lease", "set_quota")
     STAMP_US_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     SCOPE_REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     BOUND_READS_FIELD_NUMBER: _ClassVar[int]
+    MAX_STORE_BYTES_FIELD_NUMBER: _ClassVar[int]
     SET_FIELD_NUMBER: _ClassVar[int]
     DELETE_FIELD_NUMBER: _ClassVar[int]
     SWEEP_FIELD_NUMBER: _ClassVar[int]
     BATCH_FIELD_NUMBER: _ClassVar[int]
     LEASE_FIELD_NUMBER: _ClassVar[int]
     END_LEASE_FIELD_NUMBER: _ClassVar[int]
+    SET_QUOTA_FIELD_NUMBER: _ClassVar[int]
     stamp_us: int
     request_id: bytes
     scope_request_id: bool
     bound_reads: bool
+    max_store_bytes: int
     set: Set
     delete: Delete
     sweep: Sweep
     batch: Batch
     lease: Lease
     end_lease: EndLease
-    def __init__(self, stamp_us: _Optional[int] = ..., request_id: _Optional[bytes] = ..., scope_request_id: _Optional[bool] = ..., bound_reads: _Optional[bool] = ..., set: _Optional[_Union[Set, _Mapping]] = ..., delete: _Optional[_Union[Delete, _Mapping]] = ..., sweep: _Optional[_Union[Sweep, _Mapping]] = ..., batch: _Optional[_Union[Batch, _Mapping]] = ..., lease: _Optional[_Union[Lease, _Mapping]] = ..., end_lease: _Optional[_Union[EndLease, _Mapping]] = ...) -> None: ...
+    set_quota: SetQuota
+    def __init__(self, stamp_us: _Optional[int] = ..., request_id: _Optional[bytes] = ..., scope_request_id: _Optional[bool] = ..., bound_reads: _Optional[bool] = ..., max_store_bytes: _Optional[int] = ..., set: _Optional[_Union[Set, _Mapping]] = ..., delete: _Optional[_Union[Delete, _Mapping]] = ..., sweep: _Optional[_Union[Sweep, _Mapping]] = ..., batch: _Optional[_Union[Batch, _Mapping]] = ..., lease: _Optional[_Union[Lease, _Mapping]] = ..., end_lease: _Optional[_Union[EndLease, _Mapping]] = ..., set_quota: _Optional[_Union[SetQuota, _Mapping]] = ...) -> None: ...
 
 class Set(_message.Message):
     __slots__ = ("key", "value", "ttl_ms", "expected_value", "expected_version", "lease")
@@ -136,8 +140,48 @@ class Sweep(_message.Message):
     limit: int
     def __init__(self, limit: _Optional[int] = ...) -> None: ...
 
+class SetQuota(_message.Message):
+    __slots__ = ("prefix", "max_keys", "max_key_bytes")
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    MAX_KEYS_FIELD_NUMBER: _ClassVar[int]
+    MAX_KEY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    prefix: bytes
+    max_keys: int
+    max_key_bytes: int
+    def __init__(self, prefix: _Optional[bytes] = ..., max_keys: _Optional[int] = ..., max_key_bytes: _Optional[int] = ...) -> None: ...
+
+class Quota(_message.Message):
+    __slots__ = ("prefix", "max_keys", "max_key_bytes", "used_keys", "used_key_bytes", "cursor")
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    MAX_KEYS_FIELD_NUMBER: _ClassVar[int]
+    MAX_KEY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    USED_KEYS_FIELD_NUMBER: _ClassVar[int]
+    USED_KEY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    CURSOR_FIELD_NUMBER: _ClassVar[int]
+    prefix: bytes
+    max_keys: int
+    max_key_bytes: int
+    used_keys: int
+    used_key_bytes: int
+    cursor: bytes
+    def __init__(self, prefix: _Optional[bytes] = ..., max_keys: _Optional[int] = ..., max_key_bytes: _Optional[int] = ..., used_keys: _Optional[int] = ..., used_key_bytes: _Optional[int] = ..., cursor: _Optional[bytes] = ...) -> None: ...
+
+class Excess(_message.Message):
+    __slots__ = ("prefix", "name", "limit", "used", "added")
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    USED_FIELD_NUMBER: _ClassVar[int]
+    ADDED_FIELD_NUMBER: _ClassVar[int]
+    prefix: bytes
+    name: str
+    limit: int
+    used: int
+    added: int
+    def __init__(self, prefix: _Optional[bytes] = ..., name: _Optional[str] = ..., limit: _Optional[int] = ..., used: _Optional[int] = ..., added: _Optional[int] = ...) -> None: ...
+
 class WriteResult(_message.Message):
-    __slots__ = ("done", "version", "index", "failed_condition", "missing_lease", "reused", "checksum", "too_large")
+    __slots__ = ("done", "version", "index", "failed_condition", "missing_lease", "reused", "checksum", "too_large", "excess")
     DONE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -146,6 +190,7 @@ class WriteResult(_message.Message):
     REUSED_FIELD_NUMBER: _ClassVar[int]
     CHECKSUM_FIELD_NUMBER: _ClassVar[int]
     TOO_LARGE_FIELD_NUMBER: _ClassVar[int]
+    EXCESS_FIELD_NUMBER: _ClassVar[int]
     done: bool
     version: int
     index: int
@@ -154,7 +199,8 @@ class WriteResult(_message.Message):
     reused: bool
     checksum: int
     too_large: bool
-    def __init__(self, done: _Optional[bool] = ..., version: _Optional[int] = ..., index: _Optional[int] = ..., failed_condition: _Optional[int] = ..., missing_lease: _Optional[bytes] = ..., reused: _Optional[bool] = ..., checksum: _Optional[int] = ..., too_large: _Optional[bool] = ...) -> None: ...
+    excess: Excess
+    def __init__(self, done: _Optional[bool] = ..., version: _Optional[int] = ..., index: _Optional[int] = ..., failed_condition: _Optional[int] = ..., missing_lease: _Optional[bytes] = ..., reused: _Optional[bool] = ..., checksum: _Optional[int] = ..., too_large: _Optional[bool] = ..., excess: _Optional[_Union[Excess, _Mapping]] = ...) -> None: ...
 
 class Get(_message.Message):
     __slots__ = ("key", "stale")

@@ -1,12 +1,15 @@
-"""Quotas on the number and size of stored tasks."""
+"""Quotas on the tasks, records and keys that a tenant stores."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from types import EllipsisType
+from typing import Any
 
+from z4sql.client.compatibility import UPGRADE_INCOMPLETE
 from z4sql.client.connection import ClusterConnection
+from z4sql.client.errors import PreconditionFailed
 from z4sql.client.model import build_message, encode_limit
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -22,8 +25,15 @@ class Quota:
         max_bytes: The maximum total size of their payloads and metadata, or None if there is no limit.
         used_tasks: The number of stored tasks.
         used_bytes: Their total size.
-        measuring: True while tasks that are older than the quota are being measured. Until then,
-            ``used_bytes`` is a lower bound.
+        measuring: True while data that is older than the quota is being measured. Until then, the usage is a
+            lower bound.
+        max_records: The maximum number of namespaces, schedules, unique keys, limit keys and batches, or
+            None if there is no limit.
+        used_records: The number of such records. It is 0 unless they are limited.
+        max_keys: The maximum number of keys and key leases that match the pattern, or None.
+        max_key_bytes: The maximum total size of their names and values, or None.
+        used_keys: The number of keys and key leases. It is 0 unless the quota limits keys.
+        used_key_bytes: Their total size.
     """
 
     namespace: str
@@ -32,18 +42,21 @@ class Quota:
     used_tasks: int
     used_bytes: int
     measuring: bool
+    max_records: int | None = None
+    used_records: int = 0
+    max_keys: int | None = None
+    max_key_bytes: int | None = None
+    used_keys: int = 0
+    used_key_bytes: int = 0
 
     @classmethod
     def from_message(cls, message: pb.Quota) -> Quota:
         """Convert a protobuf message."""
-        return cls(
-            namespace=message.namespace,
-            max_tasks=message.max_tasks if message.HasField("max_tasks") else None,
-            max_bytes=message.max_bytes if message.HasField("max_bytes") else None,
-            used_tasks=message.used_tasks,
-            used_bytes=message.used_bytes,
-            measuring=message.measuring,
-        )
+        values: dict[str, Any] = {
+            field.name: None if field.name.startswith("max_") else getattr(message, field.name)
+            for field in fields(cls)
+        }
+        return cls(**values | {field.name: value for field, value in message.ListFields()})
 
 
 class AsyncQuotas:
@@ -59,6 +72,9 @@ class AsyncQuotas:
         *,
         max_tasks: int | EllipsisType | None = ...,
         max_bytes: int | EllipsisType | None = ...,
+        max_records: int | EllipsisType | None = ...,
+        max_keys: int | EllipsisType | None = ...,
+        max_key_bytes: int | EllipsisType | None = ...,
     ) -> Quota:
         """Create or change a quota. An omitted limit stays unchanged, and None removes it.
 
@@ -66,19 +82,27 @@ class AsyncQuotas:
             namespace: A namespace, or a pattern such as ``team_a.*``. It does not need to exist.
             max_tasks: The maximum number of stored tasks, in any state.
             max_bytes: The maximum total size of their payloads and metadata.
+            max_records: The maximum number of namespaces, schedules, unique keys, limit keys and batches.
+            max_keys: The maximum number of keys and key leases that match the pattern.
+            max_key_bytes: The maximum total size of their names and values.
 
         Returns:
             The quota with its current usage, which may already exceed the new limits.
 
         Raises:
             AccessDenied: The caller is not an administrator.
-            InvalidArgument: The name is invalid, a limit is negative, or both limits are omitted.
+            InvalidArgument: The name is invalid, a limit is negative, all limits are omitted, or keys are
+                limited without a pattern.
+            PreconditionFailed: Records or keys are limited, and the cluster still has members that run 0.3.0.
         """
         request = build_message(
             pb.SetQuotaRequest,
             namespace=namespace,
             max_tasks=encode_limit(max_tasks, "max_tasks"),
             max_bytes=encode_limit(max_bytes, "max_bytes"),
+            max_records=encode_limit(max_records, "max_records"),
+            max_keys=encode_limit(max_keys, "max_keys"),
+            max_key_bytes=encode_limit(max_key_bytes, "max_key_bytes"),
         )
         return Quota.from_message(
             await self._connection.call(Rpc.SET_QUOTA, request, pb.Quota, self._timeout_s)
@@ -94,7 +118,14 @@ class AsyncQuotas:
             AccessDenied: The caller is not an administrator.
             InvalidArgument: The name is invalid.
         """
-        await self.set(namespace, max_tasks=None, max_bytes=None)
+        try:
+            await self.set(
+                namespace, max_tasks=None, max_bytes=None, max_records=None, max_keys=None, max_key_bytes=None
+            )
+        except PreconditionFailed as error:
+            if error.reason != UPGRADE_INCOMPLETE:
+                raise
+            await self.set(namespace, max_tasks=None, max_bytes=None)
 
     async def list(self, namespace: str = "") -> AsyncIterator[Quota]:
         """Yield quotas with their usage.

@@ -185,7 +185,7 @@ class Retention:
         starts this count, but the RPC can return or fail before the count is complete.
         """
         context, started_s = self._context, self._loop.time()
-        names = [quota.name.decode() for quota in context.reader.quotas() if quota.cursor]
+        names = [quota.name.decode() for quota in context.reader.quotas() if quota.is_measuring]
         self._worked_s += self._loop.time() - started_s
         for name in names:
             for _ in range(_STEPS_PER_ROUND):

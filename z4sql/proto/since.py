@@ -17,7 +17,9 @@ from google.protobuf.message import Message
 from z4sql.proto.message_types import get_request_type
 from z4sql.proto.rpcs import DECLARATIONS
 
-FIELDS_SINCE: Final[Mapping[str, Mapping[str, int]]] = {}
+FIELDS_SINCE: Final[Mapping[str, Mapping[str, int]]] = {
+    "SetQuotaRequest": {"max_records": 5, "max_keys": 5, "max_key_bytes": 5},
+}
 """The first cluster version of each new request field, keyed by message name and then by field name.
 
 The message may be nested in a request at any depth. An entry can be deleted once its version is the oldest

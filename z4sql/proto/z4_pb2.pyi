@@ -935,30 +935,48 @@ class Limit(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., limit_key: _Optional[str] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., overrides_defaults: _Optional[bool] = ..., group_tasks: _Optional[int] = ..., burst: _Optional[int] = ..., rate_limit_text: _Optional[str] = ...) -> None: ...
 
 class Quota(_message.Message):
-    __slots__ = ("namespace", "max_tasks", "max_bytes", "used_tasks", "used_bytes", "measuring")
+    __slots__ = ("namespace", "max_tasks", "max_bytes", "used_tasks", "used_bytes", "measuring", "max_records", "used_records", "max_keys", "max_key_bytes", "used_keys", "used_key_bytes")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     MAX_TASKS_FIELD_NUMBER: _ClassVar[int]
     MAX_BYTES_FIELD_NUMBER: _ClassVar[int]
     USED_TASKS_FIELD_NUMBER: _ClassVar[int]
     USED_BYTES_FIELD_NUMBER: _ClassVar[int]
     MEASURING_FIELD_NUMBER: _ClassVar[int]
+    MAX_RECORDS_FIELD_NUMBER: _ClassVar[int]
+    USED_RECORDS_FIELD_NUMBER: _ClassVar[int]
+    MAX_KEYS_FIELD_NUMBER: _ClassVar[int]
+    MAX_KEY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    USED_KEYS_FIELD_NUMBER: _ClassVar[int]
+    USED_KEY_BYTES_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     max_tasks: int
     max_bytes: int
     used_tasks: int
     used_bytes: int
     measuring: bool
-    def __init__(self, namespace: _Optional[str] = ..., max_tasks: _Optional[int] = ..., max_bytes: _Optional[int] = ..., used_tasks: _Optional[int] = ..., used_bytes: _Optional[int] = ..., measuring: _Optional[bool] = ...) -> None: ...
+    max_records: int
+    used_records: int
+    max_keys: int
+    max_key_bytes: int
+    used_keys: int
+    used_key_bytes: int
+    def __init__(self, namespace: _Optional[str] = ..., max_tasks: _Optional[int] = ..., max_bytes: _Optional[int] = ..., used_tasks: _Optional[int] = ..., used_bytes: _Optional[int] = ..., measuring: _Optional[bool] = ..., max_records: _Optional[int] = ..., used_records: _Optional[int] = ..., max_keys: _Optional[int] = ..., max_key_bytes: _Optional[int] = ..., used_keys: _Optional[int] = ..., used_key_bytes: _Optional[int] = ...) -> None: ...
 
 class SetQuotaRequest(_message.Message):
-    __slots__ = ("namespace", "max_tasks", "max_bytes")
+    __slots__ = ("namespace", "max_tasks", "max_bytes", "max_records", "max_keys", "max_key_bytes")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     MAX_TASKS_FIELD_NUMBER: _ClassVar[int]
     MAX_BYTES_FIELD_NUMBER: _ClassVar[int]
+    MAX_RECORDS_FIELD_NUMBER: _ClassVar[int]
+    MAX_KEYS_FIELD_NUMBER: _ClassVar[int]
+    MAX_KEY_BYTES_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     max_tasks: int
     max_bytes: int
-    def __init__(self, namespace: _Optional[str] = ..., max_tasks: _Optional[int] = ..., max_bytes: _Optional[int] = ...) -> None: ...
+    max_records: int
+    max_keys: int
+    max_key_bytes: int
+    def __init__(self, namespace: _Optional[str] = ..., max_tasks: _Optional[int] = ..., max_bytes: _Optional[int] = ..., max_records: _Optional[int] = ..., max_keys: _Optional[int] = ..., max_key_bytes: _Optional[int] = ...) -> None: ...
 
 class ListQuotasRequest(_message.Message):
     __slots__ = ("namespace", "page_size", "page_token")

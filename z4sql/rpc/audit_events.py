@@ -96,7 +96,7 @@ def _refine_set_limit(request: pb.SetLimitRequest, _response: bytes | None, even
 
 @_refine.register
 def _refine_set_quota(request: pb.SetQuotaRequest, _response: bytes | None, event: AuditEvent) -> None:
-    limits = {name: getattr(request, name) for name in ("max_tasks", "max_bytes") if request.HasField(name)}
+    limits = {field.name: value for field, value in request.ListFields() if field.name != "namespace"}
     event.namespace, event.details = request.namespace, {"quota": limits}
 
 

@@ -48,6 +48,7 @@ from z4sql.services.legacy import LegacyQueue
 from z4sql.services.live_tables import LiveTables
 from z4sql.services.namespaces import Namespaces
 from z4sql.services.placement import PlacementCalls
+from z4sql.services.quotas import Quotas
 from z4sql.services.read_tasks import TaskReads
 from z4sql.services.schedules import Schedules
 from z4sql.services.shards import ShardCalls
@@ -201,6 +202,7 @@ def build_services(settings: Settings, guard: Guard | None, cluster: ClusterComp
     checkpoint_dir = settings.db_data_dir / "backups"
     admin = Admin(cluster, cluster.reconciler, cluster.host_monitor, cluster.upgrade, cluster.faults)
     backups = Backups(cluster, cluster.stores, checkpoint_dir)
+    quotas = Quotas(cluster, cluster.stores, cluster.bus)
     live = LiveTables(cluster, dispatcher, cluster.upgrade)
     creator, reads, changes = Creator(cluster), TaskReads(cluster), TaskChanges(cluster)
     # These callbacks run for every created task. The create path was measured with them, so they stay.
@@ -228,6 +230,7 @@ def build_services(settings: Settings, guard: Guard | None, cluster: ClusterComp
         StateCheck(cluster, checkpoint_dir),
         backups,
         Namespaces(cluster),
+        quotas,
         creates,
         reads,
         changes,

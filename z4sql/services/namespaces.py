@@ -1,10 +1,9 @@
-"""The Admin RPCs for namespace settings, quotas and per-key limits."""
+"""The Admin RPCs for namespace settings and per-key limits."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -31,14 +30,9 @@ from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.lanes import group_lane, limit_key_lane
 from z4sql.tasks.model import validate_name
 from z4sql.tasks.namespaces import ANY, NamespaceSettings, SettingsChange
-from z4sql.tasks.quotas import NO_LIMIT, Quota
+from z4sql.tasks.quotas import check_quota_result
 from z4sql.times import format_rate, parse_rate
 
-_MEASURING_S: Final = 1.0
-"""How long SetQuota spends computing the current usage of a new quota, in seconds.
-
-If the computation takes longer, a background job on the leader completes it.
-"""
 MAX_ATOMIC_MATCHES: Final = 1_000
 """Maximum number of namespaces whose settings one log command changes.
 
@@ -50,7 +44,7 @@ _LimitRequest = pb.UpdateNamespaceRequest | pb.SetLimitRequest
 
 
 class Namespaces:
-    """The handlers of the Admin RPCs for namespaces, limits and quotas."""
+    """The handlers of the Admin RPCs for namespaces and limits."""
 
     def __init__(self, context: ServiceContext) -> None:
         self._state = context.state
@@ -65,8 +59,6 @@ class Namespaces:
         methods.add(Rpc.LIST_NAMESPACES, self.list)
         methods.add(Rpc.SET_LIMIT, self.set_limit)
         methods.add(Rpc.LIST_LIMITS, self.list_limits)
-        methods.add(Rpc.SET_QUOTA, self.set_quota)
-        methods.add(Rpc.LIST_QUOTAS, self.list_quotas)
 
     async def get(self, request: pb.GetNamespaceRequest, context: Context) -> pb.Namespace:
         name = request.namespace
@@ -145,7 +137,7 @@ class Namespaces:
                 burst=request.burst if request.HasField("burst") else None,
             )
 
-        await self._forwarding.execute(build_command, time_left_s(context))
+        check_quota_result(await self._forwarding.execute(build_command, time_left_s(context)))
         return self._limit(request.namespace, request.limit_key)
 
     async def list_limits(self, request: pb.ListLimitsRequest, _context: Context) -> pb.ListLimitsResponse:
@@ -157,44 +149,6 @@ class Namespaces:
             keys = [lane.text for lane in reader.limit_keys(request.namespace, request.page_token, limit + 1)]
         limits, token = await build_page(keys, limit, partial(self._limit, request.namespace), str)
         return pb.ListLimitsResponse(limits=limits, next_page_token=token)
-
-    async def set_quota(self, request: pb.SetQuotaRequest, context: Context) -> pb.Quota:
-        """Create, change or delete a quota. The call is idempotent, so it needs no request ID."""
-        name = request.namespace
-        limits = {
-            item: getattr(request, item) for item in ("max_tasks", "max_bytes") if request.HasField(item)
-        }
-        if not limits:
-            raise invalid("max_tasks", "is required unless max_bytes is set")
-        deadline_s = time.monotonic() + min(_MEASURING_S, time_left_s(context) / 2)
-        execute = self._forwarding.execute
-        result = await execute(lambda: self._builder.set_quota(name, **limits), time_left_s(context))
-        # The limits are in force now, so a failure to measure must not be reported as "not executed".
-        with suppress(CallError):
-            while result == b"\1" and time.monotonic() < deadline_s:
-                result = await execute(lambda: self._builder.set_quota(name), time_left_s(context))
-        for quota in require_open(self._state.reader()).quotas_covering(name):
-            if quota.name == name.encode():
-                return _quota_message(quota)
-        return pb.Quota(namespace=name)
-
-    async def list_quotas(self, request: pb.ListQuotasRequest, context: Context) -> pb.ListQuotasResponse:
-        """Handle ListQuotas.
-
-        If the request names a namespace, return the quotas that apply to that namespace. Otherwise, return
-        one page of the quotas that the caller may read.
-        """
-        reader, limit = require_open(self._state.reader()), page_limit(request.page_size)
-        if request.namespace:
-            covering = reader.quotas_covering(request.namespace)
-            return pb.ListQuotasResponse(quotas=map(_quota_message, covering))
-        quotas, token = await build_page(
-            reader.quotas(request.page_token),
-            limit,
-            lambda quota: _quota_message(quota) if can_access(context, quota.name.decode()) else None,
-            lambda quota: quota.name.decode(),
-        )
-        return pb.ListQuotasResponse(quotas=quotas, next_page_token=token)
 
     def _limit(self, namespace: str, limit_key: str) -> pb.Limit:
         """Return the effective limits and current task counts of a limit key, from the local replica."""
@@ -248,17 +202,6 @@ class Namespaces:
                     message.archived_until, reader.clock().to_wall_clock(position_us(archive.after))
                 )
         return message
-
-
-def _quota_message(quota: Quota) -> pb.Quota:
-    return pb.Quota(
-        namespace=quota.name.decode(),
-        max_tasks=None if quota.max_tasks == NO_LIMIT else quota.max_tasks,
-        max_bytes=None if quota.max_bytes == NO_LIMIT else quota.max_bytes,
-        used_tasks=quota.used_tasks,
-        used_bytes=quota.used_bytes,
-        measuring=bool(quota.cursor),
-    )
 
 
 def _convert_rate_text(request: _LimitRequest, field: str) -> None:

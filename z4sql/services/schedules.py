@@ -30,6 +30,7 @@ from z4sql.services.creation.responses import rejection_error
 from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.commands import UniqueKeyHeld
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
+from z4sql.tasks.quotas import check_quota_result
 from z4sql.tasks.schedules import (
     MAX_CRON_LENGTH,
     Calendar,
@@ -211,7 +212,7 @@ class Schedules:
         return self._commands.clock_us()
 
     async def _execute(self, build_command: Callable[[], bytes], context: Context) -> None:
-        await self._forwarding.execute(build_command, time_left_s(context))
+        check_quota_result(await self._forwarding.execute(build_command, time_left_s(context)))
 
     def _read(self, namespace: str, name: str) -> Schedule | None:
         return require_open(self._state.reader()).schedule(namespace, name)

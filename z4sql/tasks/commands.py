@@ -75,7 +75,7 @@ from z4sql.tasks.namespaces import (
     decode_settings,
     encode_settings,
 )
-from z4sql.tasks.quotas import NO_LIMIT
+from z4sql.tasks.quotas import check_quota_result
 from z4sql.tasks.record import (
     ETAG_BYTES,
     FLAG_AWAITS_BATCH,
@@ -640,7 +640,13 @@ class CommandBuilder:
             version=self.cluster_version(), stamp_us=self.stamp_us(), set_limit=limit
         ).SerializeToString()
 
-    def set_quota(self, namespace: str, max_tasks: int | None = None, max_bytes: int | None = None) -> bytes:
+    def set_quota(
+        self,
+        namespace: str,
+        max_tasks: int | None = None,
+        max_bytes: int | None = None,
+        max_records: int | None = None,
+    ) -> bytes:
         """Return a command that sets a quota and starts or continues to measure its usage.
 
         A new quota must add up the sizes of the tasks that already exist. Each command does this for a
@@ -652,15 +658,17 @@ class CommandBuilder:
             max_tasks: The maximum number of tasks. `NO_LIMIT` removes the limit, and None leaves it
                 unchanged.
             max_bytes: The maximum total size of the tasks, with the same special values.
+            max_records: The maximum number of records, with the same special values. It requires cluster
+                version 5.
 
         Raises:
-            InvalidTask: If the name or a limit is invalid.
+            InvalidTask: If the name is invalid.
         """
         validate_new_namespace(namespace, may_be_pattern=True)
-        for name, limit in (("max_tasks", max_tasks), ("max_bytes", max_bytes)):
-            if limit is not None and limit < NO_LIMIT:
-                raise InvalidTask(name, f"must be at least 0, or {NO_LIMIT} to remove the limit, got {limit}")
-        quota = pb.SetQuota(namespace=namespace, max_tasks=max_tasks, max_bytes=max_bytes)
+        require(max_records is None or self.cluster_version() >= 5, "max_records requires cluster version 5")
+        quota = pb.SetQuota(
+            namespace=namespace, max_tasks=max_tasks, max_bytes=max_bytes, max_records=max_records
+        )
         return pb.Command(
             version=self.cluster_version(), stamp_us=self.stamp_us(), set_quota=quota
         ).SerializeToString()
@@ -780,7 +788,9 @@ def settings_outcome(result: bytes) -> NamespaceSettings:
     Raises:
         InvalidTask: If the change contradicted the existing settings.
         RequestIdReused: If the request ID was already used for a different request.
+        QuotaExceeded: If the namespace is new and does not fit into a quota.
     """
+    check_quota_result(result)
     if result[0] == _CONFLICT:
         raise RequestIdReused("request_id: already used for a different request; use a new request ID")
     if result[0]:

@@ -47,7 +47,7 @@ class QuotaExceeded(TaskError):
 
     Args:
         quota: The namespace or pattern that has the quota.
-        field: The name of the exceeded limit, ``max_tasks`` or ``max_bytes``.
+        field: The name of the exceeded limit, ``max_tasks``, ``max_bytes`` or ``max_records``.
         limit: The value of that limit.
         used: The usage before the change.
         added: The amount that the change would add.
@@ -60,10 +60,14 @@ class QuotaExceeded(TaskError):
     def __str__(self) -> str:
         quota, field, limit, used, added = self.args
         unit = field.removeprefix("max_")
+        remedy = (
+            "Delete unused namespaces, schedules and limits"
+            if field == "max_records"
+            else "Purge finished tasks, shorten their retention"
+        )
         return (
             f"quota exceeded for {quota!r}: {field} is {limit}, {used} {unit} are stored, and {added} would "
-            "be added. Purge finished tasks, shorten their retention, or ask an administrator to raise the "
-            "quota"
+            f"be added. {remedy}, or ask an administrator to raise the quota"
         )
 
 

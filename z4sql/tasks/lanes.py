@@ -49,6 +49,7 @@ from z4sql.tasks.keys import (
 )
 from z4sql.tasks.model import MAX_PRIORITY, BatchResult
 from z4sql.tasks.namespaces import NamespaceSettings
+from z4sql.tasks.quotas import QuotaTable
 from z4sql.tasks.record import (
     EXPIRES_AT,
     EXTRA,
@@ -435,6 +436,7 @@ class Lane:
         "_prefix",
         "arrival_count",
         "burst",
+        "is_counted",
         "is_group",
         "key",
         "latest",
@@ -474,6 +476,15 @@ class Lane:
                 queue = self.queues[number] = _Queue(self._prefix, number)
                 index_entry = index + level_prefix(ns_prefix, waits[0]) + time + sort_key[-SUFFIX_BYTES:]
                 queue.begin((queue.prefix + sort_key, waits), b"" if index == _NOT_INDEXED else index_entry)
+        self.is_counted = value is not None and self.is_record
+        """The value of `is_record` that the usage of the quotas reflects."""
+
+    @property
+    def is_record(self) -> bool:
+        """True if this is a batch or a limit key with state that can outlive its tasks."""
+        if self.progress is not None:
+            return self.progress.changed_at_us != 0
+        return bool(self.name) and (self.next_start_us != 0 or self.has_own_limits)
 
     def read_latest(self, store: Store) -> None:
         """Bring the count of waiting tasks up to date after this object was loaded from the store.
@@ -714,7 +725,8 @@ class LaneTable:
         now: The time of the command that is being applied.
     """
 
-    def __init__(self, effects: Effects) -> None:
+    def __init__(self, effects: Effects, quotas: QuotaTable) -> None:
+        self._quotas = quotas
         self.now = ClusterMoment(0, 0)
         self._effects = effects
         self._store: Store
@@ -985,6 +997,19 @@ class LaneTable:
         if name := order[1:]:
             self._touch(task_key[:-SUFFIX_BYTES], name)
 
+    def is_counted(self, ns_prefix: bytes, name: bytes) -> bool:
+        """Return True if a limit key or a batch already counts as a record."""
+        return (self._cache.get(ns_prefix + name) or self._load(ns_prefix, name)).is_counted
+
+    def count_early(self, ns_prefix: bytes, name: bytes) -> None:
+        """Count a batch as a record before `reindex` would, so that the rest of the command sees it."""
+        if not (lane := self._touch(ns_prefix, name)).is_counted:
+            self._toggle_counted(lane)
+
+    def _toggle_counted(self, lane: Lane) -> None:
+        lane.is_counted = not lane.is_counted
+        self._quotas.count_records(lane.key, 1 if lane.is_counted else -1)
+
     def set_limits(
         self,
         ns_prefix: bytes,
@@ -1045,6 +1070,8 @@ class LaneTable:
             limits = lane.limits(self.limited.get(lane.ns_prefix))
             if lane.next_start_us:
                 lane.next_start_us = limits.next_start_us(lane.next_start_us, self.now.monotonic_us)
+            if lane.is_record != lane.is_counted:
+                self._toggle_counted(lane)
             is_full = lane.running >= limits.max_concurrency
             for queue in lane.queues.values():
                 first = queue.ahead[0] if queue.ahead else queue.first(self._store)

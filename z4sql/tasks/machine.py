@@ -70,7 +70,7 @@ from z4sql.tasks.keys import (
     make_sequence,
     namespace_prefix,
 )
-from z4sql.tasks.lanes import LaneTable, limit_key_lane
+from z4sql.tasks.lanes import LaneTable, batch_lane, limit_key_lane
 from z4sql.tasks.lifecycle import (
     OVER_QUOTA_RESULT,
     ChangeProblem,
@@ -87,7 +87,8 @@ from z4sql.tasks.lifecycle import (
 )
 from z4sql.tasks.model import validate_namespace
 from z4sql.tasks.namespaces import NamespaceTable
-from z4sql.tasks.quotas import Quota, QuotaTable, find_violation, task_size
+from z4sql.tasks.quota_records import measure_records
+from z4sql.tasks.quotas import Quota, QuotaTable, find_violation, quota_result, task_size
 from z4sql.tasks.reader import APPLIED_KEY, FORMAT_KEY, MEMBER_PREFIX, POSITION, SHARD_PREFIX
 from z4sql.tasks.record import (
     DUE_VALUE,
@@ -176,15 +177,15 @@ class TaskMachine:
         self._store: Store | None = None
         self.with_due_index = with_due_index
         self.observer = observer
+        self.quotas = QuotaTable()
         self.effects = Effects()
-        self.namespaces = NamespaceTable(self.effects)
-        self.requests = RequestTable()
-        self.lanes = LaneTable(self.effects)
+        self.namespaces = NamespaceTable(self.effects, self.quotas)
+        self.requests = RequestTable(self.quotas)
+        self.lanes = LaneTable(self.effects, self.quotas)
         self.grants = GrantTable(self.requests)
         self.revoked = RevokedLeases(self.lanes, self.grants, self.effects)
-        self.schedules = ScheduleTable()
+        self.schedules = ScheduleTable(self.quotas)
         self.counters = CounterTable(self.effects)
-        self.quotas = QuotaTable()
         self.archives = ArchiveTable(self.quotas)
         self.applied_index = Index(0)
         self.applied_term = 0
@@ -461,6 +462,8 @@ class _ApplyBatch:
             ):
                 self.write()
                 self._begin()
+            if "set_quota" in kinds:
+                self._measure_records(commands)
             self._looked_up = needs_lookup
             self._has_expired = False
             self._used_sequences = 0
@@ -549,10 +552,7 @@ class _ApplyBatch:
             case "set_quota":
                 return self._set_quota(command.set_quota, first)
             case "set_schedule":
-                name = namespace_prefix(command.set_schedule.namespace.encode())
-                self._namespaces.ensure_exist(self._batch, {name}, now.monotonic_us)
-                self._schedules.set(command.set_schedule)
-                return b""
+                return self._set_schedule(command.set_schedule, now)
             case "delete_namespace":
                 return self._delete_namespace(namespace_prefix(command.delete_namespace.namespace.encode()))
             case "set_archive":
@@ -577,6 +577,29 @@ class _ApplyBatch:
             self._lanes.refresh(lane)
         return b""
 
+    def _set_schedule(self, command: pb.SetSchedule, now: ClusterMoment) -> bytes:
+        name = namespace_prefix(command.namespace.encode())
+        if self._quotas.limits_records(name) and (
+            violation := self._find_excess_records(name, self._schedules.count_added_records(command))
+        ):
+            return quota_result(violation)
+        self._namespaces.ensure_exist(self._batch, {name}, now.monotonic_us)
+        self._schedules.set(command)
+        return b""
+
+    def _find_excess_records(self, ns_prefix: bytes, records: int) -> QuotaExceeded | None:
+        """Return the error if a quota has no space for ``records`` and for the namespace, if that is new."""
+        records += ns_prefix not in self._namespaces
+        return find_violation(self._quotas.covering(ns_prefix), 0, 0, records)
+
+    def _measure_records(self, commands: Sequence[pb.Command]) -> None:
+        """Continue the scans of records for an entry's SetQuota commands, before it changes anything."""
+        for command in commands:
+            quota = self._quotas.by_name.get(command.set_quota.namespace.encode())
+            if quota is not None and quota.records_cursor:
+                measure_records(self._machine.store, quota)
+                self._quotas.put(quota)
+
     def _set_quota(self, command: pb.SetQuota, first: int) -> bytes:
         """Set a quota, and add the sizes of a limited number of existing tasks to its usage.
 
@@ -592,12 +615,14 @@ class _ApplyBatch:
             quota.max_tasks = command.max_tasks
         if command.HasField("max_bytes"):
             quota.max_bytes = command.max_bytes
+        if command.HasField("max_records"):
+            quota.limit_records(command.max_records)
         self._quotas.put(quota)
         if name not in self._quotas.by_name:
             return b"\0"
         if quota.cursor:
             self._tasks.measure(quota)
-        return b"\1" if quota.cursor else b"\0"
+        return b"\1" if quota.is_measuring else b"\0"
 
     def _find_request(self, command: pb.Command) -> KnownRequest | None:
         """Return the earlier request with the same request ID and namespaces as ``command``, or None."""
@@ -626,8 +651,9 @@ class _ApplyBatch:
             count = requests.EXPIRED_PER_REQUEST * added
         else:
             count = max(requests.MIN_EXPIRED_PER_COMMAND, requests.EXPIRED_PER_REQUEST * len(create.requests))
-        self._has_expired = True
-        self._requests.expire(self._batch, self._clock_us, count)
+        has_deleted = self._requests.expire(self._batch, self._clock_us, count)
+        # Since version 5, an entry can be deleted early. Only some replicas then still consider it due.
+        self._has_expired |= has_deleted or self._cluster_version < 5
 
     def _create_shard(self, wanted: pb.CreateShard) -> None:
         if any(created.shard == wanted.shard for created in self._created_shards):
@@ -639,14 +665,15 @@ class _ApplyBatch:
 
     def _set_once(self, command: pb.Command, now: ClusterMoment) -> bytes:
         """Change a namespace's settings. If the command is a retry, return the original result instead."""
-        if not command.request_id:
-            return self._set_namespace(command, now)
-        known = self._find_request(command)
-        if known is not None:
+        if command.request_id and (known := self._find_request(command)) is not None:
             is_retry = known.fingerprint == command.fingerprint
             return known.result if is_retry else settings_result(None)
+        name = namespace_prefix(command.set_namespace.namespace.encode())
+        if violation := self._find_excess_records(name, 0):
+            return quota_result(violation)
         result = self._set_namespace(command, now)
-        self._remember_request(command, result)
+        if command.request_id:
+            self._remember_request(command, result)
         return result
 
     def _set_namespace(self, command: pb.Command, now: ClusterMoment) -> bytes:
@@ -685,11 +712,17 @@ class _ApplyBatch:
 
     def _set_limit(self, limit: pb.SetLimit) -> bytes:
         """Set the limits of a limit key, which does not need to have any tasks yet."""
-        ns_prefix = namespace_prefix(limit.namespace.encode())
+        ns_prefix, name = namespace_prefix(limit.namespace.encode()), limit_key_lane(limit.limit_key)
+        sets_limit = bool(limit.rate_limit or limit.burst) or (
+            limit.HasField("max_concurrency") and limit.max_concurrency >= 0
+        )
+        is_new = sets_limit and not self._lanes.is_counted(ns_prefix, name)
+        if violation := self._find_excess_records(ns_prefix, is_new):
+            return quota_result(violation)
         self._namespaces.ensure_exist(self._batch, {ns_prefix}, self._clock_us)
         self._lanes.set_limits(
             ns_prefix,
-            limit_key_lane(limit.limit_key),
+            name,
             limit.max_concurrency if limit.HasField("max_concurrency") else None,
             limit.rate_limit if limit.HasField("rate_limit") else None,
             limit.burst if limit.HasField("burst") else None,
@@ -821,6 +854,8 @@ class _ApplyBatch:
             # Checking each task is several times slower, so avoid it if the whole batch fits.
             if not is_single_namespace or find_violation(self._quotas.covering(names[0]), count, size_bytes):
                 return self._create_each_once(command, first)
+            if (create.orders or names[0] not in self._namespaces) and self._quotas.limits_records(names[0]):
+                return self._create_each_once(command, first)
             self._quotas.count(task_keys[0] + _SEQUENCE.pack(first), count, size_bytes)
         pack = _SEQUENCE.pack
         keys = [task_key + pack(sequence) for sequence, task_key in enumerate(task_keys, first)]
@@ -889,6 +924,7 @@ class _ApplyBatch:
                     outcome, result_id = self._take_unique_key(create, position, result_id)
                 elif has_quotas and outcome is _CREATED:
                     self._check_quotas(task_key[:-8], 1, task_size(record))
+                    self._claim_records(create, position)
             except QuotaExceeded as violation:
                 outcome, result_id, key = ItemOutcome.OVER_QUOTA, exceeded.encode_item(violation), b""
             if key and outcome is not ItemOutcome.HELD:
@@ -917,6 +953,32 @@ class _ApplyBatch:
         """Raise `QuotaExceeded` if a namespace cannot grow by ``tasks`` tasks and ``size_bytes`` bytes."""
         if violation := find_violation(self._quotas.covering(ns_prefix), tasks, size_bytes):
             raise violation
+
+    def _claim_records(self, create: pb.CreateTasks, position: int) -> None:
+        """Count the namespace and the batch of a task that is about to be created, if they are new records.
+
+        The tasks of a schedule are exempt, because they reuse the same few records for every occurrence.
+
+        Raises:
+            QuotaExceeded: If these records, the unique key and the limit key do not all fit into a quota.
+        """
+        if not self._quotas.by_name:
+            return
+        ns_prefix = create.task_keys[position][:-8]
+        if not self._quotas.limits_records(ns_prefix) or create.HasField("occurrence"):
+            return
+        extras = Record(create.records[position]).extras
+        batches = [batch_lane(extras[Extra.BATCH])] if Extra.BATCH in extras else []
+        # A limit key becomes a record when a task starts under a rate limit, which a quota must not prevent.
+        limit_keys = [limit_key_lane(extras[Extra.LIMIT_KEY].decode())] if Extra.LIMIT_KEY in extras else []
+        records = sum(not self._lanes.is_counted(ns_prefix, name) for name in (*batches, *limit_keys))
+        if Extra.UNIQUE_KEY in extras:
+            records += self._tasks.unique_keys.find_latest(ns_prefix, extras[Extra.UNIQUE_KEY]) is None
+        if violation := self._find_excess_records(ns_prefix, records):
+            raise violation
+        self._namespaces.ensure_exist(self._batch, {ns_prefix}, self._clock_us)
+        for name in batches:
+            self._lanes.count_early(ns_prefix, name)
 
     def _take_unique_key(
         self, create: pb.CreateTasks, position: int, result_id: bytes
@@ -949,6 +1011,7 @@ class _ApplyBatch:
                 case OnExisting.REPLACE if holder.waits:
                     assert holder.record is not None
                     self._check_quotas(ns_prefix, 0, task_size(data) - task_size(holder.record))
+                    self._claim_records(create, position)
                     deliver_at_us, _ = decode_suffix(result_id)
                     payload = create.payloads.get(position)
                     replace_waiting(
@@ -964,6 +1027,7 @@ class _ApplyBatch:
                 case _:
                     assert_never(on_existing)
         self._check_quotas(ns_prefix, 1, task_size(data))
+        self._claim_records(create, position)
         unique_keys.take(ns_prefix, name, result_id, until_us)
         return ItemOutcome.CREATED, result_id
 

@@ -19,6 +19,7 @@ from z4sql.tasks.effects import Effects
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.keys import NAMESPACE
 from z4sql.tasks.model import MAX_DELIVER_AT_US, out_of_range
+from z4sql.tasks.quotas import QuotaTable
 
 
 @dataclass(slots=True, frozen=True)
@@ -309,7 +310,8 @@ class NamespaceTable:
     Each namespace name starts with a length byte, as in storage keys.
     """
 
-    def __init__(self, effects: Effects) -> None:
+    def __init__(self, effects: Effects, quotas: QuotaTable) -> None:
+        self._quotas = quotas
         self._effects = effects
         self._store: Store
         self._known: set[bytes] = set()
@@ -333,6 +335,9 @@ class NamespaceTable:
             self._add_name(key[1:])
             if _LIMIT_PATTERN.search(value):
                 self.limited[key[1:]] = decode_settings(value)
+
+    def __contains__(self, name: bytes) -> bool:
+        return name in self._known
 
     def ensure_exist(self, batch: Batch, names: Set[bytes], stamp_us: int) -> None:
         """Create each namespace in ``names`` that does not exist yet."""
@@ -389,6 +394,7 @@ class NamespaceTable:
     def delete_namespace(self, batch: Batch, name: bytes) -> None:
         """Delete the settings of a namespace."""
         batch.delete(NAMESPACE + name)
+        self._quotas.count_records(NAMESPACE + name, -(name in self._known))
         self._known.discard(name)
         self._unwritten[name] = None
         self._effects.namespaces[name] = False
@@ -411,6 +417,8 @@ class NamespaceTable:
 
     def _put(self, batch: Batch, name: bytes, settings: NamespaceSettings) -> None:
         batch.put(NAMESPACE + name, encode_settings(settings))
+        if name not in self._known:
+            self._quotas.count_records(NAMESPACE + name, 1)
         self._add_name(name)
         self._unwritten[name] = settings
         self._effects.namespaces[name] = True

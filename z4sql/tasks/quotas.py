@@ -8,10 +8,15 @@ or deleting a namespace does not affect them. The task copies that `z4sql.tasks.
 Usage is updated in the same atomic write as the tasks. A new quota takes its task count from the namespace
 counters, but it must scan the existing tasks to add up their sizes. The code calls this scan *measuring*, and
 spreads it over several log commands. Until the scan is complete, ``used_bytes`` is a lower bound.
+
+A *record* is data that can exist without a task: a namespace, a schedule, a unique key, or the state of a
+limit key or a batch. Records are counted only for quotas that limit them, and are measured in the same way
+(`z4sql.tasks.quota_records`).
 """
 
 from __future__ import annotations
 
+import json
 import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -27,6 +32,14 @@ NO_LIMIT: Final = -1
 _ANY: Final = b"*"
 _END: Final = bytes([QUOTA[0] + 1])
 _VALUE: Final = struct.Struct("<qqQQQ")
+_RECORDS: Final = struct.Struct("<8sqQH")
+"""The header that precedes `_VALUE` if a quota limits records. The scan's cursor follows it.
+
+The fields are `_RECORDS_MARKER`, the limit, the usage and the length of the cursor.
+"""
+_RECORDS_MARKER: Final = struct.pack("<q", -2)
+"""An invalid value of ``max_tasks``, which distinguishes `_RECORDS` from `_VALUE`."""
+_EXCEEDED: Final = b"\3"
 _LENGTHS: Final = struct.Struct("<II")
 """The binary layout of the metadata length and payload length fields in a task record's header."""
 _MAX_CACHED_NAMESPACES: Final = 65_536
@@ -45,6 +58,9 @@ class Quota:
         first_sequence: The sequence number of the first task that was created after the quota.
         cursor: The next task key of the initial scan, which adds up the sizes of tasks that are older than
             the quota. It is empty when the scan is complete.
+        max_records: The maximum number of records, or `NO_LIMIT`.
+        used_records: The number of records, or 0 if they are not limited.
+        records_cursor: The first storage key whose record has not been counted, or empty if all have been.
     """
 
     name: bytes
@@ -54,6 +70,20 @@ class Quota:
     used_bytes: int = 0
     first_sequence: int = 0
     cursor: bytes = b"\0"
+    max_records: int = NO_LIMIT
+    used_records: int = 0
+    records_cursor: bytes = b""
+
+    @property
+    def is_measuring(self) -> bool:
+        """True while the usage lacks some of the data that is older than the quota."""
+        return bool(self.cursor or self.records_cursor)
+
+    def limit_records(self, max_records: int) -> None:
+        """Set or remove the limit on records. A new limit starts the scan of the existing records."""
+        if NO_LIMIT in (max_records, self.max_records):
+            self.used_records, self.records_cursor = 0, b"" if max_records == NO_LIMIT else b"\0"
+        self.max_records = max_records
 
     def covers(self, namespace: bytes) -> bool:
         """Return True if the quota applies to ``namespace``, which has no length prefix."""
@@ -73,12 +103,16 @@ class Quota:
 
     def unmeasured_ranges(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield the key ranges that a new quota must still scan to add up the sizes of existing tasks."""
-        # Keys start with the length of the namespace, so a pattern has one range for each length.
+        for start in self.key_prefixes():
+            if start[0] >= self.cursor[0]:
+                yield max(start, self.cursor), start + b"\xff" * (SUFFIX_BYTES + 1)
+
+    def key_prefixes(self) -> list[bytes]:
+        """Return the prefixes of the encoded namespaces that the quota covers, in key order."""
+        # Keys start with the length of the namespace, so a pattern has one prefix for each length.
         prefix = self.name.removesuffix(_ANY)
         longest = MAX_NAMESPACE_BYTES if self.name.endswith(_ANY) else len(prefix)
-        for length in range(max(len(prefix), self.cursor[0]), longest + 1):
-            start = bytes((length,)) + prefix
-            yield max(start, self.cursor), start + b"\xff" * (SUFFIX_BYTES + 1)
+        return [bytes((length,)) + prefix for length in range(len(prefix), longest + 1)]
 
 
 def task_size(record: bytes) -> int:
@@ -89,8 +123,10 @@ def task_size(record: bytes) -> int:
     return int(metadata_bytes + payload_bytes)
 
 
-def find_violation(quotas: Sequence[Quota], tasks: int, size_bytes: int) -> QuotaExceeded | None:
-    """Check whether adding ``tasks`` tasks and ``size_bytes`` bytes would exceed any of ``quotas``.
+def find_violation(
+    quotas: Sequence[Quota], tasks: int, size_bytes: int, records: int = 0
+) -> QuotaExceeded | None:
+    """Check whether adding these numbers of tasks, bytes and records would exceed any of ``quotas``.
 
     Return the error for the first exceeded limit, or None. Adding nothing is always allowed, even if the
     usage is already above the limit.
@@ -99,10 +135,22 @@ def find_violation(quotas: Sequence[Quota], tasks: int, size_bytes: int) -> Quot
         for field, limit, used, added in (
             ("max_tasks", quota.max_tasks, quota.used_tasks, tasks),
             ("max_bytes", quota.max_bytes, quota.used_bytes, size_bytes),
+            ("max_records", quota.max_records, quota.used_records, records),
         ):
             if added > 0 and limit != NO_LIMIT and used + added > limit:
                 return QuotaExceeded(quota.name.decode(), field, limit, used, added)
     return None
+
+
+def quota_result(violation: QuotaExceeded) -> bytes:
+    """Encode the result of a change of settings, limits or a schedule that a quota has rejected."""
+    return _EXCEEDED + json.dumps(violation.args).encode()
+
+
+def check_quota_result(result: bytes) -> None:
+    """Raise `QuotaExceeded` if ``result`` was encoded by `quota_result`."""
+    if result.startswith(_EXCEEDED):
+        raise QuotaExceeded(*json.loads(result[1:]))
 
 
 def quotas_in(store: Store, after: bytes = b"") -> Iterator[Quota]:
@@ -127,8 +175,24 @@ def _covering_names(namespace: bytes) -> list[bytes]:
 
 
 def _decode(name: bytes, value: bytes) -> Quota:
-    max_tasks, max_bytes, used_tasks, used_bytes, first_sequence = _VALUE.unpack_from(value)
-    return Quota(name, max_tasks, max_bytes, used_tasks, used_bytes, first_sequence, value[_VALUE.size :])
+    quota = Quota(name)
+    if value.startswith(_RECORDS_MARKER):
+        _, quota.max_records, quota.used_records, length = _RECORDS.unpack_from(value)
+        end = _RECORDS.size + length
+        quota.records_cursor, value = value[_RECORDS.size : end], value[end:]
+    quota.max_tasks, quota.max_bytes, *usage = _VALUE.unpack_from(value)
+    quota.used_tasks, quota.used_bytes, quota.first_sequence = usage
+    quota.cursor = value[_VALUE.size :]
+    return quota
+
+
+def _encode(quota: Quota) -> bytes:
+    usage = (quota.used_tasks, quota.used_bytes, quota.first_sequence)
+    value = _VALUE.pack(quota.max_tasks, quota.max_bytes, *usage) + quota.cursor
+    if quota.max_records == NO_LIMIT:
+        return value
+    cursor = quota.records_cursor
+    return _RECORDS.pack(_RECORDS_MARKER, quota.max_records, quota.used_records, len(cursor)) + cursor + value
 
 
 class QuotaTable:
@@ -184,11 +248,22 @@ class QuotaTable:
             quota.used_bytes += size_bytes
             self._changed.add(quota.name)
 
+    def limits_records(self, ns_prefix: bytes) -> bool:
+        """Return True if a quota limits the records of a namespace, which is given with its length prefix."""
+        return any(quota.max_records != NO_LIMIT for quota in self.covering(ns_prefix))
+
+    def count_records(self, key: bytes, records: int) -> None:
+        """Add to the usage of the quotas that limit the record with this storage key. Negatives subtract."""
+        for quota in self.covering(key[1 : 2 + key[1]]):
+            if quota.max_records != NO_LIMIT and (not quota.records_cursor or key < quota.records_cursor):
+                quota.used_records += records
+                self._changed.add(quota.name)
+
     def put(self, quota: Quota) -> None:
         """Store a new or changed quota. A quota without limits is deleted."""
         count = len(self.by_name)
         self._changed.add(quota.name)
-        if quota.max_tasks == quota.max_bytes == NO_LIMIT:
+        if quota.max_tasks == quota.max_bytes == quota.max_records == NO_LIMIT:
             self.by_name.pop(quota.name, None)
         else:
             self.by_name[quota.name] = quota
@@ -202,8 +277,7 @@ class QuotaTable:
             if quota is None:
                 batch.delete(QUOTA + name)
             else:
-                usage = (quota.used_tasks, quota.used_bytes, quota.first_sequence)
-                batch.put(QUOTA + name, _VALUE.pack(quota.max_tasks, quota.max_bytes, *usage) + quota.cursor)
+                batch.put(QUOTA + name, _encode(quota))
         self._changed.clear()
 
     def _reindex(self) -> None:

@@ -14,7 +14,8 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from raftcore import Batch, Store
-from z4sql.tasks.keys import BIAS, EXPIRY, REQUEST, time_bytes
+from z4sql.tasks.keys import BIAS, EXPIRY, REQUEST, UNIQUE, time_bytes
+from z4sql.tasks.quotas import QuotaTable
 
 WINDOW_US: Final = 15 * 60 * 1_000_000
 MIN_EXPIRED_PER_COMMAND: Final = 256
@@ -56,7 +57,8 @@ def decode_result(value: bytes) -> bytes:
 class RequestTable:
     """The state machine's table of recent request IDs and unique keys, including unwritten changes."""
 
-    def __init__(self) -> None:
+    def __init__(self, quotas: QuotaTable) -> None:
+        self._quotas = quotas
         self._store: Store
         self._unwritten: dict[bytes, bytes | None] = {}
         self._unwritten_since_us: int | None = None
@@ -97,6 +99,12 @@ class RequestTable:
 
     def put(self, batch: Batch, key: bytes, value: bytes | None) -> None:
         """Set the value of a key without scheduling its expiry. None deletes the key."""
+        if self._quotas.by_name and self._is_limited(key):
+            previous = self.read(key)
+            self._quotas.count_records(key, (value is not None) - (previous is not None))
+            if previous is not None:
+                # The entry of a reserved key could otherwise remain for years without being counted.
+                batch.delete(EXPIRY + time_bytes(_VALUE.unpack_from(previous)[0]) + key)
         if value is None:
             batch.delete(key)
         else:
@@ -131,22 +139,28 @@ class RequestTable:
         """Return True if any stored request ID may have expired by ``clock_us``, so `expire` should run."""
         return self._oldest_us is not None and self._oldest_us <= clock_us - WINDOW_US
 
-    def expire(self, batch: Batch, clock_us: int, max_count: int) -> None:
-        """Delete up to ``max_count`` request IDs that have expired by ``clock_us``.
+    def expire(self, batch: Batch, clock_us: int, max_count: int) -> bool:
+        """Delete up to ``max_count`` request IDs that have expired by ``clock_us``. Return True if any had.
 
         Each call resumes where the previous call stopped, so it does not revisit deletions that are still
         unwritten.
         """
         end_us = clock_us - WINDOW_US
         end = EXPIRY + time_bytes(max(end_us, 0)) + b"\xff"
-        for expiry in islice(self._store.keys(self._expired_to, end), max_count):
+        expired = list(islice(self._store.keys(self._expired_to, end), max_count))
+        for expiry in expired:
             self._expired_to = expiry + b"\0"
             batch.delete(expiry)
             key = expiry[1 + _TIME_BYTES :]
-            if self._matches_expiry(key, expiry):
+            if not self._matches_expiry(key, expiry):
+                continue
+            if self._is_limited(key):
+                self.put(batch, key, None)
+            else:
                 batch.delete(key)
         known = [us for us in (self._next_expiry(), self._unwritten_since_us) if us is not None]
         self._oldest_us = min(known, default=None)
+        return bool(expired)
 
     def written(self) -> None:
         """Clear the pending changes. Call this after they have been written to the store."""
@@ -155,6 +169,10 @@ class RequestTable:
             self._expired_to = min(self._expired_to, EXPIRY + time_bytes(self._unwritten_since_us))
         self._unwritten.clear()
         self._unwritten_since_us = None
+
+    def _is_limited(self, key: bytes) -> bool:
+        """Return True if ``key`` is a unique key that counts toward the ``max_records`` of a quota."""
+        return key.startswith(UNIQUE) and self._quotas.limits_records(key[1 : 2 + key[1]])
 
     def _matches_expiry(self, key: bytes, expiry: bytes) -> bool:
         """Return True if the expiry index entry ``expiry`` still applies to the value stored under ``key``.

@@ -39,7 +39,7 @@ from z4sql.tasks.keys import (
     time_bytes,
 )
 from z4sql.tasks.model import NewTask, validate_name, validate_new_namespace
-from z4sql.tasks.quotas import Quota, find_violation
+from z4sql.tasks.quotas import Quota, QuotaTable, find_violation
 from z4sql.tasks.record import metadata_json
 from z4sql.times import format_duration
 
@@ -78,6 +78,8 @@ Only payloads and metadata count.
 
 A single task may exceed this limit.
 """
+RECORD_BYTES: Final = 4_096
+"""The size of a schedule's definition for which it counts as one more record in a quota."""
 _MAX_CLEARED_SCHEDULES: Final = 1_000
 _MAX_CLEARED_BYTES: Final = 16 << 20
 """The maximum total size of the schedules that one DeleteNamespace command deletes, in bytes.
@@ -199,10 +201,22 @@ def _decode(store: Store, key: bytes, value: bytes) -> Schedule:
     return Schedule(*schedule_names(key), plan, next_us or None, last_us or None, count, history)
 
 
+def count_schedule_records(value: bytes | None) -> int:
+    """Return the number of records that a stored schedule counts as in a quota, or 0 for None."""
+    return 0 if value is None else _count_plan_records(value[_STATE.size :])
+
+
+def _count_plan_records(encoded: bytes) -> int:
+    plan = pb.Schedule.FromString(encoded)
+    plan.paused = False  # Pausing must succeed even if the quota is exhausted.
+    return 1 + plan.ByteSize() // RECORD_BYTES
+
+
 class ScheduleTable:
     """The schedules of a task state machine, including changes that are not written yet."""
 
-    def __init__(self) -> None:
+    def __init__(self, quotas: QuotaTable) -> None:
+        self._quotas = quotas
         self._store: Store
         self._batch: Batch
         self._unwritten: dict[bytes, bytes | None] = {}
@@ -228,6 +242,12 @@ class ScheduleTable:
         if previous is None or not command.keep_next:
             next_us = command.next_us
         self._put(key, previous, _STATE.pack(next_us, last_us, count) + command.plan)
+
+    def count_added_records(self, command: pb.SetSchedule) -> int:
+        """Return the number of records by which `set` would increase the usage of a quota."""
+        previous = self._read(schedule_key(command.namespace, command.name))
+        records = _count_plan_records(command.plan) if command.HasField("plan") else 0
+        return records - count_schedule_records(previous)
 
     def is_next(self, occurrence: pb.Occurrence) -> bool:
         """Return True if ``occurrence`` still matches its schedule's next run time. Otherwise, it is
@@ -287,6 +307,8 @@ class ScheduleTable:
         return self._unwritten[key] if key in self._unwritten else self._store.get(key)
 
     def _put(self, key: bytes, previous: bytes | None, value: bytes | None) -> None:
+        if self._quotas.limits_records(key[1 : 2 + key[1]]):
+            self._quotas.count_records(key, count_schedule_records(value) - count_schedule_records(previous))
         if previous is not None and (suspended_us := _STATE.unpack_from(previous)[0]) != _NEVER:
             self._batch.delete(OCCURRENCE + time_bytes(suspended_us) + key[1:])
         if value is None:

@@ -1,4 +1,4 @@
-"""``z4t quota``: limits on the number and size of stored tasks."""
+"""``z4t quota``: limits on the tasks, records and keys that a tenant stores."""
 
 from __future__ import annotations
 
@@ -16,7 +16,14 @@ from z4sql.cli.base.parser import Commands, add_command, read_namespace
 if TYPE_CHECKING:
     from z4sql.client import Quota
 
-_TITLES: Final = ("namespace", "tasks", "max tasks", "bytes", "max bytes")
+_LIMITS: Final = {
+    "tasks": "the maximum number of stored tasks in any state",
+    "bytes": "the maximum total size of payloads and metadata",
+    "records": "the maximum number of namespaces, schedules, unique keys, limit keys and batches",
+    "keys": "the maximum number of keys and key leases that match the pattern",
+    "key_bytes": "the maximum total size of the keys and values that match the pattern",
+}
+"""The help text of each limit, keyed by its name without the prefix ``max_``."""
 _add_named = partial(
     add_command,
     about={
@@ -31,7 +38,7 @@ _add_named = partial(
 def add(commands: Commands) -> None:
     """Register the ``quota`` command and its subcommands."""
     parser = add_command(
-        commands, "quota", None, "limit the number and size of stored tasks", example="z4t quota list"
+        commands, "quota", None, "limit the tasks and keys that a tenant stores", example="z4t quota list"
     )
     verbs = parser.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
     add_command(verbs, "list", _list, "list all quotas with their usage", example="z4t quota list")
@@ -49,20 +56,15 @@ def add(commands: Commands) -> None:
         "create or change a quota (requires the admin role)",
         example="z4t quota set 'team_a.*' --max-tasks 1000000 --max-bytes 10GiB",
     )
-    setting.add_argument(
-        "--max-tasks",
-        type=_parse_max_tasks,
-        default=...,
-        metavar="N",
-        help="the maximum number of stored tasks in any state, or 'none' (default: unchanged)",
-    )
-    setting.add_argument(
-        "--max-bytes",
-        type=_parse_max_bytes,
-        default=...,
-        metavar="SIZE",
-        help="the maximum total size of payloads and metadata, or 'none' (default: unchanged)",
-    )
+    for unit, text in _LIMITS.items():
+        is_size = unit.endswith("bytes")
+        setting.add_argument(
+            f"--max-{unit.replace('_', '-')}",
+            type=_parse_size if is_size else _parse_count,
+            default=...,
+            metavar="SIZE" if is_size else "N",
+            help=f"{text}, or 'none' (default: unchanged)",
+        )
     _add_named(
         verbs,
         "delete",
@@ -72,7 +74,7 @@ def add(commands: Commands) -> None:
     )
 
 
-def _parse_max_tasks(text: str) -> int | None:
+def _parse_count(text: str) -> int | None:
     if text == "none":
         return None
     if not text.isdecimal():
@@ -80,7 +82,7 @@ def _parse_max_tasks(text: str) -> int | None:
     return int(text)
 
 
-def _parse_max_bytes(text: str) -> int | None:
+def _parse_size(text: str) -> int | None:
     from z4sql.server.config import parse_size
 
     try:
@@ -105,10 +107,11 @@ def _get(options: argparse.Namespace) -> None:
 
 def _set(options: argparse.Namespace) -> None:
     name = read_namespace(options, options.name)
-    if options.max_tasks is ... and options.max_bytes is ...:
-        raise CommandError("specify --max-tasks, --max-bytes or both", USAGE)
+    limits = {f"max_{unit}": getattr(options, f"max_{unit}") for unit in _LIMITS}
+    if all(limit is ... for limit in limits.values()):
+        raise CommandError("specify at least one limit, such as --max-tasks or --max-bytes", USAGE)
     with connect(options, needs_leader=True) as client:
-        _print(options, [client.quotas.set(name, max_tasks=options.max_tasks, max_bytes=options.max_bytes)])
+        _print(options, [client.quotas.set(name, **limits)])
 
 
 def _delete(options: argparse.Namespace) -> None:
@@ -123,11 +126,21 @@ def _print(options: argparse.Namespace, quotas: Iterable[Quota]) -> None:
     if options.output == "json":
         for quota in quotas:
             print_json(asdict(quota), lines=True)
-    else:
-        print_table(_TITLES, map(_format_row, quotas))
+        return
+    listed = list(quotas)
+    units = [
+        unit
+        for unit in _LIMITS
+        if unit in ("tasks", "bytes") or any(getattr(quota, f"max_{unit}") is not None for quota in listed)
+    ]
+    titles = [title.replace("_", " ") for unit in units for title in (unit, f"max {unit}")]
+    rows = [[one.namespace, *(cell for unit in units for cell in _format(one, unit))] for one in listed]
+    print_table(("namespace", *titles), rows)
 
 
-def _format_row(quota: Quota) -> tuple[str, ...]:
-    max_tasks, max_bytes = ("none" if one is None else str(one) for one in (quota.max_tasks, quota.max_bytes))
-    used_bytes = f"{quota.used_bytes} (measuring)" if quota.measuring else str(quota.used_bytes)
-    return quota.namespace, str(quota.used_tasks), max_tasks, used_bytes, max_bytes
+def _format(quota: Quota, unit: str) -> tuple[str, str]:
+    """Return the cells for the usage and the limit of one `unit`."""
+    used, limit = getattr(quota, f"used_{unit}"), getattr(quota, f"max_{unit}")
+    if limit is None:
+        return str(used or "-"), "none"
+    return f"{used} (measuring)" if quota.measuring and unit != "tasks" else str(used), str(limit)

@@ -414,14 +414,16 @@ class SetSchedule(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., plan: _Optional[bytes] = ..., next_us: _Optional[int] = ..., keep_next: _Optional[bool] = ...) -> None: ...
 
 class SetQuota(_message.Message):
-    __slots__ = ("namespace", "max_tasks", "max_bytes")
+    __slots__ = ("namespace", "max_tasks", "max_bytes", "max_records")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     MAX_TASKS_FIELD_NUMBER: _ClassVar[int]
     MAX_BYTES_FIELD_NUMBER: _ClassVar[int]
+    MAX_RECORDS_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     max_tasks: int
     max_bytes: int
-    def __init__(self, namespace: _Optional[str] = ..., max_tasks: _Optional[int] = ..., max_bytes: _Optional[int] = ...) -> None: ...
+    max_records: int
+    def __init__(self, namespace: _Optional[str] = ..., max_tasks: _Optional[int] = ..., max_bytes: _Optional[int] = ..., max_records: _Optional[int] = ...) -> None: ...
 
 class Schedule(_message.Message):
     __slots__ = ("cron", "time_zone", "every_ms", "first_day", "last_day", "jitter_ms", "overlap", "catch_up", "catch_up_within_ms", "metadata", "payload", "priority", "group", "limit_key", "paused", "anchor_us", "created_at_us", "expire_after_ms")

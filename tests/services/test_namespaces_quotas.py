@@ -161,3 +161,52 @@ def test_tenants_can_use_the_same_request_id_for_keys(peer: PeerProcess) -> None
         assert a.keys.set("a_key", b"1", request_id="nightly") == version
         with pytest.raises(Conflict):
             a.keys.set("a_key", b"3", request_id="nightly")
+
+
+def test_key_quota_rejects_only_writes_that_enlarge_its_prefix(peer: PeerProcess) -> None:
+    with connect(peer, "root") as root, connect(peer, "a") as a, connect(peer, "b") as b:
+        a.keys.set("a_kv/1", b"1234")
+        quota = root.quotas.set("a_kv/*", max_keys=2, max_key_bytes=20)
+        assert (quota.max_tasks, quota.used_keys, quota.used_key_bytes) == (None, 1, 10)
+        assert quota in a.quotas.list() and quota in a.quotas.list("a_kv/1") and quota not in b.quotas.list()
+        a.keys.renew_lease("a_kv/l", ttl=timedelta(hours=1))
+        for field, write in (
+            ("max_keys", lambda: a.keys.set("a_kv/2", b"")),
+            ("max_keys", lambda: a.keys.renew_lease("a_kv/m", ttl=timedelta(hours=1))),
+            ("max_key_bytes", lambda: a.keys.write({"a_kv/1": bytes(9)})),
+        ):
+            with pytest.raises(QuotaExceeded) as caught:
+                write()
+            assert caught.value.field == field
+        root.quotas.set("a_kv/*", max_key_bytes=0)
+        a.keys.write({"a_kv/1": None, "a_kv/2": b"4321"})
+        a.keys.renew_lease("a_kv/l", ttl=timedelta(hours=1))
+        b.keys.set("b_kv/1", bytes(100))
+        with pytest.raises(InvalidArgument) as rejected:
+            root.quotas.set("a_kv", max_keys=1)
+        assert rejected.value.field == "max_keys"
+        root.quotas.delete("a_kv/*")
+        assert not list(a.quotas.list("a_kv/*"))
+
+
+def test_record_quota_rejects_every_way_to_add_a_record(peer: PeerProcess) -> None:
+    with connect(peer, "root") as root, connect(peer, "a") as a:
+        a.schedule("a_rec.1", every=timedelta(days=1))
+        assert root.quotas.set("a_rec.*", max_records=2).used_records == 2
+        for write in (
+            lambda: a.create("a_rec.2"),
+            lambda: a.create("a_rec.1", unique_key="k"),
+            lambda: a.create("a_rec.1", batch="b"),
+            lambda: a.namespaces.set("a_rec.2", max_attempts=1),
+            lambda: a.namespaces.set_limit("a_rec.1", "k", max_concurrency=1),
+            lambda: a.schedule("a_rec.1", name="second", every=timedelta(days=1)),
+            lambda: a.schedule("a_rec.1", every=timedelta(days=1), payload=bytes(5_000)),
+        ):
+            with pytest.raises(QuotaExceeded) as caught:
+                write()
+            assert caught.value.field == "max_records"
+        a.create("a_rec.1")
+        a.schedules.pause("a_rec.1")
+        a.schedules.delete("a_rec.1")
+        a.create("a_rec.2")
+        root.quotas.delete("a_rec.*")

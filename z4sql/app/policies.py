@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from datetime import timedelta
 from typing import Any, Final, TypedDict
 
-from z4sql.client import Client, NotFound, PreconditionFailed
+from z4sql.client import Client, NotFound, PreconditionFailed, Z4Error
 
 CHECK_INTERVAL_S = 15.0
 """How often a worker reports which policies its code declares, and checks whether it must apply them."""
@@ -25,6 +26,8 @@ _MISSED_CHECKS: Final = 4
 _MAX_GENERATIONS: Final = 100
 _OWNER_KEY: Final = "declared_by"
 """The metadata key that distinguishes an application's schedules from those created by other means."""
+
+_log = logging.getLogger(__name__)
 
 
 class TaskPolicy(TypedDict, total=False):
@@ -107,7 +110,8 @@ class PolicyReconciler:
     def reconcile(self, *, force: bool = False) -> None:
         """Apply this worker's policies, unless a worker with newer policies is running.
 
-        The call also tells other workers that this one is still running.
+        The call also tells other workers that this one is still running. If the key-value store or a key
+        quota is full, a forced call applies the policies without recording that, so that a worker can start.
 
         Args:
             force: Whether to apply the policies even if a worker has applied them before (default: False).
@@ -115,17 +119,32 @@ class PolicyReconciler:
         Raises:
             Z4Error: A call failed, for example because a declaration is invalid.
         """
+        try:
+            self._reconcile(force)
+        except Z4Error as error:
+            if not force or error.reason not in ("STORE_FULL", "QUOTA_EXCEEDED"):
+                raise
+            _log.warning("policies_not_recorded error=%s", error)
+            state, _ = self._read_state()
+            if not self._is_superseded(state):
+                self._apply(self._merge_options(state))
+
+    def _read_state(self) -> tuple[_State, int]:
+        """Return the stored state and the version of its key, which is 0 if the key does not exist."""
+        stored = self._client.keys.get(self._state_key)
+        return (_State(), 0) if stored is None else (_State(**json.loads(stored.value)), stored.version)
+
+    def _reconcile(self, force: bool) -> None:
         keys = self._client.keys
         ttl = timedelta(seconds=CHECK_INTERVAL_S * _MISSED_CHECKS)
         keys.set(self._running_prefix + self._generation, "", ttl=ttl)
         while True:
-            stored = keys.get(self._state_key)
-            state = _State() if stored is None else _State(**json.loads(stored.value))
+            state, version = self._read_state()
             if self._is_superseded(state) or (state.applied == self._generation and not force):
                 return
             state = self._claim(state)
             with suppress(PreconditionFailed):  # Another worker has changed the state, so read it again.
-                version = self._store(state, 0 if stored is None else stored.version)
+                version = self._store(state, version)
                 break
         self._apply(state.options)
         options = {namespace: sorted(policy) for namespace, policy in self._policies.items()}

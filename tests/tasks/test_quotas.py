@@ -107,15 +107,14 @@ def test_usage_is_exact_and_never_grows_above_a_limit(
 ) -> None:
     """In random histories, a quota's recorded usage is exact, and no command raises it above the limit.
 
-    Some tasks are created before the cluster version that supports quotas. A new quota counts the existing
+    Some tasks are created before the first quota. A new quota counts the existing
     tasks a few at a time, and these tasks keep changing during the count.
     """
     monkeypatch.setattr(table, "MAX_MEASURED_TASKS", 3)
-    chance, log, reader = random.Random(seed), TaskLog(cluster_version=3), TaskReader(machine.store)
+    chance, log, reader = random.Random(seed), TaskLog(), TaskReader(machine.store)
     results, tasks, measured = [], list_tasks(machine), 0
     for step in range(200):
         log.now_us += 1_000
-        log.cluster_version = 3 if step < 20 else 4
         before = {quota.name: quota for quota in reader.quotas()}
         commands = [build_random_command(chance, log, tasks) for _ in range(chance.randint(1, 3))]
         commands += [log.builder.set_quota(name.decode()) for name in before if chance.random() < 0.5]

@@ -14,7 +14,6 @@ from typing import Final
 from raftcore import RaftError
 from raftcore.cluster.bus import Bus
 from raftcore.kv._pb import kv_pb2 as kv
-from z4sql.access.users import Grant
 from z4sql.cluster.kv_stores import KvStores
 from z4sql.cluster.shards import KEYS
 from z4sql.proto import z4_pb2 as pb
@@ -25,7 +24,7 @@ from z4sql.rpc.methods import Context, Methods, can_access, require_open
 from z4sql.rpc.paging import build_page, page_limit
 from z4sql.services.context import ServiceContext
 from z4sql.tasks.model import validate_namespace, validate_new_namespace
-from z4sql.tasks.namespaces import ANY
+from z4sql.tasks.namespaces import ANY, compile_patterns
 from z4sql.tasks.quotas import NO_LIMIT, Quota
 
 _MEASURING_S: Final = 1.0
@@ -122,7 +121,7 @@ class Quotas:
         quotas, limit = self.read_all(), page_limit(request.page_size)
         if wanted := request.namespace:
             validate_namespace(wanted)
-            names = [name for name in quotas if Grant((name,)).allows(wanted)]
+            names = [name for name in quotas if compile_patterns([name])(wanted)]
             names.sort(key=lambda name: (not name.endswith(ANY), len(name)))
             return pb.ListQuotasResponse(quotas=[quotas[name] for name in names])
         names = [name for name in quotas if name > request.page_token and can_access(context, name)]

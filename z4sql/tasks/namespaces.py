@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Final
@@ -217,6 +217,12 @@ def merge_settings(
 ANY: Final = "*"
 """The wildcard that ends a pattern. ``mail.*`` matches all namespaces that start with ``mail.``"""
 _ANY_BYTES: Final = ANY.encode()
+
+
+def compile_patterns(patterns: Collection[str]) -> Callable[[str], bool]:
+    """Return a function that tests whether a name is one of ``patterns``, or matches a wildcard in them."""
+    names, prefixes = frozenset(patterns), tuple(one[:-1] for one in patterns if one.endswith(ANY))
+    return lambda name: name in names or name.startswith(prefixes)
 
 
 def match_namespaces(name: bytes, namespaces: Collection[bytes]) -> list[bytes]:

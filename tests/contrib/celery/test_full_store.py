@@ -19,7 +19,7 @@ from z4sql.client import Client, Overloaded, QuotaExceeded
 @pytest.fixture(scope="module")
 def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     with LocalCluster(tmp_path_factory.mktemp("full"), free_ports(1), sql=False) as cluster:
-        cluster.peers[0].environment["Z4_KV_MAX_BYTES"] = "4KiB"
+        cluster.peers[0].environment["Z4_KV_MAX_BYTES"] = "64KiB"
         cluster.form()
         yield cluster.peers[0].service_address
 
@@ -37,7 +37,7 @@ def exhaust(client: Client, limit: str, name: str) -> None:
         client.quotas.set(f"{name}.*", max_keys=0)
         return
     size = 0
-    for power in reversed(range(12)):
+    for power in reversed(range(16)):
         with suppress(Overloaded):
             client.keys.set("other", bytes(size + (1 << power)))
             size += 1 << power

@@ -49,7 +49,7 @@ LAYERS = {
     "urls": "",
     "proto": "",
     "access": "",
-    "tasks": "raftcore versions times urls",
+    "tasks": "raftcore versions times urls proto",
     "changefeed": "h2rpc raftcore tasks",
     "runtime": "raftcore versions tasks",
     "client": "urls proto",
@@ -59,20 +59,20 @@ LAYERS = {
     "app": "proto client",
     "diagnostics": "times client",
     "archive": "urls proto client",
-    "delivery": "raftcore tasks",
+    "delivery": "raftcore proto tasks",
     "sql.errors": "",
     "sql.memory": "sql.errors",
     "sql.values": "sql.errors sql.memory",
     "sql.context": "access sql.values",
     "sql.parser": "sql.errors sql.values",
-    "sql.catalog": "tasks sql.errors sql.values",
+    "sql.catalog": "proto tasks sql.errors sql.values",
     "sql.binder": "sql.errors sql.values sql.context sql.parser sql.catalog",
     "sql.planner": "tasks sql.errors sql.values sql.context sql.parser sql.catalog sql.binder",
     "sql.lowering": "sql.errors sql.memory sql.values sql.context sql.parser sql.catalog sql.binder "
     "sql.planner",
     "sql.engine": "sql.errors sql.memory sql.lowering",
-    "sql.scan": "h2rpc raftcore versions times changefeed tasks archive sql.errors sql.values sql.context "
-    "sql.catalog sql.planner",
+    "sql.scan": "h2rpc raftcore versions times proto changefeed tasks archive sql.errors sql.values "
+    "sql.context sql.catalog sql.planner",
     "sql.executor": "raftcore tasks archive sql.errors sql.memory sql.values sql.context sql.parser "
     "sql.catalog sql.binder sql.planner sql.lowering sql.engine sql.scan",
     "sql.statements": "access sql.errors sql.values sql.context sql.parser sql.catalog sql.lowering sql.scan "
@@ -91,7 +91,7 @@ LAYERS = {
     "grpc_defaults runtime delivery sql rpc cluster backup services web",
     "testing": "proto grpc_defaults raftcore runtime client server",
     "cli.base": "h2rpc versions times urls proto client rpc",
-    "cli.tasks": "versions times urls client diagnostics archive server cli.base",
+    "cli.tasks": "versions times urls proto client diagnostics archive server cli.base",
     "cli.cluster": "raftcore.kv times proto access client rpc backup server cli.base",
     "cli.z4t": "cli.base cli.tasks cli.cluster",
     "cli.dev": "proto client server testing cli.base cli.z4t",

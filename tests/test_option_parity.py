@@ -14,12 +14,17 @@ from pathlib import Path
 
 import pytest
 
+from z4sql.app.functions import EnqueueOptions
 from z4sql.archive.parquet import SCHEMA
 from z4sql.cli.base.output import task_json
 from z4sql.cli.tasks import export, produce
 from z4sql.cli.z4t import make_parser
-from z4sql.client import AsyncClient, NewTask, Task, Worker
+from z4sql.client import AsyncClient, Namespace, NewTask, Task, Worker
+from z4sql.client.namespaces import AsyncNamespaces
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import SCHEDULE_OPTIONS, SETTINGS, TASK_FIELDS, TASK_OPTIONS
+from z4sql.tasks._pb import command_pb2
+from z4sql.tasks.namespaces import NamespaceSettings
 
 pytestmark = pytest.mark.fast
 
@@ -47,19 +52,20 @@ def list_typescript_fields(module: str, *interfaces: str) -> set[str]:
 
 
 def list_outbox_columns() -> set[str]:
-    """Return the names under which the relay selects the columns of the outbox."""
-    selected = re.search(r"SELECT (.*?)FROM", (ROOT / "examples/outbox/relay.py").read_text(), re.DOTALL)[1]
-    return set(re.findall(r"\w+", selected))
+    """Return the columns of the outbox, and the further names under which the relay selects them."""
+    table, relay = ((ROOT / "examples/outbox" / name).read_text() for name in ("outbox.sql", "relay.py"))
+    return {*re.findall(r"^    (\w+) ", table, re.MULTILINE), *re.findall(r" AS (\w+)", relay)}
 
 
 CREATE = list_parameters(AsyncClient.create) | {field.name for field in dataclasses.fields(NewTask)}
 WORKER = list_parameters(Worker.__init__, Worker.handler)
 NOT_STORED = dict.fromkeys(("delay", "unique_for", "on_existing"), "is not stored in the task")
+STORED_NAMES = {row.attribute: row.name for row in TASK_OPTIONS}
 SCHEDULE_NAMES = {"expire_at": "expire_after"}
 NOT_FOR_SCHEDULES = {
     **dict.fromkeys(("deliver_at", "delay"), "the schedule determines the time"),
-    **dict.fromkeys(("request_id", "unique_key", "unique_for", "on_existing"), "overlap replaces it"),
-    **dict.fromkeys(("batch", "after_batch"), "a batch is a finite set of tasks"),
+    **dict.fromkeys(("request_id", "unique_for", "on_existing"), "overlap replaces it"),
+    **{row.attribute: "is_in_schedules is False" for row in TASK_OPTIONS if row not in SCHEDULE_OPTIONS},
 }
 
 
@@ -75,11 +81,42 @@ def check(
     assert (renamed.keys() | omitted.keys()) - options == set(), "these options no longer exist"
 
 
+def test_every_field_of_a_task_message_is_declared() -> None:
+    """Fields below 200 are stored in the header or in a fixed part of the record."""
+    task, request = (kind.DESCRIPTOR.fields_by_name for kind in (pb.Task, pb.CreateTaskRequest))
+    optional = {name for name, field in task.items() if field.number >= 200} - {"blocked_by"}
+    assert optional == {row.name for row in TASK_FIELDS}
+    assert optional & set(request) == {row.name for row in TASK_OPTIONS}
+    assert {row.attribute for row in TASK_FIELDS} <= list_parameters(Task)
+    for row in TASK_OPTIONS:
+        # The response to a create reuses the bytes of the request.
+        assert (request[row.name].number, request[row.name].type) == (
+            task[row.name].number,
+            task[row.name].type,
+        )
+
+
+def test_every_interface_offers_every_namespace_setting() -> None:
+    names, attributes = {row.name for row in SETTINGS}, {row.attribute for row in SETTINGS}
+    texts = {row.name: f"{row.name}_text" for row in SETTINGS if row.is_rate}
+    others = {"request_id", "namespace", "paused", "paused_until", *texts.values()}
+    assert set(pb.UpdateNamespaceRequest.DESCRIPTOR.fields_by_name) - others == names
+    check(names, pb.Namespace.DESCRIPTOR.fields_by_name, {}, {})
+    check(names, command_pb2.SetNamespace.DESCRIPTOR.fields_by_name, {}, {})
+    check(names, list_parameters(NamespaceSettings), {}, {})
+    check(attributes, list_parameters(Namespace), {}, {})
+    assert list_parameters(AsyncNamespaces.set) - {"name"} == attributes
+    dialog = (ROOT / "z4sql/web/console/namespaces.js").read_text().partition("const SETTINGS = [")[2]
+    inputs = re.findall(r'\["(\w+)"', dialog.partition("\n];")[0])
+    check(names, (re.sub("([A-Z])", r"_\1", name).lower() for name in inputs), texts, {})
+
+
 def test_ways_to_create_tasks_offer_every_option() -> None:
     check(CREATE, list_parameters(AsyncClient.create), {}, {})
     check(CREATE, list_parameters(NewTask), {}, {})
     check(CREATE, list_outbox_columns(), {}, {})
-    check(CREATE, produce.FIELDS, {}, {})
+    check(CREATE, produce.FIELDS, STORED_NAMES, {})
+    check(CREATE, {*EnqueueOptions.__annotations__, "namespace", "payload"}, {}, {})
     check(CREATE, list_flags("task", "create"), {"deliver_at": "at", "expire_at": "expire"}, {})
 
 
@@ -89,10 +126,10 @@ def test_schedules_offer_every_option() -> None:
 
 
 def test_exported_and_delivered_tasks_show_every_option() -> None:
-    check(CREATE, export._CSV_COLUMNS, {}, NOT_STORED)
-    check(CREATE, SCHEMA.names, {"group": "group_name"}, NOT_STORED)
+    check(CREATE, export._CSV_COLUMNS, STORED_NAMES, NOT_STORED)
+    check(CREATE, SCHEMA.names, {row.attribute: row.column for row in TASK_OPTIONS}, NOT_STORED)
     omitted = NOT_STORED | {"request_id": "matters only to the producer"}
-    check(CREATE, list_typescript_fields("task.ts", "Task"), {}, omitted)
+    check(CREATE, list_typescript_fields("task.ts", "Task"), STORED_NAMES, omitted)
 
 
 def test_other_workers_offer_every_option() -> None:

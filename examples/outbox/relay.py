@@ -9,6 +9,7 @@ be killed at any time: its rows are processed again, and their keys prevent dupl
 import json
 import sys
 import time
+from dataclasses import fields
 from datetime import timedelta
 from typing import Any
 
@@ -21,16 +22,16 @@ BATCH_SIZE = 500
 DEDUPLICATION_WINDOW = timedelta(days=30)
 """The longest relay outage after which a reprocessed row still creates no duplicate task."""
 SELECT_BATCH = """
-    SELECT number, key::text AS request_id, namespace, metadata,
-        coalesce(convert_to(payload_text, 'UTF8'), payload) AS payload, deliver_at, delay, expire_at,
-        priority, group_name AS group, limit_key, batch, after_batch, unique_key, unique_for, on_existing
+    SELECT *, key::text AS request_id, group_name AS group,
+        coalesce(convert_to(payload_text, 'UTF8'), payload) AS content
     FROM z4_outbox WHERE error IS NULL ORDER BY number LIMIT %s FOR UPDATE
 """
 
 
 def build_task(row: dict[str, Any]) -> NewTask:
     """Return the task for a row of `SELECT_BATCH`, whose columns are named after the options of `NewTask`."""
-    options = {name: value for name, value in row.items() if name != "number" and value is not None}
+    options = {field.name: row[field.name] for field in fields(NewTask) if row.get(field.name) is not None}
+    options["payload"] = row["content"]
     options["metadata"] = {
         name: value if isinstance(value, str) else json.dumps(value)
         for name, value in row["metadata"].items()

@@ -89,6 +89,27 @@ def test_file_is_committed_once_when_two_archivers_publish_it(tmp_path: Path) ->
     assert read_users(tmp_path) == ["ann"]
 
 
+def test_table_and_staged_file_of_a_release_with_fewer_columns_stay_usable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as old:
+        fields = [field for field in delta._TABLE_SCHEMA if field.name not in ("traceback", "batch_result")]
+        old.setattr(delta, "_TABLE_SCHEMA", pa.schema(fields))
+        old.setattr(DeltaDestination, "schema", pa.schema(fields[:-1]))
+        append(tmp_path, "ann", "bob", SECRET)
+        destination = DeltaDestination(str(tmp_path))
+    assert destination.erase(f"traceback IS NULL AND {IS_SECRET}", []) == 1
+    append(tmp_path, "cy")
+    assert {"traceback", "batch_result"} <= {field.name for field in DeltaTable(tmp_path).schema().fields}
+    with monkeypatch.context() as old:
+        old.setattr(DeltaDestination, "schema", pa.schema(fields[:-1]))
+        staged = stage(tmp_path, "di")
+    destination.publish(staged)
+    assert destination.erase("last_error = 'bob' AND traceback IS NULL", []) == 1
+    assert destination.compact() == [PAST.date()]
+    assert read_users(tmp_path) == ["ann", "cy", "di"]
+
+
 def test_lost_file_is_reported_instead_of_skipped(tmp_path: Path) -> None:
     archive = stage(tmp_path, "ann")
     (tmp_path / "_staging" / archive.file).unlink()

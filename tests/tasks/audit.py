@@ -13,6 +13,7 @@ from itertools import islice
 from typing import Final
 
 from raftcore import InvariantViolation, Store
+from z4sql.proto.fields import Extra
 from z4sql.tasks._pb.command_pb2 import RevokedLease
 from z4sql.tasks.archives import archives_in
 from z4sql.tasks.events import decode_events
@@ -44,7 +45,7 @@ from z4sql.tasks.keys import (
 )
 from z4sql.tasks.lanes import EXPIRING, Lane, all_lanes, batch_lane
 from z4sql.tasks.quotas import quotas_in, task_size
-from z4sql.tasks.record import FINISHED, FLAG_BY_CLOCK, NONE, Extra, Record, State, due_value
+from z4sql.tasks.record import FINISHED, FLAG_BY_CLOCK, NONE, Record, State, due_value
 from z4sql.tasks.schedules import scan_histories, scan_occurrences, schedule_key, schedules_in
 from z4sql.tasks.table import decoded_counts, get_id_key, get_index_prefix
 

@@ -14,6 +14,7 @@ from typing import Final, TypeVar
 from fuzz.choices import Choices
 from z4sql.delivery.consumer import Delivery
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import Extra
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.messages import encode_deliveries, parse, varint
 from z4sql.services.creation.creator import new_task
@@ -25,7 +26,7 @@ from z4sql.tasks.commands import CREATED, CommandBuilder, CreateOutcome
 from z4sql.tasks.events import EventKind
 from z4sql.tasks.keys import format_id
 from z4sql.tasks.model import MAX_DELIVER_AT_US
-from z4sql.tasks.record import NONE, Extra, Record, apply_ack, apply_lease, decode_task_id
+from z4sql.tasks.record import NONE, Record, apply_ack, apply_lease, decode_task_id
 from z4sql.versions import NEWEST, OLDEST
 
 T = TypeVar("T")

@@ -8,11 +8,12 @@ from pathlib import Path
 import pytest
 
 from tests.tasks.task_log import START_US, TaskLog, opened
+from z4sql.proto.fields import SETTINGS, Setting
 from z4sql.tasks.commands import CommandBuilder, Conflict, settings_outcome
 from z4sql.tasks.errors import InvalidTask, RequestIdReused
 from z4sql.tasks.keys import parse_id
 from z4sql.tasks.model import MAX_DELIVER_AT_US, NewTask
-from z4sql.tasks.namespaces import LIMITS, NamespaceSettings, SettingsChange
+from z4sql.tasks.namespaces import NamespaceSettings, SettingsChange
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.requests import WINDOW_US
 from z4sql.versions import NEWEST
@@ -220,9 +221,9 @@ def test_settings_changes_applied_together_are_cumulative(tmp_path: Path) -> Non
     machine.close()
 
 
-@pytest.mark.parametrize("name", sorted(LIMITS))
-def test_out_of_range_setting_is_rejected_with_its_name(name: str) -> None:
-    least, greatest = LIMITS[name]
+@pytest.mark.parametrize("setting", SETTINGS, ids=lambda setting: setting.name)
+def test_out_of_range_setting_is_rejected_with_its_name(setting: Setting) -> None:
+    name, least, greatest = setting.name, setting.minimum, setting.maximum
     for value in (least - 1, greatest + 1, float("nan"), float("inf")):
         with pytest.raises(InvalidTask) as invalid:
             TaskLog().builder.set_namespace("n", SettingsChange(**{name: value}))  # type: ignore[arg-type]

@@ -46,7 +46,7 @@ changes = st.tuples(
         max_backoff_ms=st.none() | st.sampled_from([1000, 6_000_000]),
         paused=st.none() | st.booleans(),
         paused_until_us=st.none() | st.none() | st.sampled_from([0, START_US + 1, START_US + 2 * WINDOW_US]),
-    ).filter(lambda change: not (change.paused is False and change.paused_until_us)),
+    ).filter(lambda change: not (change.get("paused") is False and change.get("paused_until_us"))),
 )
 pauses = st.sampled_from([0, 1, 1_000_000, WINDOW_US // 2, WINDOW_US - 1, WINDOW_US, 3 * WINDOW_US])
 entries = st.none() | st.lists(st.tuples(pauses, creates | changes), min_size=1, max_size=4)
@@ -105,7 +105,7 @@ class Model:
     def changed(self, name: str, change: SettingsChange, now_us: int) -> NamespaceSettings | InvalidTask:
         try:
             before = self.settings.get(name, NamespaceSettings(created_at_us=now_us))
-            after = merge_settings(before, change.to_dict(), now_us)
+            after = merge_settings(before, change, now_us)
         except InvalidTask as problem:
             return problem
         self.settings[name] = after

@@ -73,14 +73,11 @@ class CapturedTask:
 
     def to_task(self) -> Task:
         """Convert this captured task to the `Task` that `TaskHandle.get` and `current_attempt` expose."""
-        options = self.options
-        message = pb.Task(
-            id=self.id, namespace=options.namespace, metadata=options.metadata, state=self.state
-        )
-        message.payload, message.result, message.attempts = (
-            options.payload,
-            self.encoded_result,
-            self._attempts,
+        message = pb.Task(id=self.id, state=self.state, result=self.encoded_result, attempts=self._attempts)
+        requested = self.options.to_request().ListFields()
+        shared = pb.Task.DESCRIPTOR.fields_by_name
+        message.MergeFrom(
+            pb.Task(**{field.name: value for field, value in requested if field.name in shared})
         )
         return Task.from_message(message)
 

@@ -256,8 +256,10 @@ class DeltaDestination(Destination):
         transactions = [Transaction(*pair) for pair in zip(ids, _POSITION.unpack(position), strict=True)]
         write_deltalake(
             table,
-            pa.RecordBatchReader.from_batches(_TABLE_SCHEMA, batches),
+            pa.RecordBatchReader.from_batches(file.schema_arrow.append(_DAY), batches),
             mode="append",
+            # The table or the file may come from a release that has fewer columns.
+            schema_mode="merge",
             target_file_size=_TARGET_FILE_BYTES,
             writer_properties=_WRITER,
             commit_properties=CommitProperties(app_transactions=transactions),
@@ -360,12 +362,19 @@ def _scan(
 ) -> pa.RecordBatchReader:
     """Stream `columns` of the tasks in `namespaces` that finished on `day`.
 
-    If `namespaces` is empty, all namespaces are included.
+    If `namespaces` is empty, all namespaces are included. A column that the table lacks is NULL.
     """
     names = ", ".join("'{}'".format(name.replace("'", "''")) for name in namespaces)
-    rows = table.scan(columns, f"day = '{day}'" + (f" AND namespace IN ({names})" if names else ""))
-    # The deltalake library returns string views, which Arrow cannot compare with ordinary strings.
-    return pa.RecordBatchReader.from_stream(rows).cast(pa.schema(map(_TABLE_SCHEMA.field, columns)))
+    stored = [field.name for field in table.schema().fields if field.name in columns]
+    rows = table.scan(stored, f"day = '{day}'" + (f" AND namespace IN ({names})" if names else ""))
+    schema = pa.schema(map(_TABLE_SCHEMA.field, columns))
+
+    def complete(batch: pa.RecordBatch) -> pa.RecordBatch:
+        arrays = [batch[name] if name in stored else pa.nulls(len(batch)) for name in columns]
+        # The deltalake library returns string views, which Arrow cannot compare with ordinary strings.
+        return pa.record_batch(arrays, names=columns).cast(schema)
+
+    return pa.RecordBatchReader.from_batches(schema, map(complete, pa.RecordBatchReader.from_stream(rows)))
 
 
 def _name_transactions(namespace: str, cluster: str) -> list[str]:

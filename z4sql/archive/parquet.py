@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from operator import attrgetter
 from typing import Any, Final
 
 import pyarrow as pa
 import pyarrow.parquet
 
 from z4sql.client import Task
+from z4sql.proto.fields import TASK_FIELDS, FieldType, format_json_object
 
 _TIMESTAMP: Final = pa.timestamp("us", "UTC")
+_TYPES: Final = {FieldType.INTEGER: pa.uint32(), FieldType.BYTES: pa.binary()}
+_OPTIONAL: Final = {row.column: row for row in TASK_FIELDS}
 _COLUMNS: Final = (
     pa.field("namespace", pa.string(), nullable=False),
     pa.field("id", pa.string(), nullable=False),
@@ -27,14 +31,7 @@ _COLUMNS: Final = (
     pa.field("last_attempt_at", _TIMESTAMP),
     pa.field("request_id", pa.string()),
     pa.field("expire_at", _TIMESTAMP),
-    pa.field("priority", pa.uint32()),
-    pa.field("group_name", pa.string()),
-    pa.field("limit_key", pa.string()),
-    pa.field("unique_key", pa.string()),
-    pa.field("result", pa.binary()),
-    pa.field("progress", pa.string()),
-    pa.field("batch", pa.string()),
-    pa.field("after_batch", pa.string()),
+    *(pa.field(row.column, _TYPES.get(row.type, pa.string())) for row in TASK_FIELDS),
 )
 SCHEMA: Final = pa.schema(_COLUMNS)
 ROW_GROUP_ROWS: Final = 20_000
@@ -48,26 +45,21 @@ def to_record_batch(tasks: Sequence[Task], schema: pa.Schema = SCHEMA) -> pa.Rec
     for field in schema:
         match field.name:
             case "metadata":
-                values: list[Any] = [_format_metadata(task.metadata) for task in tasks]
+                values: list[Any] = [format_json_object(task.metadata) for task in tasks]
             case "namespace_name":
                 values = [task.namespace for task in tasks]
-            case "group_name":
-                values = [task.group or None for task in tasks]
+            case "batch_result":
+                values = [
+                    task.batch_result and format_json_object(asdict(task.batch_result)) for task in tasks
+                ]
+            case name if name in _OPTIONAL and _OPTIONAL[name].unit:
+                values = [_OPTIONAL[name].read(task) or 0 for task in tasks]
             case name:
-                values = [getattr(task, name) for task in tasks]
+                values = list(map(attrgetter(_OPTIONAL[name].name if name in _OPTIONAL else name), tasks))
                 if field.nullable and pa.types.is_string(field.type):
                     values = [value or None for value in values]
         columns.append(pa.array(values, field.type))
     return pa.RecordBatch.from_arrays(columns, schema=schema)
-
-
-def _format_metadata(metadata: Mapping[str, str]) -> str:
-    """Format metadata as JSON exactly as the SQL table `tasks` does.
-
-    Keys are sorted by length and then by their bytes.
-    """
-    keys = sorted(metadata, key=lambda key: (len(key.encode()), key))
-    return json.dumps({key: metadata[key] for key in keys}, ensure_ascii=False)
 
 
 class ParquetWriter:

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from itertools import compress
+from operator import attrgetter
 from types import EllipsisType
 from typing import Any, Final, TypeVar
 
@@ -17,16 +19,16 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from z4sql.client.errors import invalid
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import SETTINGS, TASK_FIELDS, TASK_OPTIONS, Field, FieldType
 
 MAX_UINT32 = (1 << 32) - 1
-LIMITS: Final[tuple[Any, ...]] = (
-    *("max_concurrency", "rate_limit"),
-    *("max_concurrency_per_key", "rate_limit_per_key"),
-    *("burst", "burst_per_key"),
-)
-"""The names of the concurrency and rate limits of a namespace."""
 _MAX_MS = timedelta.max // timedelta(milliseconds=1)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+ARGUMENT_NAMES: Final = {row.name: row.attribute for row in (*TASK_OPTIONS, *SETTINGS)}
+"""The name of the Python argument for each task option and namespace setting."""
+_SCALAR_FIELDS: Final = tuple(row for row in TASK_FIELDS if row.type is not FieldType.BATCH_RESULT)
+_read_scalar_fields: Final = attrgetter(*(row.name for row in _SCALAR_FIELDS))
+_read_options: Final = attrgetter(*(row.attribute for row in TASK_OPTIONS))
 
 
 @dataclass(slots=True, frozen=True)
@@ -83,19 +85,20 @@ class NewTask:
             ValueError: Both `deliver_at` and `delay` are set, or a time has no time zone.
             TypeError: A field has the wrong type.
         """
+        options = {}
+        if (values := _read_options(self)) != _NO_OPTIONS:
+            for row, value, default in zip(TASK_OPTIONS, values, _NO_OPTIONS, strict=True):
+                if value != default:
+                    options[row.name] = encode_duration(row, value) if row.unit else value
         request = build_message(
             pb.CreateTaskRequest,
+            ARGUMENT_NAMES,
             request_id=self.request_id,
             namespace=self.namespace,
             metadata=self.metadata,
             payload=self.payload,
-            priority=self.priority,
-            group=self.group,
-            limit_key=self.limit_key,
-            unique_key=self.unique_key,
             on_existing="" if self.on_existing == "skip" else self.on_existing,
-            batch=self.batch,
-            after_batch=self.after_batch,
+            **options,
         )
         if self.unique_for is not None:
             request.unique_for_ms = to_ms(self.unique_for, "unique_for")
@@ -109,6 +112,9 @@ class NewTask:
         if self.expire_at is not None:
             set_timestamp(request.expire_at, self.expire_at, "expire_at")
         return request
+
+
+_NO_OPTIONS: Final = _read_options(NewTask(""))
 
 
 @dataclass(slots=True, frozen=True)
@@ -224,6 +230,11 @@ class Task:
     @classmethod
     def from_message(cls, message: pb.Task) -> Task:
         """Convert a protobuf message."""
+        optional = {}
+        for row in compress(_SCALAR_FIELDS, _read_scalar_fields(message)):
+            optional[row.attribute] = row.to_attribute(getattr(message, row.name))
+        if message.HasField("batch_result"):
+            optional["batch_result"] = BatchResult.from_message(message.batch_result)
         return cls(
             id=message.id,
             namespace=message.namespace,
@@ -234,7 +245,6 @@ class Task:
             state=message.state,
             attempts=message.attempts,
             last_error=message.last_error,
-            traceback=message.traceback,
             last_attempt_at=_get_optional_time(message, "last_retry"),
             next_attempt_at=_get_optional_time(message, "next_attempt_at"),
             lease_owner=message.lease_owner,
@@ -247,18 +257,8 @@ class Task:
                 TaskEvent(event.kind, to_datetime(event.at), event.attempt, event.detail)
                 for event in message.events
             ),
-            priority=message.priority,
-            group=message.group,
-            limit_key=message.limit_key,
-            unique_key=message.unique_key,
-            result=message.result,
-            progress=message.progress,
             blocked_by=message.blocked_by,
-            batch=message.batch,
-            after_batch=message.after_batch,
-            batch_result=BatchResult.from_message(message.batch_result)
-            if message.HasField("batch_result")
-            else None,
+            **optional,
         )
 
 
@@ -325,26 +325,22 @@ class Namespace:
     @classmethod
     def from_message(cls, message: pb.Namespace) -> Namespace:
         """Convert a protobuf message."""
+        settings: dict[str, Any] = {}
+        for row in SETTINGS:
+            value = getattr(message, row.name)
+            is_set = message.HasField(row.name) if row.is_limit else value != row.unset
+            settings[row.attribute] = row.to_attribute(value) if is_set else None
         return cls(
             name=message.id,
-            ack_deadline=timedelta(seconds=message.ack_deadline_seconds),
-            max_attempts=message.max_attempts,
-            min_backoff=timedelta(milliseconds=message.min_backoff_ms),
-            max_backoff=timedelta(milliseconds=message.max_backoff_ms),
-            backoff_multiplier=message.backoff_multiplier,
-            retention=timedelta(seconds=message.retention_seconds),
             paused=message.paused,
             paused_until=_get_optional_time(message, "paused_until"),
             created_at=to_datetime(message.created_at),
             tasks=dict(sorted(message.tasks.items())),
             due_since=_get_optional_time(message, "due_since"),
             due_tasks=message.due_tasks,
-            dead_retention=timedelta(seconds=message.dead_retention_seconds),
-            attempt_timeout=timedelta(milliseconds=message.attempt_timeout_ms) or None,
-            max_snoozes=message.max_snoozes,
             archive=message.archive,
             archived_until=_get_optional_time(message, "archived_until"),
-            **{name: getattr(message, name) for name in LIMITS if message.HasField(name)},
+            **settings,
         )
 
 
@@ -443,6 +439,20 @@ def to_ms(duration: timedelta, field_name: str, limit_ms: int = _MAX_MS) -> int:
     if duration_ms > limit_ms:
         raise invalid(field_name, f"must not exceed {timedelta(milliseconds=limit_ms)}, got {duration}")
     return duration_ms
+
+
+def encode_duration(row: Field, duration: timedelta) -> int:
+    """Return `duration` in the unit of the field `row`. A fraction of a millisecond is rounded up.
+
+    Raises:
+        InvalidArgument: `duration` is negative, or the unit is seconds and `duration` has a fraction.
+        TypeError: `duration` is not a timedelta.
+    """
+    assert row.unit is not None
+    count, fraction = divmod(timedelta(milliseconds=to_ms(duration, row.attribute)), row.unit)
+    if fraction:
+        raise invalid(row.attribute, f"must be a whole number of seconds, got {duration.total_seconds()} s")
+    return count
 
 
 def encode_limit(limit: int | EllipsisType | None, field_name: str) -> int | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import uuid
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from types import EllipsisType
 from typing import Any, Final
@@ -14,26 +14,20 @@ from z4sql.client.errors import (
     invalid,
 )
 from z4sql.client.model import (
+    ARGUMENT_NAMES,
     ConnectedConsumer,
     Limit,
     Namespace,
     build_message,
+    encode_duration,
     encode_limit,
     set_timestamp,
-    to_ms,
 )
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import SETTINGS
 from z4sql.proto.rpcs import Rpc
 
-_ARGUMENT_NAMES: Final = {
-    "namespace": "name",
-    "ack_deadline_seconds": "ack_deadline",
-    "attempt_timeout_ms": "attempt_timeout",
-    "min_backoff_ms": "min_backoff",
-    "max_backoff_ms": "max_backoff",
-    "retention_seconds": "retention",
-    "dead_retention_seconds": "dead_retention",
-}
+_ARGUMENT_NAMES: Final = {"namespace": "name", **ARGUMENT_NAMES}
 
 
 class AsyncNamespaces:
@@ -140,26 +134,8 @@ class AsyncNamespaces:
             InvalidArgument: A setting is out of range. The message names it.
             TypeError: A setting has the wrong type, or is None although it cannot be removed.
         """
-        request = build_message(
-            pb.UpdateNamespaceRequest,
-            _ARGUMENT_NAMES,
-            namespace=name,
-            ack_deadline_seconds=_encode_seconds(ack_deadline, "ack_deadline"),
-            max_attempts=_encode_number(max_attempts, "max_attempts"),
-            attempt_timeout_ms=None
-            if attempt_timeout is ...
-            else to_ms(attempt_timeout or timedelta(0), "attempt_timeout"),
-            max_snoozes=_encode_number(max_snoozes, "max_snoozes"),
-            min_backoff_ms=None if min_backoff is ... else to_ms(min_backoff, "min_backoff"),
-            max_backoff_ms=None if max_backoff is ... else to_ms(max_backoff, "max_backoff"),
-            backoff_multiplier=_encode_number(backoff_multiplier, "backoff_multiplier"),
-            retention_seconds=_encode_seconds(retention, "retention"),
-            dead_retention_seconds=_encode_seconds(dead_retention, "dead_retention"),
-            max_concurrency=encode_limit(max_concurrency, "max_concurrency"),
-            **_encode_rate_limit(rate_limit, burst),
-            max_concurrency_per_key=encode_limit(max_concurrency_per_key, "max_concurrency_per_key"),
-            **_encode_rate_limit(rate_limit_per_key, burst_per_key, "_per_key"),
-        )
+        settings = _encode_settings(locals())
+        request = build_message(pb.UpdateNamespaceRequest, _ARGUMENT_NAMES, namespace=name, **settings)
         return await self._update(request)
 
     async def set_limit(
@@ -191,13 +167,9 @@ class AsyncNamespaces:
         Raises:
             InvalidArgument: An argument is invalid. The message names it.
         """
+        limits = _encode_settings(locals())
         request = build_message(
-            pb.SetLimitRequest,
-            _ARGUMENT_NAMES,
-            namespace=name,
-            limit_key=limit_key,
-            max_concurrency=encode_limit(max_concurrency, "max_concurrency"),
-            **_encode_rate_limit(rate_limit, burst),
+            pb.SetLimitRequest, _ARGUMENT_NAMES, namespace=name, limit_key=limit_key, **limits
         )
         response = await self._connection.call(Rpc.SET_LIMIT, request, pb.Limit, self._timeout_s)
         return Limit.from_message(response)
@@ -335,39 +307,27 @@ class AsyncNamespaces:
         )
 
 
-def _encode_number(value: float | EllipsisType | None, name: str) -> float | None:
-    """Return a numeric argument unchanged, or None if the argument was omitted (``...``).
+def _encode_settings(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the request fields for the settings among a method's `arguments` that are not omitted (``...``).
 
     Raises:
-        TypeError: `value` is None, which is not valid for the setting `name`.
-    """
-    if value is None:
-        raise TypeError(f"{name}: must be a number, got None; omit it to leave the setting unchanged")
-    return None if value is ... else value
-
-
-def _encode_seconds(duration: timedelta | EllipsisType, name: str) -> int | None:
-    """Return `duration` in whole seconds, or None if the argument was omitted (``...``)."""
-    if duration is ...:
-        return None
-    seconds, fraction_ms = divmod(to_ms(duration, name), 1_000)
-    if fraction_ms:
-        raise invalid(name, f"must be a whole number of seconds, got {duration.total_seconds()} s")
-    return seconds
-
-
-def _encode_rate_limit(
-    rate: float | str | EllipsisType | None, burst: int | EllipsisType | None, suffix: str = ""
-) -> dict[str, Any]:
-    """Return the request fields that set a rate limit and its burst size.
-
-    An omitted argument (``...``) produces no field. None is sent as 0, which removes the setting. `suffix` is
-    appended to the field names.
+        InvalidArgument: A value is negative, or would remove a limit although it is not None.
+        TypeError: A value is None, but the setting cannot be removed.
     """
     fields = {}
-    for name, value in ((f"rate_limit{suffix}", rate), (f"burst{suffix}", burst)):
-        if value == "" or (isinstance(value, int | float) and not value > 0):
+    for row in SETTINGS:
+        name, value = row.name, arguments.get(row.attribute, ...)
+        if value is ...:
+            continue
+        if value is None and row.unset is not None:
+            value = row.unset
+        elif row.unit:
+            value = encode_duration(row, value)
+        elif value is None:
+            raise TypeError(f"{name}: must be a number, got None; omit it to leave the setting unchanged")
+        elif row.unset == -1:
+            value = encode_limit(value, name)
+        elif row.is_limit and (value == "" or (isinstance(value, int | float) and not value > 0)):
             raise invalid(name, f"must be positive, got {value!r}; pass None to remove the limit")
-        if value is not ...:
-            fields[f"{name}_text" if value is rate and isinstance(value, str) else name] = value or 0
+        fields[f"{name}_text" if row.is_rate and isinstance(value, str) else name] = value
     return fields

@@ -23,6 +23,7 @@ from z4sql.delivery.context import (
     decode_namespace,
 )
 from z4sql.delivery.revocations import Revocations
+from z4sql.proto.fields import MAX_TRACEBACK_BYTES
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.commands import LifecycleCommands
@@ -40,7 +41,6 @@ from z4sql.tasks.lifecycle import (
 from z4sql.tasks.namespaces import NamespaceSettings, backoff_ms
 from z4sql.tasks.record import (
     FLAG_BY_CLOCK,
-    MAX_TRACEBACK_BYTES,
     STATE_AT,
     Interruptions,
     Record,

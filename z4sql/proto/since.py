@@ -14,11 +14,15 @@ from typing import Final, NamedTuple
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 
+from z4sql.proto.fields import SCHEDULE_OPTIONS, SETTINGS, TASK_OPTIONS
 from z4sql.proto.message_types import get_request_type
 from z4sql.proto.rpcs import DECLARATIONS
 
 FIELDS_SINCE: Final[Mapping[str, Mapping[str, int]]] = {
     "SetQuotaRequest": {"max_records": 5, "max_keys": 5, "max_key_bytes": 5},
+    "CreateTaskRequest": {row.name: row.since for row in TASK_OPTIONS},
+    "Schedule": {row.name: row.since for row in SCHEDULE_OPTIONS},
+    "UpdateNamespaceRequest": {row.name: row.since for row in SETTINGS},
 }
 """The first cluster version of each new request field, keyed by message name and then by field name.
 

@@ -6,7 +6,7 @@ A field without an entry in `LIMITS` gets a default limit; see `get_limit`.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import Any, Final, NamedTuple
 
@@ -15,22 +15,25 @@ from google.protobuf.message import Message
 
 from raftcore.kv.shard import MAX_BATCH_BYTES, MAX_BATCH_SIZE, MAX_KEY_BYTES, MAX_VALUE_BYTES
 from z4sql.delivery.consumer import MAX_NAMESPACES
+from z4sql.proto.fields import (
+    MAX_NAME_BYTES,
+    MAX_PROGRESS_BYTES,
+    MAX_RESULT_BYTES,
+    MAX_TRACEBACK_BYTES,
+    SCHEDULE_OPTIONS,
+    TASK_OPTIONS,
+    FieldType,
+    TaskField,
+)
 from z4sql.rpc.errors import invalid
 from z4sql.tasks.model import (
     MAX_METADATA_BYTES,
     MAX_METADATA_PAIRS,
-    MAX_NAME_BYTES,
     MAX_NAMESPACE_BYTES,
     MAX_PAYLOAD_BYTES,
     MAX_REQUEST_ID_BYTES,
 )
-from z4sql.tasks.record import (
-    MAX_LAST_ERROR_BYTES,
-    MAX_LEASE_OWNER_BYTES,
-    MAX_PROGRESS_BYTES,
-    MAX_RESULT_BYTES,
-    MAX_TRACEBACK_BYTES,
-)
+from z4sql.tasks.record import MAX_LAST_ERROR_BYTES, MAX_LEASE_OWNER_BYTES
 from z4sql.tasks.schedules import MAX_CRON_LENGTH
 
 MAX_BATCH_TASKS: Final = 1_000
@@ -80,6 +83,10 @@ _SETTLEMENTS: Final = dict.fromkeys(("acks", "nacks", "extensions"), Limit(max_i
 _KEY: Final = Limit(MAX_KEY_BYTES)
 _VALUE: Final = Limit(MAX_VALUE_BYTES)
 _KEY_WRITE: Final = {"request_id": _TOKEN, "shard": _NAME}
+
+
+def _limit_options(options: Iterable[TaskField]) -> dict[str, Limit]:
+    return {row.name: Limit(row.limit) for row in options if row.type is not FieldType.INTEGER}
 
 
 def _per_item(**limits: Limit) -> dict[str, Limit]:
@@ -133,12 +140,8 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
         namespace=_NAMESPACE,
         metadata=_METADATA,
         payload=_PAYLOAD,
-        group=_NAME,
-        limit_key=_NAME,
-        unique_key=_NAME,
         on_existing=_NAME,
-        batch=_NAME,
-        after_batch=_NAME,
+        **_limit_options(TASK_OPTIONS),
     ),
     "CreateTasksRequest": {**_per_item(request_id=_REQUEST_ID), "tasks": Limit(max_items=MAX_BATCH_TASKS)},
     "GetTaskRequest": {"request_id": _REQUEST_ID, "namespace": _NAMESPACE, **_TASK},
@@ -206,8 +209,7 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
         "catch_up": _TOKEN,
         "metadata": _METADATA,
         "payload": _PAYLOAD,
-        "group": _NAME,
-        "limit_key": _NAME,
+        **_limit_options(SCHEDULE_OPTIONS),
     },
     "ScheduleOutcome": {"kind": _TOKEN, "task_id": _TOKEN, "task_state": _TOKEN},
     "GetScheduleRequest": {"namespace": _NAMESPACE, "name": _NAME},

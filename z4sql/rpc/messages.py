@@ -19,6 +19,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from z4sql.delivery.consumer import Delivery
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import SETTINGS, TASK_FIELDS, Extra, FieldType
 from z4sql.rpc.errors import CallError, invalid, malformed
 from z4sql.rpc.limits import check_limits
 from z4sql.tasks import accelerator
@@ -27,17 +28,7 @@ from z4sql.tasks.events import EVENT_NAMES
 from z4sql.tasks.keys import BIAS, SUFFIX_BYTES, TIME_BYTES
 from z4sql.tasks.model import INVALID_NANOS_US, BatchResult, Task
 from z4sql.tasks.namespaces import NamespaceSettings
-from z4sql.tasks.record import (
-    FLAG_EXTRAS,
-    HEADER_BYTES,
-    NONE,
-    STATE_NAMES,
-    Extra,
-    Header,
-    Record,
-    etag,
-    read_header,
-)
+from z4sql.tasks.record import FLAG_EXTRAS, HEADER_BYTES, NONE, STATE_NAMES, Header, Record, etag, read_header
 from z4sql.times import format_rate
 
 M = TypeVar("M", bound=Message)
@@ -78,6 +69,9 @@ def timestamp_us(at: Timestamp) -> int:
 
 def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
     """Convert a task to its API message. If `with_events` is False, omit the task's event history."""
+    optional = {row.name: value for row in TASK_FIELDS if (value := getattr(task, row.name))}
+    if task.batch_result:
+        optional["batch_result"] = task.batch_result._asdict()
     message = pb.Task(
         id=task.id,
         namespace=task.namespace,
@@ -87,19 +81,10 @@ def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
         attempts=task.attempts,
         lease_owner=task.lease_owner,
         last_error=task.last_error,
-        traceback=task.traceback,
         etag=task.etag,
         request_id=task.request_id,
-        priority=task.priority,
-        group=task.group,
-        limit_key=task.limit_key,
-        unique_key=task.unique_key,
         blocked_by=task.blocked_by,
-        batch=task.batch,
-        after_batch=task.after_batch,
-        batch_result=task.batch_result and task.batch_result._asdict(),
-        result=task.result,
-        progress=task.progress,
+        **optional,
     )
     set_timestamp(message.deliver_at, task.deliver_at_us)
     set_timestamp(message.created_at, task.created_at_us)
@@ -123,26 +108,14 @@ def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
 
 def namespace_message(name: str, settings: NamespaceSettings, clock: ClockSteps) -> pb.Namespace:
     """Convert a namespace to its API message. `clock` maps its creation time to wall-clock time."""
+    values = {setting.name: getattr(settings, setting.name) for setting in SETTINGS}
+    values["dead_retention_seconds"] = settings.effective_dead_retention_seconds
     message = pb.Namespace(
         id=name,
-        ack_deadline_seconds=settings.ack_deadline_seconds,
-        max_attempts=settings.max_attempts,
-        min_backoff_ms=settings.min_backoff_ms,
-        max_backoff_ms=settings.max_backoff_ms,
-        backoff_multiplier=settings.backoff_multiplier,
-        retention_seconds=settings.retention_seconds,
-        dead_retention_seconds=settings.effective_dead_retention_seconds,
         paused=settings.paused,
-        attempt_timeout_ms=settings.attempt_timeout_ms,
-        max_snoozes=settings.max_snoozes,
-        max_concurrency=settings.max_concurrency,
-        rate_limit=settings.rate_limit,
-        max_concurrency_per_key=settings.max_concurrency_per_key,
-        rate_limit_per_key=settings.rate_limit_per_key,
-        burst=settings.burst,
-        burst_per_key=settings.burst_per_key,
         rate_limit_text=format_rate(settings.rate_limit),
         rate_limit_per_key_text=format_rate(settings.rate_limit_per_key),
+        **values,
     )
     if settings.paused_until_us is not None:
         set_timestamp(message.paused_until, settings.paused_until_us)
@@ -362,30 +335,16 @@ def _read_wall_clock_header(delivery: Delivery) -> Header:
 
 
 def _encode_extras(record: bytes) -> list[bytes]:
-    """Encode the optional attributes of a stored task `record`, such as its priority, as Task message
-    fields.
-    """
-    extras = Record(record).extras
-    parts = [b"\xc0\x0c", extras[Extra.PRIORITY]] if Extra.PRIORITY in extras else []
-    for kind, tag in _TEXT_EXTRAS:
-        if kind in extras:
-            parts += (tag, _length(len(extras[kind])), extras[kind])
-    if result := BatchResult.from_extras(extras):
-        parts.append(pb.Task(batch_result=result._asdict()).SerializeToString())
+    """Encode the optional fields of a stored task as fields of a Task message."""
+    parts: list[bytes] = []
+    for extra, value in Record(record).extras.items():
+        if extra in _STRING_TAGS:
+            parts += (_STRING_TAGS[extra], _length(len(value)), value)
+        elif extra in _INTEGER_TAGS:
+            parts += (_INTEGER_TAGS[extra], _length(int.from_bytes(value, "little")))
+        elif extra == Extra.BATCH_RESULT:
+            parts.append(pb.Task(batch_result=BatchResult.decode(value)._asdict()).SerializeToString())
     return parts
-
-
-_TEXT_EXTRAS: Final = (
-    (Extra.GROUP, b"\xca\x0c"),
-    (Extra.LIMIT_KEY, b"\xd2\x0c"),
-    (Extra.UNIQUE_KEY, b"\xe2\x0d"),
-    (Extra.BATCH, b"\xd2\x23"),
-    (Extra.AFTER_BATCH, b"\xda\x23"),
-    (Extra.TRACEBACK, b"\xa2\x1f"),
-    (Extra.RESULT, b"\x82\x0f"),
-    (Extra.PROGRESS, b"\xb2\x22"),
-)
-"""The optional string and bytes attributes of a stored task, each with its protobuf tag in a Task message."""
 
 
 def encode_large_varint(number: int) -> bytes:
@@ -439,3 +398,17 @@ def varint(number: int) -> bytes:
         number >>= 7
     digits.append(number)
     return bytes(digits)
+
+
+def _build_tags(wire_type: int, *types: FieldType) -> dict[int, bytes]:
+    """Return the protobuf tags in a Task message of the optional fields of `types`, by `Extra` number."""
+    fields = pb.Task.DESCRIPTOR.fields_by_name
+    return {
+        row.extra: varint(fields[row.name].number << 3 | wire_type)
+        for row in TASK_FIELDS
+        if row.type in types
+    }
+
+
+_INTEGER_TAGS: Final = _build_tags(0, FieldType.INTEGER)
+_STRING_TAGS: Final = _build_tags(2, FieldType.NAME, FieldType.TEXT, FieldType.BYTES)

@@ -11,6 +11,7 @@ from grpc import StatusCode
 
 from z4sql.delivery.due_counter import MAX_WAIT_S, DueCounter
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import SETTINGS
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import (
     OUTCOME_UNKNOWN,
@@ -38,8 +39,7 @@ MAX_ATOMIC_MATCHES: Final = 1_000
 
 If a namespace pattern has more matches, the change is split into several commands and is not atomic.
 """
-_SETTINGS: Final = tuple(name for name in SettingsChange.__slots__ if name != "paused_until_us")
-"""The settings that have the same name in `SettingsChange` and in UpdateNamespaceRequest."""
+_SETTINGS: Final = ("paused", *(setting.name for setting in SETTINGS))
 _LimitRequest = pb.UpdateNamespaceRequest | pb.SetLimitRequest
 
 

@@ -19,6 +19,7 @@ from cronsim.cronsim import Field
 from grpc import StatusCode
 
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import SCHEDULE_OPTIONS
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.forwarding import time_left_s
@@ -49,7 +50,8 @@ _MAX_CATCH_UP_COMMANDS: Final = 3
 _NEXT_TIMES: Final = 5
 _PLANNED: Final = (
     *("cron", "time_zone", "every_ms", "first_day", "last_day", "jitter_ms", "overlap", "catch_up"),
-    *("catch_up_within_ms", "metadata", "payload", "priority", "group", "limit_key", "expire_after_ms"),
+    *("catch_up_within_ms", "metadata", "payload", "expire_after_ms"),
+    *(row.name for row in SCHEDULE_OPTIONS),
 )
 """The schedule fields that clients set. They have the same names in the API and in the log command."""
 _CRON_FIELDS: Final = (

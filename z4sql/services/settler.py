@@ -18,6 +18,7 @@ from z4sql.delivery.consumer import (
 from z4sql.delivery.dispatcher import SLICE_S
 from z4sql.delivery.leases import SettleResult
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import MAX_PROGRESS_BYTES, MAX_RESULT_BYTES
 from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.limits import MAX_SETTLEMENTS
 from z4sql.rpc.messages import (
@@ -27,11 +28,7 @@ from z4sql.rpc.messages import (
     set_timestamp,
 )
 from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
-from z4sql.tasks.record import (
-    MAX_LAST_ERROR_BYTES,
-    MAX_PROGRESS_BYTES,
-    MAX_RESULT_BYTES,
-)
+from z4sql.tasks.record import MAX_LAST_ERROR_BYTES
 
 MAX_PENDING_SETTLEMENTS: Final = 20_000
 """Maximum number of unconfirmed acks, nacks and lease extensions per consumer.

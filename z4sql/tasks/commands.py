@@ -26,7 +26,7 @@ from raftcore import Membership, ShardId, encode_membership, require
 from z4sql.tasks import accelerator
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.due import Due
-from z4sql.tasks.errors import InvalidTask, QuotaExceeded, RequestIdReused, UpgradeRequired
+from z4sql.tasks.errors import InvalidTask, QuotaExceeded, RequestIdReused
 from z4sql.tasks.events import truncate_utf8
 from z4sql.tasks.keys import (
     ID_CHARACTERS,
@@ -54,12 +54,14 @@ from z4sql.tasks.model import (
     MAX_REQUEST_ID_BYTES,
     MAX_UNIQUE_FOR_MS,
     MIN_DELIVER_AT_US,
+    NO_OPTIONS,
     MemberAddresses,
     NewTask,
     check_sizes,
     check_time,
     encode_field,
     out_of_range,
+    read_options,
     validate_extras,
     validate_name,
     validate_namespace,
@@ -450,10 +452,10 @@ class CommandBuilder:
                     )
                 text = check_sizes(task)
                 task_request_id = validate_request_id(task.request_id) if task.request_id else b""
-                flags = _batch_flags(task, envelope.version) if task.batch or task.after_batch else 0
-                extras, in_lane = b"", task.priority or task.group or task.limit_key or flags
-                if in_lane or task.unique_key:
-                    extras = encode_extras(validate_extras(task))
+                extras, flags = b"", 0
+                if read_options(task) != NO_OPTIONS:
+                    extras = encode_extras(validate_extras(task, envelope.version))
+                    flags = bool(task.batch) * FLAG_IN_BATCH | bool(task.after_batch) * FLAG_AWAITS_BATCH
                 unique = None
                 if task.unique_key or task.unique_for_ms or task.on_existing:
                     unique = _unique_task(task)
@@ -478,7 +480,7 @@ class CommandBuilder:
                 flags=flags,
             )
             any_by_clock |= by_clock
-            any_lanes = any_lanes or bool(in_lane)
+            any_lanes = any_lanes or bool(extras and (task.priority or task.group or task.limit_key or flags))
             if unique is not None:
                 command.unique_tasks[len(records)].CopyFrom(unique)
             if not by_clock:
@@ -564,7 +566,7 @@ class CommandBuilder:
         validate_new_namespace(namespace, may_be_pattern=True)
         check_change(change)
         scope = _request_scope(self.cluster_version(), [namespace_prefix(namespace.encode())])
-        command = pb.SetNamespace(namespace=namespace, **change.to_dict())  # type: ignore[arg-type]  # by name
+        command = pb.SetNamespace(namespace=namespace, **change)  # type: ignore[arg-type]  # by name
         requested = command.SerializeToString(deterministic=True) if request_id else b""
         command.targets.extend(targets)
         return pb.Command(
@@ -729,17 +731,6 @@ def _add_tasks(
         command.orders.extend(map(decode_order, records))
     if occurrence is not None:
         command.occurrence.CopyFrom(occurrence)
-
-
-def _batch_flags(task: NewTask, cluster_version: int) -> int:
-    """Return the record flags for a task that belongs to a batch or waits for a batch to finish.
-
-    Raises:
-        UpgradeRequired: If the cluster version is below 4.
-    """
-    if cluster_version < 4:
-        raise UpgradeRequired("batch" if task.batch else "after_batch")
-    return bool(task.batch) * FLAG_IN_BATCH | bool(task.after_batch) * FLAG_AWAITS_BATCH
 
 
 def _unique_task(task: NewTask) -> pb.UniqueTask:

@@ -34,6 +34,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from raftcore import Batch, Store, require
+from z4sql.proto.fields import MAX_PRIORITY, Extra
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.effects import Effects
 from z4sql.tasks.keys import (
@@ -47,7 +48,7 @@ from z4sql.tasks.keys import (
     level_prefix,
     time_bytes,
 )
-from z4sql.tasks.model import MAX_PRIORITY, BatchResult
+from z4sql.tasks.model import BatchResult
 from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.quotas import QuotaTable
 from z4sql.tasks.record import (
@@ -57,7 +58,6 @@ from z4sql.tasks.record import (
     FLAG_BY_CLOCK,
     NEVER,
     NONE,
-    Extra,
     Order,
     Record,
     State,

@@ -19,6 +19,7 @@ from enum import IntEnum
 from typing import Final, NamedTuple, TypeVar, assert_never
 
 from raftcore import require
+from z4sql.proto.fields import Extra
 from z4sql.tasks import accelerator
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import ClusterMoment
@@ -37,7 +38,6 @@ from z4sql.tasks.record import (
     MAX_LEASE_OWNER_BYTES,
     NONE,
     STATE_AT,
-    Extra,
     Record,
     State,
     apply_ack,

@@ -41,6 +41,7 @@ from raftcore import (
     replace_directory,
     require,
 )
+from z4sql.proto.fields import Extra
 from z4sql.tasks import requests
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.archives import ArchiveTable
@@ -97,7 +98,6 @@ from z4sql.tasks.record import (
     FLAGS_AT,
     NEVER,
     NONE,
-    Extra,
     Record,
     State,
     due_value,

@@ -5,12 +5,16 @@ from __future__ import annotations
 import json
 import re
 import struct
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Final, NamedTuple
+from functools import partial
+from itertools import compress
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
 
+from z4sql.proto.fields import MAX_NAME_BYTES, TASK_FIELDS, TASK_OPTIONS, FieldType
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
-from z4sql.tasks.errors import InvalidTask
+from z4sql.tasks.errors import InvalidTask, UpgradeRequired
 from z4sql.tasks.events import EventKind, TaskEvent, decode_events
 from z4sql.tasks.keys import (
     BIAS,
@@ -22,14 +26,11 @@ from z4sql.tasks.keys import (
     namespace_prefix,
     parse_id,
 )
-from z4sql.tasks.record import NONE, Extra, Record, State, etag, metadata_json
+from z4sql.tasks.record import NONE, Record, State, etag, metadata_json
 
 MAX_NAMESPACE_BYTES: Final = 255
 MAX_REQUEST_ID_BYTES: Final = 255
-MAX_NAME_BYTES: Final = 255
-"""The maximum size of a group name, a limit key or a unique key, in bytes."""
 MAX_UNIQUE_FOR_MS: Final = 10 * 366 * 86_400_000
-MAX_PRIORITY: Final = 9
 MAX_METADATA_PAIRS: Final = 64
 MAX_METADATA_BYTES: Final = 16 << 10
 MAX_PAYLOAD_BYTES: Final = 1 << 20
@@ -51,6 +52,7 @@ class NewTask:
     """A request to create a task.
 
     The task is due immediately if it has neither ``deliver_at_us`` nor a delay (``tts_seconds``, ``tts_ms``).
+    The attributes from ``tts_ms`` on are copied from the fields of the same names in a CreateTaskRequest.
     """
 
     namespace: str
@@ -187,51 +189,66 @@ def out_of_range(field_name: str, timestamp_us: int) -> InvalidTask:
     return InvalidTask(field_name, "must be between the years 1970 and 9999")
 
 
-def validate_extras(task: NewTask) -> dict[int, bytes]:
+read_options: Final = attrgetter(*(option.name for option in TASK_OPTIONS))
+"""Returns the values of `TASK_OPTIONS` in a `NewTask` or a CreateTaskRequest, as a tuple."""
+NO_OPTIONS: Final = read_options(NewTask(""))
+
+
+def validate_extras(task: NewTask, cluster_version: int) -> dict[int, bytes]:
     """Validate a task's optional fields, and return them by `Extra` number.
 
     Raises:
         InvalidTask: If one of them is invalid, or if two of them cannot be combined.
+        UpgradeRequired: If one of them needs a newer cluster version.
     """
-    extras: dict[int, bytes] = {}
-    if task.priority:
-        if not 0 <= task.priority <= MAX_PRIORITY:
-            raise InvalidTask("priority", f"must be between 0 and {MAX_PRIORITY}, got {task.priority}")
-        extras[Extra.PRIORITY] = bytes((task.priority,))
     if task.group and task.limit_key:
         raise InvalidTask(
             "limit_key",
             "cannot be combined with group; use only one of them, or set a limit on the namespace",
         )
-    if task.group:
-        extras[Extra.GROUP] = validate_name("group", task.group)
-    if task.limit_key:
-        extras[Extra.LIMIT_KEY] = validate_name("limit_key", task.limit_key)
-    if task.unique_key:
-        extras[Extra.UNIQUE_KEY] = validate_name("unique_key", task.unique_key)
-    if task.batch:
-        extras[Extra.BATCH] = validate_name("batch", task.batch)
-    if task.after_batch:
-        extras[Extra.AFTER_BATCH] = validate_name("after_batch", task.after_batch)
-        if task.after_batch == task.batch:
-            raise InvalidTask("after_batch", "must differ from batch, because a task cannot wait for itself")
+    extras: dict[int, bytes] = {}
+    for option in compress(TASK_OPTIONS, read_options(task)):
+        if option.since > cluster_version:
+            raise UpgradeRequired(option.name)
+        extras[option.extra] = _ENCODERS[option.type](option.name, getattr(task, option.name), option.limit)
+    if task.after_batch and task.after_batch == task.batch:
+        raise InvalidTask("after_batch", "must differ from batch, because a task cannot wait for itself")
     return extras
 
 
-def validate_name(field_name: str, name: str) -> bytes:
+def validate_name(field_name: str, name: str, max_bytes: int = MAX_NAME_BYTES) -> bytes:
     """Validate a group name, batch name, limit key or unique key, and return it as UTF-8.
 
     Raises:
         InvalidTask: If the name is empty, too long, not valid Unicode, or contains control characters.
     """
-    text = encode_field(field_name, name)
+    text = _validate_text(field_name, name, max_bytes)
     if not text:
         raise InvalidTask(field_name, "is required")
-    if len(text) > MAX_NAME_BYTES:
-        raise InvalidTask(field_name, f"has {len(text)} bytes; the limit is {MAX_NAME_BYTES}")
     if _CONTROL.search(name):
         raise InvalidTask(field_name, "must not contain control characters")
     return text
+
+
+def _validate_text(field_name: str, text: str, max_bytes: int) -> bytes:
+    encoded = encode_field(field_name, text)
+    if len(encoded) > max_bytes:
+        raise InvalidTask(field_name, f"has {len(encoded)} bytes; the limit is {max_bytes}")
+    return encoded
+
+
+def _validate_integer(field_name: str, number: int, maximum: int) -> bytes:
+    if not 0 <= number <= maximum:
+        raise InvalidTask(field_name, f"must be between 0 and {maximum}, got {number}")
+    return number.to_bytes((number.bit_length() + 7) // 8, "little")
+
+
+_ENCODERS: Final[Mapping[FieldType, Callable[[str, Any, int], bytes]]] = {
+    FieldType.NAME: validate_name,
+    FieldType.TEXT: _validate_text,
+    FieldType.INTEGER: _validate_integer,
+}
+"""The function that validates and encodes an option of each type, given its name, value and limit."""
 
 
 def check_time(task: NewTask, due_us: int) -> None:
@@ -297,13 +314,21 @@ class BatchResult(NamedTuple):
     expired: int
 
     @classmethod
-    def from_extras(cls, extras: Mapping[int, bytes]) -> BatchResult | None:
-        """Decode the batch result from a task's optional fields, or return None if the task has none."""
-        value = extras.get(Extra.BATCH_RESULT)
-        return None if value is None else cls(*_BATCH_RESULT.unpack(value))
+    def decode(cls, value: bytes) -> BatchResult:
+        return cls(*_BATCH_RESULT.unpack(value))
 
     def encode(self) -> bytes:
         return _BATCH_RESULT.pack(*self)
+
+
+DECODERS: Final[Mapping[FieldType, Callable[[bytes], Any]]] = {
+    FieldType.NAME: bytes.decode,
+    FieldType.TEXT: bytes.decode,
+    FieldType.BYTES: bytes,
+    FieldType.INTEGER: partial(int.from_bytes, byteorder="little"),
+    FieldType.BATCH_RESULT: BatchResult.decode,
+}
+"""The function that decodes the stored value of an optional field of each type."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -363,6 +388,12 @@ class Task:
             events = tuple(replace(event, at_us=clock.to_wall_clock(event.at_us)) for event in events)
         deliver_at_us, sequence = decode_suffix(task_key[-SUFFIX_BYTES:])
         created = TaskEvent(EventKind.CREATED, record.created_at_us, 0, "")
+        extras = record.extras
+        optional = {
+            row.name: DECODERS[row.type](extras[row.extra]) for row in TASK_FIELDS if row.extra in extras
+        }
+        if record.large_result:
+            optional["result"] = record.large_result
         return cls(
             id=format_id(deliver_at_us if record.origin_us == NONE else record.origin_us, sequence),
             namespace=task_key[1:-SUFFIX_BYTES].decode(),
@@ -384,16 +415,7 @@ class Task:
             events=(created, *events),
             task_key=task_key,
             etag=etag(data).hex(),
-            priority=record.priority,
-            group=record.extras.get(Extra.GROUP, b"").decode(),
-            limit_key=record.extras.get(Extra.LIMIT_KEY, b"").decode(),
-            unique_key=record.extras.get(Extra.UNIQUE_KEY, b"").decode(),
-            result=record.result,
-            progress=record.extras.get(Extra.PROGRESS, b"").decode(),
-            batch=record.extras.get(Extra.BATCH, b"").decode(),
-            after_batch=record.extras.get(Extra.AFTER_BATCH, b"").decode(),
-            batch_result=BatchResult.from_extras(record.extras),
-            traceback=record.extras.get(Extra.TRACEBACK, b"").decode(),
+            **optional,
         )
 
 

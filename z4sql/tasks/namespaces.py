@@ -1,8 +1,4 @@
-"""Defines, validates and stores the delivery and retention settings of namespaces.
-
-To add a setting, add a field to `NamespaceSettings`, `SettingsChange` and both ``SetNamespace`` messages
-(``proto/``), and add its range to `LIMITS`. Stored settings that lack the field use its default.
-"""
+"""Defines, validates and stores the delivery and retention settings of namespaces."""
 
 from __future__ import annotations
 
@@ -14,6 +10,7 @@ from functools import lru_cache
 from typing import Final
 
 from raftcore import Batch, Store
+from z4sql.proto.fields import SETTINGS
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.effects import Effects
 from z4sql.tasks.errors import InvalidTask
@@ -26,7 +23,8 @@ from z4sql.tasks.quotas import QuotaTable
 class NamespaceSettings:
     """The delivery and retention settings of a namespace. The field defaults are the cluster's defaults.
 
-    Use `SettingsChange` to change them.
+    `z4sql.proto.fields.SETTINGS` declares their ranges. Use `SettingsChange` to change them. The order of the
+    fields is part of the stored format, and a stored value that lacks a field uses its default.
     """
 
     created_at_us: int = 0
@@ -79,41 +77,13 @@ class NamespaceSettings:
         return self.paused and (self.paused_until_us is None or now_us < self.paused_until_us)
 
 
-_NO_LIMIT: Final[Mapping[str, int]] = {
-    "max_concurrency": -1,
-    "rate_limit": 0,
-    "max_concurrency_per_key": -1,
-    "rate_limit_per_key": 0,
-    "burst": 0,
-    "burst_per_key": 0,
-}
+_NO_LIMIT: Final = {setting.name: setting.unset for setting in SETTINGS if setting.is_limit}
 """The special value that removes each kind of limit in a `SettingsChange`."""
-VERSION_4_DEFAULTS: Final[Mapping[str, object]] = {
-    name: getattr(NamespaceSettings(), name) for name in ("attempt_timeout_ms", "max_snoozes")
+_OMITTED_DEFAULTS: Final = {
+    setting.name: getattr(NamespaceSettings(), setting.name) for setting in SETTINGS if setting.since
 }
-"""The default values of the settings that were added in cluster version 4.
-
-These settings are stored only if they differ from their defaults.
-"""
+"""The defaults that are not stored, so that peers of a release without the setting store the same bytes."""
 _WEEK_SECONDS: Final = 7 * 86_400
-LIMITS: Final[Mapping[str, tuple[float, float]]] = {
-    "ack_deadline_seconds": (1, _WEEK_SECONDS),
-    "max_attempts": (1, 1_000_000),
-    "min_backoff_ms": (0, _WEEK_SECONDS * 1000),
-    "max_backoff_ms": (0, _WEEK_SECONDS * 1000),
-    "backoff_multiplier": (1, 100),
-    "retention_seconds": (0, 10 * 366 * 86_400),
-    "dead_retention_seconds": (0, 10 * 366 * 86_400),
-    "max_concurrency": (-1, 1_000_000_000),
-    "rate_limit": (0, 1_000_000),
-    "max_concurrency_per_key": (-1, 1_000_000_000),
-    "rate_limit_per_key": (0, 1_000_000),
-    "burst": (0, 100_000),
-    "burst_per_key": (0, 100_000),
-    "attempt_timeout_ms": (0, _WEEK_SECONDS * 1000),
-    "max_snoozes": (0, 1_000_000_000),
-}
-"""The minimum and maximum of each setting. The leader checks them, and the state machine does not."""
 _MIN_RATE: Final = 1e-7
 """The lowest allowed rate limit, in tasks per second. It equals about one task in four months.
 
@@ -121,64 +91,41 @@ At a lower rate, the time to refill the largest burst could overflow a 64-bit co
 """
 
 
-@dataclass(slots=True, frozen=True)
-class SettingsChange:
-    """A change to the settings of a namespace. A field that is None leaves its setting unchanged."""
+class SettingsChange(dict[str, float]):
+    """A change to the settings of a namespace, as new values by name. A value of None is left out.
 
-    ack_deadline_seconds: int | None = None
-    max_attempts: int | None = None
-    min_backoff_ms: int | None = None
-    max_backoff_ms: int | None = None
-    backoff_multiplier: float | None = None
-    retention_seconds: int | None = None
-    dead_retention_seconds: int | None = None
-    paused: bool | None = None
-    paused_until_us: int | None = None
-    """The time until which to pause delivery, or 0 to pause until delivery is resumed.
-
-    The stored end time is cleared when delivery is resumed, or when it is paused again after that time.
+    The names are those of `SETTINGS`, ``paused`` and ``paused_until_us``. A setting's `unset` value removes
+    it. ``paused_until_us`` is the time until which to pause delivery, or 0 to pause until delivery is
+    resumed. The stored end time is cleared when delivery is resumed, or when it is paused again after
+    that time.
     """
-    max_concurrency: int | None = None
-    """The concurrency limit, or -1 to remove it."""
-    rate_limit: float | None = None
-    """The rate limit, or 0 to remove it."""
-    max_concurrency_per_key: int | None = None
-    rate_limit_per_key: float | None = None
-    burst: int | None = None
-    """The burst size of the rate limit, or 0 to remove it."""
-    burst_per_key: int | None = None
-    attempt_timeout_ms: int | None = None
-    max_snoozes: int | None = None
 
-    @property
-    def limits(self) -> list[str]:
-        """The names of the concurrency and rate limits that this change sets or removes."""
-        return [name for name in _NO_LIMIT if getattr(self, name) is not None]
-
-    def to_dict(self) -> dict[str, int | float | bool]:
-        """Return the new values of the settings to change, by name."""
-        return {name: value for name in self.__slots__ if (value := getattr(self, name)) is not None}
+    def __init__(self, **values: float | None) -> None:
+        super().__init__({name: value for name, value in values.items() if value is not None})
 
 
 def check_change(change: SettingsChange) -> None:
     """Validate a settings change without considering the current settings.
 
+    Only the leader checks the ranges. The state machine does not.
+
     Raises:
         InvalidTask: If a setting is out of range, or if the change both resumes and sets a pause time.
     """
-    until_us = change.paused_until_us
-    if until_us is not None and not 0 <= until_us <= MAX_DELIVER_AT_US:
+    until_us = int(change.get("paused_until_us", 0))
+    if not 0 <= until_us <= MAX_DELIVER_AT_US:
         raise out_of_range("paused_until", until_us)
-    if until_us and change.paused is False:
+    if until_us and change.get("paused") is False:
         raise InvalidTask("paused_until", "cannot be combined with paused = false")
-    for name, value in change.to_dict().items():
-        if name not in LIMITS:
+    for setting in SETTINGS:
+        if (value := change.get(setting.name)) is None:
             continue
-        minimum, maximum = LIMITS[name]
-        if not minimum <= value <= maximum:
-            raise InvalidTask(name, f"must be between {minimum} and {maximum}, got {value}")
-        if name.startswith("rate_limit") and 0 < value < _MIN_RATE:
-            raise InvalidTask(name, f"must be 0 or at least {_MIN_RATE}, got {value}")
+        if not setting.minimum <= value <= setting.maximum:
+            raise InvalidTask(
+                setting.name, f"must be between {setting.minimum} and {setting.maximum}, got {value}"
+            )
+        if setting.is_rate and 0 < value < _MIN_RATE:
+            raise InvalidTask(setting.name, f"must be 0 or at least {_MIN_RATE}, got {value}")
 
 
 def merge_settings(
@@ -243,15 +190,7 @@ _MAX_CACHED_SETTINGS: Final = 16_384
 """The number of decoded settings to cache. They rarely change, and every namespace listing reads them."""
 
 
-STORED_NAMES: Final[Mapping[str, str]] = {
-    "max_attempts": "attempts_max",
-    "min_backoff_ms": "backoff_min_ms",
-    "max_backoff_ms": "backoff_max_ms",
-    "max_concurrency": "running_max",
-    "rate_limit": "starts_per_second",
-    "max_concurrency_per_key": "key_running_max",
-    "rate_limit_per_key": "key_starts_per_second",
-}
+STORED_NAMES: Final = {setting.name: setting.stored_name for setting in SETTINGS if setting.stored_name}
 """A mapping from the current name of each renamed setting to the old name under which it is stored."""
 FIELD_NAMES: Final[Mapping[str, str]] = {stored: name for name, stored in STORED_NAMES.items()}
 
@@ -262,7 +201,7 @@ def encode_settings(settings: NamespaceSettings) -> bytes:
     fields = {
         STORED_NAMES.get(name, name): value
         for name in settings.__slots__
-        if (value := getattr(settings, name)) != VERSION_4_DEFAULTS.get(name) or name == "paused_until_us"
+        if (value := getattr(settings, name)) != _OMITTED_DEFAULTS.get(name) or name == "paused_until_us"
     }
     return json.dumps(fields, separators=(",", ":")).encode()
 

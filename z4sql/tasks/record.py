@@ -15,8 +15,8 @@ it is too large for ``extras``.
 
 To add a field to all tasks, append it to `Header` and increment `RECORD_VERSION`. The code that stores,
 changes and scans records derives its layout from `Header`. Records of the previous release must remain
-readable (`z4sql.versions`). If only some tasks have the field, add an `Extra` instead, which costs the other
-tasks nothing. `z4sql.tasks.model.Task` and `z4sql.sql.scan.record_columns.TYPES` expose fields to users.
+readable (`z4sql.versions`). If only some tasks have the field, declare it in `z4sql.proto.fields`
+instead, which costs the other tasks nothing.
 """
 
 from __future__ import annotations
@@ -24,12 +24,13 @@ from __future__ import annotations
 import struct
 from collections.abc import Mapping
 from ctypes import LittleEndianStructure, c_int64, c_uint8, c_uint16, c_uint32, c_uint64, sizeof
-from enum import IntEnum, unique
+from enum import IntEnum
 from hashlib import blake2b
 from json.encoder import encode_basestring as _quote
 from typing import Annotated, Final, NamedTuple, Self, get_type_hints
 
 from raftcore import require
+from z4sql.proto.fields import Extra
 from z4sql.tasks.events import EVENT, MIN_FULL_HISTORY_BYTES, EventKind, append_event
 from z4sql.tasks.keys import SUFFIX_BYTES, decode_suffix, format_id
 
@@ -56,14 +57,11 @@ FLAG_AWAITS_BATCH: Final = 128
 MAX_PAYLOAD_INLINE_BYTES: Final = 4096
 MAX_LEASE_OWNER_BYTES: Final = 255
 MAX_LAST_ERROR_BYTES: Final = 1024
-MAX_RESULT_BYTES: Final = 64 << 10
 MAX_SMALL_RESULT_BYTES: Final = 4096
 """The size of the largest task result that is stored among a record's optional fields, in bytes.
 
 Cluster version 3 does not support larger results.
 """
-MAX_PROGRESS_BYTES: Final = 1024
-MAX_TRACEBACK_BYTES: Final = 4096
 ETAG_BYTES: Final = 8
 _MAX_ATTEMPTS: Final = (1 << 32) - 1
 
@@ -87,34 +85,6 @@ class State(IntEnum):
     DEAD = 3
     CANCELED = 4
     EXPIRED = 5
-
-
-@unique
-class Extra(IntEnum):
-    """The optional fields of a record. The numbers are stored on disk and must never change."""
-
-    PRIORITY = 1
-    """The priority as one byte, from 1 to 9."""
-    GROUP = 2
-    """The name of the task's group, whose tasks run one at a time."""
-    LIMIT_KEY = 3
-    """The task's limit key. Tasks with the same limit key share concurrency and rate limits."""
-    UNIQUE_KEY = 4
-    """The task's unique key. Only one task of a namespace can hold a given key at a time."""
-    RESULT = 5
-    """The result that the worker reported when it acknowledged the task."""
-    PROGRESS = 15
-    """The progress that a worker reported most recently (cluster version 4)."""
-    BATCH = 20
-    """The name of the batch that the task belongs to."""
-    AFTER_BATCH = 21
-    """The name of the batch that must finish before the task starts."""
-    BATCH_RESULT = 22
-    """The outcome of the batch that the task waited for, as an encoded `z4sql.tasks.model.BatchResult`."""
-    TRACEBACK = 30
-    """The last part of the stack trace of the task's most recent error."""
-    INTERRUPTIONS = 31
-    """How often the task was snoozed or lost its worker, as an encoded `Interruptions`."""
 
 
 class Interruptions(NamedTuple):

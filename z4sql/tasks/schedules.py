@@ -26,6 +26,7 @@ from zoneinfo import ZoneInfo, available_timezones
 from cronsim import CronSim, CronSimError
 
 from raftcore import Batch, Store, require
+from z4sql.proto.fields import SCHEDULE_OPTIONS
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
@@ -750,16 +751,17 @@ def _task(namespace: str, name: str, plan: pb.Schedule, at_us: int | None) -> Ne
     if at_us is not None and plan.jitter_ms:
         at_us += random.randrange(plan.jitter_ms * 1_000)  # noqa: S311 - spreads load
     schedule_label = f"schedule {name}"
+    options = {row.name: getattr(plan, row.name) for row in SCHEDULE_OPTIONS}
+    if plan.overlap == "queue":
+        options["group"] = schedule_label
     return NewTask(
         namespace,
         {**plan.metadata, "schedule": name},
         plan.payload,
         at_us,
         expire_at_us=at_us + plan.expire_after_ms * 1_000 if at_us and plan.expire_after_ms else None,
-        priority=plan.priority,
-        group=schedule_label if plan.overlap == "queue" else plan.group,
-        limit_key=plan.limit_key,
         unique_key=schedule_label if plan.overlap == "skip" else "",
+        **options,
     )
 
 

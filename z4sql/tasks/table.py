@@ -15,6 +15,7 @@ from itertools import islice
 from typing import Final
 
 from raftcore import Batch, Store, require
+from z4sql.proto.fields import Extra
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.archives import ArchiveTable
 from z4sql.tasks.effects import Effects
@@ -44,7 +45,6 @@ from z4sql.tasks.record import (
     FLAG_IN_BATCH,
     FLAGS_AT,
     NONE,
-    Extra,
     Order,
     Record,
     State,

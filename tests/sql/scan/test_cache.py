@@ -28,6 +28,7 @@ from tests.sql.service import DirectCopy, create_service, run_query
 from tests.tasks.life_history import NAMESPACES, SECOND_US, History
 from tests.tasks.stores import add_tasks
 from tests.tasks.task_log import START_US, TaskLog, opened
+from z4sql.proto.fields import TASK_FIELDS
 from z4sql.sql.context import ResourceLimits
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.planner.requests import (
@@ -54,8 +55,8 @@ VALUES = ("", "v", "vv", "1", "2")
 COLUMNS = (
     *("namespace", "id", "deliver_at", "created_at", "metadata", "state", "attempts", "next_attempt_at"),
     *("lease_owner", "lease_until", "last_error", "last_attempt_at", "finished_at", "request_id"),
-    *("expire_at", "lease_token", "lateness_ms", "priority", "group_name", "limit_key", "unique_key"),
-    "result",
+    *("expire_at", "lease_token", "lateness_ms"),
+    *(row.column for row in TASK_FIELDS),
 )
 Row = dict[str, object]
 

@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.samples import examples
+from z4sql.proto.fields import Extra
 from z4sql.sql.scan.record_columns import (
     MAX_SMALL_BATCH_ROWS,
     TYPES,
@@ -24,7 +25,6 @@ from z4sql.tasks.record import (
     FLAG_MOVED,
     NONE,
     RECORD_VERSION,
-    Extra,
     Header,
     State,
     encode_extras,

@@ -15,6 +15,7 @@ from raftcore.core.codec import encode_group
 from raftcore.core.types import Entry, EntryKind, Index, Term
 from raftcore.storage.kv import Batch
 from tests.tasks.stores import CREATED_US, add_tasks, open_machine
+from z4sql.proto.fields import TASK_FIELDS, FieldType
 from z4sql.sql.catalog.z4_tables import LANES, SCHEDULES
 from z4sql.sql.context import ResourceLimits
 from z4sql.sql.errors import Interrupted, LimitExceeded, SqlError, TimedOut
@@ -91,14 +92,7 @@ def test_scan_returns_every_column_of_a_new_task(machine: TaskMachine) -> None:
             "lease_token": None,
             "events": b"",
             "lateness_ms": None,
-            "priority": 0,
-            "group_name": None,
-            "limit_key": None,
-            "unique_key": None,
-            "result": None,
-            "progress": None,
-            "batch": None,
-            "after_batch": None,
+            **{row.column: 0 if row.type is FieldType.INTEGER else None for row in TASK_FIELDS},
         }
     ]
 

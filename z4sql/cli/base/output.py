@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, BinaryIO, Final, TextIO
 
 from z4sql.cli.base.errors import USAGE, CommandError
 from z4sql.cli.base.terminal import data_stdout
+from z4sql.proto.fields import SETTINGS, TASK_FIELDS, TASK_OPTIONS, Field, FieldType
 from z4sql.times import describe_time, format_duration, format_rate, format_relative, format_timestamp
 
 if TYPE_CHECKING:
@@ -30,6 +31,12 @@ NAMESPACE_TITLES: Final = (
 LIMIT_TITLES: Final = ("LIMIT KEY", "LIMITS", "SET FOR", "RUNNING", "WAITING")
 EVENT_TITLES: Final = ("AT", "", "EVENT", "ATTEMPT", "DETAIL")
 _MAX_PREVIEW_LENGTH: Final = 200
+_REPORTED_FIELDS: Final = tuple(
+    row for row in TASK_FIELDS if not row.is_option and row.name not in ("batch_result", "traceback")
+)
+"""The fields that the cluster or a worker sets, other than those that ``task get`` displays separately."""
+_PLAIN_SETTINGS: Final = tuple(row for row in SETTINGS if not row.is_limit and "backoff" not in row.name)
+"""The settings that ``namespace get`` displays on a line each."""
 
 
 def task_json(task: Task, *, with_payload: bool = True, with_events: bool = False) -> dict[str, object]:
@@ -49,30 +56,18 @@ def task_json(task: Task, *, with_payload: bool = True, with_events: bool = Fals
         at = getattr(task, name)
         if at is not None:
             fields[name] = format_timestamp(at)
-    if task.priority:
-        fields["priority"] = task.priority
-    for name in (
-        "group",
-        "limit_key",
-        "unique_key",
-        "lease_owner",
-        "last_error",
-        "progress",
-        "traceback",
-        "request_id",
-        "etag",
-    ):
-        text = getattr(task, name)
-        if text:
+    for name in ("lease_owner", "last_error", "request_id", "etag"):
+        if text := getattr(task, name):
             fields[name] = text
     fields["metadata"] = dict(sorted(task.metadata.items()))
     if with_payload:
         fields |= bytes_json("payload", task.payload)
-    if task.result:
-        fields |= bytes_json("result", task.result)
-    fields |= {name: text for name in ("batch", "after_batch") if (text := getattr(task, name))}
-    if task.batch_result:
-        fields["batch_result"] = asdict(task.batch_result)
+    for row in TASK_FIELDS:
+        if value := row.read(task):
+            if row.type is FieldType.BYTES:
+                fields |= bytes_json(row.name, value)
+            else:
+                fields[row.name] = asdict(value) if row.type is FieldType.BATCH_RESULT else value
     if with_events:
         fields["events"] = [
             {
@@ -131,18 +126,22 @@ def task_pairs(task: Task, now: datetime) -> list[tuple[str, str]]:
         ("finished at", describe_time(task.finished_at, now)),
         ("expires at", describe_time(task.expire_at, now)),
         ("request id", task.request_id),
-        ("priority", str(task.priority) if task.priority else ""),
-        ("group", task.group),
-        ("limit key", task.limit_key),
-        ("unique key", task.unique_key),
-        ("batch", task.batch),
-        ("after batch", task.after_batch),
+        *(_format_pair(row, task) for row in TASK_OPTIONS if row.read(task)),
         ("batch result", _format_batch_result(task)),
         ("metadata", ", ".join(f"{name}={value}" for name, value in sorted(task.metadata.items()))),
         ("payload", _format_content(task.payload)),
-        ("progress", task.progress),
-        ("result", _format_content(task.result)),
+        *(_format_pair(row, task) for row in _REPORTED_FIELDS),
     ]
+
+
+def _format_pair(row: Field, source: Task | Namespace) -> tuple[str, str]:
+    """Return the label of a field and its value in `source` for display."""
+    label, value = row.attribute.replace("_", " "), getattr(source, row.attribute)
+    if isinstance(value, timedelta):
+        return label, _format_seconds(value)
+    if isinstance(value, bytes):
+        return label, _format_content(value)
+    return label, "" if value is None else str(value)
 
 
 def event_rows(task: Task, now: datetime) -> list[tuple[str, ...]]:
@@ -164,18 +163,9 @@ def namespace_json(namespace: Namespace) -> dict[str, object]:
     fields: dict[str, object] = {
         "name": namespace.name,
         "paused": namespace.paused,
-        "ack_deadline_seconds": namespace.ack_deadline // timedelta(seconds=1),
-        "max_attempts": namespace.max_attempts,
-        "min_backoff_ms": namespace.min_backoff // timedelta(milliseconds=1),
-        "max_backoff_ms": namespace.max_backoff // timedelta(milliseconds=1),
-        "backoff_multiplier": namespace.backoff_multiplier,
-        "retention_seconds": namespace.retention // timedelta(seconds=1),
-        "dead_retention_seconds": namespace.dead_retention // timedelta(seconds=1),
-        "max_snoozes": namespace.max_snoozes,
+        **{row.name: value for row in SETTINGS if (value := row.read(namespace)) is not None},
         "created_at": format_timestamp(namespace.created_at),
     }
-    if namespace.attempt_timeout is not None:
-        fields["attempt_timeout_ms"] = namespace.attempt_timeout // timedelta(milliseconds=1)
     fields["tasks"] = dict(namespace.tasks)
     if namespace.due_since is not None:
         fields["due_since"] = format_timestamp(namespace.due_since)
@@ -187,11 +177,6 @@ def namespace_json(namespace: Namespace) -> dict[str, object]:
         fields["archive"] = namespace.archive
     if namespace.archived_until is not None:
         fields["archived_until"] = format_timestamp(namespace.archived_until)
-    from z4sql.client.model import LIMITS
-
-    for name in LIMITS:
-        if (limit := getattr(namespace, name)) is not None:
-            fields[name] = limit
     return fields
 
 
@@ -225,13 +210,8 @@ def namespace_pairs(namespace: Namespace, now: datetime) -> list[tuple[str, str]
         ("tasks", ", ".join(f"{count} {state}" for state, count in namespace.tasks.items()) or "none"),
         ("due tasks", str(namespace.due_tasks)),
         ("due since", "no tasks are due" if since is None else describe_time(since, now)),
-        ("max attempts", str(namespace.max_attempts)),
-        ("max snoozes", str(namespace.max_snoozes)),
-        ("attempt timeout", _format_seconds(namespace.attempt_timeout) if namespace.attempt_timeout else ""),
-        ("ack deadline", _format_seconds(namespace.ack_deadline)),
+        *(_format_pair(row, namespace) for row in _PLAIN_SETTINGS),
         ("backoff", _format_backoff(namespace)),
-        ("retention", _format_seconds(namespace.retention)),
-        ("dead retention", _format_seconds(namespace.dead_retention)),
         ("archived until", _format_archive_state(namespace, now)),
         ("limits", format_limits(namespace.max_concurrency, namespace.rate_limit, namespace.burst)),
         (

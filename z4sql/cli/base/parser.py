@@ -5,13 +5,14 @@ from __future__ import annotations
 import argparse
 import re
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from z4sql.cli.base.connection import DEFAULT_ENDPOINT
 from z4sql.cli.base.errors import USAGE, CommandError
+from z4sql.proto.fields import Field
 from z4sql.times import parse_duration, parse_timestamp
 from z4sql.versions import RELEASE
 
@@ -304,3 +305,30 @@ def read_task_references(options: argparse.Namespace, specified: Sequence[str]) 
             "missing task: specify NAMESPACE ID, NAMESPACE/ID, or ID with -ns NAMESPACE", USAGE
         )
     return namespace, ids
+
+
+def add_field_flag(
+    parser: argparse._ActionsContainer, row: Field, parse: Callable[[str], object], metavar: str, remark: str
+) -> None:
+    """Add the flag for a task option or a namespace setting. Read the flags with `read_field_flags`.
+
+    Args:
+        parser: The parser of the command, or one of its groups.
+        row: The declaration of the field.
+        parse: Converts the flag's value, unless the field is a duration.
+        metavar: The name of the value in the help, unless the field is a duration.
+        remark: The end of the help text, which follows the field's description.
+    """
+    parser.add_argument(
+        f"--{row.attribute.replace('_', '-')}",
+        type=parse_duration_argument if row.unit else parse,
+        default=...,
+        metavar="DURATION" if row.unit else metavar,
+        help=f"{row.description[0].lower()}{row.description[1:]}{remark}".replace("%", "%%"),
+    )
+
+
+def read_field_flags(options: argparse.Namespace, rows: Iterable[Field]) -> dict[str, Any]:
+    """Return the flags of `rows` that the command line contains, as arguments for the Python client."""
+    values = {row.attribute: getattr(options, row.attribute, ...) for row in rows}
+    return {name: value for name, value in values.items() if value is not ...}

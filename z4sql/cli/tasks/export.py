@@ -16,17 +16,21 @@ from typing import IO, TYPE_CHECKING, Final, Protocol
 from z4sql.cli.base.connection import connect
 from z4sql.cli.base.output import format_count, open_output, task_json
 from z4sql.cli.base.parser import Commands, add_command, add_range_flags, read_namespace
+from z4sql.proto.fields import TASK_FIELDS
 
 if TYPE_CHECKING:
     from z4sql.client import Task
 
 _BATCH_SIZE: Final = 500
-_CSV_COLUMNS: Final = (
+_FIRST_CSV_COLUMNS: Final = (
     *("id", "namespace", "state", "deliver_at", "created_at", "attempts", "last_attempt_at"),
     *("next_attempt_at", "lease_until", "finished_at", "expire_at", "priority", "group", "limit_key"),
     *("unique_key", "lease_owner", "last_error", "request_id", "etag", "metadata", "payload"),
     *("payload_base64", "result", "result_base64", "progress", "batch", "after_batch", "batch_result"),
-    "traceback",
+)
+"""The columns whose position differs from their order in `TASK_FIELDS`, or that are not declared there."""
+_CSV_COLUMNS: Final = tuple(
+    dict.fromkeys([*_FIRST_CSV_COLUMNS, *(key for row in TASK_FIELDS for key in row.json_keys)])
 )
 """The CSV columns, which are the keys that `task_json` produces."""
 _FORMULA: Final = re.compile(r"[\t\r\n]|\s*[=+@]|\s*-(?!\d*\.?\d+\Z)", re.ASCII)

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import partial
-from types import EllipsisType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from z4sql.cli.base.connection import connect
 from z4sql.cli.base.errors import OK, USAGE, CommandError
@@ -30,16 +29,20 @@ from z4sql.cli.base.output import (
 from z4sql.cli.base.parser import (
     Commands,
     add_command,
+    add_field_flag,
     add_range_flags,
     parse_count_argument,
     parse_duration_argument,
     parse_time_argument,
+    read_field_flags,
     read_namespace,
 )
 from z4sql.cli.tasks.tasks import change_range, format_change_summary
+from z4sql.proto.fields import SETTINGS, Setting
 from z4sql.times import parse_rate
 
 _DAY_S = 86_400.0
+_KEY_LIMITS = tuple(row for row in SETTINGS if row.is_limit and not row.name.endswith("_per_key"))
 
 if TYPE_CHECKING:
     from z4sql.client import Client, Limit, Namespace
@@ -89,62 +92,7 @@ def add(commands: Commands) -> None:
         "change the settings of a namespace, creating it if necessary",
         example="z4t namespace set welcome_emails --max-attempts 5 --ack-deadline 30s --retention 7d",
     )
-    set_parser.add_argument(
-        "--ack-deadline",
-        type=parse_duration_argument,
-        metavar="DURATION",
-        help="lease duration: the time that a consumer has to ack a task (default: unchanged)",
-    )
-    set_parser.add_argument(
-        "--max-attempts",
-        type=parse_count_argument,
-        metavar="N",
-        help="number of attempts after which a task is dead (default: unchanged)",
-    )
-    set_parser.add_argument(
-        "--attempt-timeout",
-        type=parse_duration_argument,
-        metavar="DURATION",
-        help="time after which an attempt fails, or 0s for no timeout (default: unchanged)",
-    )
-    set_parser.add_argument(
-        "--max-snoozes",
-        type=int,
-        metavar="N",
-        help="number of snoozes and releases after which each one counts as an attempt (default: unchanged)",
-    )
-    set_parser.add_argument(
-        "--min-backoff",
-        type=parse_duration_argument,
-        metavar="DURATION",
-        help="delay before the first retry (default: unchanged)",
-    )
-    set_parser.add_argument(
-        "--max-backoff",
-        type=parse_duration_argument,
-        metavar="DURATION",
-        help="maximum delay between retries (default: unchanged)",
-    )
-    set_parser.add_argument(
-        "--backoff-multiplier",
-        type=float,
-        metavar="X",
-        help="factor by which the delay grows with each retry (default: unchanged)",
-    )
-    set_parser.add_argument(
-        "--retention",
-        type=parse_duration_argument,
-        metavar="DURATION",
-        help="time for which finished tasks are retained (default: unchanged)",
-    )
-    set_parser.add_argument(
-        "--dead-retention",
-        type=parse_duration_argument,
-        metavar="DURATION",
-        help="time for which dead tasks are retained, instead of --retention (default: unchanged)",
-    )
-    _add_limits(set_parser, "", "in the namespace")
-    _add_limits(set_parser, "-per-key", "per limit key")
+    _add_settings(set_parser, SETTINGS, "no limit")
     pause = _add_namespace_command(
         subcommands,
         "pause",
@@ -222,7 +170,7 @@ def add(commands: Commands) -> None:
         "set the concurrency and rate limits of a key (a concurrency of 0 pauses it)",
         example="z4t limit set webhooks acme --max-concurrency 5 --rate-limit 10",
     )
-    _add_limits(limit_set, "", "with this key", none="the namespace's per-key limit")
+    _add_settings(limit_set, _KEY_LIMITS, "the namespace's per-key limit")
     _add_key_command(
         subcommands,
         "delete",
@@ -232,38 +180,19 @@ def add(commands: Commands) -> None:
     )
 
 
-def _add_limits(parser: argparse.ArgumentParser, suffix: str, scope: str, *, none: str = "no limit") -> None:
-    """Add the flags for a concurrency limit and a rate limit.
-
-    Args:
-        parser: The parser of the command.
-        suffix: The suffix of the flag names.
-        scope: Help text that describes which tasks are limited.
-        none: Help text that describes the effect of the value ``none``.
-    """
-    parser.add_argument(
-        f"--max-concurrency{suffix}",
-        type=_parse_count,
-        default=...,
-        metavar="N",
-        help=f"maximum number of running tasks {scope}, or 'none' for {none} (default: unchanged)",
-    )
-    parser.add_argument(
-        f"--rate-limit{suffix}",
-        type=_parse_rate,
-        default=...,
-        metavar="RATE",
-        help=f"maximum rate of task starts {scope}, per second or such as '100 per minute', or 'none' for "
-        f"{none} (default: unchanged)",
-    )
-    parser.add_argument(
-        f"--burst{suffix}",
-        type=_parse_count,
-        default=...,
-        metavar="N",
-        help=f"number of tasks {scope} that the rate limit lets start together, or 'none' to remove the "
-        "setting (default: unchanged)",
-    )
+def _add_settings(parser: argparse.ArgumentParser, settings: Iterable[Setting], none: str) -> None:
+    """Add a flag for each of `settings`. The help text `none` describes the effect of removing a limit."""
+    for row in settings:
+        removal = f", or 'none' for {none} (default: unchanged)"
+        if row.is_rate:
+            add_field_flag(parser, row, _parse_rate, "RATE", f", a rate such as '100 per minute'{removal}")
+        elif row.unset is not None and not row.unit:
+            add_field_flag(parser, row, _parse_count, "N", removal)
+        else:
+            count = parse_count_argument if row.minimum else int
+            add_field_flag(
+                parser, row, float if row.column_type == "double" else count, "N", " (default: unchanged)"
+            )
 
 
 def _parse_count(text: str) -> int | None:
@@ -302,28 +231,7 @@ def _get(options: argparse.Namespace) -> None:
 
 
 def _set(options: argparse.Namespace) -> None:
-    changes = {
-        "ack_deadline": options.ack_deadline,
-        "max_attempts": options.max_attempts,
-        "attempt_timeout": options.attempt_timeout,
-        "max_snoozes": options.max_snoozes,
-        "min_backoff": options.min_backoff,
-        "max_backoff": options.max_backoff,
-        "backoff_multiplier": options.backoff_multiplier,
-        "retention": options.retention,
-        "dead_retention": options.dead_retention,
-    }
-    limits = {
-        "max_concurrency": options.max_concurrency,
-        "rate_limit": options.rate_limit,
-        "max_concurrency_per_key": options.max_concurrency_per_key,
-        "rate_limit_per_key": options.rate_limit_per_key,
-        "burst": options.burst,
-        "burst_per_key": options.burst_per_key,
-    }
-    changes = {name: value for name, value in changes.items() if value is not None}
-    # None removes a limit, so the flags of limits default to an ellipsis.
-    changes |= {name: value for name, value in limits.items() if value is not ...}
+    changes = read_field_flags(options, SETTINGS)
     if not changes:
         raise CommandError("specify at least one setting, such as --max-attempts 5", USAGE)
     with connect(options, needs_leader=True) as client:
@@ -349,27 +257,20 @@ def _get_limit(options: argparse.Namespace) -> None:
 
 
 def _set_limit(options: argparse.Namespace) -> None:
-    if options.max_concurrency is ... and options.rate_limit is ... and options.burst is ...:
+    limits = read_field_flags(options, _KEY_LIMITS)
+    if not limits:
         raise CommandError("specify at least one of --max-concurrency, --rate-limit and --burst", USAGE)
-    _change_limit(options, options.max_concurrency, options.rate_limit, options.burst)
+    _change_limit(options, limits)
 
 
 def _delete_limit(options: argparse.Namespace) -> None:
-    _change_limit(options, None, None, None)
+    _change_limit(options, {row.attribute: None for row in _KEY_LIMITS})
 
 
-def _change_limit(
-    options: argparse.Namespace,
-    max_concurrency: int | EllipsisType | None,
-    rate_limit: float | EllipsisType | None,
-    burst: int | EllipsisType | None,
-) -> None:
+def _change_limit(options: argparse.Namespace, limits: dict[str, Any]) -> None:
     name, key = _read_limit_key(options)
     with connect(options, needs_leader=True) as client, _warn_if_created(client, name):
-        limit = client.namespaces.set_limit(
-            name, key, max_concurrency=max_concurrency, rate_limit=rate_limit, burst=burst
-        )
-        _print_limit(options, limit)
+        _print_limit(options, client.namespaces.set_limit(name, key, **limits))
 
 
 def _read_limit_key(options: argparse.Namespace) -> tuple[str, str]:

@@ -11,12 +11,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
-from typing import IO, TYPE_CHECKING, Final, TypeVar
+from typing import IO, TYPE_CHECKING, Any, Final, TypeVar
 
 from z4sql.cli.base.connection import create_async_client, order_endpoints
 from z4sql.cli.base.errors import FAILED, INTERRUPTED, OK, USAGE, CommandError
 from z4sql.cli.base.output import format_count, print_json
 from z4sql.cli.base.parser import Commands, add_command, parse_count_argument
+from z4sql.proto.fields import TASK_FIELDS, TASK_OPTIONS, FieldType, TaskField
 from z4sql.times import parse_duration, parse_timestamp
 
 if TYPE_CHECKING:
@@ -38,31 +39,15 @@ _MAX_BATCH_BYTES: Final = 4 << 20
 _MAX_IN_FLIGHT: Final = 4
 _TIMEOUT_S: Final = 30.0
 FIELDS: Final = (
-    "namespace",
-    "payload",
-    "payload_base64",
-    "metadata",
-    "deliver_at",
-    "delay",
-    "tts_seconds",
-    "expire_at",
-    "request_id",
-    "priority",
-    "group",
-    "limit_key",
-    "unique_key",
-    "unique_for",
-    "on_existing",
-    "batch",
-    "after_batch",
+    *("namespace", "payload", "payload_base64", "metadata", "deliver_at", "delay", "tts_seconds"),
+    *("expire_at", "request_id", *(row.name for row in TASK_OPTIONS), "unique_for", "on_existing"),
 )
 _FINISHED: Final = ("done", "dead", "canceled", "expired")
 _OUTPUT_ONLY_FIELDS: Final = frozenset(
     {
-        "batch_result",
         *("id", "state", "created_at", "attempts", "last_attempt_at", "next_attempt_at", "lease_owner"),
-        *("lease_until", "finished_at", "last_error", "etag", "result", "result_base64", "events"),
-        *("progress", "traceback"),
+        *("lease_until", "finished_at", "last_error", "etag", "events"),
+        *(key for row in TASK_FIELDS if not row.is_option for key in row.json_keys),
     }
 )
 """Output-only fields that ``task get`` prints. They are accepted so that its output can be imported."""
@@ -149,23 +134,23 @@ def read_line(text: bytes, namespace: str | None, now: datetime, *, allow_finish
         _parse_payload(fields),
         _read(fields, "request_id", str) or "",
         _read(fields, "expire_at", lambda at: parse_timestamp(at, now)),
-        _parse_priority(fields.get("priority")),
-        _read(fields, "group", str) or "",
-        _read(fields, "limit_key", str) or "",
-        _read(fields, "unique_key", str) or "",
-        _read(fields, "unique_for", parse_duration),
-        _read(fields, "on_existing", str) or "skip",
-        batch=_read(fields, "batch", str) or "",
-        after_batch=_read(fields, "after_batch", str) or "",
+        unique_for=_read(fields, "unique_for", parse_duration),
+        on_existing=_read(fields, "on_existing", str) or "skip",
+        **{
+            row.attribute: _read_option(fields, row)
+            for row in TASK_OPTIONS
+            if fields.get(row.name) is not None
+        },
     )
 
 
-def _parse_priority(value: object) -> int:
-    if value is None:
-        return 0
-    if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= 9:
-        raise ValueError("priority: must be an integer from 0 to 9")
-    return value
+def _read_option(fields: dict[str, object], row: TaskField) -> Any:
+    if row.type is not FieldType.INTEGER:
+        return _read(fields, row.name, str)
+    value = fields[row.name]
+    if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= row.limit:
+        raise ValueError(f"{row.name}: must be an integer from 0 to {row.limit}")
+    return row.to_attribute(value)
 
 
 def _read(fields: dict[str, object], name: str, reader: Callable[[str], T]) -> T | None:

@@ -12,9 +12,9 @@ import sys
 from typing import Final, NamedTuple
 
 from z4sql.client import Dead, Retry, Snooze, Task, Worker
-from z4sql.client.consumer.leases import MAX_RESULT_BYTES
 from z4sql.client.tracing import get_traceparent
 from z4sql.client.workers.handlers import DaemonThreads
+from z4sql.proto.fields import MAX_RESULT_BYTES
 from z4sql.times import format_timestamp
 
 _KILL_AFTER_S: Final = 2.0

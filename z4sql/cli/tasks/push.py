@@ -175,7 +175,7 @@ class Endpoint:
         from urllib3.exceptions import ConnectTimeoutError, HTTPError, ProxyError, SSLError
 
         from z4sql.client import Dead, Retry, Snooze
-        from z4sql.client.consumer.leases import MAX_RESULT_BYTES
+        from z4sql.proto.fields import MAX_RESULT_BYTES
 
         configured_headers = self._headers | self._file_headers()
         headers = build_headers(task, self._secrets(), int(time.time())) | configured_headers

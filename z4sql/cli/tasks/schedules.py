@@ -12,8 +12,15 @@ from typing import TYPE_CHECKING, Final
 from z4sql.cli.base.connection import connect
 from z4sql.cli.base.errors import USAGE, CommandError
 from z4sql.cli.base.output import bytes_json, print_json, print_pairs, print_table
-from z4sql.cli.base.parser import Commands, add_command, parse_duration_argument, read_namespace
+from z4sql.cli.base.parser import (
+    Commands,
+    add_command,
+    parse_duration_argument,
+    read_field_flags,
+    read_namespace,
+)
 from z4sql.cli.tasks.tasks import add_content_flags, parse_metadata_arguments, read_payload_argument
+from z4sql.proto.fields import SCHEDULE_OPTIONS
 from z4sql.times import describe_time, format_duration, format_timestamp
 
 if TYPE_CHECKING:
@@ -102,7 +109,7 @@ def add(commands: Commands) -> None:
         metavar="DURATION",
         help="time after its due time at which a waiting task expires (default: never)",
     )
-    add_content_flags(create)
+    add_content_flags(create, SCHEDULE_OPTIONS)
     list_parser = add_command(
         subcommands, "list", _list, "list schedules", example="z4t schedule list reports"
     )
@@ -175,10 +182,8 @@ def _create(options: argparse.Namespace) -> None:
             catch_up_within=options.catch_up_within,
             metadata=parse_metadata_arguments(options.metadata),
             payload=read_payload_argument(options),
-            priority=options.priority,
-            group=options.group,
-            limit_key=options.limit_key,
             expire_after=options.expire_after,
+            **read_field_flags(options, SCHEDULE_OPTIONS),
         )
     _print(options, schedule)
 
@@ -279,11 +284,12 @@ def _schedule_json(schedule: Schedule) -> dict[str, object]:
         fields["jitter_seconds"] = schedule.jitter.total_seconds()
     if schedule.last_at is not None:
         fields["last_at"] = format_timestamp(schedule.last_at)
-    for name in ("first_day", "last_day", "priority", "group", "limit_key", "error"):
+    for name in ("first_day", "last_day", "error"):
         if value := getattr(schedule, name):
             fields[name] = value.isoformat() if isinstance(value, date) else value
     return {
         **fields,
+        **{row.name: value for row in SCHEDULE_OPTIONS if (value := row.read(schedule))},
         "metadata": dict(sorted(schedule.metadata.items())),
         **bytes_json("payload", schedule.payload),
     }

@@ -29,15 +29,18 @@ from z4sql.cli.base.output import (
 from z4sql.cli.base.parser import (
     Commands,
     add_command,
+    add_field_flag,
     add_range_flags,
     parse_count_argument,
     parse_duration_argument,
     parse_time_argument,
+    read_field_flags,
     read_namespace,
     read_task_references,
 )
 from z4sql.cli.base.terminal import data_stdout
 from z4sql.diagnostics.explanation import explain
+from z4sql.proto.fields import TASK_OPTIONS, FieldType, TaskField
 
 if TYPE_CHECKING:
     from z4sql.client import Client, ConnectedConsumer, Namespace, Task
@@ -77,7 +80,7 @@ def _add_task_commands(commands: Commands) -> None:
         type=parse_duration_argument,
         help="delay before delivery (default: 0s)",
     )
-    add_content_flags(create)
+    add_content_flags(create, TASK_OPTIONS)
     create.add_argument(
         "--expire",
         metavar="TIME",
@@ -89,12 +92,6 @@ def _add_task_commands(commands: Commands) -> None:
         default="",
         metavar="ID",
         help="idempotency key: a repeated request returns the same task (default: generated)",
-    )
-    create.add_argument(
-        "--unique-key",
-        default="",
-        metavar="KEY",
-        help="key that only one unfinished task can hold at a time (default: none)",
     )
     create.add_argument(
         "--unique-for",
@@ -109,15 +106,6 @@ def _add_task_commands(commands: Commands) -> None:
         default="skip",
         help="action if another task holds the unique key: 'skip' prints that task's ID, 'replace' "
         "overwrites that task if it is waiting, and 'refuse' fails (default: skip)",
-    )
-    create.add_argument(
-        "--batch", default="", metavar="NAME", help="batch that the task is a member of (default: none)"
-    )
-    create.add_argument(
-        "--after-batch",
-        default="",
-        metavar="NAME",
-        help="batch whose members must finish before the task starts (default: none)",
     )
 
     list_parser = add_command(
@@ -173,10 +161,11 @@ def _add_task_commands(commands: Commands) -> None:
     )
 
 
-def add_content_flags(parser: argparse.ArgumentParser) -> None:
-    """Add the flags for a task's payload, metadata, priority, group and limit key.
+def add_content_flags(parser: argparse.ArgumentParser, task_options: Iterable[TaskField]) -> None:
+    """Add the flags for a task's payload, metadata and `task_options`.
 
-    Read the payload with `read_payload_argument`, and the metadata with `parse_metadata_arguments`.
+    Read the payload with `read_payload_argument`, the metadata with `parse_metadata_arguments`, and the
+    options with `read_field_flags`.
     """
     content = parser.add_mutually_exclusive_group()
     content.add_argument("--payload", metavar="TEXT", help="payload of the task (default: empty)")
@@ -190,26 +179,13 @@ def add_content_flags(parser: argparse.ArgumentParser) -> None:
         metavar="KEY=VALUE",
         help="metadata entry; repeatable (default: none)",
     )
-    parser.add_argument(
-        "--priority",
-        type=int,
-        default=0,
-        metavar="0-9",
-        help="priority among due tasks; 9 is delivered first (default: 0)",
-    )
     lane = parser.add_mutually_exclusive_group()
-    lane.add_argument(
-        "--group",
-        default="",
-        metavar="NAME",
-        help="group whose tasks run one at a time, in order (default: none)",
-    )
-    lane.add_argument(
-        "--limit-key",
-        default="",
-        metavar="KEY",
-        help="key whose concurrency and rate limits apply (default: none)",
-    )
+    for row in task_options:
+        if row.type is FieldType.INTEGER:
+            add_field_flag(parser, row, int, "N", " (default: 0)")
+        else:
+            group = lane if row.name in ("group", "limit_key") else parser
+            add_field_flag(group, row, str, row.type.name, " (default: none)")
 
 
 def _add_dead_commands(commands: Commands) -> None:
@@ -294,14 +270,9 @@ def _create(options: argparse.Namespace) -> None:
             payload=payload,
             request_id=options.request_id,
             expire_at=options.expire,
-            priority=options.priority,
-            group=options.group,
-            limit_key=options.limit_key,
-            unique_key=options.unique_key,
             unique_for=options.unique_for,
             on_existing=options.on_existing,
-            batch=options.batch,
-            after_batch=options.after_batch,
+            **read_field_flags(options, TASK_OPTIONS),
         )
     if options.output == "json":
         print_json({"id": task_id, "namespace": namespace})

@@ -15,12 +15,10 @@ from z4sql.client.lease_loss import SAFE_FRACTION, LeaseLoss, lease_clock_s
 from z4sql.client.model import Task, to_lease_ms, to_ms
 from z4sql.client.worker_log import log
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import MAX_PROGRESS_BYTES, MAX_RESULT_BYTES, MAX_TRACEBACK_BYTES
 
-MAX_RESULT_BYTES: Final = 64 << 10
-MAX_PROGRESS_BYTES: Final = 1024
 INTERRUPTED: Final = "the handler was stopped because its lease could not be confirmed"
 """The reason that a worker reports when it snoozes a task because the task's lease could not be confirmed."""
-_MAX_TRACEBACK_BYTES: Final = 4096
 _ENDED: Final = "the lease has ended"
 _FIRST_SAFE_FRACTION: Final = 0.8
 """The fraction of a lease's duration that the consumer relies on before the first extension.
@@ -242,7 +240,7 @@ class Delivery:
     ) -> pb.Nack:
         delay_ms = None if delay is None else to_ms(delay, "delay", MAX_DELAY_S * 1_000)
         text = format_error(error)
-        tail = traceback.encode(errors="replace")[-_MAX_TRACEBACK_BYTES:].decode(errors="ignore")
+        tail = traceback.encode(errors="replace")[-MAX_TRACEBACK_BYTES:].decode(errors="ignore")
         return pb.Nack(
             lease_token=self.token, error=text, traceback=tail, delay_ms=delay_ms, dead=dead, snooze=snooze
         )

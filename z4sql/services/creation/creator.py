@@ -6,6 +6,7 @@ import asyncio
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Final
 
 from grpc import StatusCode
@@ -64,6 +65,7 @@ _MAX_SMALL_BATCH_BYTES: Final = 2 << 10
 Buffered requests are proposed together, so they share one round of replication.
 """
 _NOTHING_DONE = frozenset({StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED})
+_read_copied_fields: Final = attrgetter(*NewTask.__match_args__[NewTask.__match_args__.index("tts_ms") :])
 
 
 @dataclass(slots=True)
@@ -363,15 +365,7 @@ def new_task(request: pb.CreateTaskRequest) -> NewTask:
         request.tts_seconds,
         request.request_id,
         timestamp_us(request.expire_at) if request.HasField("expire_at") else None,
-        request.tts_ms,
-        request.priority,
-        request.group,
-        request.limit_key,
-        request.unique_key,
-        request.unique_for_ms,
-        request.on_existing,
-        request.batch,
-        request.after_batch,
+        *_read_copied_fields(request),
     )
 
 

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping
+from itertools import compress
 from typing import NamedTuple
 
 from google.protobuf.unknown_fields import UnknownFieldSet
 from grpc import StatusCode
 
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import TASK_OPTIONS
 from z4sql.rpc.errors import (
     CallError,
     quota_exceeded,
@@ -23,6 +25,7 @@ from z4sql.rpc.messages import set_timestamp, timestamp_us, varint
 from z4sql.tasks.commands import CreateCommand, CreateError, UniqueKeyHeld
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, UpgradeRequired
 from z4sql.tasks.keys import parse_id
+from z4sql.tasks.model import read_options
 
 _RESULT_HEAD = bytes([pb.CreateTasksResponse.DESCRIPTOR.fields_by_name["results"].number << 3 | 2, 28])
 _TASK_FIELD = bytes([pb.CreateTaskResponse.DESCRIPTOR.fields_by_name["task"].number << 3 | 2])
@@ -87,16 +90,12 @@ def encode_created_task(
         namespace=request.namespace,
         metadata=request.metadata,
         payload=request.payload,
-        priority=request.priority,
-        group=request.group,
-        limit_key=request.limit_key,
-        unique_key=request.unique_key,
-        batch=request.batch,
-        after_batch=request.after_batch,
         state="scheduled",
         etag=etag,
         request_id=request.request_id,
     )
+    for option in compress(TASK_OPTIONS, read_options(request)):
+        setattr(task, option.name, getattr(request, option.name))
     set_timestamp(task.deliver_at, parse_id(task_id)[0])
     if request.HasField("expire_at"):
         expire_at_us = timestamp_us(request.expire_at)

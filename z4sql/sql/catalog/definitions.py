@@ -7,7 +7,7 @@ MySQL's syntax.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
@@ -92,10 +92,19 @@ def _column(line: str) -> ColumnDefinition:
     return ColumnDefinition(name, type_, written, nullable=not required, comment=comment or "")
 
 
-def read_tables(file: str) -> Iterator[TableDefinition]:
-    """Yield the tables defined in ``file``, which is a file name in this package's directory."""
+def read_tables(file: str, **declared: Mapping[str, str]) -> Iterator[TableDefinition]:
+    """Yield the tables defined in ``file``, which is a file name in this package's directory.
+
+    Args:
+        file: The name of the file.
+        **declared: For a table name, the definitions of further columns by name. Such a column takes the
+            place of a line that holds only its name, or else follows the columns in the file.
+    """
     for paragraph in Path(__file__).with_name(file).read_text().strip().split("\n\n"):
         title, *lines = paragraph.split("\n")
         named, _, comment = title.partition(" COMMENT ")
         database, name = named.split(".")
-        yield TableDefinition(database, name, tuple(map(_column, lines)), comment=comment)
+        further = declared.get(name, {})
+        lines += [column for column in further if column not in lines]
+        columns = (_column(f"{line} {further[line]}" if line in further else line) for line in lines)
+        yield TableDefinition(database, name, tuple(columns), comment=comment)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from z4sql.proto.fields import SETTINGS, TASK_FIELDS, FieldType
 from z4sql.sql.catalog.definitions import read_tables
 from z4sql.sql.values.types import ColumnDefinition, Kind, SqlType
 from z4sql.tasks.record import STATE_NAMES, State
@@ -53,9 +54,23 @@ def _column(table: str, column: ColumnDefinition) -> ColumnDefinition:
     return replace(column, type=type_, key=get_key(table, column.name))
 
 
+_FIELD_TYPES: Final = {
+    FieldType.NAME: "varchar({})",
+    FieldType.TEXT: "text",
+    FieldType.BYTES: "longblob",
+    FieldType.INTEGER: "int unsigned",
+    FieldType.BATCH_RESULT: "json",
+}
 _DEFINITIONS: Final = {
     table.name: replace(table, columns=tuple(_column(table.name, one) for one in table.columns))
-    for table in read_tables("z4_tables.txt")
+    for table in read_tables(
+        "z4_tables.txt",
+        tasks={
+            row.column: f"{_FIELD_TYPES[row.type].format(row.limit)} COMMENT {row.description}"
+            for row in TASK_FIELDS
+        },
+        namespaces={row.name: f"{row.column_type} COMMENT {row.description}" for row in SETTINGS},
+    )
 }
 PAYLOAD_JSON: Final = ColumnDefinition("payload_json", SqlType(Kind.JSON), "json")
 """The computed column that exposes a task's payload as JSON, or NULL if the payload is not valid JSON.

@@ -26,6 +26,7 @@ import pyarrow.compute as pc
 import structlog
 from numpy.typing import NDArray
 
+from z4sql.proto.fields import TASK_FIELDS, FieldType
 from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS
 from z4sql.sql.errors import SqlError, mysql_error
 from z4sql.sql.planner.requests import ID_SUFFIX_CHARACTERS, INDEXED_COLUMNS, ScanRequest, SearchClause
@@ -42,7 +43,8 @@ if TYPE_CHECKING:
 _TYPES: Final = {column.name: arrow_type(column.type) for column in ARCHIVED_TASKS.columns}
 _BATCH_ROWS: Final = 8_192
 _LONG_BATCH_ROWS: Final = 128
-"""The number of rows to read at a time if they include payloads or results, which can be 1 MiB each."""
+"""The number of rows to read at a time if they include one of `_LONG_COLUMNS`. A payload can be 1 MiB."""
+_LONG_COLUMNS: Final = {"payload", *(row.column for row in TASK_FIELDS if row.type is FieldType.BYTES)}
 _MAX_SEPARATE_SEARCHES: Final = 4
 """The maximum number of substrings to search for one by one. For more, a regular expression is faster."""
 _NOT_ASCII: Final = re.compile(r"[^ -~]")
@@ -181,7 +183,7 @@ class _RowGroup:
             columns: The names of the SQL columns that the caller needs.
         """
         needed = {stored for name in columns for stored in _STORED_COLUMNS.get(name, (name,))}
-        batch_rows = _LONG_BATCH_ROWS if needed & {"payload", "result"} else _BATCH_ROWS
+        batch_rows = _LONG_BATCH_ROWS if needed & _LONG_COLUMNS else _BATCH_ROWS
         # Read at least one column, because a batch without columns has no row count.
         stored = sorted(needed & self._positions.keys()) or ["deliver_at"]
         schema = pa.schema([(name, _TYPES.get(name, pa.string())) for name in stored])

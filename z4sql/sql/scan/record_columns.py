@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from functools import cached_property, lru_cache
 from typing import Any, Final, Protocol
@@ -19,6 +19,7 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from raftcore import require
+from z4sql.proto.fields import TASK_FIELDS, FieldType, format_json_object
 from z4sql.sql.planner.requests import (
     MEMBER_PREFIX,
     MINUTE,
@@ -29,6 +30,7 @@ from z4sql.sql.planner.requests import (
 )
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.keys import BIAS, ID_CHARACTERS, SUFFIX_BYTES, decode_suffix, format_id, format_ids
+from z4sql.tasks.model import BatchResult
 from z4sql.tasks.record import (
     EXTRAS_LENGTH_BYTES,
     FLAG_BY_CLOCK,
@@ -40,7 +42,6 @@ from z4sql.tasks.record import (
     NONE,
     RECORD_VERSION,
     STATE_NAMES,
-    Extra,
     Header,
     Record,
     State,
@@ -59,6 +60,8 @@ _PADDING: Final = bytes(16)
 KEY_COLUMNS: Final = frozenset({"namespace", "deliver_at"})
 """The columns that can be derived from a task's key, without reading its record."""
 
+_EXTRAS: Final = {row.column: row for row in TASK_FIELDS}
+_EXTRA_TYPES: Final = {FieldType.INTEGER: pa.uint64(), FieldType.BYTES: pa.binary_view()}
 TYPES: Final[dict[str, pa.DataType]] = {
     "namespace": pa.string(),
     "id": pa.string(),
@@ -79,14 +82,7 @@ TYPES: Final[dict[str, pa.DataType]] = {
     "lease_token": pa.uint64(),
     "events": pa.binary_view(),
     "lateness_ms": pa.int64(),
-    "priority": pa.uint64(),
-    "group_name": pa.string_view(),
-    "limit_key": pa.string_view(),
-    "unique_key": pa.string_view(),
-    "result": pa.binary_view(),
-    "progress": pa.string_view(),
-    "batch": pa.string_view(),
-    "after_batch": pa.string_view(),
+    **{row.column: _EXTRA_TYPES.get(row.type, pa.string_view()) for row in TASK_FIELDS},
 }
 """The Arrow type of each task column.
 
@@ -94,27 +90,15 @@ Timestamps are in UTC. The ``events`` column holds the binary encoding of `z4sql
 """
 
 
-_EXTRAS: Final = {
-    "priority": Extra.PRIORITY,
-    "group_name": Extra.GROUP,
-    "limit_key": Extra.LIMIT_KEY,
-    "unique_key": Extra.UNIQUE_KEY,
-    "result": Extra.RESULT,
-    "progress": Extra.PROGRESS,
-    "batch": Extra.BATCH,
-    "after_batch": Extra.AFTER_BATCH,
-}
-"""The columns that are stored as optional record fields, with the tag of each field."""
-
-
-def extra_value(name: str, extras: Mapping[int, bytes]) -> object:
-    """Return the value of the optional column `name` from a record's decoded `extras`.
-
-    A missing value is None, except for the priority, which defaults to 0.
-    """
-    if name == "priority":
-        return extras.get(Extra.PRIORITY, b"\0")[0]
-    return extras.get(_EXTRAS[name])
+def _convert_extras(name: str, stored: Sequence[bytes | None]) -> Sequence[object]:
+    """Convert the stored values of the optional column `name`. A missing value is NULL, or 0 for a number."""
+    match _EXTRAS[name].type:
+        case FieldType.INTEGER:
+            return [int.from_bytes(value, "little") if value else 0 for value in stored]
+        case FieldType.BATCH_RESULT:
+            return [value and format_json_object(BatchResult.decode(value)._asdict()) for value in stored]
+        case _:
+            return stored
 
 
 def join_key_suffixes(keys: Sequence[bytes]) -> bytes:
@@ -311,17 +295,18 @@ class Rows:
     def _extra(self, name: str) -> pa.Array:
         """Return the optional column `name`, decoding only the records that have optional fields."""
         extra_rows = np.flatnonzero(self._header["flags"] & FLAG_EXTRAS)
-        default = 0 if name == "priority" else None
-        values: list[object] = [default] * self.count
-        data, at = self._data, self._extras_at()
+        stored: list[bytes | None] = []
+        data, at, field = self._data, self._extras_at(), _EXTRAS[name]
         for row in extra_rows.tolist():
             start = int(at[row])
             end = start + EXTRAS_LENGTH_BYTES + extras_length(data, start)
-            values[row] = extra_value(name, decode_extras(data[start:end]))
+            stored.append(decode_extras(data[start:end]).get(field.extra))
+        values = np.full(self.count, 0 if field.type is FieldType.INTEGER else None, object)
+        values[extra_rows] = np.fromiter(_convert_extras(name, stored), object, len(stored))
         if name == "result":
             for row in np.flatnonzero(self._header["flags"] & FLAG_LARGE_RESULT).tolist():
                 values[row] = Record(data[self._starts[row] : self._ends[row]]).result
-        return pa.array(values, TYPES[name])
+        return pa.array(values.tolist(), TYPES[name])
 
     def _events_at(self) -> NDArray[np.int64]:
         at = self._extras_at()
@@ -474,7 +459,9 @@ class SmallRowBatch:
             case "result":
                 return [record.result or None for record in self._records]
             case _ if name in _EXTRAS:
-                return [extra_value(name, record.extras) for record in self._records]
+                return _convert_extras(
+                    name, [record.extras.get(_EXTRAS[name].extra) for record in self._records]
+                )
             case "metadata" | "events":
                 return [getattr(record, name) for record in self._records]
             case "lease_owner" | "last_error" | "request_id":

@@ -22,6 +22,7 @@ from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from typing import Final, Protocol, cast
 
+from z4sql.proto.fields import Extra
 from z4sql.tasks import events, keys, model, record
 from z4sql.tasks.accelerator.build import LIBRARY, digest_source
 
@@ -117,7 +118,7 @@ def _describe_header() -> list[tuple[str, int, int]]:
 
 def _list_constants() -> dict[str, object]:
     """Return the Python values of the constants, under the names that ``loops.c`` uses."""
-    enumerations = {"STATE": record.State, "EXTRA": record.Extra, "EVENT": events.EventKind}
+    enumerations = {"STATE": record.State, "EXTRA": Extra, "EVENT": events.EventKind}
     members = {f"{prefix}_{member.name}": member for prefix, kind in enumerations.items() for member in kind}
     return (
         vars(keys) | vars(events) | vars(model) | vars(record) | members | {"EVENT_BYTES": events.EVENT.size}

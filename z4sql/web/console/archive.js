@@ -14,8 +14,10 @@ export async function fetchArchivedTask(namespace, id) {
   if (!(await hasArchive().catch(() => false))) return null;
   const [row] = await queryRows(ARCHIVED_TASK_QUERY, [namespace, id.toUpperCase()], ARCHIVE_QUERY_OPTIONS);
   if (!row) return null;
-  const fields = Object.entries(row)
+  const { metadata, batch_result, group_name, ...columns } = row;
+  const fields = Object.entries({ ...columns, group: group_name })
     .filter(([, value]) => value !== null)
     .map(([name, value]) => [name.replace(/_(.)/g, (_, letter) => letter.toUpperCase()), value]);
-  return { ...Object.fromEntries(fields), metadata: JSON.parse(row.metadata), group: row.group_name, isArchived: true };
+  const parsed = { metadata: JSON.parse(metadata), batchResult: JSON.parse(batch_result) };
+  return { ...Object.fromEntries(fields), ...parsed, isArchived: true };
 }

@@ -81,41 +81,71 @@ function splitIntoBatches(tasks, limit) {
   );
 }
 
-// Download the tasks in the input format of `z4t produce`. Request IDs are omitted, because recreating the tasks would
-// otherwise be treated as a retry. Unique keys of finished tasks are omitted, because several may share one.
-async function exportTasks(tasks) {
-  const lines = [];
+// The columns of `tasks` that do not describe how to create a task. Every other column is exported. Request IDs are
+// omitted, because recreating the tasks would otherwise be treated as a retry.
+const UNEXPORTED_COLUMNS = [
+  ...["id", "state", "created_at", "attempts", "next_attempt_at", "lease_owner", "lease_until", "lease_token"],
+  ...["last_error", "traceback", "finished_at", "last_attempt_at", "lateness_ms", "request_id", "result", "progress"],
+  "batch_result",
+];
+// A Date would drop the microseconds, and the recreated task could then be delivered early.
+const toIsoTimestamp = (text) => (text.includes("T") ? text : `${text.replace(" ", "T")}Z`);
+
+// Convert a row of `tasks` to the input of `z4t produce`. Unique keys of finished tasks are omitted, because several
+// may share one.
+function toProduceInput({ deliver_at, expire_at, metadata, payload, group_name, unique_key, ...columns }) {
+  const fields = {
+    ...columns,
+    group: group_name,
+    unique_key: PENDING_STATES.includes(columns.state) && unique_key,
+    deliver_at: toIsoTimestamp(deliver_at),
+    expire_at: parseTimestamp(expire_at) > Date.now() && toIsoTimestamp(expire_at),
+    metadata: JSON.parse(metadata ?? "{}"),
+    payload_base64: payload,
+  };
+  return Object.fromEntries(
+    Object.entries(fields).filter(([name, value]) => value && !UNEXPORTED_COLUMNS.includes(name)),
+  );
+}
+
+// Put each callback after the members of its batch. A callback that is created first would not wait for them.
+function orderCallbacksLast(tasks) {
+  const rounds = [];
+  for (let left = tasks; left.length; ) {
+    const batches = new Set(left.filter(({ batch }) => batch).map(({ namespace, batch }) => `${namespace}\0${batch}`)),
+      isWaiting = ({ namespace, after_batch = "" }) => batches.has(`${namespace}\0${after_batch}`),
+      isCycle = left.every(isWaiting);
+    rounds.push(left.filter((task) => isCycle || !isWaiting(task)));
+    left = isCycle ? [] : left.filter(isWaiting);
+  }
+  return rounds.flat();
+}
+
+// Read the tasks, and return them as JSON Lines in the input format of `z4t produce`.
+export async function formatTasks(tasks) {
+  const inputs = [];
   for (const batch of splitIntoBatches(tasks, EXPORT_BATCH_SIZE)) {
     let left = batch;
     while (left.length) {
       const page = await queryRows(
-        `SELECT id, deliver_at, expire_at, metadata, payload, priority, group_name, limit_key, unique_key FROM tasks WHERE namespace = ? AND id IN (${placeholders(left)}) ORDER BY id`,
+        `SELECT * FROM tasks WHERE namespace = ? AND id IN (${placeholders(left)}) ORDER BY id`,
         [left[0].namespace, ...left.map(({ id }) => id)],
         { timeout_ms: 30_000 },
       );
       const seen = new Set(page.map(({ id }) => id));
-      for (const { deliver_at, expire_at, metadata, payload, ...fields } of page)
-        lines.push(
-          JSON.stringify({
-            namespace: left[0].namespace,
-            ...(fields.priority && { priority: fields.priority }),
-            ...(fields.group_name && { group: fields.group_name }),
-            ...(fields.limit_key && { limit_key: fields.limit_key }),
-            ...(fields.unique_key && PENDING_STATES.includes(left[0].state) && { unique_key: fields.unique_key }),
-            deliver_at: new Date(parseTimestamp(deliver_at)).toISOString(),
-            ...(parseTimestamp(expire_at) > Date.now() && {
-              expire_at: new Date(parseTimestamp(expire_at)).toISOString(),
-            }),
-            metadata: JSON.parse(metadata ?? "{}"),
-            payload_base64: payload,
-          }),
-        );
+      inputs.push(...page.map(toProduceInput));
       // Tasks missing from the response have been deleted. Large payloads can require several requests.
       left = page.length ? left.filter(({ id }) => !seen.has(id) && id > page.at(-1).id) : [];
     }
   }
+  return orderCallbacksLast(inputs)
+    .map((input) => `${JSON.stringify(input)}\n`)
+    .join("");
+}
+
+async function exportTasks(tasks) {
   const name = `purged-${new Date().toISOString().slice(0, 19).replaceAll(":", "")}.jsonl`;
-  download(name, `${lines.join("\n")}\n`, "application/jsonl");
+  download(name, await formatTasks(tasks), "application/jsonl");
   return name;
 }
 

@@ -161,6 +161,7 @@ const SETTINGS = [
   ["backoffMultiplier", "Backoff multiplier", "applied after each retry"],
   ["maxBackoffMs", "Max backoff", "milliseconds"],
   ["retentionSeconds", "Retention", "seconds; 0 deletes finished tasks immediately"],
+  ["deadRetentionSeconds", "Dead retention", "seconds; replaces the retention for dead tasks"],
   ["maxConcurrency", "Max concurrency", "running tasks; 0 pauses delivery", -1],
   ["rateLimitText", "Rate limit", "such as 100 per minute", ""],
   ["burst", "Burst", "tasks that may start together", 0],

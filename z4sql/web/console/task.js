@@ -58,6 +58,24 @@ const ATTEMPT_OUTCOMES = {
   lease_expired: ["late", "timed out: the lease expired"],
 };
 
+// The fields of a task that have their own place on the page. Every other field is listed as an option.
+const PLACED_FIELDS = [
+  ...["id", "namespace", "state", "metadata", "payload", "payloadText", "attempts", "events", "etag", "requestId"],
+  ...["deliverAt", "createdAt", "expireAt", "finishedAt", "lastRetry", "nextAttemptAt", "leaseOwner", "leaseUntil"],
+  ...["lastError", "traceback", "blockedBy", "result", "resultText", "progress", "lastAttemptAt", "latenessMs"],
+];
+const SEARCHABLE_FIELDS = ["group", "limitKey", "uniqueKey", "batch", "afterBatch"];
+
+// Return [label, value, isSearchable] for each option that the task has.
+export const listOptions = (task) =>
+  Object.entries(task)
+    .filter(([name, value]) => value && ["string", "number"].includes(typeof value) && !PLACED_FIELDS.includes(name))
+    .map(([name, value]) => [
+      name[0].toUpperCase() + name.slice(1).replace(/[A-Z]/g, (letter) => ` ${letter.toLowerCase()}`),
+      value,
+      SEARCHABLE_FIELDS.includes(name),
+    ]);
+
 // Convert events to history entries, merging each lease and its outcome into one attempt.
 function historyEntries(events) {
   const entries = [];
@@ -564,12 +582,9 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
               fact("Created", parseTimestamp(task.createdAt)),
               fact("Expires", parseTimestamp(task.expireAt)),
               fact("Finished", parseTimestamp(task.finishedAt)),
-              task.priority > 0 && [h("dt", {}, "Priority"), h("dd", {}, task.priority)],
-              searchableFact("Group", task.group),
-              searchableFact("Limit key", task.limitKey),
-              searchableFact("Unique key", task.uniqueKey),
-              searchableFact("Batch", task.batch),
-              searchableFact("After batch", task.afterBatch),
+              ...listOptions(task).map(([label, value, isSearchable]) =>
+                isSearchable ? searchableFact(label, value) : [h("dt", {}, label), h("dd", {}, value)],
+              ),
               task.batchResult && [
                 h("dt", {}, "Batch result"),
                 h(

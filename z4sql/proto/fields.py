@@ -1,0 +1,318 @@
+"""Declares the optional fields of a task and the settings of a namespace.
+
+Limits, validation, conversions, the columns of SQL, Parquet and CSV, and the flags and output of ``z4t``
+derive from these tables. ``docs/how-to/extend-z4.md`` explains how to add a row.
+
+This module does not import protobuf, because ``z4t --help`` must start without it.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import timedelta
+from enum import IntEnum, auto, unique
+from functools import cached_property
+from typing import Any, Final
+
+MAX_NAME_BYTES: Final = 255
+"""The maximum size of a group name, a batch name, a limit key or a unique key, in bytes."""
+MAX_PRIORITY: Final = 9
+MAX_RESULT_BYTES: Final = 64 << 10
+MAX_PROGRESS_BYTES: Final = 1024
+MAX_TRACEBACK_BYTES: Final = 4096
+
+_UNITS: Final = {"ms": timedelta(milliseconds=1), "seconds": timedelta(seconds=1)}
+_WEEK_SECONDS: Final = 7 * 86_400
+_WEEK_MS: Final = _WEEK_SECONDS * 1_000
+_DECADE_SECONDS: Final = 10 * 366 * 86_400
+
+
+@dataclass(frozen=True)
+class Field:
+    """A field of the API.
+
+    Attributes:
+        name: The name in protobuf messages, in JSON and on the server. If it ends in ``_ms`` or ``_seconds``,
+            the field is a duration, which the Python client presents as a timedelta.
+        description: The comment of the SQL column, and the help text of the ``z4t`` flag.
+        since: The first cluster version that supports the field, or 0 if every version does.
+    """
+
+    name: str
+    description: str
+    since: int = field(default=0, kw_only=True)
+
+    @cached_property
+    def unit(self) -> timedelta | None:
+        """The unit of a duration, or None if the field is not a duration."""
+        return _UNITS.get(self.name.rpartition("_")[2])
+
+    @cached_property
+    def attribute(self) -> str:
+        """The name in the Python client, which omits the unit."""
+        return self.name.rpartition("_")[0] if self.unit else self.name
+
+    def to_attribute(self, value: Any) -> Any:
+        """Convert the value of the protobuf field to the value of the client's attribute."""
+        return value * self.unit if self.unit else value
+
+    def read(self, source: object) -> Any:
+        """Return the field's value in an object of the Python client, with a duration as a number."""
+        value = getattr(source, self.attribute)
+        return value // self.unit if self.unit and value is not None else value
+
+
+@unique
+class Extra(IntEnum):
+    """The optional fields of a stored task. The numbers are stored on disk and must never change."""
+
+    PRIORITY = 1
+    GROUP = 2
+    LIMIT_KEY = 3
+    UNIQUE_KEY = 4
+    RESULT = 5
+    PROGRESS = 15
+    BATCH = 20
+    AFTER_BATCH = 21
+    BATCH_RESULT = 22
+    TRACEBACK = 30
+    INTERRUPTIONS = 31
+    """How often the task was snoozed or lost its worker. Clients do not see it, so it has no `TaskField`."""
+
+
+class FieldType(IntEnum):
+    """The type of a `TaskField`. A task does not store an empty or zero value."""
+
+    NAME = auto()
+    """A short string without control characters."""
+    TEXT = auto()
+    BYTES = auto()
+    INTEGER = auto()
+    """An unsigned number of up to 32 bits, stored little-endian in as few bytes as possible."""
+    BATCH_RESULT = auto()
+    """The counts of a finished batch, which SQL and files present as a JSON object."""
+
+
+@dataclass(frozen=True)
+class TaskField(Field):
+    """An optional field of a task.
+
+    Attributes:
+        extra: The number under which a record stores the field.
+        type: The type of the value.
+        limit: The maximum value of an integer, or the maximum size of a string in bytes.
+        is_option: True if the client sets the field when it creates the task.
+        is_in_schedules: True if a schedule can set the option for the tasks that it creates.
+        column_name: The name of the SQL column, if `name` is a reserved word.
+    """
+
+    extra: Extra
+    type: FieldType
+    limit: int = MAX_NAME_BYTES
+    is_option: bool = field(default=True, kw_only=True)
+    is_in_schedules: bool = field(default=False, kw_only=True)
+    column_name: str = field(default="", kw_only=True)
+
+    @property
+    def column(self) -> str:
+        """The name of the column in SQL and in Parquet files."""
+        return self.column_name or self.name
+
+    @property
+    def json_keys(self) -> tuple[str, ...]:
+        """The keys under which ``z4t`` may print the field. Bytes that are not UTF-8 have their own key."""
+        return (self.name, f"{self.name}_base64") if self.type is FieldType.BYTES else (self.name,)
+
+
+TASK_FIELDS: Final = (
+    TaskField(
+        "priority",
+        "Priority from 0 to 9. Higher values are delivered first",
+        Extra.PRIORITY,
+        FieldType.INTEGER,
+        MAX_PRIORITY,
+        is_in_schedules=True,
+    ),
+    TaskField(
+        "group",
+        "Group whose tasks run sequentially",
+        Extra.GROUP,
+        FieldType.NAME,
+        is_in_schedules=True,
+        column_name="group_name",
+    ),
+    TaskField(
+        "limit_key",
+        "Key whose tasks share concurrency and rate limits",
+        Extra.LIMIT_KEY,
+        FieldType.NAME,
+        is_in_schedules=True,
+    ),
+    TaskField(
+        "unique_key",
+        "Deduplication key, held by at most one task at a time",
+        Extra.UNIQUE_KEY,
+        FieldType.NAME,
+    ),
+    TaskField(
+        "result",
+        "Result that the worker stored",
+        Extra.RESULT,
+        FieldType.BYTES,
+        MAX_RESULT_BYTES,
+        is_option=False,
+    ),
+    TaskField(
+        "progress",
+        "Progress that a worker reported most recently",
+        Extra.PROGRESS,
+        FieldType.TEXT,
+        MAX_PROGRESS_BYTES,
+        is_option=False,
+    ),
+    TaskField("batch", "Batch that the task is a member of", Extra.BATCH, FieldType.NAME, since=4),
+    TaskField(
+        "after_batch",
+        "Batch that must finish before the task starts",
+        Extra.AFTER_BATCH,
+        FieldType.NAME,
+        since=4,
+    ),
+    TaskField(
+        "traceback",
+        "End of the stack trace that belongs to last_error",
+        Extra.TRACEBACK,
+        FieldType.TEXT,
+        MAX_TRACEBACK_BYTES,
+        is_option=False,
+    ),
+    TaskField(
+        "batch_result",
+        "Number of members of after_batch in each final state, once that batch has finished",
+        Extra.BATCH_RESULT,
+        FieldType.BATCH_RESULT,
+        is_option=False,
+    ),
+)
+"""The optional fields of a task, in the order of their columns. Add new fields at the end."""
+TASK_OPTIONS: Final = tuple(row for row in TASK_FIELDS if row.is_option)
+SCHEDULE_OPTIONS: Final = tuple(row for row in TASK_OPTIONS if row.is_in_schedules)
+
+
+def format_json_object(members: Mapping[str, object]) -> str:
+    """Format a flat object as MySQL does, with its keys sorted by length and then by their bytes."""
+    keys = sorted(members, key=lambda key: (len(key.encode()), key))
+    return json.dumps({key: members[key] for key in keys}, ensure_ascii=False)
+
+
+@dataclass(frozen=True)
+class Setting(Field):
+    """A numeric setting of a namespace. `z4sql.tasks.namespaces.NamespaceSettings` holds its default.
+
+    Attributes:
+        minimum: The smallest value that a request may contain.
+        maximum: The largest value that a request may contain.
+        column_type: The type of the SQL column.
+        unset: The value with which a request removes the setting, or None if it cannot be removed. The
+            Python client presents a removed setting as None.
+        is_limit: True for a concurrency limit, a rate limit or a burst size. A namespace that has one
+            delivers its tasks through lanes.
+        stored_name: The name in the replicated state, if the setting was renamed.
+    """
+
+    minimum: int
+    maximum: int
+    column_type: str = "bigint"
+    unset: int | None = field(default=None, kw_only=True)
+    is_limit: bool = field(default=False, kw_only=True)
+    stored_name: str = field(default="", kw_only=True)
+
+    @property
+    def is_rate(self) -> bool:
+        """True for a rate in tasks per second, which the API also has as text in the field ``NAME_text``."""
+        return self.name.startswith("rate_limit")
+
+
+SETTINGS: Final = (
+    Setting("ack_deadline_seconds", "Default duration of a lease", 1, _WEEK_SECONDS, "int"),
+    Setting(
+        "max_attempts",
+        "Number of attempts after which a failing task is dead",
+        *(1, 1_000_000, "int"),
+        stored_name="attempts_max",
+    ),
+    Setting(
+        "min_backoff_ms", "Minimum delay before a retry", 0, _WEEK_MS, "int", stored_name="backoff_min_ms"
+    ),
+    Setting(
+        "max_backoff_ms", "Maximum delay before a retry", 0, _WEEK_MS, "int", stored_name="backoff_max_ms"
+    ),
+    Setting("backoff_multiplier", "Factor by which the delay grows with each attempt", 1, 100, "double"),
+    Setting(
+        "retention_seconds",
+        "Time for which finished tasks are retained, unless they are dead",
+        *(0, _DECADE_SECONDS, "int"),
+    ),
+    Setting(
+        "dead_retention_seconds", "Time for which dead tasks are retained", 0, _DECADE_SECONDS, "int", since=4
+    ),
+    Setting(
+        "max_concurrency",
+        "Maximum number of concurrently running tasks",
+        *(-1, 1_000_000_000),
+        unset=-1,
+        is_limit=True,
+        stored_name="running_max",
+    ),
+    Setting(
+        "rate_limit",
+        "Maximum number of task starts per second",
+        *(0, 1_000_000, "double"),
+        unset=0,
+        is_limit=True,
+        stored_name="starts_per_second",
+    ),
+    Setting(
+        "max_concurrency_per_key",
+        "Default concurrency limit of each limit key",
+        *(-1, 1_000_000_000),
+        unset=-1,
+        is_limit=True,
+        stored_name="key_running_max",
+    ),
+    Setting(
+        "rate_limit_per_key",
+        "Default rate limit of each limit key, in tasks per second",
+        *(0, 1_000_000, "double"),
+        unset=0,
+        is_limit=True,
+        stored_name="key_starts_per_second",
+    ),
+    Setting(
+        "burst",
+        "Number of tasks that the rate limit lets start together",
+        *(0, 100_000),
+        unset=0,
+        is_limit=True,
+        since=4,
+    ),
+    Setting(
+        "burst_per_key", "Default burst size of each limit key", 0, 100_000, unset=0, is_limit=True, since=4
+    ),
+    Setting(
+        "attempt_timeout_ms",
+        "Time after which an attempt fails, or 0 if there is no timeout",
+        *(0, _WEEK_MS),
+        unset=0,
+        since=4,
+    ),
+    Setting(
+        "max_snoozes",
+        "Number of snoozes and releases of a task after which each one counts as an attempt",
+        *(0, 1_000_000_000),
+        since=4,
+    ),
+)
+"""The numeric settings of a namespace. Add new settings at the end. Pausing is a separate operation."""

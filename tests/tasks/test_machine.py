@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 from pathlib import Path
 
@@ -66,6 +67,18 @@ def test_created_task_is_read_back_with_all_fields(machine: TaskMachine, log: Ta
         START_US + 5,
     )
     assert TaskReader(machine.store).get("other", task_id) is None
+
+
+def test_applying_entries_leaves_no_reference_cycles(machine: TaskMachine, log: TaskLog) -> None:
+    """A cycle would keep each applied batch in memory until the next garbage collection, which is rare."""
+    log.create(machine, [NewTask("n")])
+    gc.collect()
+    gc.disable()
+    try:
+        log.create(machine, [NewTask("n", request_id="r"), NewTask("n", unique_key="k")])
+        assert gc.collect() == 0
+    finally:
+        gc.enable()
 
 
 def test_namespaces_with_similar_names_are_isolated(machine: TaskMachine, log: TaskLog) -> None:

@@ -8,6 +8,7 @@ changed records also stay in memory until it is written.
 from __future__ import annotations
 
 import struct
+import weakref
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from heapq import merge
@@ -263,7 +264,9 @@ class TaskTable:
         self.archives.begin(batch)
         self.grants.begin(batch)
         self.revoked.begin(batch)
-        self.unique_keys.begin(batch, lambda id_key: self.find(self.resolve_key(id_key)))
+        # A reference cycle would keep every applied batch in memory until the next garbage collection.
+        table = weakref.proxy(self)
+        self.unique_keys.begin(batch, lambda id_key: table.find(table.resolve_key(id_key)))
         self._records.clear()
         self._moved.clear()
         self._payloads.clear()

@@ -29,6 +29,7 @@ log = structlog.get_logger()
 
 _TICK_S = 1.0
 _SAVING_RECLAIM_S = 5.0
+_MIN_RECLAIM_BYTES = 8 << 20
 _REWRITE_RETRY_S = 600.0
 _PRESENT_ELECTION_TIMEOUTS = 10
 """How long the leader retains log entries for an unresponsive follower, in election timeouts."""
@@ -44,6 +45,7 @@ class Compactor:
         self._loop = loop
         self._snapshots = snapshots
         self._dropped_bytes = 0
+        self._log_reclaimed_s = time.monotonic()
         self._reclaimed_s = 0.0
         self._reminders = Reminders()
         self._rewrite_due_s = 0.0
@@ -96,7 +98,7 @@ class Compactor:
                     if runner.applied_bytes and (due or runner.applied_bytes >= config.state_sync_bytes):
                         await self._sync(runner)
                     self._compact(runner)
-                if self._dropped_bytes >= config.reclaim_bytes:
+                if self._should_reclaim():
                     await self._reclaim()
                 elif self.is_saving and time.monotonic() - self._reclaimed_s > _SAVING_RECLAIM_S:
                     await self._reclaim()
@@ -110,6 +112,12 @@ class Compactor:
                 return
             if due:
                 synced_s = time.monotonic()
+
+    def _should_reclaim(self) -> bool:
+        """Return True if the log's files should be compacted to free the space of dropped entries."""
+        config = self._context.config
+        is_due = time.monotonic() - self._log_reclaimed_s >= config.reclaim_interval_s
+        return self._dropped_bytes >= min(config.reclaim_bytes, _MIN_RECLAIM_BYTES if is_due else math.inf)
 
     def _log_stall(self, event: str, error: Stalled, **fields: int) -> None:
         """Log a warning that the store has rejected an operation.
@@ -237,7 +245,7 @@ class Compactor:
         full.
         """
         self._dropped_bytes = 0
-        started_s = time.monotonic()
+        started_s = self._log_reclaimed_s = time.monotonic()
         reclaiming = asyncio.ensure_future(asyncio.to_thread(self._context.store.reclaim))
         try:
             await asyncio.shield(reclaiming)

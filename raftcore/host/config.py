@@ -142,6 +142,11 @@ class HostConfig:
     """
     reclaim_bytes: int = 512 << 20
     """The amount of dropped log data that triggers a compaction of the log's files, in bytes."""
+    reclaim_interval_s: float = 300.0
+    """The time after which the log's files are compacted even if only a few MiB were dropped, in seconds.
+
+    Under a light load, the log's disk usage and open files would otherwise grow for hours.
+    """
     snapshot_bytes_per_s: int = 128 << 20
     """The rate limit for all outgoing snapshots together, in bytes per second."""
     snapshot_idle_s: float = 30.0

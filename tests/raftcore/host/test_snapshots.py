@@ -91,6 +91,18 @@ async def test_new_member_joins_by_snapshot_during_writes(peers: list[Peer]) -> 
     await assert_same_digest(peers[:2])
 
 
+async def test_log_space_is_reclaimed_periodically_under_a_light_load(peers: list[Peer]) -> None:
+    settings = SETTINGS | {"reclaim_bytes": 1 << 30, "reclaim_interval_s": 0.1}
+    leader = peers[0]
+    await leader.start(bootstrap=True, **ENVIRONMENT | {"HOST_CONFIG": json.dumps(settings)})
+    await leader.until(lambda status: status["role"] == "LEADER")
+    for _ in range(40):
+        await leader.call("propose", [["set", "padding", PADDING]])
+    async with asyncio.timeout(60):
+        while (await leader.call("report"))["log_bytes"] > 20 * len(PADDING):  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+
+
 async def test_two_new_members_share_a_snapshot_that_is_then_deleted(peers: list[Peer]) -> None:
     leader = await alone(peers[0])
     await write(leader, 0, 1_000)

@@ -110,6 +110,7 @@ nav:
           - how-to/create-a-dedicated-store.md
       - Operate a cluster:
           - how-to/run-a-cluster.md
+          - how-to/size-a-peer.md
           - how-to/deploy-as-a-service.md
           - how-to/use-the-c-accelerator.md
           - how-to/manage-voters-and-replicas.md

@@ -99,6 +99,11 @@ class RaftLog:
         """The index of the oldest entry that is cached in memory."""
         return self._tail_first
 
+    @property
+    def tail_bytes(self) -> int:
+        """The size of the entries that are cached in memory."""
+        return self._ends[-1] - self._dropped_bytes if self._ends else 0
+
     def term(self, index: Index) -> Term | None:
         """Return the term of the entry at ``index``, or None if it is outside ``[first - 1, last]``."""
         if index < self.first:

@@ -892,6 +892,14 @@ class Host:
         """Return the host's utilization and event counts since the previous call, and reset them."""
         return self._context.saturation.shares(self._loop.writer.take_syncs_s())
 
+    @property
+    def cached_log_bytes(self) -> int:
+        """The size of the log entries that the replicas of all shards hold in memory.
+
+        Each entry counts twice, because it also caches its encoded form.
+        """
+        return 2 * sum(runner.replica.state.log.tail_bytes for runner in self._context.runners.values())
+
     async def report(self, shard: ShardId = FIRST_SHARD) -> HostReport:
         """Return the replication lag, the snapshot transfers and the disk usage of the local replica.
 

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import re
 import shutil
+import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
+from weakref import WeakSet
 
 from rocksdict import (
     AccessType,
@@ -55,11 +57,13 @@ _CLOSING = "Already mutably borrowed"
 """The binding's error message for a store that another thread is closing."""
 _MISSING_FILE = ("No such file", "existing log file", "file size mismatch")
 """Substrings of RocksDB errors that indicate a missing or truncated file, often reported as corruption."""
-_WRITE_BUFFER_BYTES = 16 << 20
-"""The maximum size of a RocksDB memtable, in bytes.
-
-It is below the default of 64 MiB, at which inserts cost 50% more and touch more new memory pages.
-"""
+_SPARE_CACHE_BYTES = 4 << 20
+"""The capacity that a block cache gets in addition to the size of its store's table files."""
+_MEMORY_PROPERTIES = {
+    "block_cache": "rocksdb.block-cache-usage",
+    "write_buffers": "rocksdb.size-all-mem-tables",
+    "table_indexes": "rocksdb.estimate-table-readers-mem",
+}
 _MIN_WRITE_BUFFER_BYTES = 1 << 20
 _BUFFERS_PER_DISK = 64
 """The minimum ratio of disk size to memtable size.
@@ -105,7 +109,8 @@ reclaims the space of deleted rows.
 class StoreOptions:
     """RocksDB cache, file format and recovery options for one store."""
 
-    block_cache_bytes: int = 64 << 20
+    block_cache_bytes: int | None = None
+    """The maximum size of the block cache, or None if only `STORE_MEMORY` limits it."""
     block_bytes: int = 16 << 10
     compressed: bool = True
     auto_compaction: bool = True
@@ -120,6 +125,70 @@ class StoreOptions:
     """
     direct_reads: bool = False
     """Whether reads bypass the page cache of the operating system."""
+
+
+class StoreMemory:
+    """The memory limits that all stores of a process share. `STORE_MEMORY` is the only instance.
+
+    Attributes:
+        block_cache_bytes: The size of a new store's block cache, and the total size of all block caches after
+            `resize_caches`.
+        write_buffer_bytes: The maximum size of a new store's memtables. With RocksDB's default of 64 MiB,
+            inserts cost 50% more and touch more new memory pages.
+    """
+
+    def __init__(self) -> None:
+        self.block_cache_bytes = 64 << 20
+        self.write_buffer_bytes = 16 << 20
+        self._stores: WeakSet[Store] = WeakSet()
+        self._lock = threading.Lock()
+
+    def resize_caches(self) -> None:
+        """Divide `block_cache_bytes` among the open stores. Call this periodically.
+
+        RocksDB does not evict the blocks of deleted files, so a cache would fill up however little data its
+        store holds. Each cache is therefore also limited to the uncompressed size of the store's files.
+        """
+        wanted = []
+        for store in self._list_stores():
+            with suppress(StorageError):
+                totals = store._read_table_totals()
+                data_bytes = totals.get("raw key size", 0) + totals.get("raw value size", 0)
+                wanted.append(
+                    (min(data_bytes + _SPARE_CACHE_BYTES, self._limit_cache(store._options)), store)
+                )
+        remaining_bytes = self.block_cache_bytes
+        for done, (wanted_bytes, store) in enumerate(sorted(wanted, key=lambda pair: pair[0])):
+            size_bytes = min(wanted_bytes, remaining_bytes // (len(wanted) - done))
+            store._cache.set_capacity(size_bytes)
+            remaining_bytes -= size_bytes
+
+    def measure(self) -> dict[str, int]:
+        """Return the bytes that the open stores use for block caches, write buffers and table indexes."""
+        uses = dict.fromkeys(_MEMORY_PROPERTIES, 0)
+        for store in self._list_stores():
+            with suppress(StorageError):
+                for use, name in _MEMORY_PROPERTIES.items():
+                    uses[use] += store.property_int(name) or 0
+        return uses
+
+    def _limit_cache(self, options: StoreOptions) -> int:
+        return min(options.block_cache_bytes or self.block_cache_bytes, self.block_cache_bytes)
+
+    def _add(self, store: Store) -> None:
+        with self._lock:
+            self._stores.add(store)
+
+    def _remove(self, store: Store) -> None:
+        with self._lock:
+            self._stores.discard(store)
+
+    def _list_stores(self) -> list[Store]:
+        with self._lock:
+            return list(self._stores)
+
+
+STORE_MEMORY: Final = StoreMemory()
 
 
 class Batch:
@@ -305,6 +374,8 @@ class Store:
     """
 
     __slots__ = (
+        "__weakref__",
+        "_cache",
         "_database",
         "_flush_at_s",
         "_get",
@@ -316,11 +387,9 @@ class Store:
         "path",
     )
 
-    def __init__(
-        self, database: Any, path: Path, *, wal: bool, options: StoreOptions = StoreOptions()
-    ) -> None:
+    def __init__(self, database: Any, cache: Any, path: Path, *, wal: bool, options: StoreOptions) -> None:
         self._options, self._wal = options, wal
-        self._database = database
+        self._database, self._cache = database, cache
         self._get = database.get
         self.path = path
         self._flush_at_s = 0.0
@@ -339,6 +408,7 @@ class Store:
         self._write_options.memtable_insert_hint_per_batch = True
         # The binding's stubs call this a method; it is a property.
         self._write_options.disable_wal = not wal  # type: ignore[method-assign,assignment,unused-ignore]
+        STORE_MEMORY._add(self)
 
     @classmethod
     def open(
@@ -377,11 +447,12 @@ class Store:
             raise DataLost(f"{path / 'CURRENT'} is missing")
         deadline_s = time.monotonic() + lock_timeout_s
         while True:
-            opened = _open_options(options, path, create=not read_only)
+            cache = Cache(STORE_MEMORY._limit_cache(options))
+            opened = _open_options(options, cache, path, create=not read_only)
             try:
                 # Without per-family options, an existing store opens with its old options and an 8 MiB cache.
                 families = {"default": opened}
-                return cls(Rdict(str(path), opened, families, access), path, wal=wal, options=options)
+                return cls(Rdict(str(path), opened, families, access), cache, path, wal=wal, options=options)
             except Exception as error:
                 if "lock hold by current process" not in str(error) or time.monotonic() >= deadline_s:
                     raise storage_error(error, opening=_damaged_file(path, error)) from error
@@ -413,7 +484,8 @@ class Store:
                 self._cancel_merges()
             self.close()
         fresh = Store.open(self.path, wal=self._wal, options=self._options, lock_timeout_s=_REOPEN_TIMEOUT_S)
-        self._database, self._get = fresh._database, fresh._get
+        self._database, self._cache, self._get = fresh._database, fresh._cache, fresh._get
+        STORE_MEMORY._remove(fresh)
 
     def _cancel_merges(self) -> None:
         """Cancel RocksDB's background flushes and compactions, so that the store closes quickly.
@@ -559,13 +631,17 @@ class Store:
         Raises:
             StorageError: If the store's statistics cannot be read.
         """
+        totals = self._read_table_totals()
+        deletions = totals.get("# deletions", 0)
+        return min(1.0, deletions / max(1, totals.get("# entries", 0) - deletions))
+
+    def _read_table_totals(self) -> dict[str, int]:
+        """Return RocksDB's statistics of all table files, such as ``# entries``, or raise `StorageError`."""
         try:
             reported = str(self._database.property_value("rocksdb.aggregated-table-properties"))
         except Exception as error:
             raise self._record_error(error) from error
-        counted = {name: int(count) for name, count in re.findall(r"# (entries|deletions)=(\d+)", reported)}
-        deletions = counted.get("deletions", 0)
-        return min(1.0, deletions / max(1, counted.get("entries", 0) - deletions))
+        return {name.strip(): int(total) for name, total in re.findall(r"([^;=]+)=(\d+);", reported)}
 
     def resume_writes(self) -> None:
         """Reopen the store after a background error, so that RocksDB can reclaim the space of deleted rows.
@@ -765,6 +841,8 @@ class Store:
         Raises:
             StorageError: If closing fails for another reason and the store is not known to be damaged.
         """
+        # The cache would otherwise keep its blocks for as long as this object exists.
+        self._cache.set_capacity(0)
         try:
             self._database.close()
         except DbClosedError:
@@ -907,15 +985,14 @@ def _up_to(hi: bytes) -> Any:
 
 def _write_buffer_bytes(path: Path) -> int:
     location = path if path.exists() else path.parent
-    share = (
-        shutil.disk_usage(location).total // _BUFFERS_PER_DISK if location.exists() else _WRITE_BUFFER_BYTES
-    )
-    return max(_MIN_WRITE_BUFFER_BYTES, min(_WRITE_BUFFER_BYTES, share))
+    max_bytes = STORE_MEMORY.write_buffer_bytes
+    share = shutil.disk_usage(location).total // _BUFFERS_PER_DISK if location.exists() else max_bytes
+    return max(_MIN_WRITE_BUFFER_BYTES, min(max_bytes, share))
 
 
-def _open_options(options: StoreOptions, path: Path, *, create: bool) -> Any:
+def _open_options(options: StoreOptions, cache: Any, path: Path, *, create: bool) -> Any:
     table = BlockBasedOptions()
-    table.set_block_cache(Cache(options.block_cache_bytes))
+    table.set_block_cache(cache)
     table.set_block_size(options.block_bytes)
     table.set_bloom_filter(10, False)
     opened = Options(raw_mode=True)

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from raftcore.core.codec import encode_group
 from raftcore.core.types import Entry, EntryKind, Index, Term
 from tests.tasks.stores import CREATED_US, open_machine
 from z4sql.changefeed import ChangeFeed
+from z4sql.sql.options import ProcessOptions
 from z4sql.sql.supervisor import SqlSupervisor
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.machine import TaskMachine
@@ -60,18 +61,13 @@ class FeedingPeer:
 
 
 @asynccontextmanager
-async def sql_process(folder: Path, *flags: str) -> AsyncIterator[tuple[FeedingPeer, SqlSupervisor]]:
+async def sql_process(folder: Path, **options: Any) -> AsyncIterator[tuple[FeedingPeer, SqlSupervisor]]:
     """Run a minimal peer and its SQL process, and yield both once the process accepts clients."""
     machine = open_machine(folder / "state")
     peer = FeedingPeer(machine)
     peer.feed = ChangeFeed(peer, folder / "feed", folder / "sql")
     await peer.feed.start()
-    supervisor = SqlSupervisor(
-        folder / "feed",
-        "127.0.0.1",
-        0,
-        command=(sys.executable, "-m", "z4sql.sql", *flags) if flags else None,
-    )
+    supervisor = SqlSupervisor(ProcessOptions(folder / "feed", **options))
     await supervisor.start()
     try:
         await supervisor.wait_ready(30)

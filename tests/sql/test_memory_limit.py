@@ -157,7 +157,7 @@ async def serve(folder: Path, limit_mb: int) -> AsyncIterator[tuple[Server, Serv
 
     The process has 2,048 tasks, which is the number of rows that the engine processes at a time.
     """
-    async with sql_process(folder, "--memory-limit-mb", str(limit_mb)) as (peer, supervisor):
+    async with sql_process(folder, memory_limit_mb=limit_mb) as (peer, supervisor):
         for _ in range(4):
             peer.add([NewTask("n", deliver_at_us=1 << 50)] * 512)
         peer.add([NewTask("large", payload=b"a" * (1 << 20), deliver_at_us=1 << 50)])

@@ -18,6 +18,7 @@ from tests.sql.feeding_peer import FeedingPeer, sql_process
 from tests.sql.planner_tables import us
 from tests.waiting import until
 from z4sql.sql.catalog.z4_tables import TABLES
+from z4sql.sql.options import OPTIONS_VARIABLE, ProcessOptions
 from z4sql.tasks.model import NewTask
 
 T = TypeVar("T")
@@ -80,7 +81,7 @@ async def test_bounded_query_succeeds_and_unbounded_queries_are_rejected(tmp_pat
 
 
 async def test_preview_is_allowed_up_to_the_configured_limit(tmp_path: Path) -> None:
-    async with sql_process(tmp_path, "--preview-rows", "1") as (peer, supervisor):
+    async with sql_process(tmp_path, preview_rows=1) as (peer, supervisor):
         fill(peer)
         current = "SET z4_consistency = 'linearizable'"
         assert len(await run_sql(supervisor.port, current, "SELECT * FROM tasks LIMIT 1")) == 1
@@ -146,7 +147,10 @@ async def test_process_writes_only_json_logs_on_shutdown(
 def test_process_exits_cleanly_when_its_peer_exits_during_startup(tmp_path: Path) -> None:
     reading, writing = os.pipe()
     os.close(reading)
-    words = [sys.executable, "-m", "z4sql.sql", "--feed", str(tmp_path / "feed"), "--port", "0"]
-    done = subprocess.run(words, input=b"", stdout=writing, stderr=subprocess.PIPE, timeout=60, check=False)
+    words = [sys.executable, "-m", "z4sql.sql"]
+    environment = os.environ | {OPTIONS_VARIABLE: ProcessOptions(tmp_path / "feed").encode()}
+    done = subprocess.run(
+        words, env=environment, input=b"", stdout=writing, stderr=subprocess.PIPE, timeout=60, check=False
+    )
     os.close(writing)
     assert done.returncode == 0 and b"Traceback" not in done.stderr, done.stderr

@@ -141,7 +141,7 @@ def _sql() -> int:
         return None if next(calls) % 2 else original(data, token, stamp_us)
 
     lifecycle.apply_ack = acknowledged  # type: ignore[attr-defined]  # patch the call site
-    return sql_main(sys.argv[2:])
+    return sql_main()
 
 
 def one_replica_differs() -> None:

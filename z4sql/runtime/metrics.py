@@ -190,6 +190,15 @@ class Metrics:
         self._sql_scanned = FastCounter(["z4_sql_scanned_rows_total"], "rows read by SQL queries", [])
         self._sql_connections = Gauge("z4_sql_connections", "open connections of SQL clients")
         self._sql_idle = Gauge("z4_sql_replica_idle", "1 if the SQL replica is idle until the next query")
+        self._memory = Gauge(
+            "z4_memory_bytes",
+            "resident memory of the peer process and the SQL process, by cache or buffer",
+            ["process", "use"],
+        )
+        self._memory_uses: dict[str, set[str]] = {"peer": set(), "sql": set()}
+        self._memory_budget = Gauge(
+            "z4_memory_budget_bytes", "memory budget of this peer and its SQL process"
+        )
         self._state_bytes = Gauge("z4_state_bytes", "size of the state on disk, including the data for SQL")
         self._background_errors = Gauge(
             "z4_state_background_errors",
@@ -323,12 +332,23 @@ class Metrics:
         """Record a report of SQL activity from `z4sql.sql.statements.metering.Meter.take`."""
         self._sql_connections.set(counts["connections"])
         self._sql_idle.set(counts.get("idle", 0))
+        self.record_memory("sql", counts["memory"])
         for verb, outcome, count in counts.get("statements", ()):
             self._sql_statements.add(count, verb, outcome)
         for duration_ms, count in counts.get("took_ms", ()):
             self._sql_durations.add([duration_ms / 1e3] * count)
         self._sql_rows.add(counts.get("rows", 0))
         self._sql_scanned.add(counts.get("scanned_rows", 0))
+
+    def record_memory(self, process: str, uses: Mapping[str, int]) -> None:
+        """Record the bytes that the process ``peer`` or ``sql`` uses for each purpose."""
+        self._memory_uses[process].update(uses)
+        for use in self._memory_uses[process]:
+            self._memory.labels(process, use).set(uses.get(use, 0))
+
+    def record_memory_budget(self, budget_bytes: int) -> None:
+        """Record the configured or default memory budget."""
+        self._memory_budget.set(budget_bytes)
 
     def record_state_size(self, state_bytes: int, errors: int) -> None:
         """Record the state's size on disk and the number of failed flushes and compactions."""

@@ -15,6 +15,7 @@ from typing import Final, Self
 _M_TRIM_THRESHOLD: Final = -1
 _M_TOP_PAD: Final = -2
 _M_MMAP_THRESHOLD: Final = -3
+_M_ARENA_MAX: Final = -8
 
 
 class ImportBlocker:
@@ -67,10 +68,12 @@ def tune_memory(*, middle_generation_threshold: int) -> None:
 
 
 def _retain_freed_memory() -> None:
-    """Make glibc retain up to 256 MiB of freed memory per arena. Other C libraries are left unchanged.
+    """Make glibc use one heap, and retain freed memory in it. Other C libraries are left unchanged.
 
     The server constantly allocates and frees buffers of a few hundred kilobytes. By default glibc returns
-    them to the kernel, which then has to clear the same pages for the next allocation.
+    them to the kernel, which then has to clear the same pages for the next allocation. Instead,
+    `z4sql.runtime.memory.release_unused_memory` returns them periodically. It could not shrink the separate
+    heaps that glibc gives to threads by default, so each thread would retain its peak usage.
     """
     import ctypes
 
@@ -79,6 +82,7 @@ def _retain_freed_memory() -> None:
     except (OSError, AttributeError):
         return
     for name, value in (
+        (_M_ARENA_MAX, 1),
         (_M_MMAP_THRESHOLD, 32 << 20),
         (_M_TRIM_THRESHOLD, 256 << 20),
         (_M_TOP_PAD, 16 << 20),

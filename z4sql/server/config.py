@@ -8,20 +8,29 @@ import argparse
 import re
 import tomllib
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import MISSING, dataclass, field, fields
 from datetime import timedelta
 from difflib import get_close_matches
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from socket import AF_INET, AF_INET6, SOCK_DGRAM, gethostname, socket
 from typing import Any, Final
 
 from z4sql.access.tls import CLIENT_AUTH_MODES, TlsFiles
+from z4sql.runtime.budget import (
+    MAX_DEFAULT_BUDGET_BYTES,
+    MAX_DEFAULT_QUERY_BYTES,
+    MIN_BUDGET_BYTES,
+    MIN_QUERY_BYTES,
+)
 from z4sql.times import parse_duration
 from z4sql.urls import Redactor, is_ambiguous
 
 PREFIX: Final = "Z4_"
 _MAX_PREVIEW_ROWS: Final = 2_000
+_MAX_QUERIES: Final = 64
 _PEER_PORT: Final = 6356
 _LOOPBACK: Final = "localhost"
 _MIN_HEARTBEATS_PER_ELECTION: Final = 3
@@ -200,6 +209,23 @@ def parse_size(text: object) -> int:
     return int(number) * unit
 
 
+def _parse_memory(text: object, *, min_bytes: int) -> int:
+    with suppress(ValueError):
+        if (size_bytes := parse_size(text)) >= min_bytes:
+            return size_bytes
+    raise ValueError(f"must be a size of at least {_format_mb(min_bytes)}, such as 500MB or 2GiB")
+
+
+def _format_mb(size_bytes: int) -> str:
+    return f"{size_bytes // 1_000_000}MB"
+
+
+def _parse_query_count(text: object) -> int:
+    if not str(text).isdecimal() or not 1 <= int(str(text)) <= _MAX_QUERIES:
+        raise ValueError(f"must be a number of queries from 1 to {_MAX_QUERIES}")
+    return int(str(text))
+
+
 def _parse_interval(text: object) -> timedelta:
     return parse_duration(str(text))
 
@@ -360,6 +386,30 @@ class Settings:
         "serve SQL queries",
         details="If SQL is disabled, the peer does not start its SQL process, which saves about 170 MB of "
         "memory. To use the console or `/v1/sql`, you must then connect to another peer.",
+    )
+    memory_budget: int | None = _setting(
+        partial(_parse_memory, min_bytes=MIN_BUDGET_BYTES),
+        None,
+        f"memory for this peer and its SQL process together, at least {_format_mb(MIN_BUDGET_BYTES)}",
+        details="The budget determines the size of every cache. It is not a hard limit: running queries "
+        "(see `Z4_SQL_QUERY_MEMORY`) and requests in flight need additional memory. See [Size a "
+        "peer](../how-to/size-a-peer.md).",
+        default_text="half of the container's memory limit or of the machine's memory, but at most "
+        + _format_mb(MAX_DEFAULT_BUDGET_BYTES),
+    )
+    sql_query_memory: int | None = _setting(
+        partial(_parse_memory, min_bytes=MIN_QUERY_BYTES),
+        None,
+        f"memory limit that all running SQL queries share, at least {_format_mb(MIN_QUERY_BYTES)}",
+        details="A query that needs more fails with MySQL error 1104. See [SQL "
+        "memory](limits.md#sql-memory).",
+        default_text=f"a third of Z4_MEMORY_BUDGET, but at most {_format_mb(MAX_DEFAULT_QUERY_BYTES)}",
+    )
+    sql_max_queries: int = _setting(
+        _parse_query_count,
+        "8",
+        f"maximum number of SQL queries that run concurrently, from 1 to {_MAX_QUERIES}",
+        details="Further queries wait. One user can occupy about three quarters of this number.",
     )
     sql_idle_seconds: int = _setting(
         _parse_seconds,

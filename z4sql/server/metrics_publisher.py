@@ -10,6 +10,7 @@ from typing import Final
 import structlog
 
 from raftcore import directory_bytes
+from z4sql.runtime.memory import RELEASE_INTERVAL_S, measure_memory, release_unused_memory
 from z4sql.server.security import Security
 from z4sql.server.wiring import ClusterComponents
 
@@ -22,7 +23,10 @@ _log = structlog.get_logger()
 
 
 class MetricsPublisher:
-    """Periodically updates the metrics for Raft, task delivery, disk usage and certificate expiry."""
+    """Periodically updates the metrics for Raft, task delivery, memory, disk usage and certificate expiry.
+
+    It also releases unused memory.
+    """
 
     def __init__(self, cluster: ClusterComponents, security: Security, state_dir: Path) -> None:
         self._cluster = cluster
@@ -43,6 +47,8 @@ class MetricsPublisher:
             try:
                 if second % _DISK_INTERVAL_S == 0 or has_state > had_state:
                     await asyncio.to_thread(self._measure_disk)
+                if second % RELEASE_INTERVAL_S == 0:
+                    await release_unused_memory(may_pause=False)
                 await self._measure_host()
                 if second % _LABELS_INTERVAL_S == 0 and (reader := self._state.reader()) is not None:
                     self._metrics.release_deleted_namespaces(reader)
@@ -60,6 +66,7 @@ class MetricsPublisher:
         status, dispatcher = self._cluster.host.status(), self._cluster.dispatcher
         if status is not None:
             self._metrics.record_log_indexes(status)
+        self._metrics.record_memory("peer", measure_memory({"raft_log": self._cluster.host.cached_log_bytes}))
         self._metrics.record_snapshot_time(self._state.snapshot_at_s())
         self._metrics.record_certificate_expiry(self._security.certificate_expiry_us())
         self._metrics.record_consumers(

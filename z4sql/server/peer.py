@@ -19,6 +19,7 @@ from z4sql.cluster.clock_sync import ClockSynchronizer
 from z4sql.cluster.registration import Registration
 from z4sql.rpc.grpc_services import UserConnections, direct_calls, malformed_response
 from z4sql.rpc.methods import peer_starting, removed
+from z4sql.runtime.memory import limit_stores
 from z4sql.server.config import PREFIX, Settings, is_loopback
 from z4sql.server.feed_source import FeedSource
 from z4sql.server.metrics_publisher import MetricsPublisher
@@ -64,7 +65,7 @@ class Peer:
         self._clock_watch = ClockSynchronizer(
             host, cluster.state, cluster.leadership, cluster.builder, cluster.dispatcher.role_changed
         )
-        socket_path = cluster.sql.feed_socket
+        socket_path = cluster.sql.options.feed_socket
         self._feed = ChangeFeed(
             FeedSource(host, cluster.state, services.live), socket_path, socket_path.parent
         )
@@ -84,6 +85,7 @@ class Peer:
         """
         settings, cluster, methods = self._settings, self._cluster, self._services.methods
         _log_start(settings)
+        limit_stores(cluster.sql.options.caches)
         self._prepare_directories()
         with _using("service_port", of=CannotListen):
             self._service_listener = self._bind_service_port()

@@ -127,18 +127,3 @@ class Security:
         """
         tls = self._service_files()
         return None if tls is None else server_context(tls, clients=self._settings.tls_client_auth, alpn=ALPN)
-
-    def sql_flags(self) -> list[str]:
-        """Return the command-line flags that pass the access file and TLS settings to the SQL process."""
-        settings, flags = self._settings, []
-        if settings.access_file is not None:
-            flags += ["--access-file", str(settings.access_file)]
-        if settings.tls is not None:
-            tls = settings.tls
-            flags += ["--tls-cert", str(tls.certificate), "--tls-key", str(tls.key)]
-            flags += ["--tls-ca", str(tls.ca)]
-        if settings.sql_require_secure_transport:
-            flags.append("--tls-required")
-        elif settings.sql_require_secure_transport is None and settings.tls is not None:
-            flags.append("--tls-required-remotely")
-        return flags

@@ -30,6 +30,7 @@ from z4sql.rpc.forwarding import Forwarding, Leadership
 from z4sql.rpc.grpc_services import Services, make_admission_check
 from z4sql.rpc.health import Health, Readiness
 from z4sql.rpc.methods import Methods
+from z4sql.runtime.budget import CacheSizes, choose_budget_bytes, choose_query_bytes, read_available_bytes
 from z4sql.runtime.metrics import Metrics
 from z4sql.server.config import Settings
 from z4sql.server.security import Security
@@ -53,6 +54,7 @@ from z4sql.services.read_tasks import TaskReads
 from z4sql.services.schedules import Schedules
 from z4sql.services.shards import ShardCalls
 from z4sql.services.state_check import StateCheck
+from z4sql.sql.options import ProcessOptions
 from z4sql.sql.supervisor import SqlSupervisor
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.versions import NEWEST
@@ -115,6 +117,9 @@ def build_cluster(
     """
     state, metrics = PeerState(settings.db_data_dir), Metrics()
     disks = Disks(settings.db_data_dir, settings.peer_data_dir, settings.disk_reserve)
+    budget_bytes = settings.memory_budget or choose_budget_bytes(read_available_bytes())
+    metrics.record_memory_budget(budget_bytes)
+    sql = SqlSupervisor(_build_sql_options(settings, budget_bytes), on_counts=metrics.record_sql_activity)
     config = HostConfig(
         name=settings.peer_id,
         address=settings.peer_advertise_addr,
@@ -123,6 +128,8 @@ def build_cluster(
         core=CoreConfig(
             election_timeout_us=settings.election_timeout // timedelta(microseconds=1),
             heartbeat_interval_us=settings.heartbeat_interval // timedelta(microseconds=1),
+            # Each cached entry also holds its encoded form.
+            max_tail_bytes=CacheSizes.of(budget_bytes).log_tail_bytes // 2,
         ),
         snapshot_dir=settings.db_data_dir / "snapshots",
         watermark_file=settings.db_data_dir / WATERMARK_FILE,
@@ -150,17 +157,6 @@ def build_cluster(
     stores = KvStores(host, registry, leadership, bus=bus, max_bytes=settings.kv_max_bytes)
     state.on_replica = stores.open
     faults = FaultSwitches(host, state, leadership, is_enabled=settings.fault_injection)
-    sql = SqlSupervisor(
-        settings.db_data_dir / "sql" / "socket",  # Not in /tmp, where old files are deleted periodically.
-        settings.bind_host,
-        settings.sql_port,
-        idle_s=settings.sql_idle_seconds,
-        preview_rows=settings.sql_preview_rows,
-        archive_location=settings.archive_location,
-        debug=settings.debug_logging_enabled,
-        security=security.sql_flags(),
-        on_counts=metrics.record_sql_activity,
-    )
     reports = MemberReports(
         host,
         forwarding,
@@ -193,6 +189,26 @@ def build_cluster(
         sql=sql,
         stores=stores,
         upgrade=Upgrade(host, leadership, forwarding, builder),
+    )
+
+
+def _build_sql_options(settings: Settings, budget_bytes: int) -> ProcessOptions:
+    return ProcessOptions(
+        # The socket is not in /tmp, where old files are deleted periodically.
+        feed_socket=settings.db_data_dir / "sql" / "socket",
+        host=settings.bind_host,
+        port=settings.sql_port,
+        caches=CacheSizes.of(budget_bytes),
+        memory_limit_mb=(settings.sql_query_memory or choose_query_bytes(budget_bytes)) // 1_000_000,
+        max_queries=settings.sql_max_queries,
+        idle_s=settings.sql_idle_seconds,
+        preview_rows=settings.sql_preview_rows,
+        archive_location=settings.archive_location,
+        debug=settings.debug_logging_enabled,
+        access_file=settings.access_file,
+        tls=settings.tls,
+        tls_required=bool(settings.sql_require_secure_transport),
+        tls_required_remotely=settings.sql_require_secure_transport is None and settings.tls is not None,
     )
 
 
@@ -262,7 +278,7 @@ def build_web(
     grpc, grpc_services = GrpcApp(admit=make_admission_check(methods)), Services(methods)
     grpc_services.add_to(grpc)
     cluster.health.on_change = lambda state: grpc_services.set_serving(state is Readiness.READY)
-    queries = SqlQueries(cluster.sql.json_socket if settings.sql_enabled else None, guard, bodies)
+    queries = SqlQueries(cluster.sql.options.json_socket if settings.sql_enabled else None, guard, bodies)
     history = ClusterHistory(cluster, services.admin, guard)
     app = ServiceApp(
         grpc,

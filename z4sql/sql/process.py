@@ -19,25 +19,27 @@ import sys
 import time
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-import pyarrow as pa
 import structlog
 import uvloop
 
-from z4sql.access.tls import TlsFiles, server_context
+from z4sql.access.tls import server_context
 from z4sql.access.users import UserStore
 from z4sql.runtime.logging import configure_logging
+from z4sql.runtime.memory import RELEASE_INTERVAL_S, limit_stores, measure_memory, release_unused_memory
 from z4sql.runtime.tuning import tune_memory
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import ResourceLimits
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.executor.executor import QueryService, QuerySettings
 from z4sql.sql.memory import process_memory
+from z4sql.sql.options import ProcessOptions
+from z4sql.sql.scan.column_cache import SegmentSettings
 from z4sql.sql.scan.follower import SqlReplica
 from z4sql.sql.statements.metering import Meter
+from z4sql.sql.statements.result_cache import ResultCache
 from z4sql.sql.statements.server import Front
 from z4sql.sql.statements.session import NO_ACCOUNTS
 from z4sql.sql.wire.connections import ConnectionRegistry
@@ -52,49 +54,17 @@ _OOM_SCORE: Final = 300
 The peer then restarts the process. See proc(5).
 """
 _MAX_OOM_SCORE: Final = 1000
-_OVERHEAD_BYTES: Final = 1_024 << 20
-"""The memory, in bytes, that the process may use in addition to the memory limit for queries.
+_OVERHEAD_BYTES: Final = 320 << 20
+"""The memory, in bytes, that the process may use in addition to its caches and the limit for queries.
 
-It covers the store's write buffers, the caches, the search index, the connections and the thread stacks.
+It covers the store's write buffers and table indexes, the connections and the planning of statements.
 """
+_STACK_BYTES: Final = 8 << 20
 _SHUTDOWN_GRACE_S: Final = 2.0
 _REPORT_INTERVAL_S: Final = 1.0
 _PR_SET_PDEATHSIG: Final = 1
 
 _log = structlog.get_logger()
-
-
-@dataclass(slots=True, frozen=True)
-class ProcessOptions:
-    """The command-line options of the SQL process.
-
-    Attributes:
-        feed: The Unix socket on which the peer serves its change feed.
-        json_socket: The Unix socket on which the process accepts queries from HTTP clients, which the peer
-            forwards to it. If None, the process does not accept such queries.
-        memory_limit_mb: The engine's memory limit, shared by all running queries.
-        idle_seconds: The time without queries after which replication from the peer is paused, or 0 to never
-            pause it.
-        preview_rows: The largest LIMIT allowed in a query that reads tasks without a filter.
-        archive_location: The directory or URL of the archive to serve as ``archived_tasks``, or "" for none.
-    """
-
-    feed: Path
-    json_socket: Path | None = None
-    host: str = "127.0.0.1"
-    port: int = 3306
-    memory_limit_mb: int = 512
-    max_queries: int = 8
-    idle_seconds: int = 0
-    preview_rows: int = 0
-    archive_location: str = ""
-    debug: bool = False
-    access_file: Path | None = None
-    tls: TlsFiles | None = None
-    tls_required: bool = False
-    tls_required_remotely: bool = False
-    reporting: bool = False
-    """Whether to report client activity to the parent process on standard output."""
 
 
 def run(options: ProcessOptions) -> int:
@@ -105,6 +75,7 @@ def run(options: ProcessOptions) -> int:
     """
     configure_logging(debug=options.debug)
     tune_memory(middle_generation_threshold=20)
+    limit_stores(options.caches)
     _bind_to_parent()
     _lower_priority()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -121,7 +92,14 @@ async def _serve(options: ProcessOptions) -> int:
     # SIGHUP may be sent to the peer's whole process group. This process does not need to reload, because
     # every login checks the files for changes.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    replica = SqlReplica(options.feed, options.feed.with_name("copy"), idle_after_s=options.idle_seconds)
+    caches = options.caches
+    replica = SqlReplica(
+        options.feed_socket,
+        options.feed_socket.with_name("copy"),
+        idle_after_s=options.idle_s,
+        cache_settings=SegmentSettings(caches.column_cache_bytes, max_index_bytes=caches.search_index_bytes),
+    )
+    results = ResultCache(caches.result_cache_bytes)
     engine = Engine(options.memory_limit_mb)
     archive = None
     if options.archive_location:
@@ -131,9 +109,8 @@ async def _serve(options: ProcessOptions) -> int:
 
         archive = ArchiveReader(options.archive_location)
     catalog = Z4Catalog(has_archive=archive is not None)
-    queries = QueryService(
-        replica, engine, catalog, QuerySettings(max_concurrency=options.max_queries), archive
-    )
+    query_settings = QuerySettings(max_concurrency=options.max_queries, cached_statements=caches.statements)
+    queries = QueryService(replica, engine, catalog, query_settings, archive)
     connections = ConnectionRegistry()
     book = UserStore(options.access_file) if options.access_file else None
     facts: dict[str, str | int | float | None] = {"hostname": socket.gethostname()}
@@ -146,6 +123,7 @@ async def _serve(options: ProcessOptions) -> int:
         users=book or NO_ACCOUNTS,
         position=replica,
         facts=facts,
+        result_cache=results,
     )
     tls = server_context(options.tls) if options.tls else None
     settings = WireSettings(
@@ -155,8 +133,7 @@ async def _serve(options: ProcessOptions) -> int:
     json_queries = JsonQueries(front, connections, replica, book)
     try:
         port = await server.start(options.host, options.port)
-        if options.json_socket is not None:
-            await json_queries.start(options.json_socket)
+        await json_queries.start(options.json_socket)
     except OSError as error:
         _log.error("sql_listen_failed", host=options.host, port=options.port, reason=str(error))
         return 1
@@ -165,19 +142,18 @@ async def _serve(options: ProcessOptions) -> int:
     facts["require_secure_transport"] = int(settings.tls_required or settings.tls_required_remotely)
     facts["max_connections"] = settings.max_connections
     queries.start_building()
-    _limit_memory(options.memory_limit_mb)
+    _limit_memory(options)
     following = asyncio.create_task(replica.run(), name="follower copy")
     following.add_done_callback(lambda _: stopping.set())
     parent = asyncio.create_task(_watch_parent(stopping), name="parent watch")
     _notify_parent({"event": "sql_ready", "port": port})
-    reporting = (
-        asyncio.create_task(_report(front.meter, connections, replica, port)) if options.reporting else None
-    )
+    reporting = asyncio.create_task(_report(front.meter, connections, replica, results, port))
+    releasing = asyncio.create_task(_release_memory(results))
     _log.info("sql_started", port=port)
     await stopping.wait()
     await json_queries.stop()
     await server.stop(_SHUTDOWN_GRACE_S)
-    for task in filter(None, (parent, following, reporting)):
+    for task in (parent, following, reporting, releasing):
         task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await task
@@ -194,19 +170,25 @@ def _notify_parent(event: Mapping[str, object]) -> None:
         os.write(sys.stdout.fileno(), json.dumps(event).encode() + b"\n")
 
 
-async def _report(meter: Meter, connections: ConnectionRegistry, replica: SqlReplica, port: int) -> None:
-    """Report query counts and gauges to the parent once per second, unless nothing changed."""
-    reported = {"connections": 0, "idle": 0}
+async def _report(
+    meter: Meter, connections: ConnectionRegistry, replica: SqlReplica, results: ResultCache, port: int
+) -> None:
+    """Report query counts and gauges to the parent once per second."""
     while True:
         await asyncio.sleep(_REPORT_INTERVAL_S)
-        counts = meter.take()
         gauges = {
             "connections": sum(connection.user is not None for connection in connections),
             "idle": int(replica.is_idle),
+            "memory": measure_memory({"result_cache": results.size_bytes, **replica.measure_caches()}),
         }
-        if counts is not None or gauges != reported:
-            reported = gauges
-            _notify_parent({"event": "sql_counts", "port": port, **gauges, **(counts or {})})
+        _notify_parent({"event": "sql_counts", "port": port, **gauges, **(meter.take() or {})})
+
+
+async def _release_memory(results: ResultCache) -> None:
+    while True:
+        await asyncio.sleep(RELEASE_INTERVAL_S)
+        results.evict_outdated()
+        await release_unused_memory(may_pause=True)
 
 
 async def _watch_parent(stopping: asyncio.Event) -> None:
@@ -241,18 +223,17 @@ def _lower_priority() -> None:
         score.write_text(str(min(int(score.read_text()) + _OOM_SCORE, _MAX_OOM_SCORE)))
 
 
-def _limit_memory(query_limit_mb: int) -> None:
+def _limit_memory(options: ProcessOptions) -> None:
     """Set an operating system limit on this process's memory, as a backstop for untracked allocations.
 
     A query whose allocation exceeds the limit fails with error 1104. Call this after the threads have
     started, because their stacks count toward the limit.
     """
-    # Arrow's allocator reserves a large region at its first use, which must be part of the baseline.
-    pa.allocate_buffer(1)
     _, data_bytes = process_memory()
     if not data_bytes:
         return
-    desired_bytes = data_bytes + _OVERHEAD_BYTES + (query_limit_mb << 20)
+    query_bytes = (options.memory_limit_mb << 20) + options.max_queries * _STACK_BYTES
+    desired_bytes = data_bytes + _OVERHEAD_BYTES + options.caches.sql_bytes + query_bytes
     with contextlib.suppress(OSError, ValueError):
         _, hard = resource.getrlimit(resource.RLIMIT_DATA)
         limit = desired_bytes if hard == resource.RLIM_INFINITY else min(hard, desired_bytes)

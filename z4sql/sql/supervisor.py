@@ -8,26 +8,24 @@ import json
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
 from typing import Any, Final
 
 import structlog
+
+from z4sql.sql.options import OPTIONS_VARIABLE, ProcessOptions
 
 _INITIAL_BACKOFF_S: Final = 0.2
 _MAX_BACKOFF_S: Final = 10.0
 _STABLE_S: Final = 30.0
 _STOP_TIMEOUT_S: Final = 5.0
-ALLOCATOR_ENVIRONMENT: Final = {"DUCKDB_JE_MALLOC_CONF": "retain:false,dirty_decay_ms:1000,muzzy_decay_ms:0"}
-"""Environment variables that configure DuckDB's allocator to return freed memory to the kernel.
+ALLOCATOR_ENVIRONMENT: Final = {
+    "DUCKDB_JE_MALLOC_CONF": "retain:false,dirty_decay_ms:1000,muzzy_decay_ms:0",
+    "ARROW_DEFAULT_MEMORY_POOL": "system",
+}
+"""Environment variables that make DuckDB and Arrow give up the memory that they have freed.
 
-By default it retains all memory that any query has used, so the process would stay at its memory limit
-permanently. See ``opt.retain`` in jemalloc(3).
-"""
-ARCHIVE_VARIABLE: Final = "Z4_ARCHIVE_LOCATION"
-"""The environment variable that passes the archive's location to the SQL process.
-
-The location may contain credentials, so it is not passed on the command line, where other users of the
-machine could read it.
+By default DuckDB retains all memory that any query has used, so the process would stay at its memory limit
+permanently (see ``opt.retain`` in jemalloc(3)). Arrow's default allocator retains huge pages for each thread.
 """
 
 _log = structlog.get_logger()
@@ -38,54 +36,27 @@ class SqlSupervisor:
 
     def __init__(
         self,
-        socket_path: Path,
-        host: str,
-        port: int,
+        options: ProcessOptions,
         *,
-        idle_s: int = 0,
-        preview_rows: int = 0,
-        archive_location: str | None = None,
-        debug: bool = False,
-        security: Sequence[str] = (),
-        command: Sequence[str] | None = None,
+        command: Sequence[str] = (sys.executable, "-P", "-m", "z4sql.sql"),
         on_counts: Callable[[Mapping[str, Any]], None] | None = None,
     ) -> None:
         """Configure the process without starting it.
 
         Args:
-            socket_path: The Unix socket of the peer's change feed.
-            host: The address on which to listen for MySQL clients.
-            port: The port for MySQL clients, or 0 to pick a free port.
-            idle_s: The time without queries after which replication to the SQL process is paused, or 0 to
-                never pause it.
-            preview_rows: The largest LIMIT allowed in a query that reads tasks without a filter.
-            archive_location: The directory or URL of the archive to serve as ``archived_tasks``, if any.
-            debug: Whether the process logs at debug level.
-            security: Additional command-line flags for authentication and TLS.
-            command: A command to run instead of ``python -m z4sql.sql``.
-            on_counts: A callback that receives statistics on client activity since its previous call. See
-                `z4sql.sql.statements.metering.Meter.take` for the format.
+            options: The options of the process.
+            command: The command that starts the process.
+            on_counts: A callback that receives statistics on client activity since its previous call (see
+                `z4sql.sql.statements.metering.Meter.take`), and the bytes of memory in use by purpose.
         """
         self._on_counts = on_counts
-        self.feed_socket = socket_path
-        """The Unix socket on which the peer serves its change feed to the process."""
-        self.json_socket = socket_path.with_name("queries")
-        """The Unix socket on which the process serves queries in JSON."""
-        self._command = [
-            *(command or (sys.executable, "-P", "-m", "z4sql.sql")),
-            *("--feed", str(socket_path), "--json", str(self.json_socket)),
-            *("--host", host, "--port", str(port)),
-            *(("--idle-seconds", str(idle_s)) if idle_s else ()),
-            *(("--preview-rows", str(preview_rows)) if preview_rows else ()),
-            *(("--debug",) if debug else ()),
-            *(("--report",) if on_counts else ()),
-            *security,
-        ]
-        self._environment = ALLOCATOR_ENVIRONMENT | {ARCHIVE_VARIABLE: archive_location or ""}
+        self.options = options
+        self._command = command
+        self._environment = ALLOCATOR_ENVIRONMENT | {OPTIONS_VARIABLE: options.encode()}
         self._task: asyncio.Task[None] | None = None
         self._process: asyncio.subprocess.Process | None = None
         self._ready = asyncio.Event()
-        self.port = port
+        self.port = options.port
         """The port for MySQL clients. If 0 was requested, this is the actual port once `running` is true."""
         self.restarts = 0
 
@@ -139,7 +110,7 @@ class SqlSupervisor:
                 code = str(error)
             self._ready.clear()
             if self._on_counts is not None:
-                self._on_counts({"connections": 0})
+                self._on_counts({"connections": 0, "memory": {}})
             if loop.time() - started_s > _STABLE_S:
                 pause_s = _INITIAL_BACKOFF_S
             _log.warning("sql_process_exited", code=code, restart_in_s=pause_s)

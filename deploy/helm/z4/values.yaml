@@ -27,7 +27,8 @@ storage:
   size: 20Gi
   class: ""
 
-# The SQL process uses up to about 1.3 GB, plus the memory that queries need for sorting and grouping.
+# A peer sizes its caches for half of the memory limit, up to 1.6 GB. A limit of 700M is enough for a light load. To
+# choose the sizes yourself, add Z4_MEMORY_BUDGET and Z4_SQL_QUERY_MEMORY to `settings`. See docs/how-to/size-a-peer.md.
 resources:
   requests: {cpu: "1", memory: 2Gi}
   limits: {memory: 4Gi}

@@ -17,6 +17,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from rocksdict import Cache
 
 from raftcore.core.errors import Corrupt, DataLost, DiskFull, Stalled, StorageError
 from raftcore.storage.kv import Batch, Store, StoreOptions, storage_error
@@ -321,7 +322,7 @@ def test_flush_is_not_retried_while_rocksdb_recovers_from_a_full_disk(tmp_path: 
     database: Any = SimpleNamespace(
         get=None, flush=flush, property_int_value=lambda _: 1, write=lambda *_: None
     )
-    store = Store(database, tmp_path, wal=False)
+    store = Store(database, Cache(0), tmp_path, wal=False, options=StoreOptions())
     for _ in range(3):
         with pytest.raises(DiskFull):
             store.flush()

@@ -9,7 +9,6 @@ import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -262,7 +261,8 @@ async def test_scans_and_views_match_the_peer_after_random_changes_while_idle(
 
     Tasks are created, leased, settled, changed, moved and deleted before, during and after each idle period.
     """
-    monkeypatch.setattr(follower, "SegmentCache", partial(SegmentCache, SegmentSettings(1 << 20, 4, 1, 1, 8)))
+    small = SegmentSettings(1 << 20, 4, 1, 1, 8)
+    monkeypatch.setattr(follower, "SegmentCache", lambda _, accesses: SegmentCache(small, accesses))
     # Even seeds use the real buckets. Smaller ones leave more parts of a namespace unchanged during a pause.
     for module in (keys, column_cache, state_index):
         monkeypatch.setattr(module, "BUCKET_BYTES", 4 + seed % 2 * 2)

@@ -371,3 +371,19 @@ def test_index_is_reused_after_a_restart_and_after_idling(
     machine, cache = start_process(tmp_path, NO_COLUMNS)
     assert count_read() == 1_601 + 1_600
     machine.close()
+
+
+def test_saved_index_is_cut_to_a_smaller_memory_budget(tmp_path: Path, engine: Engine) -> None:
+    machine, cache = start_process(tmp_path, NO_COLUMNS)
+    for name in "abc":
+        add_tasks(machine, [NewTask(name, {"user": f"u{n}"}, b"", FIRST_US + n) for n in range(160)])
+    build_index(machine, engine)
+    full_bytes = cache.search_index.size_bytes
+    machine.close()
+    machine, cache = start_process(tmp_path, SegmentSettings(max_bytes=0, max_index_bytes=1))
+    build_index(machine, engine)
+    assert 0 < cache.search_index.size_bytes < full_bytes / 2
+    ranges = tuple(TimeRange(name, MIN_TIMESTAMP_US, MAX_TIMESTAMP_US) for name in "abc")
+    request = ScanRequest(ranges, ("payload",), search=(SearchClause({SearchTerm("u7")}),))
+    assert len(to_rows(search(machine, cache, engine, request)[0])) == 16 + 160 + 160
+    machine.close()

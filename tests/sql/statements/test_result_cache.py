@@ -363,3 +363,8 @@ async def test_full_cache_evicts_least_recently_used_results() -> None:
     assert await cache.find("SELECT 0", context, is_current) is not None
     assert await cache.find("SELECT 1", context, is_current) is None
     assert await cache.find("SELECT 1999", context, is_current) is not None
+    cache.evict_outdated()
+    assert len(cache) > 100
+    dependencies.segments.clock_set()
+    cache.evict_outdated()
+    assert len(cache) == cache.size_bytes == 0

@@ -91,15 +91,17 @@ class QueryReplica(ReplicaSource, Protocol):
 
 @dataclass(slots=True, frozen=True)
 class QuerySettings:
-    """Query concurrency limits.
+    """The limits of a `QueryService`.
 
     Attributes:
         max_concurrency: The maximum number of concurrent queries, each of which uses one thread.
         max_waiting: The maximum number of queries that can wait for a slot.
+        cached_statements: The maximum number of compiled queries that are cached.
     """
 
     max_concurrency: int = 8
     max_waiting: int = 64
+    cached_statements: int = 512
 
 
 @dataclass(slots=True, frozen=True)
@@ -134,7 +136,7 @@ class QueryService:
         self._settings = settings or QuerySettings()
         self._threads = ThreadPoolExecutor(self._settings.max_concurrency, thread_name_prefix="query")
         self._admission = Admission(self._settings.max_concurrency, self._settings.max_waiting)
-        self._statements = StatementCache()
+        self._statements = StatementCache(self._settings.cached_statements)
         self._builder = SegmentBuilder(replica, engine)
 
     def start_building(self) -> None:

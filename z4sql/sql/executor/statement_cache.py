@@ -18,7 +18,6 @@ from z4sql.sql.context import StatementContext
 from z4sql.sql.executor.compiled_query import CompiledQuery
 from z4sql.sql.parser.tokens import MODES
 
-_MAX_COMPILED: Final = 512
 _MAX_TEXT: Final = 8 << 10
 """The maximum length of a cached statement, in characters. Longer statements are rarely repeated."""
 _LITERAL: Final = re.compile(r"""('[^'\\\x00-\x1f]*'|(?<![\w.@$`'"\\-])[0-9]{1,18}(?![\w.'"`]))""")
@@ -50,7 +49,8 @@ class CachedShape:
 class StatementCache:
     """A cache of the most recently used compiled queries. It must be used from a single event loop."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_statements: int) -> None:
+        self._max_statements = max_statements
         self._parameters: OrderedDict[_Shape, tuple[int, ...]] = OrderedDict()
         """The indexes of the literals that are parameters, keyed by the statement's text without literals."""
         self._compiled: OrderedDict[_Key, CompiledQuery] = OrderedDict()
@@ -97,9 +97,9 @@ class StatementCache:
         known = self.find(text, shape[1])
         assert known is not None
         self._compiled[_key(known, context)] = compiled
-        if len(self._compiled) > _MAX_COMPILED:
+        if len(self._compiled) > self._max_statements:
             self._compiled.popitem(last=False)
-        if len(self._parameters) > _MAX_COMPILED:
+        if len(self._parameters) > self._max_statements:
             self._parameters.popitem(last=False)
 
 

@@ -128,6 +128,7 @@ class SegmentSettings:
         max_selected_rows: The threshold for fetching matching rows individually by key. A scan reads the
             whole range sequentially instead if the matches exceed both this number and 1/32 of the rows in
             the range.
+        max_index_bytes: The size of the search index, in bytes, above which no further tasks are indexed.
     """
 
     max_bytes: int = 256 << 20
@@ -135,6 +136,7 @@ class SegmentSettings:
     small_rows: int = 4_096
     min_cached_rows: int = 1_024
     max_selected_rows: int = 1_024
+    max_index_bytes: int = 256 << 20
 
 
 @dataclass(slots=True, eq=False)
@@ -265,7 +267,7 @@ class SegmentCache:
         self.retired = False
         self.states = StateIndex()
         """The in-memory index of tasks by state. Access it only inside a ``with cache.reading()`` block."""
-        self.search_index = SearchIndex()
+        self.search_index = SearchIndex(self.settings.max_index_bytes)
         """The index of tasks by metadata value. Access it only inside a ``with cache.reading()`` block."""
         self._saved: SavedColumns | None = None
         self._changed: dict[bytes, _Change] = {}
@@ -622,7 +624,7 @@ class SegmentCache:
         with self._lock:
             self.retired = True
             self._saved = None
-            self.search_index = SearchIndex()
+            self.search_index = SearchIndex(self.settings.max_index_bytes)
             self.clear()
 
     def _invalidate(self, task_keys: Collection[bytes]) -> None:

@@ -57,7 +57,13 @@ from z4sql.changefeed import (
 )
 from z4sql.sql.errors import ReplicaUnavailable
 from z4sql.sql.scan.builder import QueryActivity
-from z4sql.sql.scan.column_cache import AccessStatistics, CacheContents, ReplicaView, SegmentCache
+from z4sql.sql.scan.column_cache import (
+    AccessStatistics,
+    CacheContents,
+    ReplicaView,
+    SegmentCache,
+    SegmentSettings,
+)
 from z4sql.tasks.errors import TaskError
 from z4sql.tasks.machine import TaskMachine
 from z4sql.versions import RELEASE
@@ -151,7 +157,12 @@ class SqlReplica:
     """
 
     def __init__(
-        self, socket_path: Path, handover_file: Path | None = None, *, idle_after_s: float = 0
+        self,
+        socket_path: Path,
+        handover_file: Path | None = None,
+        *,
+        idle_after_s: float = 0,
+        cache_settings: SegmentSettings | None = None,
     ) -> None:
         """Configure replication from the peer. No data is available until `run` is called.
 
@@ -161,7 +172,9 @@ class SqlReplica:
                 reuse the replica after a restart. If it is None, the replica is deleted when `run` exits.
             idle_after_s: The time without queries after which replication is paused and the replica is
                 deleted, or 0 to never pause.
+            cache_settings: The size limits of the column cache and the search index.
         """
+        self._cache_settings = cache_settings
         self.activity = QueryActivity()
         """The tracker of queries that are reading the replica.
 
@@ -239,6 +252,20 @@ class SqlReplica:
     def connected(self) -> bool:
         """Whether the replica is currently connected to the peer's change feed."""
         return self._writer is not None
+
+    def measure_caches(self) -> dict[str, int]:
+        """Return the approximate sizes of the column cache and the indexes in bytes, even while idle."""
+        contents = self._idle_cache
+        if self._generation is not None:
+            cache = self._generation.segments
+            contents = CacheContents(cache.segments, cache.states, list(cache.search_index.segments))
+        if contents is None:
+            return {}
+        return {
+            "column_cache": sum(segment.size_bytes for segment in contents.segments),
+            "search_index": sum(segment.size_bytes for segment in contents.index_segments),
+            "state_index": contents.states.size_bytes,
+        }
 
     @contextmanager
     def acquire(self) -> Iterator[ReplicaView]:
@@ -571,7 +598,7 @@ class SqlReplica:
             StorageError: If the store cannot be opened or read.
             UnsupportedFormat: If the store has an unsupported format.
         """
-        segments = SegmentCache(accesses=self._accesses)
+        segments = SegmentCache(self._cache_settings, self._accesses)
         machine = TaskMachine(path, with_due_index=False, observer=segments)
         machine.open()
         if self._handover_file is not None:

@@ -50,7 +50,6 @@ _MAX_SEGMENT_ROWS: Final = _BLOCK_ROWS * (int(_BLOCK_MASK) + 1)
 _MAX_RECORD_BYTES: Final = 8 << 20
 """The total size of task records, in bytes, at which a segment is considered full."""
 _MAX_ERROR_CHARACTERS: Final = 64 << 10
-_MAX_INDEX_BYTES: Final = 256 << 20
 _MIN_SEARCHED_BLOCKS: Final = 4
 """A key range with at most this many blocks is read directly, which is faster than searching the index."""
 _MAX_WRITES: Final = 2_048
@@ -189,13 +188,18 @@ class SearchIndex:
         searched_s: When a query last searched the index, in `time.monotonic` seconds.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
         self.segments: list[IndexSegment] = []
         self.searched_s = float("-inf")
         self._store: Store | None = None
         self._pending: dict[bytes, bytes | None] = {}
         """The changes to the saved index that have not been written yet. None marks a deletion."""
         self._written_during_build: list[bytes] | None = None
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(segment.size_bytes for segment in self.segments)
 
     def find(self, lo: bytes, hi: bytes) -> list[IndexSegment]:
         """Return the segments that overlap the key range ``[lo, hi)``."""
@@ -236,7 +240,7 @@ class SearchIndex:
         """Choose the next key range to index and return it, or return None if there is no work.
 
         Ranges that are not indexed yet are chosen first. If there are none, or if the index has exceeded
-        `_MAX_INDEX_BYTES`, the segment with the most modified tasks is chosen for a rebuild.
+        its size limit, the segment with the most modified tasks is chosen for a rebuild.
 
         If a range is returned, the caller must build the segment and then call `finish_build`. In the
         meantime, the index remembers the keys of all modified tasks, because the new segment may not reflect
@@ -245,7 +249,7 @@ class SearchIndex:
         starts = [TASK, *(segment.hi for segment in self.segments)]
         ends = [*map(_LO, self.segments), TASK + _AFTER_KEYS]
         ranges = [(lo, hi) for lo, hi in zip(starts, ends, strict=True) if lo < hi]
-        if not ranges or sum(segment.size_bytes for segment in self.segments) > _MAX_INDEX_BYTES:
+        if not ranges or self.size_bytes > self._max_bytes:
             # Everything is indexed, or the index is at its size limit. Rebuild the segment with the most
             # modified tasks, but only after enough writes have accumulated.
             writes = [len(segment.written) for segment in self.segments]
@@ -296,7 +300,7 @@ class SearchIndex:
         Raises:
             StorageError: If the store cannot be read.
         """
-        self._store, outdated = store, []
+        self._store, size_bytes = store, 0
         for _, data in store.scan(_SAVED_SEGMENT, _SAVED_SEGMENT + _AFTER_KEYS):
             batch = pa.ipc.read_record_batch(pa.py_buffer(data), _SAVED_SCHEMA)
             bounds, entries, errors, is_full, engine = (column[0] for column in batch.columns)
@@ -304,10 +308,11 @@ class SearchIndex:
             keys = store.keys(_SAVED_WRITE + segment.lo, _SAVED_WRITE + segment.hi)
             segment.written, segment.is_saved = {key.removeprefix(_SAVED_WRITE) for key in keys}, True
             self.segments.append(segment)
-            if engine.as_py() != _ENGINE_VERSION:
-                outdated.append(segment)
-        for segment in outdated:
-            self._drop(segment)
+            # The previous process may have had a larger memory budget.
+            if engine.as_py() != _ENGINE_VERSION or size_bytes > self._max_bytes:
+                self._drop(segment)
+            else:
+                size_bytes += segment.size_bytes
 
     def save(self) -> bool:
         """Write one unsaved segment to the store, so that the SQL process can reload it after a restart.

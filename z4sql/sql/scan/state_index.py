@@ -46,6 +46,8 @@ _MAX_HEADERS: Final = 200_000
 
 If the limit is exceeded, about half of these tasks are evicted, oldest first. Leased tasks are never evicted.
 """
+_TASK_BYTES: Final = 200
+"""The approximate memory that one indexed task takes."""
 _DONE: Final = int(State.DONE)
 
 
@@ -90,6 +92,11 @@ class StateIndex:
         """How far clock adjustments can move a task's first attempt from `deliver_at`, in microseconds."""
         self.is_truncated = False
         """Whether the index is incomplete because older tasks were evicted to limit its size."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The approximate memory usage. This property may be read without holding the cache's lock."""
+        return _TASK_BYTES * (len(self._headers) + len(self._done) + len(self._done_before))
 
     def changing(self, task_keys: Collection[bytes]) -> None:
         """Discard the cached information that a write to the tasks in `task_keys` may make incorrect.

@@ -70,11 +70,12 @@ class ResultCache:
     It must be used from a single event loop.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, max_bytes: int = _MAX_CACHE_BYTES) -> None:
+        self._max_bytes = max_bytes
         self._entries: OrderedDict[Hashable, CachedResult] = OrderedDict()
         self._seen: OrderedDict[str, bool] = OrderedDict()
         """Recently seen cacheable query texts, and for each whether a result has been cached."""
-        self._size_bytes = 0
+        self.size_bytes = 0
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -145,15 +146,22 @@ class ResultCache:
         self._entries[key] = cached_result
         self._seen[text] = True
         self._seen.move_to_end(text)
-        self._size_bytes += cached_result.size_bytes
-        while self._size_bytes > _MAX_CACHE_BYTES:
+        self.size_bytes += cached_result.size_bytes
+        while self.size_bytes > self._max_bytes:
             _, dropped = self._entries.popitem(last=False)
-            self._size_bytes -= dropped.size_bytes
+            self.size_bytes -= dropped.size_bytes
+
+    def evict_outdated(self) -> None:
+        """Evict the least recently used results, up to the first one whose tasks have not changed."""
+        for key, result in list(self._entries.items()):
+            if result.dependencies.unchanged:
+                break
+            self._evict(key)
 
     def _evict(self, key: Hashable) -> None:
         found = self._entries.pop(key, None)
         if found is not None:
-            self._size_bytes -= found.size_bytes
+            self.size_bytes -= found.size_bytes
 
 
 def _key(text: str, context: StatementContext) -> Hashable:

@@ -98,6 +98,7 @@ class Front:
         users: UserDirectory = NO_ACCOUNTS,
         position: ReplicaPosition = NO_REPLICA,
         facts: Mapping[str, Value] | None = None,
+        result_cache: ResultCache | None = None,
     ) -> None:
         self._runner = runner
         self._catalog = catalog
@@ -107,7 +108,7 @@ class Front:
         self._users = users
         self._position = position
         self._facts = facts
-        self._result_cache = ResultCache()
+        self._result_cache = ResultCache() if result_cache is None else result_cache
         self.meter = Meter()
         self._started_us = now_us()
         self._statements = 0

@@ -1,0 +1,88 @@
+"""Tests that the memory settings reach both processes of a real peer, and that metrics show their memory."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from urllib.request import urlopen
+
+import pymysql
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests.waiting import wait_for
+from z4sql.access.tls import TlsFiles
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.client import Client, NewTask
+from z4sql.runtime.budget import CacheSizes
+from z4sql.server.config import ConfigError, load
+from z4sql.sql.options import ProcessOptions
+
+SIZES = CacheSizes.of(320_000_000)
+TASKS = "FROM tasks WHERE namespace = 'n' AND deliver_at > '2000-01-01'"
+
+
+@pytest.fixture(scope="module")
+def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
+    with LocalCluster(tmp_path_factory.mktemp("memory"), free_ports(1)) as cluster:
+        cluster.peers[0].environment |= {"Z4_MEMORY_BUDGET": "320MB", "Z4_SQL_MAX_QUERIES": "1"}
+        cluster.form()
+        yield cluster.peers[0]
+
+
+def query(peer: PeerProcess, sql: str) -> object:
+    with pymysql.connect(host="127.0.0.1", port=peer.ports.sql, user="root", database="z4") as connection:
+        cursor = connection.cursor()
+        cursor.execute("SET z4_consistency = 'linearizable', max_execution_time = 0")
+        cursor.execute(sql)
+        return cursor.fetchall()[0][0]
+
+
+def read_memory(peer: PeerProcess) -> dict[tuple[str, str], float]:
+    with urlopen(f"http://127.0.0.1:{peer.ports.metrics}/metrics") as response:
+        families = {one.name: one for one in text_string_to_metric_families(response.read().decode())}
+    assert families["z4_memory_budget_bytes"].samples[0].value == 320e6
+    samples = families["z4_memory_bytes"].samples
+    return {(sample.labels["process"], sample.labels["use"]): sample.value for sample in samples}
+
+
+def test_smallest_budget_limits_the_caches_without_changing_results(peer: PeerProcess) -> None:
+    with Client(peer.service_address) as client:
+        for _ in range(10):
+            client.create_many([NewTask("n", payload=bytes(2_000), metadata={"a": "b"})] * 1_000)
+    for _ in range(3):
+        assert query(peer, f"SELECT SUM(LENGTH(payload)) {TASKS} AND metadata->>'$.a' = 'b'") == 20_000_000
+    wait_for(lambda: read_memory(peer).get(("sql", "search_index")))
+    uses = read_memory(peer)
+    assert 0 < uses["peer", "raft_log"] < 10e6
+    assert uses["sql", "column_cache"] <= SIZES.column_cache_bytes
+    assert 0 < uses["sql", "block_cache"] <= 2 * SIZES.block_cache_bytes
+    assert uses["peer", "other"] > 0 and uses["sql", "other"] > 0
+
+
+def test_query_memory_follows_the_budget(peer: PeerProcess) -> None:
+    large = "REPEAT(CONCAT(name, 'x'), 30000000)"
+    with Client(peer.service_address) as client:
+        client.create("n")
+    with pytest.raises(pymysql.MySQLError, match="1104.*106"):
+        query(peer, f"SELECT {large}, {large}, {large} FROM namespaces")
+
+
+@pytest.mark.parametrize(
+    ("variable", "value"),
+    [
+        ("Z4_MEMORY_BUDGET", "350"),
+        ("Z4_MEMORY_BUDGET", "half"),
+        ("Z4_SQL_QUERY_MEMORY", "0"),
+        ("Z4_SQL_MAX_QUERIES", "0"),
+    ],
+)
+def test_unusable_value_is_rejected(variable: str, value: str) -> None:
+    with pytest.raises(ConfigError, match=variable):
+        load({}, {"Z4_PEER_ID": "a", variable: value})
+
+
+def test_sql_options_survive_encoding() -> None:
+    tls = TlsFiles(Path("a.crt"), Path("a.key"), Path("ca.crt"))
+    for options in (ProcessOptions(Path("a")), ProcessOptions(Path("a"), access_file=Path("b"), tls=tls)):
+        assert ProcessOptions.decode(options.encode()) == options

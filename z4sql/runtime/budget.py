@@ -1,0 +1,110 @@
+"""Divides a peer's memory budget among its caches, and derives the default from the available memory."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
+from typing import Final, Self
+
+MIN_BUDGET_BYTES: Final = 320_000_000
+MAX_DEFAULT_BUDGET_BYTES: Final = 1_600_000_000
+"""The default budget on a large machine. Its caches are large enough for about ten million tasks."""
+MIN_QUERY_BYTES: Final = 64_000_000
+MAX_DEFAULT_QUERY_BYTES: Final = 512_000_000
+_PROGRAM_BYTES: Final = 290_000_000
+"""The resident memory of a peer and its SQL process whose caches are empty."""
+_CACHE_FRACTION: Final = 0.75
+"""The part of the remaining budget that caches get. The rest covers requests and heap fragmentation."""
+_WRITE_BUFFERS: Final = 4
+"""The number of busy stores: the Raft log, the tasks, the keys and the SQL replica."""
+_STATEMENT_BYTES: Final = 64 << 10
+"""The approximate size of a compiled statement."""
+_LIMIT_FILES: Final = {"cgroup": ("memory.limit_in_bytes",), "cgroup2": ("memory.max", "memory.high")}
+
+
+@dataclass(slots=True, frozen=True)
+class CacheSizes:
+    """The maximum size of each cache of a peer and its SQL process.
+
+    Attributes:
+        write_buffer_bytes: The size of one memtable of one store.
+        block_cache_bytes: The total size of the block caches of one process.
+        log_tail_bytes: The size of the newest Raft log entries of one shard.
+        statements: The number of compiled SQL statements.
+    """
+
+    write_buffer_bytes: int
+    block_cache_bytes: int
+    log_tail_bytes: int
+    column_cache_bytes: int
+    search_index_bytes: int
+    result_cache_bytes: int
+    statements: int
+
+    @classmethod
+    def of(cls, budget_bytes: int) -> Self:
+        """Return the sizes with which a peer and its SQL process together use at most `budget_bytes`."""
+        total_bytes = int((budget_bytes - _PROGRAM_BYTES) * _CACHE_FRACTION)
+        # Smaller memtables cause constant flushing, and larger ones make inserts slower.
+        write_buffer_bytes = min(max(total_bytes // 16, 2 << 20), 16 << 20)
+        percent = (total_bytes - _WRITE_BUFFERS * write_buffer_bytes) // 100
+        return cls(
+            write_buffer_bytes=write_buffer_bytes,
+            block_cache_bytes=9 * percent,
+            log_tail_bytes=7 * percent,
+            column_cache_bytes=30 * percent,
+            search_index_bytes=30 * percent,
+            result_cache_bytes=4 * percent,
+            statements=max(32, 4 * percent // _STATEMENT_BYTES),
+        )
+
+    @property
+    def sql_bytes(self) -> int:
+        """The total size of the caches of the SQL process."""
+        own_bytes = self.column_cache_bytes + self.search_index_bytes + self.result_cache_bytes
+        return own_bytes + self.block_cache_bytes + self.statements * _STATEMENT_BYTES
+
+
+def choose_budget_bytes(available_bytes: int) -> int:
+    """Return the default budget. The other half of the memory is left for queries and the page cache."""
+    return min(max(available_bytes // 2, MIN_BUDGET_BYTES), MAX_DEFAULT_BUDGET_BYTES)
+
+
+def choose_query_bytes(budget_bytes: int) -> int:
+    """Return the default memory limit for running SQL queries."""
+    return min(max(budget_bytes // 3, MIN_QUERY_BYTES), MAX_DEFAULT_QUERY_BYTES)
+
+
+def read_available_bytes(process: Path = Path("/proc/self")) -> int:
+    """Return the machine's memory, or the lowest memory limit of this process's cgroups if that is less.
+
+    Args:
+        process: The directory of the process in ``/proc``.
+    """
+    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    with suppress(OSError):
+        for file in _list_limit_files(process):
+            # A cgroup without a limit has no such file, or the file contains "max".
+            with suppress(OSError, ValueError):
+                limits.append(int(file.read_text()))
+    return min(limits)
+
+
+def _list_limit_files(process: Path) -> Iterator[Path]:
+    """Yield the files that may limit the memory of a process's cgroup or of its ancestors. See cgroups(7)."""
+    groups = {}
+    for line in (process / "cgroup").read_text().splitlines():
+        _, controllers, group = line.split(":", 2)
+        if not controllers or "memory" in controllers.split(","):
+            groups["cgroup" if controllers else "cgroup2"] = PurePosixPath(group)
+    for line in (process / "mountinfo").read_text().splitlines():
+        mount, _, file_system = line.partition(" - ")
+        (root, mount_point), kind = mount.split()[3:5], file_system.split()[0]
+        if kind in groups:
+            # A container may have only its own cgroup mounted.
+            below = groups[kind].relative_to(root) if groups[kind].is_relative_to(root) else PurePosixPath()
+            for directory in (below, *below.parents):
+                yield from (Path(mount_point, directory, name) for name in _LIMIT_FILES[kind])

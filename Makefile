@@ -14,7 +14,7 @@ PYTEST_PARALLEL := $(BIN)/pytest -q -n 3 --dist loadfile --no-loadscope-reorder 
 
 .PHONY: help setup accelerator fuzz-accelerator upgrade-deps demo test test-fast test-long coverage lint sim sql-corpus test-clients \
 	test-console fuzz bench bench-reads bench-queues bench-single bench-consensus bench-backups bench-stalls screenshots proto \
-	bench-archive test-celery test-engines bench-celery docs settings-doc compose_up compose_down clean
+	soak bench-archive test-celery test-engines bench-celery docs settings-doc compose_up compose_down clean
 
 ## List the targets.
 help:
@@ -196,6 +196,10 @@ bench-backups: $(STAMP)
 ## Measure the longest iteration of the event loop under the most expensive calls.
 bench-stalls: $(STAMP)
 	$(BIN)/python -m benchmarks.stalls $(ARGS)
+
+## Run a steady load on three peers, and fail if resource use keeps growing (DURATION=1h).
+soak: $(STAMP)
+	$(BIN)/python -m benchmarks.soak --duration $(or $(DURATION),1h) $(ARGS)
 
 ## Regenerate the protobuf code.
 proto: $(STAMP)

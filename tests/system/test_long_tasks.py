@@ -1,0 +1,105 @@
+"""Tests that tasks that outlive the retained log survive a rolling restart, with each kind of worker."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+from urllib.request import Request, urlopen
+
+from tests.cli.runner import run_cli
+from tests.contrib.celery.application import create_app, run_worker
+from tests.system.peers import FaultyCluster, FaultyPeer
+from tests.waiting import wait_for
+from z4sql.client import Client, Task, Worker
+from z4sql.cluster.shards import TASKS
+from z4sql.tasks.keys import SEQUENCE_BITS
+
+LEASE_S = 600
+
+
+def call(peer: FaultyPeer, method: str, **fields: object) -> Any:
+    """Make a call of the JSON API, and return its response."""
+    url, headers = f"http://{peer.service_address}/z4.Queue/{method}", {"content-type": "application/json"}
+    with urlopen(Request(url, json.dumps(fields).encode(), headers), timeout=60) as response:
+        return json.load(response)
+
+
+def read_first_index(peer: FaultyPeer) -> int:
+    """Return the index to which the peer has compacted the log of the tasks."""
+    events = [json.loads(line) for line in peer.log_text().splitlines() if '"log_compacted"' in line]
+    return max((event["first_index"] for event in events if event["shard"] == TASKS), default=0)
+
+
+@contextmanager
+def run_python_worker(addresses: list[str], directory: Path) -> Iterator[None]:
+    """Run a worker whose handler records its start, and then waits for the file ``continue``."""
+    worker = Worker(addresses, grace_s=0)
+
+    @worker.handler("python")
+    def block(task: Task) -> None:
+        with (directory / "python").open("a") as file:
+            file.write("started\n")
+        wait_for((directory / "continue").exists, LEASE_S)
+
+    thread = threading.Thread(target=worker.run)
+    thread.start()
+    try:
+        yield
+    finally:
+        (directory / "continue").touch()
+        worker.stop()
+        thread.join()
+
+
+def test_long_tasks_run_once_through_a_rolling_restart(tmp_path: Path) -> None:
+    cluster = FaultyCluster(tmp_path)
+    for peer in cluster.members:
+        # Each rewrite drops all applied entries from the log.
+        peer.environment |= {"Z4_REWRITE_INTERVAL": "2s", "Z4_SCRUB_INTERVAL": "0"}
+    addresses = [peer.service_address for peer in cluster.members]
+    url, starts = f"z4://{','.join(addresses)}", [tmp_path / "python", tmp_path / "celery"]
+    try:
+        cluster.form()
+        with (
+            Client(addresses, timeout_s=60) as client,
+            create_app(url) as app,
+            run_python_worker(addresses, tmp_path),
+            run_worker(url, tmp_path / "celery.log", "--pool=threads", "--without-mingle", lease_s=LEASE_S),
+        ):
+            app.send_task("block_late", [str(tmp_path / "celery")], ignore_result=True)
+            for namespace in ("python", "json", "hung"):
+                client.create(namespace)
+            lease = {"lease_ms": LEASE_S * 1000, "wait_ms": 30_000}
+            (held,) = call(cluster.leader(), "Lease", namespaces=["json"], **lease)["deliveries"]
+            wait_for(lambda: all(map(Path.exists, starts)), 60, "the handlers to start")
+            client.namespaces.set("hung", max_attempts=1)
+            (hung,) = call(cluster.leader(), "Lease", namespaces=["hung"], timeout_ms=8000, **lease)["deliveries"]
+            last_index = int(hung["leaseToken"]) >> SEQUENCE_BITS
+            wait_for(lambda: min(map(read_first_index, cluster.members)) > last_index, 60, "compaction")
+
+            leader = cluster.leader()
+            for peer in (leader, *cluster.others(leader)):
+                assert peer.stop() == 0
+                cluster.revive()
+
+            item = {"lease_token": held["leaseToken"]}
+            for kind in ("extensions", "acks", "acks"):
+                (settled,) = call(cluster.leader(), "Settle", namespaces=["json"], **{kind: [item]})["settled"]
+                assert not settled.get("status"), settled
+            (tmp_path / "continue").touch()
+
+            def read_outcomes() -> list[tuple[str, int]] | None:
+                tasks = [task for name in ("python", "celery", "json", "hung") for task in client.list(name)]
+                is_finished = all(task.finished_at for task in tasks)
+                return [(task.state, task.attempts) for task in tasks] if is_finished else None
+
+            assert wait_for(read_outcomes, 60, "the tasks to finish") == [("done", 1)] * 3 + [("dead", 1)]
+        assert [path.read_text() for path in starts] == ["started\n"] * 2
+        checked = run_cli("z4t", "-t", addresses[0], "-timeout", "30", "check")
+        assert checked.returncode == 0, checked
+    finally:
+        cluster.stop()

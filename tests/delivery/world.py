@@ -30,14 +30,14 @@ from z4sql.rpc.messages import encode_task, task_message
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
 from z4sql.tasks.effects import Effects
-from z4sql.tasks.grants import GrantTable
+from z4sql.tasks.leases.grants import GrantTable
+from z4sql.tasks.leases.revoked import RevokedLeases
 from z4sql.tasks.lifecycle import ChangeKind, SettleKind, SettleOutcome, TaskChange
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask, Task, id_key
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FLAG_BY_CLOCK, Interruptions, read_header
-from z4sql.tasks.table import RevokedLeases
 from z4sql.versions import NEWEST
 
 EPOCH_US = 1_700_000_000_000_000

@@ -17,7 +17,6 @@ from z4sql.proto.fields import Extra
 from z4sql.tasks._pb.command_pb2 import RevokedLease
 from z4sql.tasks.archives import archives_in
 from z4sql.tasks.events import decode_events
-from z4sql.tasks.grants import grants_in
 from z4sql.tasks.keys import (
     AT_TIME,
     COUNTER,
@@ -44,6 +43,7 @@ from z4sql.tasks.keys import (
     time_bytes,
 )
 from z4sql.tasks.lanes import EXPIRING, Lane, all_lanes, batch_lane
+from z4sql.tasks.leases.grants import grants_in
 from z4sql.tasks.quotas import quotas_in, task_size
 from z4sql.tasks.record import FINISHED, FLAG_BY_CLOCK, NONE, Record, State, due_value
 from z4sql.tasks.schedules import scan_histories, scan_occurrences, schedule_key, schedules_in
@@ -135,7 +135,7 @@ def _audit_grants(store: Store, leased: dict[int, bytes]) -> Iterator[str]:
     granted, keys = {}, set()
     for grant in grants_in(store):
         granted |= {token: grant.get_task_key(token) for token in grant.list_open_tokens()}
-        keys.add(grant.get_key(GRANT))
+        keys.add(GRANT + grant.key)
         if not grant.open_mask:
             yield f"grant {grant.first_token}: all of its leases have ended"
     for token, task_key in granted.items():

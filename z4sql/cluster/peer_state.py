@@ -10,10 +10,10 @@ from raftcore import Host, NodeId, ShardId, StateMachine, Store, state_directory
 from z4sql.cluster.shards import TASKS, create_kv_machine
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.effects import Effects
-from z4sql.tasks.grants import GrantTable
+from z4sql.tasks.leases.grants import GrantTable
+from z4sql.tasks.leases.revoked import RevokedLeases
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.table import RevokedLeases
 from z4sql.versions import NEWEST
 
 _NAMES_PER_READ: Final = 500

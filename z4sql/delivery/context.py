@@ -10,12 +10,12 @@ from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
 from z4sql.tasks.due import DueReader
 from z4sql.tasks.effects import Effects
-from z4sql.tasks.grants import GrantTable
 from z4sql.tasks.keys import SUFFIX_BYTES
+from z4sql.tasks.leases.grants import GrantTable
+from z4sql.tasks.leases.revoked import RevokedLeases
 from z4sql.tasks.lifecycle import SettleOutcome
 from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.table import RevokedLeases
 
 Applied = Callable[[bytes | RaftError], None]
 """A callback for a proposed Raft command. It receives the command's result, or an error."""

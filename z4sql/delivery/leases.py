@@ -87,6 +87,7 @@ RELEASES_PER_ITERATION: Final = 1_000
 """The number of leases that are released in one loop iteration."""
 
 SettleCallback = Callable[[Settlement, SettleOutcome], None]
+_ACK: Final = SettleKind.ACK
 _NO_TASK: Final = Settlement(bytes(1 + SUFFIX_BYTES), 0, SettleKind.ACK)
 """An item that changes nothing. Its commit proves that this peer was still the leader."""
 
@@ -422,10 +423,13 @@ class LeaseTable:
                 )
                 continue
             lease.settling = True
-            started_us = lease.started_us if lease.has_unsaved_start else 0
-            self._settlements.add(
-                Settlement(lease.task_key, token, SettleKind.ACK, started_us=started_us), ended
+            # Positional arguments are faster, and this runs for almost every task.
+            item = (
+                Settlement(lease.task_key, token, _ACK, 0, "", b"", None, None, lease.started_us)
+                if lease.has_unsaved_start
+                else Settlement(lease.task_key, token, _ACK)
             )
+            self._settlements.add(item, ended)
 
     def settle(
         self,

@@ -1,7 +1,8 @@
 """Loads the leases of earlier leaders from the replicated state, when this peer becomes the leader.
 
-Most leases are listed in their grants (`z4sql.tasks.grants`). A lease of cluster version 4 may have no grant.
-The task counters show whether a namespace has such leases, and a scan of its due-time index finds them.
+Most leases are listed in their grants (`z4sql.tasks.leases.grants`). A lease of cluster version 4 may have no
+grant. The task counters show whether a namespace has such leases, and a scan of its due-time index finds
+them.
 """
 
 from __future__ import annotations

@@ -24,9 +24,9 @@ name or a big-endian number. Each row below shows the first byte, the purpose, a
 ``q``  Quotas: namespace or pattern, without a length byte -> limits and usage (`z4sql.tasks.quotas`)
 ``k``  Copies of tasks that were redriven before being archived: same key as ``f`` -> record
 ``j``  Large payloads of those copies: same key as ``k`` -> payload
-``g``  Grants with open leases: last lease token -> tasks and terms (`z4sql.tasks.grants`)
+``g``  Grants with open leases: last lease token -> tasks and terms (`z4sql.tasks.leases.grants`)
 ``e``  Grants whose leases have ended: last lease token -> tasks
-``z``  Revoked leases: lease token -> lease (`z4sql.tasks.table.RevokedLeases`)
+``z``  Revoked leases: lease token -> lease (`z4sql.tasks.leases.revoked`)
 ``x``  Request IDs and unique keys by age: timestamp | ``r``, ``u`` or ``e`` key -> empty
 ``m``  Metadata: name -> applied index, leader clock or member addresses
 0xff   Column cache and search index of the SQL process (not replicated or hashed)

@@ -440,7 +440,7 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
     errors, results = dict(command.errors), dict(command.results)
     loops = accelerator.loops
     revoked, starts = table.revoked.leases, list(command.started_us)
-    ended: list[tuple[int, bytes]] = []
+    ended: dict[int, bytes] = {}
     items = zip(
         task_keys, table.find_many(task_keys), command.tokens, command.kinds, command.at_us, strict=True
     )
@@ -464,7 +464,7 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
             acked = (loops and loops.apply_ack(data, token, stamp_us)) or apply_ack(data, token, stamp_us)
             if acked is not None:
                 done[task_key] = acked[0]
-                ended.append((token, task_key))
+                ended[token] = task_key
                 old_index_entries.append(index_key(DUE, task_key, acked[1]))
                 if data[FLAGS_AT] & FLAG_EXTRAS and (order := decode_order(data)):
                     table.lanes.ended(task_key, order)
@@ -487,7 +487,7 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
         _record_end(record, end)
         table.put(task_key, record)
         if record.state != _LEASED and token not in revoked:
-            ended.append((token, task_key))
+            ended[token] = task_key
         outcomes[position] = _OUTCOME_DONE
     table.grants.end(ended, stamp_us)
     table.put_encoded(done, old_index_entries, FINISH, finished)

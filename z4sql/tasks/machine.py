@@ -58,7 +58,6 @@ from z4sql.tasks.commands import (
 from z4sql.tasks.costs import estimate_cost_us
 from z4sql.tasks.effects import Effects
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, UnsupportedCommand
-from z4sql.tasks.grants import GrantTable
 from z4sql.tasks.keys import (
     AT_TIME,
     DUE,
@@ -72,6 +71,8 @@ from z4sql.tasks.keys import (
     namespace_prefix,
 )
 from z4sql.tasks.lanes import LaneTable, batch_lane, limit_key_lane
+from z4sql.tasks.leases.grants import GrantTable
+from z4sql.tasks.leases.revoked import RevokedLeases
 from z4sql.tasks.lifecycle import (
     OVER_QUOTA_RESULT,
     ChangeProblem,
@@ -104,7 +105,7 @@ from z4sql.tasks.record import (
 )
 from z4sql.tasks.requests import KnownRequest, RequestTable
 from z4sql.tasks.schedules import ScheduleTable
-from z4sql.tasks.table import CounterTable, RevokedLeases, TaskTable, initial_index_key
+from z4sql.tasks.table import CounterTable, TaskTable, initial_index_key
 from z4sql.tasks.unique_keys import OnExisting, UniqueKeys
 from z4sql.versions import NEWEST, OLDEST, OLDEST_REPLAYED, describe_required_release
 

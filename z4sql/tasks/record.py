@@ -560,9 +560,12 @@ def apply_start(record: bytes, started_us: int) -> bytes:
 
     The time always moves forward, so that a started attempt can be distinguished from one that is waiting.
     """
-    at = _LAST_ATTEMPT_AT
-    started_us = max(started_us, _TIMESTAMP.unpack_from(record, at)[0] + 1)
-    return b"".join((record[:at], _TIMESTAMP.pack(started_us), record[at + _TIMESTAMP.size :]))
+    (previous_us,) = _TIMESTAMP.unpack_from(record, _LAST_ATTEMPT_AT)
+    changed = bytearray(record)
+    _TIMESTAMP.pack_into(
+        changed, _LAST_ATTEMPT_AT, started_us if started_us > previous_us else previous_us + 1
+    )
+    return bytes(changed)
 
 
 def _with_event(header: Header, record: bytes, owner: bytes, kind: int, at_us: int) -> bytes:

@@ -5,7 +5,7 @@ share their terms: the duration, the attempt timeout and the consumer's session.
 a bit mask records which of its leases have ended. The number of writes therefore depends on the number of
 commands, not on the number of tasks.
 
-A lease is open until it is settled or expires. A revoked lease (`z4sql.tasks.table.RevokedLeases`) is still
+A lease is open until it is settled or expires. A revoked lease (`z4sql.tasks.leases.revoked`) is still
 open. After its last lease has ended, a grant is retained for as long as a request ID, so that a repeated ack
 can be recognized.
 
@@ -15,10 +15,10 @@ since it started, and only in memory.
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Sequence
+from collections import OrderedDict, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from itertools import repeat
 from typing import Final
 
 from raftcore import Batch, Store
@@ -32,58 +32,36 @@ _MAX_UNSTORED_ENDS: Final = 50_000
 """The number of ended leases that a replica remembers at cluster version 4, to recognize repeated acks."""
 
 
-@dataclass(slots=True, eq=False)
 class Grant:
     """The leases that one command gave to one consumer in one namespace.
 
     Attributes:
-        terms: The terms that the leases share.
+        message: The parts of the grant that never change, as they are stored.
         first_token: The token of the first task. The other tokens follow consecutively.
-        ns_prefix: The key prefix of the namespace.
-        suffixes: The last `SUFFIX_BYTES` bytes of each task's key, concatenated.
-        open_mask: Bit N is set if the lease of task N is open.
+        key: The storage key without its kind. It is the last token, so that a forward scan finds any token.
+        full_mask: The value of ``open_mask`` if every lease is open.
+        open_mask: Bit N is set if the lease of task N is open. Only a stored grant maintains it.
         is_stored: False if the grant exists only in this replica's memory.
     """
 
-    terms: pb.LeaseTerms
-    first_token: int
-    ns_prefix: bytes
-    suffixes: bytes
-    open_mask: int = 0
-    is_stored: bool = True
+    __slots__ = ("first_token", "full_mask", "is_stored", "key", "message", "open_mask")
 
-    @classmethod
-    def decode(cls, data: bytes) -> Grant:
-        """Decode the output of `encode`. All leases of the result are open."""
-        stored = pb.Grant.FromString(data)
-        grant = cls(stored.terms, stored.first_token, stored.ns_prefix, stored.suffixes)
-        grant.open_mask = grant.full_mask
-        return grant
-
-    def encode(self) -> bytes:
-        """Encode the parts of the grant that never change."""
-        return pb.Grant(
-            terms=self.terms, first_token=self.first_token, ns_prefix=self.ns_prefix, suffixes=self.suffixes
-        ).SerializeToString()
+    def __init__(self, message: pb.Grant, *, is_stored: bool = True) -> None:
+        count = len(message.suffixes) // SUFFIX_BYTES
+        self.message = message
+        self.first_token = message.first_token
+        self.key = (self.first_token + count - 1).to_bytes(8)
+        self.open_mask = self.full_mask = (1 << count) - 1
+        self.is_stored = is_stored
 
     @property
-    def count(self) -> int:
-        """The number of tasks, including those whose leases have ended."""
-        return len(self.suffixes) // SUFFIX_BYTES
-
-    @property
-    def full_mask(self) -> int:
-        """The value of ``open_mask`` if every lease is open."""
-        return (1 << self.count) - 1
-
-    def get_key(self, kind: bytes) -> bytes:
-        """Return the grant's storage key. It holds the last token, so that a forward scan finds any token."""
-        return kind + (self.first_token + self.count - 1).to_bytes(8)
+    def terms(self) -> pb.LeaseTerms:
+        return self.message.terms
 
     def get_task_key(self, token: int) -> bytes:
         """Return the key of the task that was leased with ``token``, which must belong to this grant."""
         at = (token - self.first_token) * SUFFIX_BYTES
-        return self.ns_prefix + self.suffixes[at : at + SUFFIX_BYTES]
+        return self.message.ns_prefix + self.message.suffixes[at : at + SUFFIX_BYTES]
 
     def list_open_tokens(self) -> list[int]:
         first, mask = self.first_token, self.open_mask
@@ -94,12 +72,12 @@ def grants_in(store: Store) -> Iterator[Grant]:
     """Yield the stored grants that have open leases, oldest first."""
     grant = None
     for key, value in store.scan(GRANT, bytes([GRANT[0] + 1])):
-        if grant is not None and key == grant.get_key(GRANT) + _MASK:
+        if grant is not None and key == GRANT + grant.key + _MASK:
             grant.open_mask = int.from_bytes(value, "little")
             continue
         if grant is not None:
             yield grant
-        grant = Grant.decode(value)
+        grant = Grant(pb.Grant.FromString(value))
     if grant is not None:
         yield grant
 
@@ -145,39 +123,39 @@ class GrantTable:
             for task_key, token in zip(task_keys, tokens, strict=True):
                 self.add(terms, [task_key], [token])
             return
-        first_token = next(token - position for position, token in enumerate(tokens) if token)
-        suffixes = b"".join([task_key[-SUFFIX_BYTES:] for task_key in task_keys])
-        grant = Grant(terms, first_token, ns_prefix, suffixes, is_stored=self.is_stored)
-        grant.open_mask = grant.full_mask
-        self.by_token.update(dict.fromkeys(tokens, grant))
+        message = pb.Grant(
+            terms=terms,
+            first_token=tokens[0] or max(tokens) - tokens.index(max(tokens)),
+            ns_prefix=ns_prefix,
+            suffixes=b"".join([task_key[-SUFFIX_BYTES:] for task_key in task_keys]),
+        )
+        grant = Grant(message, is_stored=self.is_stored)
+        self.by_token.update(zip(tokens, repeat(grant)))
         if self.by_token.pop(0, None):
             grant.open_mask = sum(1 << position for position, token in enumerate(tokens) if token)
         if grant.is_stored:
-            self._batch.put(grant.get_key(GRANT), grant.encode())
+            self._batch.put(GRANT + grant.key, message.SerializeToString())
             if grant.open_mask != grant.full_mask:
                 self._put_mask(grant)
 
-    def end(self, leases: Iterable[tuple[int, bytes]], now_us: int) -> None:
-        """Record that leases have ended. Each lease is given as a pair of token and task key."""
-        previous_masks: dict[Grant, int] = {}
-        pop = self.by_token.pop
-        for token, task_key in leases:
-            grant = pop(token, None)
-            if grant is not None:
-                if grant not in previous_masks:
-                    previous_masks[grant] = grant.open_mask
-                grant.open_mask ^= 1 << token - grant.first_token
+    def end(self, leases: Mapping[int, bytes], now_us: int) -> None:
+        """Record that leases have ended. ``leases`` maps the token of each to the key of its task."""
+        ended: dict[Grant | None, list[int]] = defaultdict(list)
+        for token in leases:
+            ended[self.by_token.pop(token, None)].append(token)
+        for grant, tokens in ended.items():
             if grant is None or not grant.is_stored:
-                self._end_unstored(token, task_key, now_us)
-        for grant, previous_mask in previous_masks.items():
-            if not grant.is_stored:
+                for token in tokens:
+                    self._end_unstored(token, leases[token], now_us)
                 continue
-            if grant.open_mask:
+            has_mask = grant.open_mask != grant.full_mask
+            if len(tokens) < grant.open_mask.bit_count():
+                grant.open_mask -= sum([1 << token - grant.first_token for token in tokens])
                 self._put_mask(grant)
                 continue
-            self._batch.delete(grant.get_key(GRANT))
-            if previous_mask != grant.full_mask:
-                self._batch.delete(grant.get_key(GRANT) + _MASK)
+            self._batch.delete(GRANT + grant.key)
+            if has_mask:
+                self._batch.delete(GRANT + grant.key + _MASK)
             self._retain(grant, now_us)
 
     def find_task_key(self, token: int) -> bytes | None:
@@ -193,22 +171,19 @@ class GrantTable:
             with closing(self._store.scan(kind + lo, kind + hi)) as scan:
                 item = next(scan, None)
             if item is not None:
-                grant = Grant.decode(item[1] if kind is GRANT else decode_result(item[1]))
+                grant = Grant(pb.Grant.FromString(item[1] if kind is GRANT else decode_result(item[1])))
                 if grant.first_token <= token:
                     return grant.get_task_key(token)
         return None
 
     def _put_mask(self, grant: Grant) -> None:
-        self._batch.put(
-            grant.get_key(GRANT) + _MASK, grant.open_mask.to_bytes(-(-grant.count // 8), "little")
-        )
+        mask = grant.open_mask
+        self._batch.put(GRANT + grant.key + _MASK, mask.to_bytes(mask.bit_length() // 8 + 1, "little"))
 
     def _retain(self, grant: Grant, now_us: int) -> None:
-        """Store the tasks of a grant whose leases have all ended, until the window of request IDs is over."""
-        tasks = pb.Grant(first_token=grant.first_token, ns_prefix=grant.ns_prefix, suffixes=grant.suffixes)
-        self._requests.remember(
-            self._batch, grant.get_key(ENDED_GRANT), now_us, b"", tasks.SerializeToString()
-        )
+        """Store a grant whose leases have all ended, until the window of request IDs is over."""
+        data = grant.message.SerializeToString()
+        self._requests.remember(self._batch, ENDED_GRANT + grant.key, now_us, b"", data)
 
     def _end_unstored(self, token: int, task_key: bytes, now_us: int) -> None:
         """Remember the task of a lease that was granted at cluster version 4.
@@ -216,8 +191,8 @@ class GrantTable:
         Only some replicas know the grant of such a lease, so the writes must not depend on the grant.
         """
         if self.is_stored:
-            grant = Grant(pb.LeaseTerms(), token, task_key[:-SUFFIX_BYTES], task_key[-SUFFIX_BYTES:])
-            self._retain(grant, now_us)
+            ns_prefix, suffix = task_key[:-SUFFIX_BYTES], task_key[-SUFFIX_BYTES:]
+            self._retain(Grant(pb.Grant(first_token=token, ns_prefix=ns_prefix, suffixes=suffix)), now_us)
             return
         self._unstored_ends[token] = task_key
         if len(self._unstored_ends) > _MAX_UNSTORED_ENDS:

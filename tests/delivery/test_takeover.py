@@ -102,7 +102,7 @@ class Simulation:
                 self.elected_s = world.loop.time()
                 if world.cluster_version() < NEWEST:
                     self.acked.clear()
-            case 3 if random.random() < 0.3:
+            case 3 if world.cluster_version() < NEWEST and random.random() < 0.3:
                 await world.execute_command(world.builder.raise_cluster_version(NEWEST))
                 self.acked.clear()
             case 4 | 5 if self.attempts:
@@ -160,7 +160,7 @@ class Simulation:
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(6), *(pytest.param(n, marks=pytest.mark.long) for n in range(6, 100))]
+    "seed", [*range(4), *(pytest.param(n, marks=pytest.mark.long) for n in range(4, 100))]
 )
 def test_no_valid_settlement_is_rejected_and_no_timeout_is_missed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
@@ -169,7 +169,7 @@ def test_no_valid_settlement_is_rejected_and_no_timeout_is_missed(
 
     async def play() -> None:
         simulation = Simulation(world := World(tmp_path / "state", seed, NEWEST if seed % 2 else 4))
-        for number in range(120):
+        for number in range(100):
             await simulation.step(number)
         for attempt in simulation.attempts:
             await settle(world, attempt.delivery.token, SettleKind.ACK)

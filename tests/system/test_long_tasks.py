@@ -61,7 +61,8 @@ def test_long_tasks_run_once_through_a_rolling_restart(tmp_path: Path) -> None:
         # Each rewrite drops all applied entries from the log.
         peer.environment |= {"Z4_REWRITE_INTERVAL": "2s", "Z4_SCRUB_INTERVAL": "0"}
     addresses = [peer.service_address for peer in cluster.members]
-    url, starts = f"z4://{','.join(addresses)}", [tmp_path / "python", tmp_path / "celery"]
+    url = "z4://{}?peer={}&peer={}".format(*addresses)
+    starts = [tmp_path / "python", tmp_path / "celery"]
     try:
         cluster.form()
         with (
@@ -77,7 +78,9 @@ def test_long_tasks_run_once_through_a_rolling_restart(tmp_path: Path) -> None:
             (held,) = call(cluster.leader(), "Lease", namespaces=["json"], **lease)["deliveries"]
             wait_for(lambda: all(map(Path.exists, starts)), 60, "the handlers to start")
             client.namespaces.set("hung", max_attempts=1)
-            (hung,) = call(cluster.leader(), "Lease", namespaces=["hung"], timeout_ms=8000, **lease)["deliveries"]
+            (hung,) = call(cluster.leader(), "Lease", namespaces=["hung"], timeout_ms=8000, **lease)[
+                "deliveries"
+            ]
             last_index = int(hung["leaseToken"]) >> SEQUENCE_BITS
             wait_for(lambda: min(map(read_first_index, cluster.members)) > last_index, 60, "compaction")
 
@@ -88,7 +91,9 @@ def test_long_tasks_run_once_through_a_rolling_restart(tmp_path: Path) -> None:
 
             item = {"lease_token": held["leaseToken"]}
             for kind in ("extensions", "acks", "acks"):
-                (settled,) = call(cluster.leader(), "Settle", namespaces=["json"], **{kind: [item]})["settled"]
+                (settled,) = call(cluster.leader(), "Settle", namespaces=["json"], **{kind: [item]})[
+                    "settled"
+                ]
                 assert not settled.get("status"), settled
             (tmp_path / "continue").touch()
 

@@ -19,7 +19,7 @@ import pytest
 
 from tests.client.test_worker import running
 from tests.waiting import wait_for
-from z4sql.client import AsyncClient, Attempt, Dead, Task, Worker, current_attempt
+from z4sql.client import AsyncClient, Attempt, Dead, Task, TaskFailed, Worker, current_attempt
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster
@@ -111,6 +111,36 @@ async def test_lease_call_returns_when_a_held_task_is_canceled(cluster: TestClus
         await client.cancel("polled", task_id)
         async with asyncio.timeout(30):
             assert [item.lease_token for item in (await waiting).revoked] == [token]
+
+
+async def test_polled_attempts_count_from_their_reported_starts(cluster: TestCluster) -> None:
+    async with AsyncClient(cluster.address) as client:
+        await client.namespaces.set("reported", max_attempts=1, attempt_timeout=timedelta(minutes=1))
+        ids = [await client.create("reported") for _ in range(3)]
+        request = pb.LeaseRequest(
+            namespaces=["reported"], lease_ms=3_600_000, wait_ms=30_000, report_start=True
+        )
+        acked, nacked, hung = [
+            (await client._connection.call(Rpc.LEASE, request, pb.LeaseResponse, 50))
+            .deliveries[0]
+            .lease_token
+            for _ in ids
+        ]
+        leased_at = (await client.get("reported", ids[0])).last_attempt_at
+        cluster.clock.advance(timedelta(minutes=10))
+        settle = pb.SettleRequest(
+            namespaces=["reported"],
+            acks=[pb.Ack(lease_token=acked, running_ms=120_000)],
+            nacks=[pb.Nack(lease_token=nacked, running_ms=120_000)],
+            extensions=[pb.Extension(lease_token=hung, running_ms=120_000)],
+        )
+        response = await client._connection.call(Rpc.SETTLE, settle, pb.SettleResponse, 50)
+        assert [item.status for item in response.settled] == [0, 0, 0]
+        with pytest.raises(TaskFailed, match="timed out after 60 s"):
+            await client.wait("reported", ids[2], timeout_s=30)
+        for task_id in ids:
+            waited = (await client.get("reported", task_id)).last_attempt_at - leased_at
+            assert timedelta(minutes=8) <= waited < timedelta(minutes=10)
 
 
 def test_namespaces_of_one_handler_share_its_concurrency(cluster: TestCluster) -> None:

@@ -137,7 +137,7 @@ def leaves(value: object, name: str = "") -> Iterator[tuple[str, object]]:
 
 
 PERMITTED_FIELDS = {
-    *("id", "task_id", "number", "lease_token", "cluster_id", "cluster_version"),
+    *("id", "task_id", "number", "lease_token", "cluster_id", "cluster_version", "max_cluster_version"),
     *("state", "paused", "changed", "ended"),
     *("etag", "version", "index"),
     *("forwarded_to", "leader_service_address", "status", "message", "reason", "field"),

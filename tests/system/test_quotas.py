@@ -41,10 +41,12 @@ def test_tenants_are_isolated_with_data_from_release_0_2_0(tmp_path: Path) -> No
             client.schedule("heavy", every=timedelta(seconds=2), payload=bytes(1 << 20))
             client.schedule("ticks", every=timedelta(seconds=1), overlap="all")
 
-            for source, version in ((source_of("0.3.0", tmp_path), 4), (ROOT, NEWEST)):
+            for source, expected_version in ((source_of("0.3.0", tmp_path), 4), (ROOT, NEWEST)):
                 for peer in cluster.members:
                     replace(cluster, peer.name, source)
-                wait_for(lambda version=version: versions_of(cluster) == {version}, 60, "the new version")
+                wait_for(
+                    lambda wanted=expected_version: versions_of(cluster) == {wanted}, 60, "the new version"
+                )
 
             client.quotas.set("a_*", max_tasks=5_001)
             leader = cluster.leader()

@@ -1,4 +1,4 @@
-"""Monitors running tasks on the leader, enforces their timeouts, and reports revoked leases."""
+"""Monitors running tasks on the leader, enforces their timeouts, and ends revoked leases."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from collections.abc import Iterable
 from heapq import heapify, heappop, heappush
 from typing import Final
 
-from z4sql.delivery.consumer import Consumer
 from z4sql.delivery.context import DeliveryContext
 from z4sql.delivery.leases import LeaseTable, TaskLease, choose_timeout_ms
 from z4sql.tasks.keys import SUFFIX_BYTES
@@ -50,17 +49,6 @@ class AttemptMonitor:
     def stop(self) -> None:
         if self._checking is not None:
             self._checking.cancel()
-
-    def notify(self, consumers: Iterable[Consumer]) -> None:
-        """Notify consumers of the leases that were revoked since the last call.
-
-        Each consumer in ``consumers`` is notified only of its own leases.
-        """
-        if tokens := self._context.state.revoked().take_new():
-            self._leases.on_revoked(sorted(tokens))
-            for consumer in consumers:
-                # A consumer may hold a lease of an earlier leader, which only its claim lists.
-                consumer.notify_revoked(tokens & consumer.held.keys() | tokens & consumer.claim.held)
 
     def apply_timeout(self, ns_prefix: bytes, timeout_ms: int) -> None:
         """Apply a namespace's current timeout to the attempts that started before it was set."""

@@ -7,21 +7,21 @@ additional tasks that it has requested.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from enum import IntEnum
+from heapq import heappop, heappush
 from itertools import chain
 from typing import Final, NamedTuple, Protocol
 
 from z4sql.delivery.context import DeliveryContext, decode_namespace
 from z4sql.delivery.leases import (
-    MAX_FREE_LOSSES,
-    SUSPECT_LOSSES,
     LeaseTable,
     SettleResult,
     TaskLease,
     choose_timeout_ms,
 )
+from z4sql.delivery.processes import WorkerProcess
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
 from z4sql.tasks.namespaces import ANY
@@ -49,20 +49,15 @@ A value of 10 means that a 30-second lease is checked every 3 seconds. The check
 lease, because a responsive consumer renews its lease before then.
 """
 _MIN_RENEWAL_DELAY_S: Final = 0.02
+_RENEWALS_PER_STEP: Final = 1_000
 _LONG_LEASES: Final = 10
 _LONG_US: Final = 900_000_000
 """The run time after which a task is reported as unusually slow, in microseconds.
 
 A task is reported earlier if it has run for `_LONG_LEASES` times its lease duration.
 """
-_ISOLATION_S: Final = 60.0
-"""How long a task that is suspected of crashing workers is isolated, in seconds.
-
-A task becomes suspected when several workers have been lost while running it. During the isolation, the
-worker process that runs the task receives no other suspected task. The time doubles whenever the task loses
-another worker.
-"""
-_ISOLATION_POLL_S: Final = 0.1
+_MAX_SKIPPED: Final = 256
+"""The maximum number of ended and withheld leases that one call of `Consumer.take` skips."""
 _UNREAD_S: Final = 1.0
 """How long a consumer may stay silent after a task is sent to it, in seconds.
 
@@ -173,15 +168,14 @@ class ConsumerListener(Protocol):
 class ConsumerOwner(Protocol):
     """The interface through which a `Consumer` calls the dispatcher, which assigns tasks to consumers."""
 
+    total_credit: int
+    """The sum of `Consumer.wants` over all consumers, which keep it up to date."""
+
     def on_credit(self, consumer: Consumer, /) -> None:
         """Called when ``consumer`` has become able to accept more tasks."""
 
-    def find_leases_of_process(self, consumer: Consumer) -> list[TaskLease]:
-        """Return the leases that are held by the client process in which ``consumer`` runs.
-
-        A process can run several consumers, and the result includes the leases of all of them. A lease is
-        omitted if its task has not been sent to the client yet.
-        """
+    def find_process(self, process_id: bytes) -> WorkerProcess:
+        """Return the client process with this ID, which all of its consumers share."""
 
     def on_left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
         """Notify the dispatcher that a consumer's stream or polling call has ended.
@@ -229,6 +223,8 @@ class Consumer:
         self.lease_ms = lease_ms
         self.claim = claim
         self.credit = 0
+        self.wants = 0
+        """The number of tasks that may be leased to this consumer now."""
         self.peak_credit = 0
         """The largest number of tasks that the consumer has been ready to accept at one time."""
         self.leasing = 0
@@ -256,13 +252,13 @@ class Consumer:
         self._listener = listener
         self._loop = asyncio.get_running_loop()
         self._ready: deque[TaskLease] = deque()
-        self._withheld: deque[TaskLease] = deque()
-        """The leases of tasks that are being held back because they are suspected of crashing workers.
-
-        A client process runs only one suspected task at a time, so these tasks are not sent while it is
-        running another.
-        """
-        self._isolation_timer: asyncio.TimerHandle | None = None
+        self._process = owner.find_process(claim.process_id)
+        self._withheld: dict[int, TaskLease] = {}
+        """The leases of suspects that wait because the process is running another suspect, by token."""
+        self._renewals: list[tuple[int, int]] = []
+        """A min-heap of the time at which to check a started lease for automatic renewal, and its token."""
+        self._unstarted: OrderedDict[int, TaskLease] = OrderedDict()
+        """The leases that were sent but not reported as started, oldest first."""
         self._revoked: dict[int, None] = {}
         """The tokens of revoked leases that are waiting to be reported to the client."""
         self.has_new_revocation = False
@@ -276,20 +272,29 @@ class Consumer:
         The request is reduced if necessary, so that the consumer's leases and its outstanding requests total
         at most `MAX_CREDIT` tasks.
         """
-        self.credit = min(self.credit + count, MAX_CREDIT - min(len(self.held), MAX_CREDIT))
+        self._set_credit(min(self.credit + count, MAX_CREDIT - min(len(self.held), MAX_CREDIT)))
         self.peak_credit = max(self.peak_credit, self.credit)
         if self.wants:
             self._owner.on_credit(self)
+
+    def use_credit(self, count: int) -> None:
+        """Record that ``count`` tasks are being leased to this consumer."""
+        self._set_credit(self.credit - count)
+
+    def drain(self) -> None:
+        """Stop leasing tasks to this consumer. It can still settle the leases that it holds."""
+        self.draining = True
+        self._set_credit(self.credit)
+
+    def _set_credit(self, credit: int) -> None:
+        wants = 0 if self.draining or self.closed else credit
+        self._owner.total_credit += wants - self.wants
+        self.credit, self.wants = credit, wants
 
     @property
     def cluster_version(self) -> int:
         """The active cluster version, which determines the fields that an ack or a nack may contain."""
         return self._context.builder.cluster_version()
-
-    @property
-    def wants(self) -> int:
-        """The number of tasks that may be leased to this consumer now."""
-        return 0 if self.draining or self.closed else self.credit
 
     def hold(self, leases: list[TaskLease]) -> None:
         """Assign new leases to this consumer, queue them for `take`, and notify the listener."""
@@ -318,11 +323,12 @@ class Consumer:
         Leases outside the consumer's namespaces are ignored. `take_revocations` returns the notifications.
         """
         revoked = self._context.state.revoked().leases
-        # The streams of the Go API never take their revocations.
-        self._revoked = {token: None for token in self._revoked if token in revoked}
         for token in sorted(token for token in tokens if token in revoked):
             if decode_namespace(revoked[token].task_key) in self.namespaces:
                 self._revoked[token] = None
+                if token in self._withheld:
+                    self._process.cancel(token)
+                    self.requeue(token)
                 # Otherwise, the polls of a unary caller would not wait while its handler is stopping.
                 is_repeated = self.claim.is_unary and token in self._leases.reported_revocations
                 self.has_new_revocation |= not is_repeated
@@ -352,14 +358,16 @@ class Consumer:
             max_bytes: A soft limit on the total size of records and payloads. The last task may exceed it.
 
         Returns:
-            The deliveries, or an empty list if there is nothing to send.
+            The deliveries. If many tasks had to be skipped, the list may be empty although `has_ready` is
+            still True.
         """
         ready = self._ready
         taken: list[Delivery] = []
         size = 0
-        returned = 0
-        while ready and len(taken) < max_count and size < max_bytes:
+        returned = examined = 0
+        while ready and len(taken) < max_count and size < max_bytes and examined - len(taken) < _MAX_SKIPPED:
             batch = [ready.popleft() for _ in range(min(len(ready), max_count - len(taken)))]
+            examined += len(batch)
             active = [lease for lease in batch if self.held.get(lease.token) is lease]
             read = self._read(active, max_bytes - size)
             returned += len(batch) - len(active)
@@ -425,10 +433,11 @@ class Consumer:
             return None
         if header.flags & FLAG_EXTRAS and header.last_error_length:
             lease.losses = Interruptions.from_record(record).losses
-            if lease.is_suspect and self._is_running_suspect():
+            if lease.is_suspect and self._process.find_isolation_s():
                 # A client process runs only one suspected task at a time, so this task must wait. The
                 # returned delivery is only a placeholder.
-                self._withhold(lease)
+                self._withheld[lease.token] = lease
+                self._process.withhold(lease.token, self)
                 return Delivery("", task_key, record, b"", lease.token)
             if lease.is_suspect:
                 # The task may have been withheld, but its lease and its attempt count from the delivery.
@@ -436,51 +445,20 @@ class Consumer:
                 self._extend(lease)
         lease.sent, lease.attempts, lease.task_id = True, header.attempts, decode_task_id(task_key, record)
         lease.sent_s, lease.started_us = self._loop.time(), now_us
+        self._process.add(lease)
         if self.claim.report_start:
-            lease.started = False
+            lease.started, self._unstarted[lease.token] = False, lease
             self._schedule_renewal(self._context.builder.stamp_us() + int(_UNREAD_S * 1e6))
         payload = inline_payload(record, header)
         if payload is None:
             payload = self._context.reader.read_payload(task_key, record)
         return Delivery(lease.task_id, task_key, record, payload, lease.token, self._context.state.clock())
 
-    def _is_running_suspect(self) -> bool:
-        """Return True if the client process is running a task that is suspected of crashing workers.
-
-        A suspected task counts only for a limited time after it was sent, so that a long-running task does
-        not block other suspected tasks indefinitely. `_ISOLATION_S` defines that time.
-        """
-        now_s = self._loop.time()
-        return any(
-            lease.is_suspect
-            and not lease.settling
-            and now_s - lease.sent_s < _ISOLATION_S * 2 ** min(lease.losses - SUSPECT_LOSSES, MAX_FREE_LOSSES)
-            for lease in self._owner.find_leases_of_process(self)
-        )
-
-    def _withhold(self, lease: TaskLease) -> None:
-        self._withheld.append(lease)
-        if self._isolation_timer is None:
-            self._isolation_timer = self._loop.call_later(_ISOLATION_POLL_S, self._retry_withheld)
-
-    def _retry_withheld(self) -> None:
-        """Move withheld tasks back to the send queue, or check again later if they must still wait.
-
-        A task is withheld if it is suspected of crashing workers and the client process is already running
-        another suspected task.
-        """
-        self._isolation_timer = None
-        if self.closed:
-            return
-        revoked = self._context.state.revoked().leases
-        # If a withheld lease has ended, requeue the tasks now so that `take` can drop that lease.
-        has_ended = any(lease.token not in self.held or lease.token in revoked for lease in self._withheld)
-        if not has_ended and self._is_running_suspect():
-            self._isolation_timer = self._loop.call_later(_ISOLATION_POLL_S, self._retry_withheld)
-            return
-        self._ready += self._withheld
-        self._withheld.clear()
+    def requeue(self, token: int) -> bool:
+        """Move a withheld lease back to the send queue, and return False if the lease has ended."""
+        self._ready.append(self._withheld.pop(token))
         self._listener.on_ready()
+        return token in self.held
 
     def settle(
         self,
@@ -549,6 +527,7 @@ class Consumer:
         for token in tokens:
             if (lease := self.held.get(token)) is not None:
                 self._leases.record_start(lease)
+                self._unstarted.pop(token, None)
                 lease.started, lease.last_contact_s = True, self._last_contact_s
                 half_us = lease.until_us - lease.length_us // 2
                 if half_us <= self._context.builder.stamp_us() and not lease.settling:
@@ -556,10 +535,22 @@ class Consumer:
                     self._extend(lease)
                 # Automatic renewal protects a worker whose task holds Python's GIL. Such a worker cannot
                 # renew its leases, but it stays connected because gRPC's native threads respond to pings.
-                self._schedule_renewal(half_us)
+                self._watch_renewal(lease)
 
-    def _extend(self, lease: TaskLease) -> None:
-        self._leases.settle(self.namespaces, lease.token, SettleKind.EXTEND, _ignore_result)
+    def _watch_renewal(self, lease: TaskLease) -> None:
+        """Check a started lease for automatic renewal when half of its duration has passed."""
+        if len(self._renewals) > 2 * len(self.held) + _RENEWALS_PER_STEP:
+            # Drop the entries of leases that have ended or were reported more than once.
+            latest = {token: at_us for at_us, token in self._renewals if token in self.held}
+            self._renewals = sorted((at_us, token) for token, at_us in latest.items())
+        half_us = lease.until_us - lease.length_us // 2
+        heappush(self._renewals, (half_us, lease.token))
+        self._schedule_renewal(half_us)
+
+    def _extend(self, lease: TaskLease, lease_ms: int = 0) -> None:
+        self._leases.settle(
+            self.namespaces, lease.token, SettleKind.EXTEND, _ignore_result, lease_ms=lease_ms
+        )
 
     def _record_contact(self) -> None:
         self.is_stalled, self._last_contact_s = False, self._loop.time()
@@ -588,32 +579,42 @@ class Consumer:
         now_s = self._loop.time()
         idle_s = now_s - self._last_contact_s
         now_us = self._context.builder.stamp_us()
-        check_times_us = []
-        for lease in self.held.values():
-            if lease.started and not lease.settling and now_s - lease.last_contact_s <= MAX_AUTO_RENEWAL_S:
-                check_at_us = lease.until_us - lease.length_us // 2
-                if check_at_us <= now_us:
-                    pause_us = lease.length_us // _CHECKS_PER_LEASE
-                    if idle_s * 1e6 >= pause_us:
-                        self._extend(lease)
-                        pause_us = lease.length_us // 2
-                    check_at_us = now_us + pause_us
-                check_times_us.append(check_at_us)
-            elif lease.started is False and not self.is_stalled:
+        for _ in range(_RENEWALS_PER_STEP):
+            if not self._renewals or self._renewals[0][0] > now_us:
+                break
+            lease = self.held.get(heappop(self._renewals)[1])
+            if lease is not None and not lease.settling:
+                heappush(self._renewals, (self._renew(lease, now_us, idle_s), lease.token))
+        if self._renewals:
+            self._schedule_renewal(self._renewals[0][0])
+        while self._unstarted and not self.is_stalled:
+            lease = next(iter(self._unstarted.values()))
+            if lease.started is False:
                 unread_s = min(now_s - lease.sent_s, idle_s)
                 self.is_stalled = unread_s >= _UNREAD_S
-                check_times_us.append(now_us + int((_UNREAD_S - unread_s) * 1e6))
-        if check_times_us:
-            self._schedule_renewal(min(check_times_us))
+                self._schedule_renewal(now_us + int((_UNREAD_S - unread_s) * 1e6))
+                break
+            self._unstarted.popitem(last=False)
 
-    def _cancel_renewal(self) -> None:
-        if self._renewal_timer is not None:
-            self._renewal_timer.cancel()
+    def _renew(self, lease: TaskLease, now_us: int, idle_s: float) -> int:
+        """Renew a started lease if that is necessary, and return the time at which to check it again."""
+        half_us, pause_us = lease.until_us - lease.length_us // 2, lease.length_us // _CHECKS_PER_LEASE
+        if half_us > now_us:
+            return half_us
+        left_s = lease.last_contact_s + MAX_AUTO_RENEWAL_S - self._loop.time()
+        if idle_s * 1e6 < pause_us or left_s < 0:
+            return now_us + pause_us
+        # The renewals grow with the silence, so that short leases do not cause thousands of them.
+        self._extend(lease, max(lease.length_us // 1000, int(min(idle_s, left_s) * 1000)))
+        return now_us + lease.length_us // 2
 
     def remove_lease(self, lease: TaskLease) -> None:
         """Remove ``lease`` from the leases that this consumer holds."""
         self.held.pop(lease.token, None)
         lease.consumer = None
+        self._process.remove(lease.token, is_lost=self.closed and not lease.settling)
+        self._unstarted.pop(lease.token, None)
+        self._revoked.pop(lease.token, None)  # The streams of the Go API never take their revocations.
         if self._has_unary_leases and not self.held:
             self._has_unary_leases = False
             self._owner.on_left(self, ())
@@ -630,12 +631,15 @@ class Consumer:
     def adopt(self, lease: TaskLease) -> None:
         """Make this consumer the holder of ``lease``, which its client obtained before it reconnected."""
         lease.consumer, lease.sent_s = self, self._loop.time()
-        lease.companions = ()
+        lease.had_companion, lease.process = False, None
+        self._process.add(lease)
         timeout_ms = choose_timeout_ms(lease.timeout_ms, self.claim.timeout_ms)
         if timeout_ms != lease.timeout_ms:
             lease.timeout_ms = timeout_ms
             self._leases.watch([lease])
         self.held[lease.token] = lease
+        if lease.started and not self.claim.is_unary:
+            self._watch_renewal(lease)
 
     def leave(self, *, broken: bool = False) -> None:
         """Close the consumer after its client has disconnected, and release its leases.
@@ -649,16 +653,16 @@ class Consumer:
             broken: True if the stream ended without a clean shutdown by the client.
         """
         if not self.closed:
-            self.closed = True
-            self._cancel_renewal()
-            self.credit = 0
+            self._stop()
             retained = []
-            companions = self._owner.find_leases_of_process(self) if self.held else ()
-            for lease in companions:
-                # The first consumer of a process to leave still sees the leases of all the others.
-                if not lease.companions or self.claim.is_unary:
-                    lease.companions = companions
+            for lease in self.held.values():
+                if lease.settling or not self.claim.is_unary:
+                    self._process.remove(lease.token, is_lost=not lease.settling)
             for lease in list(self.held.values()):
+                if self.claim.is_unary:
+                    lease.process = self._process
+                else:
+                    lease.had_companion = self._process.has_companion(lease)
                 if lease.sent and (self.claim.is_unary or (broken and self.claim.session)):
                     retained.append(lease)
                 elif not lease.settling:
@@ -675,7 +679,16 @@ class Consumer:
                     lease.consumer = None
             self._owner.on_left(self, retained)
             self._has_unary_leases = bool(self.held)
-        self._ready.clear()
+
+    def _stop(self) -> None:
+        self.closed = True
+        self._set_credit(0)
+        if self._renewal_timer is not None:
+            self._renewal_timer.cancel()
+        for token in self._withheld:
+            self._process.cancel(token)
+        for collection in (self._ready, self._withheld, self._renewals, self._unstarted):
+            collection.clear()
 
     def on_taken_over(self) -> None:
         """Close this consumer because its client has reconnected on a newer stream."""
@@ -688,9 +701,7 @@ class Consumer:
         The consumer's leases remain valid in the replicated state until they expire.
         """
         if not self.closed:
-            self.closed = True
-            self._cancel_renewal()
-            self._ready.clear()
+            self._stop()
             self.held.clear()
             self._listener.on_closed(reason)
 

@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Sequence
 from functools import partial
 from typing import Final
+from weakref import WeakValueDictionary
 
 import structlog
 
@@ -33,6 +34,7 @@ from z4sql.delivery.context import (
 from z4sql.delivery.due_counter import DueCounter
 from z4sql.delivery.due_queue import DueQueues
 from z4sql.delivery.leases import LeaseTable, TaskLease
+from z4sql.delivery.processes import WorkerProcess
 from z4sql.delivery.retention import Retention
 from z4sql.delivery.scheduler import Scheduler
 from z4sql.delivery.sessions import Sessions
@@ -104,12 +106,13 @@ class Dispatcher:
 
     @property
     def consumer_count(self) -> int:
-        return len(self.consumers)
+        leadership = self._leadership
+        return 0 if leadership is None else len(leadership.queues.consumers) + len(leadership.between_calls)
 
     @property
     def total_credit(self) -> int:
         """The total number of additional tasks that the current consumers can accept."""
-        return sum(consumer.wants for consumer in self.consumers)
+        return 0 if self._leadership is None else self._leadership.total_credit
 
     def oldest_leases(self, max_count: int) -> list[TaskLease]:
         """Return up to ``max_count`` of the leases that this leader tracks, oldest first."""
@@ -161,7 +164,7 @@ class Dispatcher:
         )
         leadership.sessions.begin(consumer)
         leadership.queues.register(consumer)
-        consumer.notify_revoked(claim.held)
+        leadership.watch_claim(consumer)
         consumer.add_credit(credit)
         return consumer
 
@@ -255,6 +258,13 @@ class _Leadership:
         self._clock_steps = context.state.clock()
         self.between_calls: set[Consumer] = set()
         """The consumers that poll with unary RPCs and are between two polls, but still hold leases."""
+        self.total_credit = 0
+        self._processes: WeakValueDictionary[bytes, WorkerProcess] = WeakValueDictionary()
+        self._claims: dict[int, dict[Consumer, None]] = {}
+        """The connected consumers that list each token as held, although the lease is not assigned to them.
+
+        This is the case for a lease of an earlier leader or call, unless a session has preserved it.
+        """
         self._retention.start()
         self._scheduler = Scheduler(context)
         self._scheduler.start()
@@ -266,28 +276,37 @@ class _Leadership:
             self.context.due.clock_set()
             self.queues.reset()
             self._retention.reset()
-        self._attempts.notify(self.queues.consumers)
+        if revoked := sorted(self.context.state.revoked().take_new()):
+            self.leases.on_revoked(revoked)
+            for token in revoked:
+                for consumer in self._claims.get(token, ()):
+                    consumer.notify_revoked([token])
         self.queues.applied(self._effects)
         for insertion in self._effects.group_insertions(steps.offset_us):
             self.queues.on_insert(insertion)
             self._retention.on_insert(insertion)
         self._effects.clear()
 
-    def find_leases_of_process(self, consumer: Consumer) -> list[TaskLease]:
-        """Return the leases that are held by the client process in which ``consumer`` runs.
+    def find_process(self, process_id: bytes) -> WorkerProcess:
+        """Return the client process with this ID. If the ID is empty, each call returns a new process."""
+        process = self._processes.get(process_id) or WorkerProcess()
+        if process_id:
+            self._processes[process_id] = process
+        return process
 
-        A process can run several consumers, and the result includes the leases of all of them. A lease is
-        omitted if its task has not been sent to the client yet.
-        """
-        consumers = {consumer: None}
-        if process_id := consumer.claim.process_id:
-            known = (*self.queues.consumers, *self.between_calls)
-            consumers |= {other: None for other in known if other.claim.process_id == process_id}
-        return [lease for holder in consumers for lease in holder.held.values() if lease.sent]
+    def watch_claim(self, consumer: Consumer) -> None:
+        """Notify a new consumer of the past and future revocations of the leases that it lists as held."""
+        for token in consumer.claim.held - consumer.held.keys():
+            self._claims.setdefault(token, {})[consumer] = None
+        consumer.notify_revoked(consumer.claim.held)
 
     def on_left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
         """Stop delivering to a disconnected consumer, and keep ``leases`` for it in case it reconnects."""
         self.queues.remove(consumer)
+        for token in self._claims.keys() & consumer.claim.held:
+            self._claims[token].pop(consumer, None)
+            if not self._claims[token]:
+                del self._claims[token]
         if consumer.held:
             self.between_calls.add(consumer)
         else:

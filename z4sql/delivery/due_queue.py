@@ -710,7 +710,7 @@ class DueQueue:
         self._queues.round_count += 1
         self.latest_round = self._queues.round_count
         consumer.leasing += 1
-        consumer.credit -= len(selected)
+        consumer.use_credit(len(selected))
         consumer.last_round = self._round_number
         consumer.served[self.namespace] = consumer.served.get(self.namespace, 0) + len(selected)
         return True

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter, deque
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby, islice
@@ -113,6 +113,18 @@ class LeaseHolder(Protocol):
         """Called when a lease ends before the consumer has acked or nacked its task."""
         ...
 
+    def notify_revoked(self, tokens: Iterable[int]) -> None:
+        """Called when leases of this consumer have been revoked."""
+        ...
+
+
+class LeaseProcess(Protocol):
+    """The client process that holds a lease. `z4sql.delivery.processes.WorkerProcess` implements it."""
+
+    def has_companion(self, lease: TaskLease) -> bool:
+        """Return True if a task other than that of ``lease`` could have crashed the process."""
+        ...
+
 
 @dataclass(slots=True)
 class TaskLease:
@@ -157,11 +169,10 @@ class TaskLease:
     """The attempt's time limit in milliseconds, or 0 if it had none when the task was leased."""
     losses: int = 0
     """The number of earlier attempts at this task that ended because the worker was lost."""
-    companions: Sequence[TaskLease] = field(default=(), repr=False, compare=False)
-    """All leases that the worker process held when the leader lost contact with that process.
-
-    They are used to decide whether this task may have crashed the process.
-    """
+    had_companion: bool = False
+    """True if another task could have crashed the worker process when this lease's stream ended."""
+    process: LeaseProcess | None = field(default=None, repr=False, compare=False)
+    """The worker process, if it obtained the lease with a unary call and so has no stream that could end."""
 
     @property
     def is_running(self) -> bool:
@@ -194,13 +205,10 @@ class TaskLease:
         - The worker has not resumed or extended the lease since the leader changed. It may only have lost its
           connection in the failover.
         """
-        # `sent_s` is 0 for a lease from a previous leader until the client resumes or extends the lease. If
-        # this task is already suspected of crashing workers, only other suspected tasks count as possible
-        # causes.
-        return not self.sent_s or any(
-            other is not self and not other.settling and (other.is_suspect or not self.is_suspect)
-            for other in self.companions
-        )
+        # `sent_s` is 0 for a lease from a previous leader until the client resumes or extends the lease.
+        if not self.sent_s or self.had_companion:
+            return True
+        return self.process is not None and self.process.has_companion(self)
 
 
 def choose_timeout_ms(first_ms: int, second_ms: int) -> int:
@@ -490,8 +498,7 @@ class LeaseTable:
             done(SettleResult(token, outcome))
 
         if kind is not SettleKind.EXTEND:
-            # The companions include the lease itself, which would leave a reference cycle.
-            lease.settling, lease.companions = True, ()
+            lease.settling = True
         self._submit(lease, item, ended)
 
     def _find(self, token: int) -> TaskLease | None:
@@ -599,8 +606,11 @@ class LeaseTable:
 
         self._submit(lease, self._plan_retry(lease, item), ended)
 
-    def on_revoked(self, tokens: Iterable[int]) -> None:
-        """Track revoked leases until they end, and end the oldest ones if a tenant has too many."""
+    def on_revoked(self, tokens: Collection[int]) -> None:
+        """Notify the holders of revoked leases, and end the oldest ones if a tenant has too many."""
+        for lease in filter(None, map(self._leases.get, tokens)):
+            if lease.consumer is not None and not lease.consumer.closed:
+                lease.consumer.notify_revoked([lease.token])
         for token in self._revocations.add(tokens):
             self._end_revoked(token)
 

@@ -139,7 +139,7 @@ class ConsumeStream:
     ) -> None:
         await settler.submit(request.acks, request.nacks, request.extensions, request.started_tokens)
         if request.drain:
-            consumer.draining = True
+            consumer.drain()
         if request.credit:
             consumer.add_credit(request.credit)
 

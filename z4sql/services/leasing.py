@@ -134,7 +134,7 @@ class Leasing:
         while True:
             end.wake.clear()
             end.check_open()
-            if consumer.has_ready:
+            while consumer.has_ready:
                 async with self._dispatcher.time_slice:
                     deliveries = consumer.take(MAX_TASKS, MESSAGE_BYTES)
                 if deliveries:

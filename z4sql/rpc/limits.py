@@ -1,7 +1,7 @@
 """Size limits for every string, bytes, list and map field of the API's requests.
 
-`z4sql.rpc.messages.parse` enforces the table before a handler sees a request, whichever protocol carried it.
-A field without an entry in `LIMITS` gets a default limit; see `get_limit`.
+`z4sql.rpc.messages.parse` enforces them before a handler sees a request, whichever protocol carried it.
+A field's limit usually follows from its name, and a field with a new name gets a default; see `get_limit`.
 """
 
 from __future__ import annotations
@@ -65,24 +65,15 @@ class Limit(NamedTuple):
 
 
 _NAMESPACE: Final = Limit(MAX_NAMESPACE_BYTES)
-_NAMESPACES: Final = Limit(MAX_NAMESPACE_BYTES, MAX_NAMESPACES)
 _REQUEST_ID: Final = Limit(MAX_REQUEST_ID_BYTES)
 _NAME: Final = Limit(MAX_NAME_BYTES)
 _TOKEN: Final = Limit(64)
 """The limit for short identifiers: task IDs, etags, session IDs, dates and keywords."""
-_TASK: Final = {"task_id": _TOKEN, "unique_key": _NAME}
-_STATES: Final = Limit(64, 64)
-_ADDRESS: Final = Limit(1_024)
 _TEXT: Final = Limit(4_096)
 _DEFAULT_MAX_ITEMS: Final = 64
 _METADATA: Final = Limit(MAX_METADATA_BYTES, MAX_METADATA_PAIRS)
 _PAYLOAD: Final = Limit(MAX_PAYLOAD_BYTES)
-_CONSUMER: Final = Limit(MAX_LEASE_OWNER_BYTES)
-_LEASE_TOKENS: Final = Limit(max_items=50_000)
-_SETTLEMENTS: Final = dict.fromkeys(("acks", "nacks", "extensions"), Limit(max_items=MAX_SETTLEMENTS))
 _KEY: Final = Limit(MAX_KEY_BYTES)
-_VALUE: Final = Limit(MAX_VALUE_BYTES)
-_KEY_WRITE: Final = {"request_id": _TOKEN, "shard": _NAME}
 
 
 def _limit_options(options: Iterable[TaskField]) -> dict[str, Limit]:
@@ -93,47 +84,39 @@ def _per_item(**limits: Limit) -> dict[str, Limit]:
     return {name: limit._replace(per_item=True) for name, limit in limits.items()}
 
 
+_LIMITS_BY_NAME: Final = {
+    name: limit
+    for limit, names in (
+        (_NAMESPACE, "namespace queue"),
+        (Limit(MAX_NAMESPACE_BYTES, MAX_NAMESPACES), "namespaces"),
+        (_REQUEST_ID, "request_id"),
+        (_NAME, "name member_id other_id cluster_id shard spread version limit_key unique_key"),
+        (_TOKEN, "task_id etag session process_id page_token after table change kind state task_state"),
+        (_TOKEN, "rate_limit_text rate_limit_per_key_text time_zone first_day last_day overlap catch_up"),
+        (Limit(64, 64), "states"),
+        (Limit(1_024), "member_address peer_address service_address sql_address metrics_address"),
+        (_METADATA, "metadata pairs"),
+        (_PAYLOAD, "payload"),
+        (Limit(MAX_LEASE_OWNER_BYTES), "consumer"),
+        (Limit(max_items=50_000), "held started_tokens"),
+        (Limit(max_items=MAX_SETTLEMENTS), "acks nacks extensions"),
+        (_KEY, "key prefix lease"),
+        (Limit(MAX_VALUE_BYTES), "value expected_value"),
+        (Limit(max_items=MAX_BATCH_SIZE), "operations conditions"),
+    )
+    for name in names.split()
+}
+"""The size limit of the request fields that have a given name, in any message."""
+
 LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
     # Cluster administration
-    "CheckHealthRequest": {"request_id": _REQUEST_ID},
-    "GetClusterInfoRequest": {"request_id": _REQUEST_ID},
-    "AddClusterMemberRequest": {"member_address": _ADDRESS, "member_id": _NAME},
-    "RemoveClusterMemberRequest": {"member_id": _NAME},
-    "MoveLeaderRequest": {"member_id": _NAME},
-    "DrainMemberRequest": {"member_id": _NAME},
-    "CreateShardRequest": {"name": _NAME, "spread": _NAME, "tags": Limit(MAX_NAME_BYTES, 64)},
-    "DeleteShardRequest": {"name": _NAME},
-    "PlaceReplicaRequest": {"shard": _NAME, "member_id": _NAME},
-    "ShardRequest": {"shard": _NAME, "data": Limit(MAX_BATCH_BYTES)},
-    "SetFaultsRequest": {"member_id": _NAME, "other_id": _NAME},
-    "MemberAddresses": {
-        "member_id": _NAME,
-        "peer_address": _ADDRESS,
-        "service_address": _ADDRESS,
-        "sql_address": _ADDRESS,
-        "metrics_address": _ADDRESS,
-        "version": _NAME,
-    },
-    "MemberReport": {
-        "member_id": _NAME,
-        "faults": Limit(1_024, 1_000),
-        "state": _TOKEN,
-    },
-    "GetRowsRequest": {"table": _TOKEN, "namespace": _NAMESPACE},
+    "CreateShardRequest": {"tags": Limit(MAX_NAME_BYTES, 64)},
+    "ShardRequest": {"data": Limit(MAX_BATCH_BYTES)},
+    "MemberReport": {"faults": Limit(1_024, 1_000)},
     # Namespaces
-    "GetNamespaceRequest": {"request_id": _REQUEST_ID, "namespace": _NAMESPACE},
-    "UpdateNamespaceRequest": {
-        "request_id": _REQUEST_ID,
-        "namespace": _NAMESPACE,
-        "rate_limit_text": _TOKEN,
-        "rate_limit_per_key_text": _TOKEN,
-    },
     "ListNamespacesRequest": {"page_token": _NAMESPACE},
-    "DeleteNamespaceRequest": {"namespace": _NAMESPACE},
-    "SetLimitRequest": {"namespace": _NAMESPACE, "limit_key": _NAME, "rate_limit_text": _TOKEN},
-    "ListLimitsRequest": {"namespace": _NAMESPACE, "limit_key": _NAME, "page_token": _NAME},
-    "SetQuotaRequest": {"namespace": _NAMESPACE},
-    "ListQuotasRequest": {"namespace": _NAMESPACE, "page_token": _NAMESPACE},
+    "ListLimitsRequest": {"page_token": _NAME},
+    "ListQuotasRequest": {"page_token": _NAMESPACE},
     # Tasks
     "CreateTaskRequest": _per_item(
         request_id=_REQUEST_ID,
@@ -144,105 +127,24 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
         **_limit_options(TASK_OPTIONS),
     ),
     "CreateTasksRequest": {**_per_item(request_id=_REQUEST_ID), "tasks": Limit(max_items=MAX_BATCH_TASKS)},
-    "GetTaskRequest": {"request_id": _REQUEST_ID, "namespace": _NAMESPACE, **_TASK},
-    "WaitTaskRequest": {"namespace": _NAMESPACE, **_TASK},
-    "ListTasksRequest": {"namespace": _NAMESPACE, "states": _STATES, "page_token": _TOKEN},
-    "ChangeTaskRequest": {
-        "request_id": _REQUEST_ID,
-        "namespace": _NAMESPACE,
-        **_TASK,
-        "etag": _TOKEN,
-    },
-    "TaskUpdate": {"payload": _PAYLOAD},
-    "TaskMetadata": {"pairs": _METADATA},
-    "ChangeTasksRequest": {
-        "namespace": _NAMESPACE,
-        "states": _STATES,
-        "change": _TOKEN,
-        "page_token": _TOKEN,
-        "task_ids": Limit(64, 10_000),
-    },
+    "ChangeTasksRequest": {"task_ids": Limit(64, 10_000)},
     # Delivery
-    "ConsumeRequest": {**_SETTLEMENTS, "started_tokens": _LEASE_TOKENS},
-    "ConsumeStart": {
-        "namespaces": _NAMESPACES,
-        "consumer": _CONSUMER,
-        "session": _TOKEN,
-        "held": _LEASE_TOKENS,
-        "process_id": _TOKEN,
-    },
-    "LeaseRequest": {
-        "namespaces": _NAMESPACES,
-        "consumer": _CONSUMER,
-        "session": _TOKEN,
-        "held": _LEASE_TOKENS,
-        "process_id": _TOKEN,
-        "acks": _SETTLEMENTS["acks"],
-        "nacks": _SETTLEMENTS["nacks"],
-    },
-    "SettleRequest": {"namespaces": _NAMESPACES, **_SETTLEMENTS},
     "Ack": _per_item(result=Limit(MAX_RESULT_BYTES)),
     "Extension": _per_item(progress=Limit(MAX_PROGRESS_BYTES)),
     # A longer error is truncated: rejecting it would lose the nack.
     "Nack": _per_item(error=Limit(MAX_LAST_ERROR_BYTES), traceback=Limit(MAX_TRACEBACK_BYTES)),
-    # The original Go API
-    "StreamTasksRequest": {"request_id": _REQUEST_ID, "namespace": _NAMESPACE},
-    "AckReference": {"namespace": _NAMESPACE, "task_id": _TOKEN},
-    "PushTaskRequest": {
-        "request_id": _REQUEST_ID,
-        "queue": _NAMESPACE,
-        "metadata": _METADATA,
-        "payload": _PAYLOAD,
-    },
-    "TaskReference": {"queue": _NAMESPACE, "task_id": _TOKEN},
-    "TaskLookup": {"request_id": _REQUEST_ID},
-    "TaskDeletion": {"request_id": _REQUEST_ID},
     # Schedules
-    "Schedule": {
-        "namespace": _NAMESPACE,
-        "name": _NAME,
-        "cron": Limit(MAX_CRON_LENGTH),
-        "time_zone": _TOKEN,
-        "first_day": _TOKEN,
-        "last_day": _TOKEN,
-        "overlap": _TOKEN,
-        "catch_up": _TOKEN,
-        "metadata": _METADATA,
-        "payload": _PAYLOAD,
-        **_limit_options(SCHEDULE_OPTIONS),
-    },
-    "ScheduleOutcome": {"kind": _TOKEN, "task_id": _TOKEN, "task_state": _TOKEN},
-    "GetScheduleRequest": {"namespace": _NAMESPACE, "name": _NAME},
-    "ListSchedulesRequest": {"namespace": _NAMESPACE, "page_token": _TEXT},
-    "ChangeScheduleRequest": {"request_id": _REQUEST_ID, "namespace": _NAMESPACE, "name": _NAME},
-    # Archives
-    "GetArchiveRequest": {"namespace": _NAMESPACE},
-    "Archive": {
-        "namespace": _NAMESPACE,
-        "location": _TEXT,
-        "after": _TOKEN,
-        "file": _TEXT,
-        "cluster_id": _NAME,
-    },
-    "ReadFinishedRequest": {"namespace": _NAMESPACE, "after": _TOKEN},
+    "Schedule": {"cron": Limit(MAX_CRON_LENGTH), **_limit_options(SCHEDULE_OPTIONS)},
+    "ListSchedulesRequest": {"page_token": _TEXT},
     # Keys
-    "GetKeyRequest": {"key": _KEY, "shard": _NAME},
-    "ListKeysRequest": {"prefix": _KEY, "after": _KEY, "shard": _NAME},
-    "SetKeyRequest": {**_KEY_WRITE, "key": _KEY, "value": _VALUE, "lease": _KEY, "expected_value": _VALUE},
-    "DeleteKeyRequest": {**_KEY_WRITE, "key": _KEY, "expected_value": _VALUE},
-    "WriteKeysRequest": {
-        **_KEY_WRITE,
-        "operations": Limit(max_items=MAX_BATCH_SIZE),
-        "conditions": Limit(max_items=MAX_BATCH_SIZE),
-    },
-    "KeySet": {"key": _KEY, "value": _VALUE, "lease": _KEY},
-    "KeyDelete": {"key": _KEY},
-    "KeyCondition": {"key": _KEY, "expected_value": _VALUE},
-    "KeepLeaseRequest": {"name": _KEY, "shard": _NAME},
-    "EndLeaseRequest": {**_KEY_WRITE, "name": _KEY},
-    "WatchKeysRequest": {"prefix": _KEY, "shard": _NAME},
+    "ListKeysRequest": {"after": _KEY},
+    "SetKeyRequest": {"request_id": _TOKEN},
+    "DeleteKeyRequest": {"request_id": _TOKEN},
+    "WriteKeysRequest": {"request_id": _TOKEN},
+    "KeepLeaseRequest": {"name": _KEY},
+    "EndLeaseRequest": {"request_id": _TOKEN, "name": _KEY},
 }
-"""The size limit of each request field, keyed by message name and then by field name."""
+"""The limits that do not follow from a field's name, keyed by message name and then by field name."""
 
 _WRAPPERS: Final = frozenset({"schedule", "archive", "update", "pairs", "set", "delete"})
 """Names of wrapper fields that are omitted from field paths in error messages.
@@ -264,7 +166,7 @@ class _Check(NamedTuple):
 
 
 def check_limits(request: Message) -> None:
-    """Enforce the size limits in `LIMITS` on a request and its nested messages.
+    """Enforce the size limits on a request and its nested messages.
 
     Limits that are marked `Limit.per_item` are skipped, because the RPC handler enforces them.
 
@@ -280,7 +182,7 @@ def check_limits(request: Message) -> None:
 
 
 def get_limit(field: FieldDescriptor) -> Limit:
-    """Return the entry of `LIMITS` for a field, or else the default limit for its type.
+    """Return the entry of `LIMITS` for a field, or else the limit for its name, or else the default.
 
     The limit is empty for a field of fixed size, and for a message that is not part of the API.
     """
@@ -290,6 +192,8 @@ def get_limit(field: FieldDescriptor) -> Limit:
     is_map = field.message_type is not None and field.message_type.GetOptions().map_entry
     has_size = is_map or field.type in (field.TYPE_STRING, field.TYPE_BYTES)
     default = Limit(_TEXT.max_bytes if has_size else 0, _DEFAULT_MAX_ITEMS if field.is_repeated else 0)
+    if any(default):
+        default = _LIMITS_BY_NAME.get(field.name, default)
     return LIMITS.get(kind.name, {}).get(field.name, default)
 
 

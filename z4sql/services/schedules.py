@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import re
 from calendar import monthrange
-from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
 from itertools import pairwise
@@ -31,7 +30,6 @@ from z4sql.services.creation.responses import rejection_error
 from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.commands import UniqueKeyHeld
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
-from z4sql.tasks.quotas import check_quota_result
 from z4sql.tasks.schedules import (
     MAX_CRON_LENGTH,
     Calendar,
@@ -137,7 +135,9 @@ class Schedules:
         async with self._lock_for(namespace, name):
             if kind == "delete":
                 schedule = self._require_schedule(namespace, name)
-                await self._execute(lambda: self._commands.set(namespace, name, None), context)
+                await self._forwarding.execute(
+                    lambda: self._commands.set(namespace, name, None), time_left_s(context)
+                )
                 return pb.ChangeScheduleResponse(schedule=self._message(schedule))
             now_us = await self._create_overdue_tasks(namespace, name, context)
             schedule = self._require_schedule(namespace, name)
@@ -145,7 +145,7 @@ class Schedules:
                 task_id = await self._run_now(schedule, request.request_id, context)
                 return pb.ChangeScheduleResponse(schedule=self._message(schedule), task_id=task_id)
             if kind == "pause":
-                await self._execute(lambda: self._commands.pause(schedule), context)
+                await self._forwarding.execute(lambda: self._commands.pause(schedule), time_left_s(context))
             else:
                 schedule.plan.paused = False
                 await self._store(namespace, name, schedule.plan, now_us, context)
@@ -162,8 +162,9 @@ class Schedules:
         """
         previous = self._read(namespace, name)
         keep_next = previous is not None and previous.is_due(now_us) and has_same_times(plan, previous.plan)
-        await self._execute(
-            lambda: self._commands.set(namespace, name, plan, now_us, keep_next=keep_next), context
+        await self._forwarding.execute(
+            lambda: self._commands.set(namespace, name, plan, now_us, keep_next=keep_next),
+            time_left_s(context),
         )
 
     def _lock_for(self, namespace: str, name: str) -> asyncio.Lock:
@@ -212,9 +213,6 @@ class Schedules:
             except (InvalidTask, QuotaExceeded):
                 break
         return self._commands.clock_us()
-
-    async def _execute(self, build_command: Callable[[], bytes], context: Context) -> None:
-        check_quota_result(await self._forwarding.execute(build_command, time_left_s(context)))
 
     def _read(self, namespace: str, name: str) -> Schedule | None:
         return require_open(self._state.reader()).schedule(namespace, name)

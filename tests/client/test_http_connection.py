@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 from z4sql.client import Closed, InvalidArgument, Z4Error
-from z4sql.client.connection import Access
+from z4sql.client.access import Access
 from z4sql.client.http_connection import HttpConnection
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc

@@ -99,8 +99,8 @@ async def test_endpoints_of_two_clusters_are_an_error_that_names_both(
     peers: list[PeerProcess], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # An endpoint that is slow because the machine is busy must not count as unreachable.
-    monkeypatch.setattr("z4sql.client.connection._PROBE_GRACE_S", 30.0)
-    monkeypatch.setattr("z4sql.cli.base.connection._PROBE_TIMEOUT_S", 30.0)
+    monkeypatch.setattr("z4sql.client.discovery._PROBE_GRACE_S", 30.0)
+    monkeypatch.setattr("z4sql.cli.base.connection.RESPONSE_TIMEOUT_S", 30.0)
     endpoints = [peer.service_address for peer in peers]
     names = [*endpoints, *map(cluster_id, peers)]
     async with AsyncClient(endpoints, timeout_s=60) as client:
@@ -136,7 +136,7 @@ async def test_client_rejects_a_cluster_that_takes_over_one_of_its_endpoints(
         async with asyncio.timeout(60):
             while client._connection.current is not None:
                 await asyncio.sleep(0.01)
-            while not all(one in client._connection.search_failure for one in ids):
+            while not all(one in client._connection.discovery.search_failure for one in ids):
                 with pytest.raises(Unavailable):
                     await client._connection.call("/z4.Collection/CreateTask", request, Empty, 0.5)
     assert await payloads(other, "takeover") == []

@@ -187,13 +187,13 @@ def test_invalid_argument_error_names_the_field(
 def test_batches_of_large_tasks_are_split_by_size() -> None:
     sizes: list[int] = []
 
-    async def send(requests: list[pb.CreateTaskRequest]) -> Created:
+    async def send(requests: list[pb.CreateTaskRequest], _queued_s: float) -> Created:
         sizes.append(sum(request.ByteSize() for request in requests))
         await asyncio.sleep(0)
         return ["t"] * len(requests)
 
     async def create() -> None:
-        batcher = Batcher(SimpleNamespace(send=send))
+        batcher = Batcher(SimpleNamespace(send=send, can_share_call=lambda *_: True))
         request = NewTask("n", payload=bytes(1 << 20)).to_request()
         assert await asyncio.gather(*(batcher.add(request) for _ in range(40))) == ["t"] * 40
         with pytest.raises(InvalidArgument, check=lambda error: error.field == "payload"):
@@ -207,13 +207,13 @@ def test_batches_of_large_tasks_are_split_by_size() -> None:
 def test_failed_batch_completes_all_of_its_futures(responses: int | None) -> None:
     kind = OSError if responses is None else str
 
-    async def send(_: list[pb.CreateTaskRequest]) -> Created:
+    async def send(_: list[pb.CreateTaskRequest], _queued_s: float) -> Created:
         if responses is None:
             raise OSError("no such file")
         return ["t"] * responses
 
     async def create() -> None:
-        batcher = Batcher(SimpleNamespace(send=send))
+        batcher = Batcher(SimpleNamespace(send=send, can_share_call=lambda *_: True))
         waiting = [batcher.add(NewTask("n").to_request()) for _ in range(4)]
         async with asyncio.timeout(20):
             outcomes = await asyncio.gather(*waiting, return_exceptions=True)

@@ -35,7 +35,8 @@ from z4sql.archive.destination import Destination
 from z4sql.cli import z4
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask, Z4Error
-from z4sql.client.connection import Access, ClusterConnection
+from z4sql.client.access import Access
+from z4sql.client.grpc_connection import GrpcConnection
 from z4sql.proto import z4_pb2 as pb
 from z4sql.testing import TestCluster
 
@@ -78,7 +79,7 @@ class Life:
 class Dying(Archiver):
     """An archiver that can be killed before or after any step with a durable effect."""
 
-    def __init__(self, connection: ClusterConnection, destination: Destination, life: Life) -> None:
+    def __init__(self, connection: GrpcConnection, destination: Destination, life: Life) -> None:
         super().__init__(connection, destination)
         life.guard(destination, "write", "sync", "publish", "_append")
         self.life = life
@@ -128,7 +129,7 @@ def test_each_task_completion_is_archived_once_when_the_archiver_is_killed(tmp_p
         client.namespaces.set(NAMESPACE, retention=timedelta(hours=1))
 
         async def archive(life: Life) -> None:
-            connection = ClusterConnection([cluster.address], Access("", None))
+            connection = GrpcConnection([cluster.address], Access("", None))
             try:
                 await Dying(connection, FORMATS[kind](str(tmp_path)), life).archive(
                     NAMESPACE, lambda *_: None
@@ -256,7 +257,7 @@ def test_stalled_archiver_does_not_delete_the_file_of_its_successor(
             return stored
 
     async def stall() -> None:
-        connection = ClusterConnection([cluster.address], Access("", None))
+        connection = GrpcConnection([cluster.address], Access("", None))
         try:
             await Stalled(connection, FORMATS[kind](str(tmp_path))).archive(name, lambda *_: None)
         finally:

@@ -12,14 +12,17 @@ from contextlib import contextmanager
 from dataclasses import fields
 from datetime import timedelta
 from functools import cached_property
-from typing import Any, Final, Literal, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
 from z4sql.app import policies
 from z4sql.app.capture import CapturedTasks, MemoryStore
 from z4sql.app.functions import TaskFunction, TaskStore
 from z4sql.app.policies import SCHEDULE_OPTIONS, PolicyReconciler, TaskPolicy
-from z4sql.client import AccessDenied, AsyncClient, Client, NewTask, Task, Tls, TokenFile, Worker, Z4Error
-from z4sql.client.workers.attempts import Middleware
+from z4sql.client import AccessDenied, AsyncClient, Client, NewTask, Task, Tls, TokenFile, Z4Error
+
+if TYPE_CHECKING:
+    from z4sql.client import Worker
+    from z4sql.client.workers.attempts import Middleware
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -236,6 +239,8 @@ class App:
             function = self.functions[namespace]
             function.serializer  # noqa: B018 - Report invalid annotations now, and not in the first attempt.
             pools[function.is_async, function.runs_in_process].append(namespace)
+        from z4sql.client import Worker
+
         worker = Worker(**self._cluster.connection, middleware=self._middleware)
         for (is_async, process), namespaces in pools.items():
             for start in range(0, len(namespaces), _MAX_NAMESPACES_PER_STREAM):

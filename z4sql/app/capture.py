@@ -8,12 +8,14 @@ import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import copy_context
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from z4sql.app.functions import TaskFunction
 from z4sql.client import NewTask, NotFound, PreconditionFailed, Task, TaskFailed
-from z4sql.client.workers.attempts import Middleware, WrappedHandler
 from z4sql.proto import z4_pb2 as pb
+
+if TYPE_CHECKING:
+    from z4sql.client.workers.attempts import Middleware, WrappedHandler
 
 
 class CapturedTask:
@@ -126,6 +128,8 @@ class MemoryStore:
 
     def create(self, function: TaskFunction[..., Any, Any], task: NewTask) -> str:
         """Record a task after validating its options, and return its ID."""
+        from z4sql.client.workers.attempts import WrappedHandler
+
         task.to_request()
         handler = WrappedHandler(
             function.handle_async if function.is_async else function.handle, self._middleware, None

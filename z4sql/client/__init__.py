@@ -2,8 +2,9 @@
 
 `AsyncClient` and its blocking counterpart `Client` create, read and change tasks. `Consumer` receives due
 tasks as `Delivery` objects, and `Worker` runs handler functions on top of it. Errors that the cluster reports
-derive from `Z4Error`. Internally, every call goes through `connection.ClusterConnection` (gRPC) or
-`http_connection.HttpConnection`, which find the leader and retry.
+derive from `Z4Error`. Internally, every call goes through a `connection.ClusterConnection`, which finds the
+leader and retries. Names are imported on first use, so a program that only makes unary calls with `Client`
+loads neither gRPC nor the worker.
 
 This package is also distributed without the server, as ``z4sql-client``. It may therefore import only
 `z4sql.proto`, `z4sql.urls`, grpcio, protobuf and, if it is installed, OpenTelemetry.
@@ -12,45 +13,58 @@ Importing this package sets ``GRPC_ENABLE_FORK_SUPPORT=0`` in the environment un
 """
 
 import os
+from importlib import import_module
+from typing import TYPE_CHECKING
 
 # gRPC reads this variable when it is imported. Its fork handlers start threads in the child process, which
 # can abort it, so the clients use HTTP there instead (see `z4sql.client.forks`).
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
-from z4sql.client.async_client import AsyncClient
-from z4sql.client.client import BlockingConsumer, BlockingDelivery, Client
-from z4sql.client.connection import Tls, TokenFile
-from z4sql.client.consumer.consumer import Consumer
-from z4sql.client.consumer.leases import Delivery
-from z4sql.client.consumer.outbox import Outcome
-from z4sql.client.errors import (
-    AccessDenied,
-    Closed,
-    ClusterMismatch,
-    Conflict,
-    Dead,
-    InvalidArgument,
-    NotFound,
-    OutcomeUnknown,
-    Overloaded,
-    PreconditionFailed,
-    QuotaExceeded,
-    Retry,
-    Snooze,
-    TaskFailed,
-    Unavailable,
-    UniqueKeyHeld,
-    UnknownToken,
-    WaitTimeout,
-    Z4Error,
-)
-from z4sql.client.keys import Key, KeyChange, KeyLease, Mirror
-from z4sql.client.model import BatchResult, ConnectedConsumer, Limit, Namespace, NewTask, Task, TaskEvent
-from z4sql.client.quotas import Quota
-from z4sql.client.schedules import Schedule, ScheduleOutcome
-from z4sql.client.tracing import current_traceparent
-from z4sql.client.workers.attempts import Attempt, current_attempt, is_lease_lost
-from z4sql.client.workers.worker import Worker
+if TYPE_CHECKING:
+    from z4sql.client.access import Tls, TokenFile
+    from z4sql.client.async_client import AsyncClient
+    from z4sql.client.client import Client
+    from z4sql.client.consumer.blocking import BlockingConsumer, BlockingDelivery
+    from z4sql.client.consumer.consumer import Consumer
+    from z4sql.client.consumer.leases import Delivery
+    from z4sql.client.consumer.outbox import Outcome
+    from z4sql.client.errors import (
+        AccessDenied,
+        Closed,
+        ClusterMismatch,
+        Conflict,
+        Dead,
+        InvalidArgument,
+        NotFound,
+        OutcomeUnknown,
+        Overloaded,
+        PreconditionFailed,
+        QuotaExceeded,
+        Retry,
+        Snooze,
+        TaskFailed,
+        Unavailable,
+        UniqueKeyHeld,
+        UnknownToken,
+        WaitTimeout,
+        Z4Error,
+    )
+    from z4sql.client.keys import Key, KeyLease, Mirror
+    from z4sql.client.model import (
+        BatchResult,
+        ConnectedConsumer,
+        KeyChange,
+        Limit,
+        Namespace,
+        NewTask,
+        Task,
+        TaskEvent,
+    )
+    from z4sql.client.quotas import Quota
+    from z4sql.client.schedules import Schedule, ScheduleOutcome
+    from z4sql.client.tracing import current_traceparent
+    from z4sql.client.workers.attempts import Attempt, current_attempt, is_lease_lost
+    from z4sql.client.workers.worker import Worker
 
 __all__ = [
     "AccessDenied",
@@ -101,3 +115,29 @@ __all__ = [
     "current_traceparent",
     "is_lease_lost",
 ]
+
+_MODULES = (
+    *("errors", "access", "model", "keys", "quotas", "schedules", "async_client", "client"),
+    *(
+        "tracing",
+        "consumer.blocking",
+        "consumer.consumer",
+        "consumer.leases",
+        "consumer.outbox",
+        "workers.attempts",
+        "workers.worker",
+    ),
+)
+"""The modules that define the public names. The slow ones come last, so that they load only if needed."""
+
+if not TYPE_CHECKING:  # Type checkers must still report unknown names.
+
+    def __getattr__(name: str) -> object:
+        for module in _MODULES if name in __all__ else ():
+            if (value := getattr(import_module(f"{__name__}.{module}"), name, None)) is not None:
+                globals()[name] = value
+                return value
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})

@@ -1,7 +1,8 @@
 """The asyncio client, which creates, reads, changes and consumes tasks.
 
 The blocking client runs the same methods without an event loop. A method that makes only unary calls must
-therefore await nothing but `ClusterConnection.call`.
+therefore await nothing but `ClusterConnection.call`. For the same reason, gRPC and the consumer are
+imported only where they are needed.
 """
 
 from __future__ import annotations
@@ -13,18 +14,16 @@ from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequenc
 from datetime import date, datetime, timedelta
 from numbers import Real
 from types import TracebackType
-from typing import Final, Literal, Self
+from typing import TYPE_CHECKING, Final, Literal, Self, cast
 
+from z4sql.client.access import Access, Tls, TokenFile, resolve_endpoints
 from z4sql.client.batcher import Batcher, BatchSender, Created
-from z4sql.client.connection import Access, BulkCall, Tls, TokenFile, resolve_endpoints
-from z4sql.client.consumer.consumer import Consumer
-from z4sql.client.consumer.credit import Credit
+from z4sql.client.connection import BulkCall, ClusterConnection
 from z4sql.client.errors import (
     TaskFailed,
     WaitTimeout,
     invalid,
 )
-from z4sql.client.http_connection import AdaptiveConnection
 from z4sql.client.keys import AsyncKeys
 from z4sql.client.model import (
     MAX_UINT32,
@@ -40,6 +39,10 @@ from z4sql.client.quotas import AsyncQuotas
 from z4sql.client.schedules import AsyncSchedules, Schedule
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
+
+if TYPE_CHECKING:
+    from z4sql.client.consumer.consumer import Consumer
+    from z4sql.client.grpc_connection import GrpcConnection
 
 _LONG_POLL_S: Final = 2.0
 """The duration of one long poll in `wait`, in seconds.
@@ -117,11 +120,17 @@ class AsyncClient:
         await self._batcher.drain()
         await self._connection.close()
 
-    def _create_connection(self, endpoints: Sequence[str], access: Access) -> AdaptiveConnection:
-        return AdaptiveConnection(endpoints, access)
+    def _create_connection(self, endpoints: Sequence[str], access: Access) -> ClusterConnection:
+        from z4sql.client.grpc_connection import GrpcConnection
+
+        return GrpcConnection(endpoints, access)
+
+    def _get_grpc(self) -> GrpcConnection:
+        """Return the connection that opens streams."""
+        return cast("GrpcConnection", self._connection)
 
     def _add_to_batch(self, request: pb.CreateTaskRequest) -> Awaitable[str]:
-        self._connection.bind_loop()
+        self._get_grpc().bind_loop()
         return self._batcher.add(request)
 
     async def create(
@@ -648,6 +657,9 @@ class AsyncClient:
             ValueError: `prefetch` or `limit` is out of range.
             InvalidArgument: `lease` is negative or too long.
         """
+        from z4sql.client.consumer.consumer import Consumer
+        from z4sql.client.consumer.credit import Credit
+
         start = build_message(
             pb.ConsumeStart,
             {"consumer": "name"},
@@ -657,7 +669,7 @@ class AsyncClient:
             report_start=report_start,
             timeout_ms=0 if timeout is None else max(1, to_ms(timeout, "timeout", MAX_UINT32)),
         )
-        return Consumer(self._connection, start, Credit(prefetch, limit), self._timeout_s)
+        return Consumer(self._get_grpc(), start, Credit(prefetch, limit), self._timeout_s)
 
     async def cluster_info(self) -> pb.ClusterInfo:
         """Return the members, the leader and the log positions that the responding peer reports."""

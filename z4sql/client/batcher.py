@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import threading
+import time
 import uuid
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -25,14 +27,14 @@ from z4sql.client.errors import (
     error_from_status,
     invalid,
 )
-from z4sql.client.http_connection import has_cooperative_sockets
+from z4sql.client.transports.http import has_cooperative_sockets
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
 Created = list[str | Z4Error]
 """The result of creating a batch of tasks: for each task, either its ID or an error."""
-_QueuedRequest = tuple[pb.CreateTaskRequest, int, asyncio.Future[str]]
-"""A queued request, its size in bytes, and the future that receives the new task's ID."""
+_QueuedRequest = tuple[pb.CreateTaskRequest, int, float, asyncio.Future[str]]
+"""A queued request, its size in bytes, its arrival time, and the future of the new task's ID."""
 
 MAX_BATCH_TASKS = 500
 MAX_BATCH_BYTES = 4 << 20
@@ -74,6 +76,12 @@ class BatchSender:
         """Create a sender that uses `connection`, with a timeout of `timeout_s` for each call."""
         self._connection = connection
         self._timeout_s = timeout_s
+        self._answered_s = -math.inf
+        """The time of the cluster's most recent response."""
+
+    def can_share_call(self, first_queued_s: float, queued_s: float) -> bool:
+        """Return True if a task would lose little of its timeout in a batch with an older task."""
+        return queued_s - max(first_queued_s, self._answered_s) <= self._timeout_s / 10
 
     async def send_all(self, requests: Sequence[pb.CreateTaskRequest]) -> Created:
         """Create any number of tasks in consecutive calls. See `AsyncClient.create_many`."""
@@ -93,8 +101,13 @@ class BatchSender:
                 created += [error] * len(group)
         return created
 
-    async def send(self, requests: Sequence[pb.CreateTaskRequest]) -> Created:
+    async def send(self, requests: Sequence[pb.CreateTaskRequest], queued_s: float = math.inf) -> Created:
         """Create the tasks in one call.
+
+        Args:
+            requests: The tasks to create.
+            queued_s: The `time.monotonic` time at which the first task was queued. Its wait counts toward the
+                timeout, except while the cluster was responding to earlier batches.
 
         Returns:
             The ID or the error of each task.
@@ -103,9 +116,10 @@ class BatchSender:
             Z4Error: The whole batch failed.
         """
         batch = pb.CreateTasksRequest(request_id=uuid.uuid4().hex, tasks=requests)
+        spent_s = max(0.0, time.monotonic() - max(queued_s, self._answered_s))
         try:
             response = await self._connection.call(
-                Rpc.CREATE_TASKS, batch, pb.CreateTasksResponse, self._timeout_s
+                Rpc.CREATE_TASKS, batch, pb.CreateTasksResponse, self._timeout_s, spent_s=spent_s
             )
         except UnknownToken:
             raise
@@ -115,6 +129,7 @@ class BatchSender:
             if error.reason != UPGRADE_INCOMPLETE or not has_new_option(batch):
                 raise
             return await self._send_supported(requests, error)
+        self._answered_s = time.monotonic()
         return [_decode_error(result) if result.status else result.task_id for result in response.results]
 
     async def _send_supported(self, requests: Sequence[pb.CreateTaskRequest], error: Z4Error) -> Created:
@@ -188,7 +203,7 @@ class Batcher:
                 f"the client's send queue is full ({MAX_QUEUED_TASKS} tasks); retry after a delay"
             )
         future: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        self._queue.append((request, size, future))
+        self._queue.append((request, size, time.monotonic(), future))
         self._start_batches()
         return future
 
@@ -220,6 +235,8 @@ class Batcher:
         batch: list[_QueuedRequest] = []
         size = 0
         while self._queue and len(batch) < MAX_BATCH_TASKS and size < MAX_BATCH_BYTES:
+            if batch and not self._sender.can_share_call(batch[0][2], self._queue[0][2]):
+                break
             queued = self._queue.popleft()
             batch.append(queued)
             size += queued[1]
@@ -231,8 +248,8 @@ class Batcher:
 
     async def _run(self, batch: list[_QueuedRequest]) -> None:
         try:
-            created = await self._sender.send([request for request, _, _ in batch])
-            for (_, _, future), result in zip(batch, created, strict=True):
+            created = await self._sender.send([request for request, *_ in batch], batch[0][2])
+            for (*_, future), result in zip(batch, created, strict=True):
                 if future.done():
                     continue
                 if isinstance(result, Z4Error):
@@ -241,7 +258,7 @@ class Batcher:
                     future.set_result(result)
         except (Exception, asyncio.CancelledError) as error:
             # Every caller must receive a result, regardless of the error.
-            for _, _, future in batch:
+            for *_, future in batch:
                 if not future.done():
                     future.set_exception(error)
 
@@ -250,6 +267,7 @@ class Batcher:
 class _WaitingTask:
     request: pb.CreateTaskRequest
     size: int
+    queued_s: float = field(default_factory=time.monotonic)
     result: str | Z4Error | None = None
 
 
@@ -285,10 +303,10 @@ class ThreadBatcher:
         if (size_error := _find_size_error(request, task.size)) is not None:
             raise size_error
         queue = self._get_queue()
-        if batch := _wait_until_sent_or_sender(queue, task):
+        if batch := _wait_until_sent_or_sender(queue, task, self._sender):
             results: Created = []
             try:
-                results = await self._sender.send([item.request for item in batch])
+                results = await self._sender.send([item.request for item in batch], task.queued_s)
             except Z4Error as error:
                 results = [error] * len(batch)
             finally:
@@ -319,7 +337,9 @@ class ThreadBatcher:
         return self._queues.get(pid) or self._queues.setdefault(pid, _SendQueue())
 
 
-def _wait_until_sent_or_sender(queue: _SendQueue, task: _WaitingTask) -> list[_WaitingTask]:
+def _wait_until_sent_or_sender(
+    queue: _SendQueue, task: _WaitingTask, sender: BatchSender
+) -> list[_WaitingTask]:
     """Queue `task`, and block until it has been sent or the calling thread must send it.
 
     Returns:
@@ -333,6 +353,8 @@ def _wait_until_sent_or_sender(queue: _SendQueue, task: _WaitingTask) -> list[_W
                 if queue.tasks and queue.tasks[0] is task and queue.in_flight < MAX_BATCHES_IN_FLIGHT:
                     size = 0
                     while queue.tasks and len(batch) < MAX_BATCH_TASKS and size < MAX_BATCH_BYTES:
+                        if not sender.can_share_call(task.queued_s, queue.tasks[0].queued_s):
+                            break
                         batch.append(queue.tasks.popleft())
                         size += batch[-1].size
                     queue.in_flight += 1

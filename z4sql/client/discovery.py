@@ -7,14 +7,23 @@ cluster has responded there. This module performs no I/O; the connections send t
 
 from __future__ import annotations
 
+import math
+import os
+import threading
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from z4sql.client.access import is_loopback
 from z4sql.client.errors import ClusterMismatch, Unavailable, Z4Error
+from z4sql.client.transports.base import AttemptFailed
 from z4sql.proto import z4_pb2 as pb
 
+_PROBE_GRACE_S: Final = 1.0
+"""How long a search waits for other trusted addresses after the first probe has finished, in seconds."""
+_SHORTCUT_TIMEOUT_S: Final = 0.25
+"""The timeout of a blocking probe of the leader's advertised address if another peer is already chosen."""
 _REJECTING_S: Final = 3.0
 """How long a leader may reject calls before the client sends them through a follower instead, in seconds.
 
@@ -27,10 +36,7 @@ class ProbeResult:
     """The information that a peer returns when the client probes its address to find the leader."""
 
     cluster_id: str
-    """The ID of the peer's cluster.
-
-    It is empty if the peer belongs to no cluster, or if the peer runs release 0.2.0 and rejected the caller.
-    """
+    """The ID of the peer's cluster. It is empty if the peer belongs to no cluster."""
     former_cluster_ids: Sequence[str]
     """The IDs of the earlier clusters from which the peer's cluster was restored or recovered."""
     info: pb.ClusterInfo
@@ -40,38 +46,27 @@ class ProbeResult:
     """
 
 
-def check_one_cluster(cluster_ids: Mapping[str, str]) -> None:
-    """Check that endpoints belong to one cluster.
-
-    Args:
-        cluster_ids: The cluster ID by endpoint. Empty IDs are ignored.
-
-    Raises:
-        ClusterMismatch: The endpoints belong to more than one cluster.
-    """
-    if len(set(cluster_ids.values()) - {""}) > 1:
-        owners = ", ".join(
-            f"{name} to cluster {cluster_id}"
-            for name, cluster_id in sorted(cluster_ids.items())
-            if cluster_id
-        )
-        raise ClusterMismatch(
-            f"the endpoints belong to different clusters ({owners}). Pass the endpoints of one cluster only."
-        )
-
-
 class Discovery:
     """The cluster ID and the addresses that a client knows."""
 
-    def __init__(self, endpoints: Sequence[str]) -> None:
+    def __init__(self, endpoints: Sequence[str], cluster_id: str = "") -> None:
+        self.pid = os.getpid()
+        self.lock = threading.RLock()
+        """A lock that is never held during I/O, so it is safe under gevent even if it is not patched."""
         self.endpoints = tuple(dict.fromkeys(endpoints))
         """The addresses that the user gave."""
-        self.cluster_id = ""
+        self.cluster_id = cluster_id
         """The ID of the client's cluster. It is empty until an endpoint has reported one."""
         self.problem = ""
         """Why the last call of `choose` rejected a peer that responded. Empty if it rejected none."""
-        self.probe_error: Z4Error | None = None
-        """Why the most recent probe of an endpoint failed. It is `Unavailable` if a peer gave the reason."""
+        self.mismatch = ""
+        """The error message if the endpoints belong to different clusters. Otherwise it is empty."""
+        self.failures: dict[str, AttemptFailed] = {}
+        """The addresses whose most recent probe failed, with the newest failure last."""
+        self.current: str | None = None
+        """The address that calls are sent to, or None if a search is needed."""
+        self.failed = ""
+        """The address at which a call failed most recently, until it responds to a probe again."""
         self.leader = ""
         """The leader's address, as of the most recent search that chose the leader."""
         self._advertised: set[str] = set()
@@ -93,30 +88,45 @@ class Discovery:
         """Return the `addresses` that the user configured or at which the client's cluster has responded."""
         return {item for item in addresses if item in self.endpoints or item in self._verified}
 
-    def on_probe_failed(self, address: str, error: Z4Error) -> None:
+    def on_probe_failed(self, address: str, failure: AttemptFailed) -> None:
         """Record that a probe of `address` failed.
 
         Unless the user configured the address, searches no longer wait for it until it responds again.
         """
         self._verified.discard(address)
-        if address in self.endpoints:
-            self.probe_error = error
+        self.failures.pop(address, None)
+        self.failures[address] = failure
+
+    @property
+    def search_failure(self) -> str:
+        """Return the reason why the most recent search found no peer."""
+        failure = self._find_last_failure()
+        return self.problem or (failure.message if failure else "")
 
     def search_error(self, timeout_s: float) -> Z4Error:
-        """Return the error for a call that found no usable peer.
+        """Return the error for a call that found no usable peer. It repeats any reason that a peer gave."""
+        failure = self._find_last_failure()
+        if failure is not None and failure.reason and not self.problem:
+            return Unavailable(failure.message, reason=failure.reason)
+        return self.timeout_error(timeout_s, self.search_failure)
 
-        If a peer gave a reason, the error repeats it.
-        """
-        if isinstance(self.probe_error, Unavailable) and not self.problem:
-            return Unavailable(str(self.probe_error), reason=self.probe_error.reason)
-        return self.timeout_error(timeout_s, self.problem or str(self.probe_error or ""))
+    def _find_last_failure(self) -> AttemptFailed | None:
+        with self.lock:
+            return next(
+                (self.failures[one] for one in reversed(self.failures) if one in self.endpoints), None
+            )
 
     def timeout_error(self, timeout_s: float, cause: str = "") -> Unavailable:
         """Return the error for a call to which no peer responded within `timeout_s`."""
+        remedy = "check the endpoints and the TLS settings, and that the peers are running"
+        failures = map(self.failures.get, self.endpoints)
+        if all(failure and isinstance(failure.cause, ConnectionRefusedError) for failure in failures):
+            cause, remedy = "connection refused", "check the endpoints, and that the peers are running"
+            if all(map(is_loopback, self.endpoints)):
+                remedy = "start a local peer with `z4 dev`, or set the endpoints of your cluster"
         peers = ", ".join(sorted(self.endpoints))
         return Unavailable(
-            f"no response from {peers} within {timeout_s:g} s{cause and f' ({cause})'}: "
-            "check the endpoints and the TLS settings, and that the peers are running"
+            f"no response from {peers} within {timeout_s:g} s{cause and f' ({cause})'}: {remedy}"
         )
 
     def on_call_succeeded(self) -> None:
@@ -129,11 +139,12 @@ class Discovery:
         An address that the user did not configure is avoided immediately. A configured address of the leader
         is avoided only if the rejections persist, because brief rejections are normal during an election.
         """
-        if address != self._rejecting[0]:
-            self._rejecting = address, time.monotonic()
-        is_persistent = address == self.leader and time.monotonic() - self._rejecting[1] > _REJECTING_S
-        if is_persistent or address not in self.endpoints:
-            self._avoided.add(address)
+        with self.lock:
+            if address != self._rejecting[0]:
+                self._rejecting = address, time.monotonic()
+            is_persistent = address == self.leader and time.monotonic() - self._rejecting[1] > _REJECTING_S
+            if is_persistent or address not in self.endpoints:
+                self._avoided.add(address)
 
     def choose(self, results: Mapping[str, ProbeResult], awaited: Collection[str]) -> str | None:
         """Choose the address to call: the leader's if it is verified, otherwise that of another peer.
@@ -152,7 +163,13 @@ class Discovery:
         endpoint_results = {
             address: result for address, result in results.items() if address in self.endpoints
         }
-        check_one_cluster({address: result.cluster_id for address, result in endpoint_results.items()})
+        owners = {address: one.cluster_id for address, one in endpoint_results.items() if one.cluster_id}
+        if len(set(owners.values())) > 1:
+            text = ", ".join(f"{address} to cluster {owners[address]}" for address in sorted(owners))
+            raise ClusterMismatch(
+                f"the endpoints belong to different clusters ({text}). "
+                "Pass the endpoints of one cluster only."
+            )
         members = self._find_members(results)
         if not members:
             if awaited:
@@ -211,3 +228,115 @@ class Discovery:
                 return None
             self._avoided.clear()
         return max(usable or members, key=lambda address: bool(members[address].leader_id))
+
+
+class Search:
+    """One search for the leader, or else for another peer of the cluster.
+
+    The caller probes the addresses that `start_all` or `start_next` returns, and passes the outcomes to
+    `update`. The search stores its choice in `Discovery.current`, or an error in `Discovery.mismatch`.
+    It does not wait for an address that a peer advertised unless the client's cluster has responded there
+    before, but it moves to that address if the leader responds there later.
+    """
+
+    def __init__(self, discovery: Discovery) -> None:
+        self.results: dict[str, ProbeResult] = {}
+        """The responses by address, in order of arrival."""
+        self.is_decided = False
+        """True once callers need not wait any longer."""
+        self.choice: str | None = None
+        self._grace_end_s = math.inf
+        """The `time.monotonic` time after which the search no longer waits for the probes in flight."""
+        self._discovery = discovery
+        self._started: set[str] = set()
+        self._finished: set[str] = set()
+
+    @property
+    def wait_s(self) -> float:
+        """Return the time after which `update` must be called even if no probe has finished."""
+        return math.inf if self.is_decided else max(0.0, self._grace_end_s - time.monotonic())
+
+    def start_all(self) -> list[str]:
+        """Return the addresses that have not been probed yet, for a caller that probes concurrently."""
+        pending = self._find_pending()
+        self._started.update(pending)
+        return pending
+
+    def start_next(self, timeout_s: float, remaining_s: float) -> tuple[str, float] | None:
+        """Select the most promising address, for a caller that probes one address at a time.
+
+        Args:
+            timeout_s: The maximum timeout of a probe.
+            remaining_s: The time that is left for the search and its call. No unresponsive address may use
+                all of it while there are alternatives.
+
+        Returns:
+            The address and the timeout of its probe, or None if the search is over.
+        """
+        discovery, pending = self._discovery, self._find_pending()
+        leaders = {result.info.leader_service_address for result in self.results.values()}
+        if self.choice is not None:
+            info = self.results[self.choice].info
+            pending = [] if info.leader_id == info.server_id else list(leaders.intersection(pending))
+            timeout_s = _SHORTCUT_TIMEOUT_S
+        elif self.results:
+            timeout_s = _PROBE_GRACE_S
+        if not pending or remaining_s <= 0 or (self.is_decided and discovery.mismatch):
+            return None
+        trusted, failures = discovery.trusted(pending), discovery.failures
+        address = min(
+            pending,
+            key=lambda one: (
+                one == discovery.failed,
+                one not in trusted,
+                one not in leaders,
+                one in failures,
+            ),
+        )
+        self._started.add(address)
+        return address, min(timeout_s, remaining_s / (len(trusted | {address}) + bool(self.results)))
+
+    def update(self, outcomes: Mapping[str, ProbeResult | AttemptFailed]) -> None:
+        """Record the probes that have finished, if any, and choose an address unless it is better to wait."""
+        discovery = self._discovery
+        with discovery.lock:
+            for address, outcome in outcomes.items():
+                self._finished.add(address)
+                if isinstance(outcome, AttemptFailed):
+                    discovery.on_probe_failed(address, outcome)
+                    continue
+                self.results[address] = outcome
+                discovery.failures.pop(address, None)
+                if address == discovery.failed:
+                    discovery.failed = ""
+            # After a mismatch, a slow endpoint must not look like the end of the problem.
+            if not discovery.mismatch:
+                self._grace_end_s = min(self._grace_end_s, time.monotonic() + _PROBE_GRACE_S)
+            awaited = self._find_awaited()
+            try:
+                choice = discovery.choose(self.results, awaited)
+            except ClusterMismatch as error:
+                choice, discovery.mismatch = None, str(error)
+            else:
+                if awaited and (choice is None or discovery.mismatch):
+                    return
+                discovery.mismatch = ""
+            self.choice = discovery.current = choice
+            self.is_decided = True
+
+    def _find_pending(self) -> list[str]:
+        with self._discovery.lock:
+            return [address for address in self._discovery.addresses if address not in self._started]
+
+    def _find_awaited(self) -> set[str]:
+        """Return the addresses whose responses are worth waiting for."""
+        discovery = self._discovery
+        if self.is_decided:
+            return set()
+        awaited = discovery.trusted(discovery.addresses) - self._finished
+        if time.monotonic() >= self._grace_end_s:
+            awaited -= self._started
+        if any(result.cluster_id == discovery.cluster_id != "" for result in self.results.values()):
+            # A peer that has just failed may hang, so a caller that would block on it does not probe it.
+            awaited -= {discovery.failed} - self._started
+        return awaited

@@ -28,13 +28,34 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from enum import IntEnum
 from typing import Any, Final
-
-from grpc import StatusCode
 
 MAX_DELAY_S: Final = 366 * 86_400
 """The maximum delay of a nack or snooze, in seconds."""
 _MAX_ERROR_CHARACTERS: Final = 2_000
+
+
+class Code(IntEnum):
+    """The status codes of gRPC, which the HTTP API also uses. The library is slow to import."""
+
+    OK = 0
+    CANCELLED = 1
+    UNKNOWN = 2
+    INVALID_ARGUMENT = 3
+    DEADLINE_EXCEEDED = 4
+    NOT_FOUND = 5
+    ALREADY_EXISTS = 6
+    PERMISSION_DENIED = 7
+    RESOURCE_EXHAUSTED = 8
+    FAILED_PRECONDITION = 9
+    ABORTED = 10
+    OUT_OF_RANGE = 11
+    UNIMPLEMENTED = 12
+    INTERNAL = 13
+    UNAVAILABLE = 14
+    DATA_LOSS = 15
+    UNAUTHENTICATED = 16
 
 
 class _PicklableError(Exception):
@@ -213,15 +234,15 @@ class Dead(HandlerVerdict):
 
 
 _ERRORS_BY_CODE: dict[int, type[Z4Error]] = {
-    StatusCode.INVALID_ARGUMENT.value[0]: InvalidArgument,
-    StatusCode.NOT_FOUND.value[0]: NotFound,
-    StatusCode.ALREADY_EXISTS.value[0]: Conflict,
-    StatusCode.UNAUTHENTICATED.value[0]: UnknownToken,
-    StatusCode.PERMISSION_DENIED.value[0]: AccessDenied,
-    StatusCode.FAILED_PRECONDITION.value[0]: PreconditionFailed,
-    StatusCode.UNAVAILABLE.value[0]: Unavailable,
-    StatusCode.RESOURCE_EXHAUSTED.value[0]: Overloaded,
-    StatusCode.DEADLINE_EXCEEDED.value[0]: OutcomeUnknown,
+    Code.INVALID_ARGUMENT: InvalidArgument,
+    Code.NOT_FOUND: NotFound,
+    Code.ALREADY_EXISTS: Conflict,
+    Code.UNAUTHENTICATED: UnknownToken,
+    Code.PERMISSION_DENIED: AccessDenied,
+    Code.FAILED_PRECONDITION: PreconditionFailed,
+    Code.UNAVAILABLE: Unavailable,
+    Code.RESOURCE_EXHAUSTED: Overloaded,
+    Code.DEADLINE_EXCEEDED: OutcomeUnknown,
 }
 
 

@@ -24,9 +24,7 @@ from datetime import timedelta
 from types import TracebackType
 from typing import Final, Self
 
-import grpc
-
-from z4sql.client.connection import AttemptFailed, ClusterConnection
+from z4sql.client.connection import ClusterConnection
 from z4sql.client.errors import (
     AccessDenied,
     NotFound,
@@ -35,7 +33,7 @@ from z4sql.client.errors import (
     invalid,
 )
 from z4sql.client.lease_loss import SAFE_FRACTION, LeaseLoss, lease_clock_s
-from z4sql.client.model import build_message, to_ms
+from z4sql.client.model import KeyChange, build_message, to_ms
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
@@ -66,24 +64,6 @@ class Key:
     def from_message(cls, message: pb.Key) -> Key:
         """Convert a protobuf message."""
         return cls(message.key, message.value, message.version, message.lease)
-
-
-@dataclass(slots=True, frozen=True)
-class KeyChange:
-    """An event that `AsyncKeys.watch` reports.
-
-    Attributes:
-        kind: ``set``, ``delete`` or ``expire`` for a change of a key. ``begin`` starts a snapshot of all
-            matching keys, which replaces everything received before, and ``ready`` ends the snapshot.
-        key: The key that changed.
-        value: The new value. It is empty unless `kind` is ``set``.
-        version: The version of the change.
-    """
-
-    kind: str
-    key: str
-    value: bytes
-    version: int
 
 
 class AsyncKeys:
@@ -332,6 +312,12 @@ class AsyncKeys:
         Yields:
             The changes, and True if applying them results in a consistent snapshot of the keys.
         """
+        import grpc
+
+        from z4sql.client.grpc_connection import GrpcConnection
+        from z4sql.client.transports.grpc import decode_failure
+
+        assert isinstance(self._connection, GrpcConnection)
         request = build_message(pb.WatchKeysRequest, prefix=prefix, shard=self._shard)
         backoff_s = _INITIAL_BACKOFF_S
         first_deadline_s: float | None = asyncio.get_running_loop().time() + self._timeout_s
@@ -355,10 +341,11 @@ class AsyncKeys:
                     response = await call.read()
                 await call.code()
             except TimeoutError:
-                raise self._connection.timeout_error(self._timeout_s) from None
+                raise self._connection.discovery.timeout_error(self._timeout_s) from None
             except grpc.aio.AioRpcError as error:
-                if not self._connection.on_call_failed(endpoint, error.code(), has_response=has_response):
-                    raise AttemptFailed.from_rpc_error(error).to_error() from None
+                failure = decode_failure(error)
+                if not self._connection.on_call_failed(endpoint, failure, has_response=has_response):
+                    raise failure.to_error() from None
             except asyncio.CancelledError:
                 # gRPC also raises this error if the channel was closed, for example to reload certificates.
                 task = asyncio.current_task()
@@ -381,7 +368,7 @@ class AsyncKeys:
                         return endpoint
                     await asyncio.sleep(_MAX_BACKOFF_S / 2)
         except TimeoutError:
-            raise self._connection.timeout_error(self._timeout_s, self._connection.search_failure) from None
+            raise self._connection.discovery.search_error(self._timeout_s) from None
 
     async def _write(
         self, rpc: Rpc, request: pb.SetKeyRequest | pb.DeleteKeyRequest | pb.WriteKeysRequest

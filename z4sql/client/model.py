@@ -19,7 +19,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from z4sql.client.errors import invalid
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.fields import SETTINGS, TASK_FIELDS, TASK_OPTIONS, Field, FieldType
+from z4sql.proto.fields import MAX_RESULT_BYTES, SETTINGS, TASK_FIELDS, TASK_OPTIONS, Field, FieldType
 
 MAX_UINT32 = (1 << 32) - 1
 _MAX_MS = timedelta.max // timedelta(milliseconds=1)
@@ -510,6 +510,40 @@ _INTEGER_RANGES: Final[Mapping[int, tuple[int, int]]] = {
     FieldDescriptor.TYPE_INT64: (-(1 << 63), (1 << 63) - 1),
 }
 """The range that each protobuf integer type can encode. The cluster enforces its own, narrower limits."""
+
+
+@dataclass(slots=True, frozen=True)
+class KeyChange:
+    """An event that `AsyncKeys.watch` reports.
+
+    Attributes:
+        kind: ``set``, ``delete`` or ``expire`` for a change of a key. ``begin`` starts a snapshot of all
+            matching keys, which replaces everything received before, and ``ready`` ends the snapshot.
+        key: The key that changed.
+        value: The new value. It is empty unless `kind` is ``set``.
+        version: The version of the change.
+    """
+
+    kind: str
+    key: str
+    value: bytes
+    version: int
+
+
+def encode_result(result: bytes | str) -> bytes:
+    """Return a task's result as bytes.
+
+    Raises:
+        TypeError: `result` is neither bytes nor a string.
+        InvalidArgument: `result` is longer than `MAX_RESULT_BYTES`.
+    """
+    value: object = result
+    if not isinstance(value, bytes | str):
+        raise TypeError(f"result: must be bytes or str, got {type(value).__name__}")
+    content = value.encode(errors="replace") if isinstance(value, str) else value
+    if len(content) > MAX_RESULT_BYTES:
+        raise invalid("result", f"must be at most {MAX_RESULT_BYTES} bytes, got {len(content)}")
+    return content
 
 
 def build_message(kind: type[M], names: Mapping[str, str] | None = None, **fields: Any) -> M:

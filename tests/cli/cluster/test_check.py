@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import grpc
 import pytest
 
 from tests.cli.cluster.test_members import responding
@@ -18,7 +17,6 @@ from z4sql.cli.cluster.members import (
     format_states,
 )
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.rpcs import Rpc
 
 _TIMEOUT_S = 5.0
 A9, B9, A8 = MemberState("a", 9, "x"), MemberState("b", 9, "x"), MemberState("a", 8, "w")
@@ -66,28 +64,11 @@ def test_check_distinguishes_a_missing_shard_from_concurrent_writes(
     assert "stop all writes" in capsys.readouterr().err
 
 
-class Defect(grpc.RpcError):
-    def code(self) -> grpc.StatusCode:
-        return grpc.StatusCode.INTERNAL
-
-    def details(self) -> str:
-        return "internal error 7"
-
-
-def test_check_does_not_retry_an_internal_error(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    requested = []
-
-    def call(_address: str, method: str, *_: object) -> bytes:
-        requested.append(method)
-        if method == Rpc.CHECK_STATE:
-            raise Defect
-        return pb.ClusterInfo(server_id="peer1").SerializeToString()
-
-    monkeypatch.setattr(members, "_call_member", call)
-    assert check("127.0.0.1:1", 60) == NOT_COMPARED
-    assert requested.count(Rpc.CHECK_STATE) == 1 and "internal error 7" in capsys.readouterr().err
+def test_check_does_not_retry_an_internal_error(capsys: pytest.CaptureFixture[str]) -> None:
+    info = pb.ClusterInfo(server_id="peer1", cluster_id="ours")
+    with responding(info, CheckState="internal error 7") as target, within(_TIMEOUT_S):
+        assert check(target, 600) == NOT_COMPARED
+    assert "internal error 7" in capsys.readouterr().err
 
 
 def test_check_does_not_wait_for_a_peer_that_lost_its_membership(capsys: pytest.CaptureFixture[str]) -> None:
@@ -96,9 +77,9 @@ def test_check_does_not_wait_for_a_peer_that_lost_its_membership(capsys: pytest.
     This happens if the peer's data was moved away and the peer has not been added to the cluster again.
     """
     lost = pb.ClusterInfo(server_id="peer2", not_member_reason="waiting to be added to a cluster")
-    with responding({"GetClusterInfo": lost.SerializeToString()}) as emptied:
+    with responding(lost) as emptied:
         info = pb.ClusterInfo(server_id="peer1", cluster_id="ours")
         info.members.add(id="peer2", service_address=emptied)
-        with responding({"GetClusterInfo": info.SerializeToString()}) as target, within(_TIMEOUT_S):
+        with responding(info) as target, within(_TIMEOUT_S):
             assert check(target, 60) == NOT_COMPARED
     assert "peer2 is not a cluster member" in capsys.readouterr().err

@@ -5,19 +5,19 @@ from __future__ import annotations
 import json
 import signal
 import socket
-from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+import threading
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Final
 
-import grpc
 import pytest
 
 from tests.system.idle_process import within
 from tests.waiting import wait_for
 from z4sql.cli import z4t
-from z4sql.cli.cluster import members, status
+from z4sql.cli.cluster import status
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.proto import z4_pb2 as pb
 
@@ -78,47 +78,56 @@ def test_error_reports_the_problem_of_each_endpoint(
 
 
 @contextmanager
-def responding(methods: Mapping[str, bytes]) -> Iterator[str]:
-    """Run a stub peer with canned responses and yield its address. Other calls fail as UNAVAILABLE."""
+def responding(info: pb.ClusterInfo, **methods: bytes | str) -> Iterator[str]:
+    """Run a stub peer that reports `info`, and yield its address.
 
-    def handler(name: str) -> grpc.RpcMethodHandler:
-        def response(_request: bytes, context: grpc.ServicerContext) -> bytes:
-            if name not in methods:
-                context.abort(grpc.StatusCode.UNAVAILABLE, "Socket closed")
-            return methods[name]
+    A method responds with its bytes, or with an internal error that has its text. Any other call closes the
+    connection, after which the stub fails every call, like a peer that has crashed.
+    """
+    crashed = threading.Event()
 
-        return grpc.unary_unary_rpc_method_handler(response)
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["content-length"]))
+            body = {
+                "GetClusterId": pb.ClusterId(cluster_id=info.cluster_id).SerializeToString(),
+                "GetClusterInfo": info.SerializeToString(),
+                **methods,
+            }.get(self.path.rpartition("/")[2])
+            if body is None or crashed.is_set():
+                crashed.set()
+                return
+            self.send_response(200 if isinstance(body, bytes) else 500)
+            self.end_headers()
+            if isinstance(body, str):
+                body = json.dumps({"code": "internal", "reason": "INTERNAL", "message": body}).encode()
+            self.wfile.write(body)
 
-    names = ("GetClusterInfo", "DrainMember", "GetPlan", "RemoveClusterMember")
-    server = grpc.server(ThreadPoolExecutor(4))
-    server.add_generic_rpc_handlers(
-        (grpc.method_handlers_generic_handler("z4.Admin", {name: handler(name) for name in names}),)
-    )
-    port = server.add_insecure_port("127.0.0.1:0")
-    server.start()
-    try:
-        yield f"127.0.0.1:{port}"
-    finally:
-        server.stop(None)
+        def log_message(self, *_: object) -> None:
+            pass
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            yield f"127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()
 
 
 def test_drain_retries_on_another_peer_but_remove_reports_an_unknown_outcome(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
-    needs_leader = pb.ClusterInfo(server_id="peer1", leader_address="peer1:6356").SerializeToString()
-    with (
-        responding({"GetClusterInfo": needs_leader}) as ending,
-        responding({"GetClusterInfo": needs_leader, "DrainMember": b"", "GetPlan": b""}) as other,
-    ):
-        chosen = iter([ending, other, other])
-        monkeypatch.setattr(members, "wait_for_leader", lambda _options: next(chosen))
-        assert z4t.main(["-t", f"{ending},{other}", "drain", "peer2"]) == 0
+    leader, follower = (
+        pb.ClusterInfo(cluster_id="ours", server_id=name, leader_id="peer1", leader_address="peer1:6356")
+        for name in ("peer1", "peer2")
+    )
+    with responding(follower, DrainMember=b"", GetPlan=b"", RemoveClusterMember=b"") as other:
+        with responding(leader) as crashing:
+            assert z4t.main(["-t", f"{crashing},{other}", "drain", "peer2"]) == 0
         assert capsys.readouterr().out == "peer2 is drained\n"
-        chosen = iter([ending])
-        assert z4t.main(["-t", f"{ending},{other}", "-id", "peer2", "remove-peer"]) == 4
+        with responding(leader) as crashing:
+            assert z4t.main(["-t", f"{crashing},{other}", "-id", "peer2", "remove-peer"]) == 4
         assert "outcome unknown" in capsys.readouterr().err
-        chosen = iter(["127.0.0.1:1", other, other])
-        assert z4t.main(["-t", other, "drain", "peer2"]) == 0
 
 
 def test_check_reports_only_the_unreachable_member(
@@ -179,20 +188,13 @@ def test_error_names_the_shard_without_a_leader(
     A stub server acts as the only reachable peer, and reports that the tasks shard does have a leader.
     """
     info = pb.ClusterInfo(server_id="one", leader_id="one", leader_address="one:6356")
-    handler = grpc.unary_unary_rpc_method_handler(lambda _request, _context: info.SerializeToString())
-    with ThreadPoolExecutor(2) as threads:
-        server = grpc.server(threads)
-        methods = {"GetClusterInfo": handler}
-        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("z4.Admin", methods),))
-        address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    with responding(info) as address:
         info.members.add(id="one", voter=True, service_address=address)
         info.members.add(id="two", voter=True, service_address=unresponsive)
         info.shards.add(name="tasks", leader_id="one", member_ids=["one"])
         info.shards.add(name="keys", member_ids=["one", "two"])
-        server.start()
         with within(_TIMEOUT_S):
             assert z4t.main(["-t", address, "kv", "get", "a"]) == 4
-        server.stop(0)
     message = capsys.readouterr().err
     assert "the shard 'keys' has no leader, so nothing was changed: two" in message
     assert "is unreachable, and a quorum needs 2 of 2" in message
@@ -203,27 +205,14 @@ def test_quorum_error_names_the_member_that_lost_its_data(
 ) -> None:
     """If quorum is lost because a member has lost its data, the error message names that member."""
     survivor, emptied = (
-        pb.ClusterInfo(server_id="one"),
+        pb.ClusterInfo(cluster_id="ours", server_id="one"),
         pb.ClusterInfo(server_id="two", not_member_reason="it waits"),
     )
-    with ThreadPoolExecutor(2) as threads:
-        servers = []
-        for info in (survivor, emptied):
-            handler = grpc.unary_unary_rpc_method_handler(
-                lambda _request, _context, info=info: info.SerializeToString()
-            )
-            server = grpc.server(threads)
-            server.add_generic_rpc_handlers(
-                (grpc.method_handlers_generic_handler("z4.Admin", {"GetClusterInfo": handler}),)
-            )
-            address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
-            survivor.members.add(id=info.server_id, voter=True, service_address=address)
-            servers.append(server)
-            server.start()
+    with responding(survivor) as first, responding(emptied) as address:
+        survivor.members.add(id="one", voter=True, service_address=first)
+        survivor.members.add(id="two", voter=True, service_address=address)
         assert z4t.main(["-t", survivor.members[0].service_address, "kv", "get", "a"]) == 4
         assert z4t.main(["-t", survivor.members[0].service_address, "member", "list"]) == 0
-        for server in servers:
-            server.stop(0)
     captured = capsys.readouterr()
     assert f"two ({address}) restarted without data, and a quorum needs 2 of 2" in captured.err
     assert "without data" in captured.out
@@ -256,7 +245,7 @@ def test_members_fails_when_a_new_peer_knows_no_members_yet(capsys: pytest.Captu
 
     The peer has just joined, and there is no leader to send it the membership.
     """
-    with responding({"GetClusterInfo": pb.ClusterInfo(server_id="peer4").SerializeToString()}) as address:
+    with responding(pb.ClusterInfo(server_id="peer4")) as address:
         assert z4t.main(["-t", address, "member", "list"]) == 4
     captured = capsys.readouterr()
     assert "peer4 has only just joined and does not know the other members yet" in captured.err
@@ -268,7 +257,6 @@ def test_shards_fails_when_the_peer_has_no_shard_information(capsys: pytest.Capt
 
     During an upgrade, such a response can come from a peer that runs the previous release.
     """
-    needs_leader = pb.ClusterInfo(server_id="peer1", leader_address="peer1:6356").SerializeToString()
-    with responding({"GetClusterInfo": needs_leader}) as address:
+    with responding(pb.ClusterInfo(server_id="peer1", leader_address="peer1:6356")) as address:
         assert z4t.main(["-t", address, "shard", "list"]) == 4
     assert "peer1 has no shard information" in capsys.readouterr().err

@@ -1,32 +1,41 @@
-"""Selects an endpoint, opens clients, and explains why a cluster cannot be reached.
+"""Opens the client of a command, and explains why a cluster cannot be reached.
 
-gRPC and the client library are imported inside the functions, so that ``--help`` does not load them.
+The client library is imported inside the functions, so that ``--help`` does not load it.
 """
 
 from __future__ import annotations
 
 import argparse
-import os
+import ssl
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Collection, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from pathlib import Path
-from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-from z4sql.cli.base.errors import NO_SERVICE_HINT, UNAVAILABLE, USAGE, CommandError, report
-from z4sql.proto.rpcs import Rpc
+from z4sql.cli.base.errors import UNAVAILABLE, USAGE, CommandError, report
+from z4sql.client.access import (
+    DEFAULT_ENDPOINT,
+    Access,
+    Tls,
+    TokenFile,
+    is_loopback,
+    is_valid_endpoint,
+    resolve_endpoints,
+)
 from z4sql.times import format_duration
 
 if TYPE_CHECKING:
     from z4sql.client import AsyncClient, Client
-    from z4sql.client.connection import Access
+    from z4sql.client.discovery import ProbeResult
+    from z4sql.client.http_connection import BlockingConnection
+    from z4sql.client.transports.base import AttemptFailed
     from z4sql.proto import z4_pb2 as pb
 
-DEFAULT_ENDPOINT: Final = "127.0.0.1:6355"
 TASK_SHARD: Final = "tasks"
 """Name of the shard that stores tasks. Its leader is the leader of the cluster."""
 TIMEOUT_S: Final = 10.0
@@ -38,11 +47,8 @@ _RETRY_INTERVAL_S: Final = 0.2
 _ELECTION_WAIT_S: Final = 2.0
 """Default time to wait for the election of a new leader, in seconds."""
 _MAX_CLOCK_SKEW: Final = timedelta(seconds=5)
-_MAX_PORT: Final = 65_535
-_CERTIFICATE_ERROR_PREFIX: Final = "CERTIFICATE_VERIFY_FAILED: "
-"""Text that precedes the reason, such as ``certificate has expired``, in gRPC's error message."""
-_NAME_MISMATCH: Final = "Hostname Verification"
-"""Text in gRPC's error message if a valid certificate does not match the host name."""
+_NAME_MISMATCHES: Final = (62, 64)
+"""OpenSSL's verification codes for a certificate that does not match the host name or the IP address."""
 _report_once = cache(report)
 
 
@@ -50,19 +56,26 @@ _report_once = cache(report)
 def connect(
     options: argparse.Namespace, *, needs_leader: bool = False, shard: str = TASK_SHARD
 ) -> Iterator[Client]:
-    """Open a client for the cluster. See `order_endpoints` for the arguments and errors."""
-    # Skip the endpoints that just timed out, or the client would wait for them again.
-    found = [
-        one
-        for one in order_endpoints(options, needs_leader=needs_leader, shard=shard)
-        if one not in options.unresponsive_endpoints
-    ]
-    access = read_access(options)
+    """Yield the command's connected client. See `order_endpoints` for the arguments and errors."""
+    order_endpoints(options, needs_leader=needs_leader, shard=shard)
+    yield _get_client(options)
+
+
+def _get_client(options: argparse.Namespace) -> Client:
+    """Return the one client that makes all blocking calls of a command, so that it searches only once."""
     from z4sql.client import Client
 
-    timeout_s = options.timeout_s or TIMEOUT_S
-    with Client(found, timeout_s=timeout_s, token=access.token, tls=access.tls) as client:
-        yield client
+    access = read_access(options)
+    client: Client = options.client or Client(
+        read_endpoints(options), timeout_s=options.timeout_s or TIMEOUT_S, token=access.token, tls=access.tls
+    )
+    options.client = client
+    return client
+
+
+def get_connection(options: argparse.Namespace) -> BlockingConnection:
+    """Return the connection of the command's client, for the calls that the client has no method for."""
+    return _get_client(options)._connection
 
 
 def create_async_client(options: argparse.Namespace, endpoints: list[str], timeout_s: float) -> AsyncClient:
@@ -81,13 +94,12 @@ def read_endpoints(options: argparse.Namespace) -> list[str]:
     Raises:
         CommandError: An address is not of the form HOST:PORT.
     """
-    text = options.endpoints or os.environ.get("Z4_ENDPOINT") or DEFAULT_ENDPOINT
-    found = [one.strip() for one in text.split(",") if one.strip()]
-    for one in found or [text]:
-        host, _, port = one.rpartition(":")
-        # Reject URLs and IPv6 addresses without brackets here, because gRPC only reports them as unreachable.
-        is_valid_host = host.startswith("[") or ":" not in host
-        if not host or not is_valid_host or not port.isdecimal() or not 0 < int(port) <= _MAX_PORT:
+    listed = (
+        [one.strip() for one in options.endpoints.split(",") if one.strip()] if options.endpoints else None
+    )
+    found = list(resolve_endpoints(listed))
+    for one in found or [""]:
+        if not is_valid_endpoint(one):
             raise CommandError(
                 f"-t: invalid endpoint {one!r}: expected HOST:PORT, such as {DEFAULT_ENDPOINT}", USAGE
             )
@@ -100,19 +112,12 @@ def read_access(options: argparse.Namespace) -> Access:
     Raises:
         CommandError: A file is unreadable or invalid, or a token would be sent to a remote host without TLS.
     """
-    from z4sql.client.connection import Access, Tls, TokenFile
-
-    token: str | TokenFile = os.environ.get("Z4_TOKEN", "")
-    token_file = options.token_file or ("" if token else os.environ.get("Z4_TOKEN_FILE"))
-    ca_file = options.ca_file or os.environ.get("Z4_TLS_CA_FILE")
     try:
-        if token_file:
-            token = TokenFile(token_file)
-        access = Access(token, Tls(ca_file, options.certificate_file, options.key_file) if ca_file else None)
+        token = TokenFile(options.token_file) if options.token_file else None
+        access = Access.resolve(token, Tls(options.ca_file) if options.ca_file else None)
         if access.tls is not None:
-            access.tls.credentials()
-        for endpoint in read_endpoints(options):
-            access.check(endpoint)
+            access = replace(access, tls=Tls(access.tls.ca_file, options.certificate_file, options.key_file))
+        access.check_all(read_endpoints(options))
     except OSError as problem:
         raise CommandError(f"{problem.filename}: {problem.strerror}", USAGE) from None
     except ValueError as problem:
@@ -170,138 +175,70 @@ def _is_leaderless(info: pb.ClusterInfo, shard: str) -> bool:
 
 
 def probe_endpoints(options: argparse.Namespace) -> tuple[str, pb.ClusterInfo | None]:
-    """Query all endpoints, and choose the best one, preferring a peer that knows the leader.
-
-    The first call waits for all endpoints, checks that they belong to one cluster, and stores the cluster's
-    ID in `options.cluster_id`. Later calls accept only that cluster.
+    """Search for the leader, and return the best endpoint for calls that concern a single peer.
 
     Returns:
         The endpoint and the cluster information that it reported. The information is None if the user may not
         read it.
 
     Raises:
-        CommandError: No endpoint responds, or the endpoints belong to different clusters.
+        CommandError: No endpoint responds, the endpoints belong to different clusters, or their cluster has
+            changed since an earlier call.
     """
-    found, access = read_endpoints(options), read_access(options)
-    import grpc
+    from z4sql.client import ClusterMismatch
 
-    from z4sql.proto import z4_pb2 as pb
-
-    timeout_s = min(options.timeout_s or RESPONSE_TIMEOUT_S, RESPONSE_TIMEOUT_S)
-    views: dict[str, pb.ClusterInfo | None] = {}
-    problems: dict[str, str] = {}
-    sent_at = datetime.now(UTC)
-    for one, call in call_each(found, access, timeout_s):
-        if call.code() is grpc.StatusCode.OK:
-            info = views[one] = pb.ClusterInfo.FromString(call.result())
-            if info.HasField("now") and (problem := describe_clock_skew(sent_at, info.now.ToDatetime(UTC))):
-                _report_once(problem)
-            if info.leader_address and options.cluster_id and info.cluster_id == options.cluster_id:
-                options.unresponsive_endpoints -= {one}
-                return one, info
-        elif problem := describe_unreachable(one, call):
-            problems[one] = problem
-        elif _is_removed(call):
-            problems[one] = call.details()
-        else:
-            views[one] = None
+    connection, sent_at = get_connection(options), datetime.now(UTC)
+    discovery, cluster_id = connection.discovery, connection.cluster_id
+    timeout_s = RESPONSE_TIMEOUT_S + _PROBE_TIMEOUT_S * (len(discovery.endpoints) - 1)
+    try:
+        search = connection.search(min(options.timeout_s or timeout_s, timeout_s), RESPONSE_TIMEOUT_S)
+    except ClusterMismatch as error:
+        raise CommandError(str(error), USAGE) from None
+    if discovery.problem or cluster_id not in ("", connection.cluster_id):
+        raise CommandError(
+            discovery.problem
+            or f"the endpoints now belong to cluster {connection.cluster_id}, not {cluster_id}"
+        )
+    views = {
+        one: result.info
+        for one, result in search.results.items()
+        if one == search.choice or one in discovery.endpoints
+    }
     if not views:
-        raise CommandError("; ".join([*_check_own_certificate(options), *problems.values()]), UNAVAILABLE)
-    options.unresponsive_endpoints = frozenset(found).difference(views, problems)
-    _pin_cluster(options, views)
-    return max(views.items(), key=lambda one: _rank(one[1]))
+        failures = [
+            (one, discovery.failures[one]) for one in discovery.endpoints if one in discovery.failures
+        ]
+        problems = [describe_unreachable(one, failure) or failure.message for one, failure in failures]
+        raise CommandError("; ".join([*_check_own_certificate(options), *problems]), UNAVAILABLE)
+    endpoint = max(views, key=lambda one: (one in discovery.endpoints, *_rank(views[one])))
+    info = views[endpoint]
+    if info.HasField("now") and (problem := describe_clock_skew(sent_at, info.now.ToDatetime(UTC))):
+        _report_once(problem)
+    return endpoint, info if info.server_id else None
 
 
-def _rank(info: pb.ClusterInfo | None) -> tuple[bool, bool, int]:
+def _rank(info: pb.ClusterInfo) -> tuple[bool, bool, int]:
     """Return a sort key for choosing the peer to connect to, given the cluster information that it reported.
 
     A peer that knows a leader ranks highest. Ties go to the leader itself, and then to the peer that knows
     the most members.
     """
-    if info is None:
-        return False, False, 0
-    return bool(info.leader_address), info.leader_id == info.server_id, len(info.members)
+    return bool(info.leader_address), info.leader_id == info.server_id != "", len(info.members)
 
 
-def _pin_cluster(options: argparse.Namespace, views: Mapping[str, pb.ClusterInfo | None]) -> None:
-    """Store the endpoints' cluster ID in `options`, so that later calls accept only that cluster.
+def probe_each(options: argparse.Namespace, addresses: Collection[str]) -> dict[str, ProbeResult]:
+    """Probe members concurrently, and return the responses by address."""
+    from z4sql.client.discovery import ProbeResult
+    from z4sql.client.http_connection import run_blocking
 
-    Raises:
-        CommandError: The endpoints belong to different clusters, or their cluster has changed.
-    """
-    from z4sql.client.discovery import check_one_cluster
-    from z4sql.client.errors import ClusterMismatch
-
-    cluster_ids = {one: info.cluster_id for one, info in views.items() if info is not None}
-    denied = [one for one, info in views.items() if info is None]
-    cluster_ids |= identify_each(denied, read_access(options), RESPONSE_TIMEOUT_S)[0]
-    try:
-        check_one_cluster(cluster_ids)
-    except ClusterMismatch as error:
-        raise CommandError(str(error), USAGE) from None
-    for one, cluster_id in cluster_ids.items():
-        options.cluster_id = options.cluster_id or cluster_id
-        if cluster_id not in ("", options.cluster_id):
-            raise CommandError(f"{one} now belongs to cluster {cluster_id}, not {options.cluster_id}")
-
-
-def identify_each(
-    addresses: Sequence[str], access: Access, timeout_s: float
-) -> tuple[dict[str, str], dict[str, str]]:
-    """Query the cluster ID at all addresses concurrently, without sending the token.
-
-    Returns:
-        The cluster ID by address, which is empty for a peer without a cluster, and the reason for each
-        address that reported no ID.
-    """
-    import grpc
-
-    from z4sql.proto import z4_pb2 as pb
-
-    anonymous = replace(access, token="")
-    cluster_ids: dict[str, str] = {}
-    problems = {one: f"request to {one} timed out: check that the peer is healthy" for one in addresses}
-    # Release 0.2.0 reports its cluster ID only in the second call.
-    for rpc, response in ((Rpc.GET_CLUSTER_ID, pb.ClusterId), (Rpc.GET_CLUSTER_INFO, pb.ClusterInfo)):
-        calls, addresses = list(call_each(addresses, anonymous, timeout_s, rpc)), []
-        for one, call in calls:
-            if call.code() is grpc.StatusCode.OK:
-                cluster_ids[one] = response.FromString(call.result()).cluster_id
-                del problems[one]
-                continue
-            problems[one] = (
-                describe_unreachable(one, call) or f"cannot verify the cluster at {one}: {call.details()}"
-            )
-            if call.code() is grpc.StatusCode.UNIMPLEMENTED:
-                addresses.append(one)
-    return cluster_ids, problems
-
-
-def call_each(
-    addresses: Sequence[str], access: Access, timeout_s: float, rpc: Rpc = Rpc.GET_CLUSTER_INFO
-) -> Iterator[tuple[str, Any]]:
-    """Call an Admin method at all addresses concurrently, and yield each address with its completed call.
-
-    After the first success, each remaining call gets only `_PROBE_TIMEOUT_S`, so that a frozen peer does not
-    delay every command by the full timeout.
-    """
-    import grpc
-
-    completed: SimpleQueue[tuple[str, Any]] = SimpleQueue()
-    wait_s: float | None = None
-    with ExitStack() as stack:
-        for one in addresses:
-            method = stack.enter_context(access.dial_blocking(one)).unary_unary(rpc)
-            call = method.future(b"", timeout=timeout_s, metadata=access.metadata(one))
-            call.add_done_callback(lambda call, one=one: completed.put((one, call)))
-        for _ in addresses:
-            try:
-                one, call = completed.get(timeout=wait_s)
-            except Empty:
-                return
-            if call.code() is grpc.StatusCode.OK:
-                wait_s = _PROBE_TIMEOUT_S
-            yield one, call
+    connection = get_connection(options)
+    with ThreadPoolExecutor(len(addresses) or 1) as threads:
+        outcomes = threads.map(lambda one: run_blocking(connection.probe(one, _PROBE_TIMEOUT_S)), addresses)
+        return {
+            one: found
+            for one, found in zip(addresses, outcomes, strict=True)
+            if isinstance(found, ProbeResult)
+        }
 
 
 def _check_own_certificate(options: argparse.Namespace) -> Iterator[str]:
@@ -332,13 +269,6 @@ def describe_clock_skew(sent_at: datetime, cluster_time: datetime) -> str:
     return f"the local clock is {differs} the cluster's, which shifts relative times such as +1h"
 
 
-def _is_removed(call: Any) -> bool:
-    """Return True if `call` failed because the peer has been removed from its cluster."""
-    from z4sql.rpc.errors import REMOVED, CallError
-
-    return CallError.from_rpc_error(call).reason == REMOVED
-
-
 def _describe_missing_leader(
     options: argparse.Namespace, info: pb.ClusterInfo, shard: str = TASK_SHARD
 ) -> str:
@@ -351,14 +281,14 @@ def _describe_missing_leader(
         summary = f"the shard {shard!r} has no leader"
         voters = {one for each in info.shards if each.name == shard for one in each.member_ids}
     others = (one for one in info.members if one.id in voters and one.id != info.server_id)
-    ids_by_address = {one.service_address: one.id for one in others if one.service_address}
-    cluster_ids, _ = identify_each(list(ids_by_address), read_access(options), _PROBE_TIMEOUT_S)
-    responding = {one for one, found in cluster_ids.items() if found in ("", info.cluster_id)}
-    unreachable = sorted(f"{ids_by_address[one]} ({one})" for one in ids_by_address.keys() - responding)
-    wiped = sorted(f"{ids_by_address[one]} ({one})" for one in responding if not cluster_ids[one])
-    verified = [one for one in responding if cluster_ids[one] == info.cluster_id]
-    calls = call_each(verified, read_access(options), _PROBE_TIMEOUT_S)
-    repairing = sorted(f"{ids_by_address[one]} ({one})" for one, call in calls if _is_repairing(call))
+    names = {
+        one.service_address: f"{one.id} ({one.service_address})" for one in others if one.service_address
+    }
+    results = probe_each(options, names)
+    responding = {one: found for one, found in results.items() if found.cluster_id in ("", info.cluster_id)}
+    unreachable = sorted(names[one] for one in names.keys() - responding.keys())
+    wiped = sorted(names[one] for one, found in responding.items() if not found.cluster_id)
+    repairing = sorted(names[one] for one, found in responding.items() if found.info.log_damage)
     if info.log_damage:
         repairing += [f"{one.id} ({one.service_address})" for one in info.members if one.id == info.server_id]
     if not unreachable and not wiped and not repairing:
@@ -376,41 +306,30 @@ def _describe_missing_leader(
     )
 
 
-def _is_repairing(call: Any) -> bool:
-    """Return True if the peer that `call_each` queried is waiting for the repair of its log."""
-    import grpc
-
-    from z4sql.proto import z4_pb2 as pb
-
-    return call.code() is grpc.StatusCode.OK and bool(pb.ClusterInfo.FromString(call.result()).log_damage)
-
-
-def describe_unreachable(address: str, call: Any) -> str:
-    """Return why the completed `call` did not reach a peer, or an empty string if a peer responded."""
-    import grpc
-
-    details = call.details() or ""
-    match call.code():
-        case grpc.StatusCode.DEADLINE_EXCEEDED:
+def describe_unreachable(address: str, failure: AttemptFailed) -> str:
+    """Return why an attempt did not reach a peer, or an empty string if a peer responded."""
+    if failure.reason or not failure.is_retryable:
+        return ""
+    match failure.cause:
+        case TimeoutError():
             return f"request to {address} timed out: check that the peer is healthy"
-        case grpc.StatusCode.UNIMPLEMENTED:
-            return f"no z4 service at {address}: check that this is the peer's service port"
-        case grpc.StatusCode.UNAVAILABLE if "connect to remote host" in details or "resol" in details:
-            return f"cannot reach {address}: check that the peer is running and that this is its service port"
-        case grpc.StatusCode.UNAVAILABLE if _CERTIFICATE_ERROR_PREFIX in details:
-            from h2rpc.certificates import describe_remote_validity_problem
+        case ssl.SSLCertVerificationError() as error:
+            from h2rpc.certificates import describe_remote_validity_problem, fetch_certificate_names
 
-            reason = details.partition(_CERTIFICATE_ERROR_PREFIX)[2].partition(":")[0]
-            reason = (
-                describe_remote_validity_problem(address) or f"{reason}; pass its CA certificate with --ca"
-            )
+            if error.verify_code in _NAME_MISMATCHES:
+                names = ", ".join(fetch_certificate_names(address)) or "none"
+                return f"the certificate of {address} is valid only for: {names}"
+            reason = describe_remote_validity_problem(address)
+            reason = reason or f"{error.verify_message}; pass its CA certificate with --ca"
             return f"cannot verify the certificate of {address}: {reason}"
-        case grpc.StatusCode.UNAVAILABLE if _NAME_MISMATCH in details:
-            from h2rpc.certificates import fetch_certificate_names
-
-            names = ", ".join(fetch_certificate_names(address)) or "none"
-            return f"the certificate of {address} is valid only for: {names}"
-        case grpc.StatusCode.UNAVAILABLE if "connect" in details:
-            return f"no z4 service at {address}: {NO_SERVICE_HINT}"
-        case _:
-            return ""
+        case ssl.SSLError() | ConnectionResetError():
+            pass
+        case OSError() if not failure.was_sent:
+            hint = ", or start a peer with `z4 dev`" if is_loopback(address) else ""
+            return f"cannot reach {address}: check that the peer is running and that this is its port{hint}"
+        case None:
+            return f"no z4 service at {address}: check the port ({failure.message})"
+    return (
+        f"no z4 service at {address}: check the port, and whether the peer requires TLS (--ca) or a client "
+        "certificate (--cert)"
+    )

@@ -6,12 +6,12 @@ import os
 import sys
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from z4sql.urls import Redactor
 
 if TYPE_CHECKING:
-    pass
+    from z4sql.client import Z4Error
 
 OK: Final = 0
 FAILED: Final = 1
@@ -21,9 +21,6 @@ UNAVAILABLE: Final = 4
 PRECONDITION: Final = 5
 DENIED: Final = 6
 INTERRUPTED: Final = 130
-NO_SERVICE_HINT: Final = (
-    "check the port, and whether the peer requires TLS (--ca) or a client certificate (--cert)"
-)
 _NO_LEADER: Final = ("peer has no leader", "leader not found")
 """Messages that the original Go server sends with status INTERNAL when there is no leader."""
 
@@ -55,10 +52,6 @@ def report_error(error: Exception) -> int:
     if isinstance(error, OSError):
         report(f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror or error))
         return FAILED
-    import grpc
-
-    if isinstance(error, grpc.RpcError):
-        return _report_rpc_error(error)
     from z4sql.client import Z4Error
 
     if isinstance(error, Z4Error):
@@ -98,37 +91,13 @@ def choose_exit_code(error: Exception) -> int:
             return FAILED
 
 
-def _report_rpc_error(error: Any) -> int:
-    """Report a failed gRPC call that bypassed the client library, and return the exit code."""
-    import grpc
+def to_command_error(error: Z4Error) -> CommandError:
+    """Convert the error of an administrative call. A rejection by the cluster has the general exit code."""
+    from z4sql.client import Overloaded
 
-    from z4sql.rpc.errors import CallError
-
-    code: grpc.StatusCode = error.code()  # The error of a failed call is also a `grpc.Call`.
-    details: str = error.details() or code.name
-    if "Deadline Exceeded" in details:  # gRPC uses this text for both unary calls and streams.
-        details = "request timed out: check that the peer is healthy, or increase -timeout"
-    if code is grpc.StatusCode.UNIMPLEMENTED:
-        details = (
-            "the peer does not support this call: run `z4t status` to check for peers on an older release"
-        )
-    elif "connect to remote host" in details:
-        details = (
-            f"cannot reach the peer: check that it is running and that this is its service port ({details})"
-        )
-    elif "failed to connect" in details:
-        details = f"no z4 service at the endpoint: {NO_SERVICE_HINT} ({details})"
-    elif code is grpc.StatusCode.UNAVAILABLE and CallError.from_rpc_error(error).is_lost:
-        details = f"connection lost during the call: retry the command ({details})"
-    report(details)
-    match code:
-        case grpc.StatusCode.INVALID_ARGUMENT:
-            return USAGE
-        case grpc.StatusCode.NOT_FOUND:
-            return NOT_FOUND
-        case grpc.StatusCode.UNAUTHENTICATED | grpc.StatusCode.PERMISSION_DENIED:
-            return DENIED
-        case grpc.StatusCode.UNAVAILABLE | grpc.StatusCode.DEADLINE_EXCEEDED | grpc.StatusCode.UNIMPLEMENTED:
-            return UNAVAILABLE
-        case _:
-            return UNAVAILABLE if details.endswith(_NO_LEADER) else FAILED
+    code = choose_exit_code(error)
+    if str(error).endswith(_NO_LEADER):
+        code = UNAVAILABLE
+    elif code == PRECONDITION or isinstance(error, Overloaded):
+        code = FAILED
+    return CommandError(str(error), code)

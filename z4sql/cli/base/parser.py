@@ -10,8 +10,8 @@ from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from z4sql.cli.base.connection import DEFAULT_ENDPOINT
 from z4sql.cli.base.errors import USAGE, CommandError
+from z4sql.client.access import DEFAULT_ENDPOINT
 from z4sql.proto.fields import Field
 from z4sql.times import parse_duration, parse_timestamp
 from z4sql.versions import RELEASE
@@ -95,8 +95,8 @@ def create_common_flags(*, suppress: bool) -> argparse.ArgumentParser:
         return argparse.SUPPRESS if suppress else value
 
     flags = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-    # `probe_endpoints` stores what it learns about the endpoints here.
-    flags.set_defaults(cluster_id="", unresponsive_endpoints=frozenset())
+    # `z4sql.cli.base.connection` stores the command's client here.
+    flags.set_defaults(client=None)
     group = flags.add_argument_group("connection and output")
     group.add_argument(
         *("-t", "--endpoint"),

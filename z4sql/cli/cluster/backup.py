@@ -11,8 +11,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
-from z4sql.cli.base.connection import probe_endpoints, read_access
-from z4sql.cli.base.errors import FAILED, INTERRUPTED, USAGE, CommandError, report
+from z4sql.cli.base.connection import get_connection, probe_endpoints, read_access
+from z4sql.cli.base.errors import FAILED, INTERRUPTED, USAGE, CommandError, report, to_command_error
 from z4sql.cli.base.output import confirm, format_count, open_output, print_json
 from z4sql.cli.base.parser import Commands, add_command
 from z4sql.proto.rpcs import Rpc
@@ -77,7 +77,9 @@ def _save(options: argparse.Namespace, file: str) -> None:
         raise CommandError("missing backup file name", USAGE)
     import grpc
 
-    from z4sql.rpc.errors import SHARD_MISSING, CallError
+    from z4sql.client.errors import Code
+    from z4sql.client.transports.grpc import decode_failure
+    from z4sql.rpc.errors import SHARD_MISSING
 
     # Data written to a pipe cannot be discarded, so only a regular file allows retries.
     attempts_left = 1 if file == "-" or (Path(file).exists() and not Path(file).is_file()) else _MAX_ATTEMPTS
@@ -88,13 +90,10 @@ def _save(options: argparse.Namespace, file: str) -> None:
                 info, size_bytes = _download(options, output)
             break
         except grpc.RpcError as error:
-            call_error = CallError.from_rpc_error(error)
-            if (
-                not attempts_left
-                or call_error.code is not grpc.StatusCode.UNAVAILABLE
-                or call_error.reason == SHARD_MISSING
-            ):
-                raise
+            failure = decode_failure(error)
+            if not attempts_left or failure.code is not Code.UNAVAILABLE or failure.reason == SHARD_MISSING:
+                failure.message = f"cannot download the backup: {failure.message}"
+                raise to_command_error(failure.to_error()) from None
         # The next attempt may reach a different peer.
         time.sleep(_RETRY_INTERVAL_S)
     if file != "-":
@@ -108,20 +107,21 @@ def _download(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo
     retains only the newest files would replace good backups with stale ones.
     """
     from z4sql.backup.format import BackupInfo, write_backup
+    from z4sql.client.transports.grpc import dial_blocking
     from z4sql.proto import z4_pb2 as pb
 
     peer, cluster = probe_endpoints(options)
     if cluster is not None and cluster.members and not cluster.leader_address:
         report(f"{cluster.server_id} has no contact with a leader, so this backup may lack recent writes")
     access = read_access(options)
-    with access.dial_blocking(peer) as channel:
+    with dial_blocking(peer, access.tls) as channel:
         call = channel.unary_stream(Rpc.BACKUP)
         parts = (
             pb.BackupPart.FromString(data)
             for data in call(
                 pb.BackupRequest().SerializeToString(),
                 timeout=options.timeout_s,
-                metadata=access.metadata(peer, options.cluster_id),
+                metadata=access.metadata(peer, get_connection(options).cluster_id),
             )
         )
         header = next(parts).info

@@ -9,6 +9,7 @@ command-line client of kv-raft, a key-value store that is separate from z4.
 from __future__ import annotations
 
 import argparse
+import math
 import sys
 import time
 from collections.abc import Sequence
@@ -20,24 +21,26 @@ from z4sql.cli.base.connection import (
     RESPONSE_TIMEOUT_S,
     choose_endpoint,
     describe_unreachable,
-    identify_each,
+    get_connection,
     probe_endpoints,
     read_access,
     wait_for_leader,
 )
-from z4sql.cli.base.errors import NOT_FOUND, UNAVAILABLE, CommandError
+from z4sql.cli.base.errors import NOT_FOUND, UNAVAILABLE, CommandError, to_command_error
 from z4sql.cli.base.output import print_json, print_table
 from z4sql.cli.base.parser import Commands, add_command
-from z4sql.proto.rpcs import Idempotency, Rpc
+from z4sql.client.access import Access
+from z4sql.proto.rpcs import Rpc
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
-    from z4sql.client.connection import Access
+    from z4sql.client.connection import R
+    from z4sql.client.http_connection import BlockingConnection
     from z4sql.proto import z4_pb2 as pb
 
 _TIMEOUT_S = 60.0
-_RETRY_PERIOD_S = 3.0
+_RETRY_PERIOD_S = 5.0
 """How long `call_admin` keeps retrying after a peer becomes unavailable, in seconds."""
 _FORCE_HELP = "remove the peer even if the cluster loses quorum"
 
@@ -137,12 +140,17 @@ def add_member_flags(parser: argparse.ArgumentParser, *, suppress: bool) -> None
 
 
 def _info(options: argparse.Namespace) -> None:
+    from z4sql.client.http_connection import run_blocking
     from z4sql.proto import z4_pb2 as pb
 
-    info = pb.ClusterInfo()
     # Accept a peer that belongs to no cluster, so that the output can show the reason.
-    target, _ = probe_endpoints(options)
-    call_admin(options, Rpc.GET_CLUSTER_INFO, pb.GetClusterInfoRequest(), info, target=target)
+    target, info = probe_endpoints(options)
+    if info is None:
+        # Repeat the call to report why it was denied.
+        call = get_connection(options).call(
+            Rpc.GET_CLUSTER_INFO, b"", pb.ClusterInfo, _RETRY_PERIOD_S, address=target
+        )
+        info = run_blocking(call)
     fields: dict[str, object] = {}
     if info.server_id:
         fields["server_id"] = info.server_id
@@ -289,70 +297,50 @@ def call_admin(
     timeout_s: float | None = _TIMEOUT_S,
     *,
     needs_leader: bool = False,
-    target: str = "",
+    retry_s: float = _RETRY_PERIOD_S,
 ) -> None:
-    """Call a unary Admin method, and retry for a short time if the peer or the leader fails.
+    """Call a unary Admin method through the connection of the command's client.
 
     Args:
         options: The parsed command line.
         rpc: The method to call.
         request: The request message.
         response: The message into which the response is parsed.
-        timeout_s: The timeout of each attempt in seconds, or None for none. ``--timeout`` overrides it.
-        needs_leader: Whether to wait for a leader first.
-        target: The address to call, without retries. By default, any responding endpoint is used.
+        timeout_s: The timeout in seconds, or None for none. ``--timeout`` overrides it.
+        needs_leader: Whether to wait for a leader and call it. By default, the best endpoint is called.
+        retry_s: The part of the timeout that may be spent on retries if a peer or the leader fails.
 
     Raises:
-        CommandError: If no endpoint is usable, or the outcome is unknown and a retry is unsafe.
-        grpc.RpcError: If the call fails for another reason or the retries are exhausted.
+        CommandError: No endpoint is usable, or the call failed.
     """
-    import grpc
+    from z4sql.client import OutcomeUnknown, Unavailable, Z4Error
+    from z4sql.client.http_connection import run_blocking
 
-    from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError
-
-    access, deadline_s, unknown_outcome = read_access(options), time.monotonic() + _RETRY_PERIOD_S, ""
-    while True:
-        try:
-            chosen = target or (wait_for_leader(options) if needs_leader else choose_endpoint(options))
-        except CommandError as problem:
-            raise CommandError(unknown_outcome, problem.code) if unknown_outcome else problem from None
-        try:
-            peer = _Peer(chosen, options.cluster_id, access)
-            data = peer.call(rpc, request.SerializeToString(), options.timeout_s or timeout_s)
-            response.ParseFromString(data)
-            return
-        except grpc.RpcError as error:
-            call_error, code = CallError.from_rpc_error(error), error.code()
-            if call_error.reason == OUTCOME_UNKNOWN or (
-                call_error.is_lost and code is grpc.StatusCode.UNAVAILABLE
-            ):
-                unknown_outcome = (
-                    f"outcome unknown: {chosen} or its leader failed during the call. "
-                    "Check `z4t status` and `z4t plan` before you retry"
-                )
-                if rpc.declaration.idempotency is Idempotency.UNSAFE:
-                    raise CommandError(unknown_outcome, UNAVAILABLE) from None
-            elif code is not grpc.StatusCode.UNAVAILABLE:
-                raise
-            if target or time.monotonic() >= deadline_s:
-                raise
-        time.sleep(_RETRY_INTERVAL_S)
-
-
-@dataclass(slots=True, frozen=True)
-class _Peer:
-    """A peer's address and the ID of the cluster that it must belong to. An empty ID accepts any cluster."""
-
-    address: str
-    cluster_id: str
-    access: Access
-
-    def call(self, rpc: Rpc, request: bytes, timeout_s: float | None) -> bytes:
-        with self.access.dial_blocking(self.address) as channel:
-            call = channel.unary_unary(rpc)
-            metadata = self.access.metadata(self.address, self.cluster_id)
-            response: bytes = call(request, timeout=timeout_s, metadata=metadata)
-            return response
+    address = wait_for_leader(options) if needs_leader else choose_endpoint(options)
+    timeout_s = options.timeout_s or timeout_s or math.inf
+    retry_s = min(retry_s, timeout_s)
+    call = get_connection(options).call(
+        rpc,
+        request,
+        type(response),
+        retry_s,
+        wait_s=timeout_s - retry_s,
+        address="" if needs_leader else address,
+    )
+    try:
+        response.CopyFrom(run_blocking(call))
+    except OutcomeUnknown as error:
+        cause = f" ({error.__cause__})" if error.__cause__ else ""
+        raise CommandError(
+            "outcome unknown: the call timed out, or a peer failed during it. "
+            f"Check `z4t status` and `z4t plan` before you retry{cause}",
+            UNAVAILABLE,
+        ) from None
+    except Z4Error as error:
+        if needs_leader and isinstance(error, Unavailable):
+            # If the leader was lost, this names the missing voters.
+            wait_for_leader(options)
+        raise to_command_error(error) from None
 
 
 _RETRY_INTERVAL_S = 0.2
@@ -391,11 +379,12 @@ def check(target: str, timeout_s: float, access: Access | None = None) -> int:
         The exit code: 0 if the states are equal, 1 if they differ, and 4 if a member is unavailable or they
         could not be compared within `timeout_s` seconds.
     """
-    from z4sql.client.connection import Access
+    from z4sql.client.http_connection import BlockingConnection
 
+    connection = BlockingConnection([target], access or Access())
     deadline = time.monotonic() + timeout_s
     while True:
-        responses = _fetch_all_states(target, deadline, access or Access())
+        responses = _fetch_all_states(target, deadline, connection)
         verdict = compare_states(responses)
         is_over = (
             any(response.is_permanent for response in responses)
@@ -471,31 +460,28 @@ def format_states(responses: Sequence[MemberState]) -> str:
     return "\n".join(f"{row[0]:<{widths[0]}}  {row[1]:>{widths[1]}}  {row[2]}" for row in rows)
 
 
-def _fetch_all_states(target: str, deadline: float, access: Access) -> list[MemberState]:
+def _fetch_all_states(target: str, deadline: float, connection: BlockingConnection) -> list[MemberState]:
+    from z4sql.client.transports.base import AttemptFailed
     from z4sql.proto import z4_pb2 as pb
 
-    info = pb.ClusterInfo.FromString(
-        _call_member(_Peer(target, "", access), Rpc.GET_CLUSTER_INFO, b"", deadline)
-    )
-    target_peer = _Peer(target, info.cluster_id, access)
+    try:
+        info = _call_member(connection, target, Rpc.GET_CLUSTER_INFO, b"", pb.ClusterInfo, deadline=deadline)
+    except AttemptFailed as failure:
+        if problem := describe_unreachable(target, failure):
+            raise CommandError(problem, UNAVAILABLE) from None
+        raise to_command_error(failure.to_error()) from None
+    connection.discovery.cluster_id = info.cluster_id
     request = pb.CheckStateRequest(applied_index=info.applied_index).SerializeToString()
-    if not info.members:
-        return _fetch_states(info.server_id, target_peer, request, deadline)
+    addresses = {member.id: member.service_address for member in info.members}
+    if info.server_id in addresses or not addresses:
+        addresses[info.server_id] = target
     replica_hosts = {
         shard.name: {*shard.member_ids, *shard.learner_ids} for shard in info.shards if shard.replicas
     }
-    with ThreadPoolExecutor(len(info.members)) as threads:
+    with ThreadPoolExecutor(len(addresses)) as threads:
         futures = [
-            threads.submit(_fetch_states, member.id, target_peer, request, deadline)
-            if member.id == info.server_id
-            else threads.submit(
-                _verify_and_fetch_states,
-                member.id,
-                replace(target_peer, address=member.service_address),
-                request,
-                deadline,
-            )
-            for member in info.members
+            threads.submit(_fetch_states, connection, member, address, request, deadline)
+            for member, address in addresses.items()
         ]
         states = sorted((state for one in futures for state in one.result()), key=lambda state: state.shard)
     return [
@@ -507,53 +493,55 @@ def _fetch_all_states(target: str, deadline: float, access: Access) -> list[Memb
     ]
 
 
-def _verify_and_fetch_states(member: str, peer: _Peer, request: bytes, deadline: float) -> list[MemberState]:
-    """Return a member's state hashes, after checking that its address belongs to the expected cluster."""
-    if not peer.address:
-        return [MemberState(member, problem=f"{member} has not registered its address")]
-    timeout_s = max(0.1, min(RESPONSE_TIMEOUT_S, deadline - time.monotonic()))
-    cluster_ids, problems = identify_each([peer.address], peer.access, timeout_s)
-    found = cluster_ids.get(peer.address)
-    if found == peer.cluster_id:
-        return _fetch_states(member, peer, request, deadline)
-    if found is None:
-        problem = f"{member}: {problems[peer.address]}"
-    elif found:
-        problem = f"{member}: {peer.address} belongs to cluster {found}, not {peer.cluster_id}"
-    else:
-        problem = f"{member} is not a cluster member: it has no data"
-    return [MemberState(member, problem=problem, is_permanent=True)]
+def _find_obstacle(connection: BlockingConnection, member: str, address: str, deadline: float) -> str:
+    """Return why a member cannot report its state, or an empty string if its address is verified."""
+    from z4sql.client.http_connection import run_blocking
+    from z4sql.client.transports.base import AttemptFailed
+
+    if not address:
+        return f"{member} has not registered its address"
+    timeout_s = max(1.0, min(RESPONSE_TIMEOUT_S, deadline - time.monotonic()))
+    found = run_blocking(connection.probe(address, timeout_s))
+    if isinstance(found, AttemptFailed):
+        return f"{member}: {describe_unreachable(address, found) or found.message}"
+    if found.info.not_member_reason or not found.cluster_id:
+        return f"{member} is not a cluster member: {found.info.not_member_reason or 'it has no data'}"
+    if found.cluster_id != connection.cluster_id:
+        return f"{member}: {address} belongs to cluster {found.cluster_id}, not {connection.cluster_id}"
+    return ""
 
 
-def _fetch_states(member: str, peer: _Peer, request: bytes, deadline: float) -> list[MemberState]:
-    import grpc
-
+def _fetch_states(
+    connection: BlockingConnection, member: str, address: str, request: bytes, deadline: float
+) -> list[MemberState]:
+    from z4sql.client.transports.base import AttemptFailed
     from z4sql.proto import z4_pb2 as pb
 
-    address = peer.address
+    if problem := _find_obstacle(connection, member, address, deadline):
+        return [MemberState(member, problem=problem, is_permanent=bool(address))]
     try:
-        probe_deadline = min(deadline, time.monotonic() + RESPONSE_TIMEOUT_S)
-        info = pb.ClusterInfo.FromString(_call_member(peer, Rpc.GET_CLUSTER_INFO, b"", probe_deadline))
-        if info.not_member_reason:
-            problem = f"{member} is not a cluster member: {info.not_member_reason}"
-            return [MemberState(member, problem=problem, is_permanent=True)]
-    except grpc.RpcError as error:
-        if reason := describe_unreachable(address, error):
-            return [MemberState(member, problem=f"{member}: {reason}", is_permanent=True)]
-    try:
-        response = pb.CheckStateResponse.FromString(_call_member(peer, Rpc.CHECK_STATE, request, deadline))
-    except grpc.RpcError as error:
-        details = describe_unreachable(address, error) or " ".join(
-            (error.details() or error.code().name).split()
+        response = _call_member(
+            connection, address, Rpc.CHECK_STATE, request, pb.CheckStateResponse, deadline=deadline
         )
-        is_transient = error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
-        return [MemberState(member, problem=f"{member}: {details}", is_permanent=not is_transient)]
+    except AttemptFailed as failure:
+        details = describe_unreachable(address, failure) or " ".join(failure.message.split())
+        return [MemberState(member, problem=f"{member}: {details}", is_permanent=not failure.is_retryable)]
     states = [MemberState(member, response.applied_index, response.state_hash)]
     for other in response.shards:
         states.append(MemberState(member, other.applied_index, other.state_hash, shard=other.name))
     return states
 
 
-def _call_member(peer: _Peer, rpc: Rpc, request: bytes, deadline: float) -> bytes:
+def _call_member(
+    connection: BlockingConnection,
+    address: str,
+    rpc: Rpc,
+    request: bytes,
+    response: type[R],
+    *,
+    deadline: float,
+) -> R:
+    from z4sql.client.http_connection import run_blocking
+
     timeout_s = max(0.1, min(_CALL_TIMEOUT_S, deadline - time.monotonic()))
-    return peer.call(rpc, request, timeout_s)
+    return run_blocking(connection.send(address, rpc, request, response, timeout_s))

@@ -8,7 +8,7 @@ import time
 from datetime import timedelta
 from typing import TYPE_CHECKING, Final
 
-from z4sql.cli.base.errors import UNAVAILABLE, USAGE, CommandError
+from z4sql.cli.base.errors import USAGE, CommandError
 from z4sql.cli.base.output import print_json
 from z4sql.cli.base.parser import Commands, add_command, parse_duration_argument
 from z4sql.cli.cluster.members import call_admin
@@ -134,29 +134,9 @@ def submit_placement_change(options: argparse.Namespace, rpc: Rpc, request: Mess
     Raises:
         CommandError: If there is no leader, or the change was not confirmed before the timeout.
     """
-    import grpc
     from google.protobuf.empty_pb2 import Empty
 
-    deadline_s = time.monotonic() + (options.timeout_s or _TIMEOUT_S)
-    last_error = ""
-    while True:
-        try:
-            call_admin(options, rpc, request, Empty(), needs_leader=True)
-            return
-        except CommandError:
-            # There is no leader. Wait for one only if an earlier attempt lost the leader.
-            if not last_error:
-                raise
-        except grpc.RpcError as error:
-            if error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
-                raise
-            last_error = error.details()
-        if time.monotonic() >= deadline_s:
-            raise CommandError(
-                f"outcome unknown: the change was not confirmed in time. It is safe to retry ({last_error})",
-                UNAVAILABLE,
-            )
-        time.sleep(_POLL_S)
+    call_admin(options, rpc, request, Empty(), _TIMEOUT_S, needs_leader=True, retry_s=_TIMEOUT_S)
 
 
 def _wait_for_plan(options: argparse.Namespace) -> pb.Plan:
@@ -164,18 +144,10 @@ def _wait_for_plan(options: argparse.Namespace) -> pb.Plan:
 
     A leader change during the wait is tolerated.
     """
-    import grpc
-
     deadline_s = time.monotonic() + _TIMEOUT_S
-    while True:
-        is_over = time.monotonic() >= deadline_s
-        try:
-            if not (plan := fetch_plan(options)).steps or is_over:
-                return plan
-        except grpc.RpcError as error:
-            if is_over or error.code() is not grpc.StatusCode.UNAVAILABLE:
-                raise
+    while (plan := fetch_plan(options)).steps and time.monotonic() < deadline_s:
         time.sleep(_POLL_S)
+    return plan
 
 
 def fetch_plan(options: argparse.Namespace) -> pb.Plan:

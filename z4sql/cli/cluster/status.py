@@ -6,14 +6,7 @@ import argparse
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
-from z4sql.cli.base.connection import (
-    RESPONSE_TIMEOUT_S,
-    call_each,
-    choose_endpoint,
-    connect,
-    identify_each,
-    read_access,
-)
+from z4sql.cli.base.connection import RESPONSE_TIMEOUT_S, connect, probe_each
 from z4sql.cli.base.errors import FAILED, OK, UNAVAILABLE, CommandError
 from z4sql.cli.base.output import format_pause_state, print_json, print_table
 from z4sql.cli.base.parser import Commands, add_command
@@ -27,7 +20,6 @@ if TYPE_CHECKING:
 
 _REPAIRING = "repairing"
 _UNREACHABLE_AFTER_MS = 3_000
-_PROBE_TIMEOUT_S = 1.0
 _MAX_NAMESPACES = 20
 
 
@@ -135,16 +127,12 @@ def _fetch_leader_view(options: argparse.Namespace, info: pb.ClusterInfo) -> pb.
 
     If the leader cannot be reached, return `info`, changed to show that there is no leader.
     """
-    import grpc
-
     from z4sql.proto import z4_pb2 as pb
 
     view, request = pb.ClusterInfo(), pb.GetClusterInfoRequest(from_leader=True)
     try:
-        call_admin(
-            options, Rpc.GET_CLUSTER_INFO, request, view, RESPONSE_TIMEOUT_S, target=choose_endpoint(options)
-        )
-    except (CommandError, grpc.RpcError):
+        call_admin(options, Rpc.GET_CLUSTER_INFO, request, view, RESPONSE_TIMEOUT_S)
+    except CommandError:
         info.leader_id = ""
         return info
     return view
@@ -155,10 +143,6 @@ def _probe_unreachable_members(options: argparse.Namespace, info: pb.ClusterInfo
 
     Such a member may be healthy and only partitioned, for example by fault injection.
     """
-    import grpc
-
-    from z4sql.proto import z4_pb2 as pb
-
     unreachable = {
         each.service_address: each
         for each in info.members
@@ -167,14 +151,11 @@ def _probe_unreachable_members(options: argparse.Namespace, info: pb.ClusterInfo
             each.last_contact_ms > _UNREACHABLE_AFTER_MS or (not info.leader_id and each.id != info.server_id)
         )
     }
-    cluster_ids, _ = identify_each(list(unreachable), read_access(options), _PROBE_TIMEOUT_S)
-    for address, cluster_id in cluster_ids.items():
-        if not cluster_id:
+    for address, found in probe_each(options, unreachable).items():
+        view = found.info
+        if not found.cluster_id:
             unreachable[address].report.state = "without data"
-    verified = [address for address, cluster_id in cluster_ids.items() if cluster_id == info.cluster_id]
-    for address, call in call_each(verified, read_access(options), _PROBE_TIMEOUT_S):
-        if call.code() is grpc.StatusCode.OK:
-            view = pb.ClusterInfo.FromString(call.result())
+        elif found.cluster_id == info.cluster_id and view.server_id:
             state = "without data" if view.not_member_reason else unreachable[address].report.state or "alive"
             unreachable[address].report.state = state
             for member in view.members:

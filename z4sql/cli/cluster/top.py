@@ -5,15 +5,19 @@ from __future__ import annotations
 import argparse
 import json
 import re
-import ssl
 import sys
 import time
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import TYPE_CHECKING, Any, Final
 
-from z4sql.cli.base.connection import RESPONSE_TIMEOUT_S, TIMEOUT_S, order_endpoints, read_access
+from z4sql.cli.base.connection import (
+    RESPONSE_TIMEOUT_S,
+    TIMEOUT_S,
+    get_connection,
+    order_endpoints,
+    read_access,
+)
 from z4sql.cli.base.errors import DENIED, OK, UNAVAILABLE, CommandError
 from z4sql.cli.base.output import clean, format_count, print_json
 from z4sql.cli.base.parser import Commands, add_command
@@ -25,7 +29,7 @@ if TYPE_CHECKING:
     from rich.table import Table
     from rich.text import Text
 
-    from z4sql.client.connection import Access
+    from z4sql.client.access import Access
 
 _REFRESH_INTERVAL_S: Final = 5.0
 _RETRY_S: Final = 0.5
@@ -37,7 +41,6 @@ _MAX_NAME_LENGTH: Final = 40
 _TIMESTAMP: Final = re.compile(r"\d{4}-\d\d-\d\dT[0-9:.]+Z")
 _EIGHTHS: Final = " ▁▂▃▄▅▆▇█"
 _KINDS: Final = (("done", "green"), ("due", "blue"), ("failing", "yellow"), ("dead", "red"))
-_HTTP_DENIED: Final = (401, 403)
 
 Overview = Mapping[str, Any]
 """The decoded JSON response of ``GET /v1/overview``."""
@@ -109,30 +112,22 @@ def _fetch_overview(options: argparse.Namespace, access: Access) -> Overview:
     Raises:
         CommandError: If no peer returns the overview or access is denied.
     """
+    from z4sql.client.errors import AccessDenied
+    from z4sql.client.transports.base import AttemptFailed
+    from z4sql.client.transports.http import HttpTransport
+
     address = order_endpoints(options)[0]
-    host, _, port = address.rpartition(":")
-    connection: HTTPConnection
-    if access.tls is None:
-        connection = HTTPConnection(host.strip("[]"), int(port), timeout=RESPONSE_TIMEOUT_S)
-    else:
-        context = ssl.create_default_context(cafile=access.tls.ca_file)
-        if access.tls.certificate_file:
-            context.load_cert_chain(access.tls.certificate_file, access.tls.key_file)
-        connection = HTTPSConnection(host.strip("[]"), int(port), timeout=RESPONSE_TIMEOUT_S, context=context)
+    headers = dict(access.metadata(address, get_connection(options).cluster_id) or ())
     try:
-        connection.request(
-            "GET", "/v1/overview", headers=dict(access.metadata(address, options.cluster_id) or ())
-        )
-        response = connection.getresponse()
-        body = json.loads(response.read())
-    except (OSError, HTTPException, ValueError) as problem:
-        raise _OverviewNotReady(f"cannot fetch the overview from {address}: {problem}", UNAVAILABLE) from None
-    finally:
-        connection.close()
-    if response.status in _HTTP_DENIED:
-        raise CommandError(str(body["message"]), DENIED)
-    if response.status != 200:
-        raise _OverviewNotReady(str(body.get("message", response.reason)), UNAVAILABLE)
+        with HttpTransport(access.tls).request(
+            address, "/v1/overview", None, headers, RESPONSE_TIMEOUT_S
+        ) as reply:
+            body = json.loads(reply.read())
+    except (AttemptFailed, ValueError) as problem:
+        error = problem.to_error() if isinstance(problem, AttemptFailed) else problem
+        if isinstance(error, AccessDenied):
+            raise CommandError(str(error), DENIED) from None
+        raise _OverviewNotReady(f"cannot fetch the overview: {error}", UNAVAILABLE) from None
     return dict(body)
 
 

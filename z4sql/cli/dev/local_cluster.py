@@ -195,10 +195,10 @@ class LocalCluster:
         """
         import grpc
 
-        from z4sql.client.connection import Access
+        from z4sql.client.transports.grpc import dial_blocking
 
         deadline = time.monotonic() + timeout_s
-        with Access().dial_blocking(peer.service_address) as channel:
+        with dial_blocking(peer.service_address) as channel:
             check = channel.unary_unary(Rpc.CHECK_HEALTH)
             while True:
                 try:

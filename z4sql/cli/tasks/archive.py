@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from z4sql.archive.archiver import Archiver
     from z4sql.archive.delta import DeltaDestination
     from z4sql.archive.destination import Destination
-    from z4sql.client.connection import ClusterConnection
+    from z4sql.client.grpc_connection import GrpcConnection
 
 _DEFAULT_INTERVAL: Final = timedelta(minutes=10)
 
@@ -171,14 +171,14 @@ async def _run(options: argparse.Namespace) -> int:
         OSError: If a file operation fails.
     """
     from z4sql.archive.archiver import Archiver
-    from z4sql.client.connection import ClusterConnection
+    from z4sql.client.grpc_connection import GrpcConnection
 
     if not options.every:
         raise CommandError("--every: must be greater than 0, such as 10m", USAGE)
     if options.dry_run:
         raise CommandError("--dry-run: requires --erase", USAGE)
     destination = _open_destination(options.to, options.format)
-    connection = ClusterConnection(await asyncio.to_thread(order_endpoints, options), read_access(options))
+    connection = GrpcConnection(await asyncio.to_thread(order_endpoints, options), read_access(options))
     try:
         archiver = Archiver(connection, destination)
         if options.disable:
@@ -247,7 +247,7 @@ async def _archive(options: argparse.Namespace, archiver: Archiver, stopping: as
     return code
 
 
-async def _archive_periodically(options: argparse.Namespace, connection: ClusterConnection) -> None:
+async def _archive_periodically(options: argparse.Namespace, connection: GrpcConnection) -> None:
     """Archive finished tasks periodically until the process receives SIGTERM or SIGINT.
 
     Each run reloads the object store's credentials and retries the namespaces that failed.

@@ -2,6 +2,7 @@
 
 Each module imports only the modules that are listed after it.
 
+- `blocking`: the blocking versions of `Consumer` and `Delivery`.
 - `consumer`: `Consumer`, the context manager and iterator that applications use.
 - `stream`: opens a stream to the leader, monitors it and reconnects.
 - `inbox`: the deliveries that have arrived and wait to be iterated.

@@ -8,13 +8,13 @@ import math
 from collections.abc import AsyncIterator
 from typing import Final, Self
 
-from z4sql.client.connection import ClusterConnection
 from z4sql.client.consumer.credit import Credit
 from z4sql.client.consumer.leases import Delivery, LeaseTable
 from z4sql.client.consumer.outbox import Outbox, Outcome
 from z4sql.client.consumer.stalls import POLL_S
 from z4sql.client.consumer.stream import ConsumeStream
 from z4sql.client.errors import Z4Error
+from z4sql.client.grpc_connection import GrpcConnection
 from z4sql.proto import z4_pb2 as pb
 
 _CLOSE_TIMEOUT_S: Final = 5.0
@@ -28,7 +28,7 @@ class Consumer:
     """
 
     def __init__(
-        self, connection: ClusterConnection, start: pb.ConsumeStart, credit: Credit, timeout_s: float
+        self, connection: GrpcConnection, start: pb.ConsumeStart, credit: Credit, timeout_s: float
     ) -> None:
         """Create a consumer that connects when its context is entered.
 
@@ -81,8 +81,8 @@ class Consumer:
             raise
         if not has_started:
             await self.close()
-            problem = self._stream.problem or self._connection.search_failure
-            raise self._connection.timeout_error(self._timeout_s, problem)
+            problem = self._stream.problem or self._connection.discovery.search_failure
+            raise self._connection.discovery.timeout_error(self._timeout_s, problem)
         if self._failure is not None:
             await self.close()
             raise self._failure

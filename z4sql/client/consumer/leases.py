@@ -12,10 +12,10 @@ from z4sql.client.consumer.outbox import Outbox, Outcome
 from z4sql.client.consumer.stalls import StallDetector
 from z4sql.client.errors import MAX_DELAY_S, format_error, invalid
 from z4sql.client.lease_loss import SAFE_FRACTION, LeaseLoss, lease_clock_s
-from z4sql.client.model import Task, to_lease_ms, to_ms
+from z4sql.client.model import Task, encode_result, to_lease_ms, to_ms
 from z4sql.client.worker_log import log
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.fields import MAX_PROGRESS_BYTES, MAX_RESULT_BYTES, MAX_TRACEBACK_BYTES
+from z4sql.proto.fields import MAX_PROGRESS_BYTES, MAX_TRACEBACK_BYTES
 
 INTERRUPTED: Final = "the handler was stopped because its lease could not be confirmed"
 """The reason that a worker reports when it snoozes a task because the task's lease could not be confirmed."""
@@ -257,22 +257,6 @@ class Delivery:
 def format_timeout(timeout: timedelta) -> str:
     """Return the error message for an attempt that exceeded `timeout`. The leader uses the same text."""
     return f"the attempt timed out after {timeout.total_seconds():g} s"
-
-
-def encode_result(result: bytes | str) -> bytes:
-    """Return a task's result as bytes.
-
-    Raises:
-        TypeError: `result` is neither bytes nor a string.
-        InvalidArgument: `result` is longer than `MAX_RESULT_BYTES`.
-    """
-    value: object = result
-    if not isinstance(value, bytes | str):
-        raise TypeError(f"result: must be bytes or str, got {type(value).__name__}")
-    content = value.encode(errors="replace") if isinstance(value, str) else value
-    if len(content) > MAX_RESULT_BYTES:
-        raise invalid("result", f"must be at most {MAX_RESULT_BYTES} bytes, got {len(content)}")
-    return content
 
 
 def encode_progress(progress: object) -> str:

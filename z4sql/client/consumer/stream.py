@@ -10,12 +10,13 @@ from typing import Final
 
 import grpc
 
-from z4sql.client.connection import AttemptFailed, ClusterConnection, is_leader_change
 from z4sql.client.consumer.inbox import Inbox
 from z4sql.client.consumer.leases import LeaseTable
 from z4sql.client.consumer.stalls import POLL_S, SUSPECT_S
 from z4sql.client.errors import Z4Error
+from z4sql.client.grpc_connection import GrpcConnection
 from z4sql.client.lease_loss import lease_clock_s
+from z4sql.client.transports.grpc import decode_failure
 from z4sql.client.worker_log import log
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -55,7 +56,7 @@ class ConsumeStream:
     After a failure it opens a new ``Consume`` call, which the leader recognizes as the same session.
     """
 
-    def __init__(self, connection: ClusterConnection, start: pb.ConsumeStart, leases: LeaseTable) -> None:
+    def __init__(self, connection: GrpcConnection, start: pb.ConsumeStart, leases: LeaseTable) -> None:
         """Prepare the stream. `run` opens it, and `monitor` must run concurrently with `run`.
 
         Args:
@@ -103,7 +104,7 @@ class ConsumeStream:
             self._has_response = False
             endpoint = await self._connection.leader(timeout_s)
             if endpoint is None:
-                self.problem = self._connection.search_failure
+                self.problem = self._connection.discovery.search_failure
             else:
                 await self._run_call(endpoint)
             if self._outbox.is_closing:
@@ -124,10 +125,11 @@ class ConsumeStream:
         try:
             await self._serve(call)
         except grpc.aio.AioRpcError as error:
-            if not self._connection.on_call_failed(endpoint, error.code(), has_response=self._has_response):
-                raise AttemptFailed.from_rpc_error(error).to_error() from None
-            self.problem = error.details() or error.code().name
-            is_broken = not is_leader_change(error)
+            failure = decode_failure(error)
+            if not self._connection.on_call_failed(endpoint, failure, has_response=self._has_response):
+                raise failure.to_error() from None
+            self.problem = failure.message
+            is_broken = failure.reason not in ("LEADERSHIP_MOVED", "STOPPING")
             if error.code() is grpc.StatusCode.ABORTED:
                 # A clone of this process, for example in a copied virtual machine, uses the same session ID.
                 self.start.session = os.urandom(_SESSION_BYTES)

@@ -23,9 +23,9 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Final, ParamSpec, Protocol, TypeVar
 
-from z4sql.client.consumer.leases import encode_result, format_timeout
+from z4sql.client.consumer.leases import format_timeout
 from z4sql.client.errors import Dead, Retry, Snooze, validate_delay_s
-from z4sql.client.model import Task
+from z4sql.client.model import Task, encode_result
 from z4sql.client.tracing import HandlerSpan
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Attempt, running_attempt

@@ -21,8 +21,8 @@ from datetime import timedelta
 from functools import partial
 from typing import Final, Literal, TypeVar
 
+from z4sql.client.access import Tls, TokenFile
 from z4sql.client.async_client import AsyncClient
-from z4sql.client.connection import Tls, TokenFile
 from z4sql.client.consumer.consumer import Consumer
 from z4sql.client.consumer.credit import MAX_PREFETCH
 from z4sql.client.consumer.leases import Delivery, LeaseRenewer

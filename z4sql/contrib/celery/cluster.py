@@ -9,7 +9,8 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 from google.protobuf.message import Message
 
-from z4sql.client.connection import Access, Tls, TokenFile, resolve_endpoints
+from z4sql.client.access import Access, Tls, TokenFile, resolve_endpoints
+from z4sql.client.connection import R
 from z4sql.client.errors import (
     Closed,
     NotFound,
@@ -19,7 +20,7 @@ from z4sql.client.errors import (
     Unavailable,
     error_from_status,
 )
-from z4sql.client.http_connection import HttpConnection, R
+from z4sql.client.http_connection import HttpConnection
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 

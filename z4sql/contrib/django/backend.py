@@ -24,7 +24,7 @@ from django.utils.module_loading import import_string
 
 from z4sql.client import Client, Dead, InvalidArgument, NotFound, Retry, Snooze
 from z4sql.client import Task as StoredTask
-from z4sql.client.consumer.leases import encode_result
+from z4sql.client.model import encode_result
 from z4sql.contrib.django.framework import (
     BaseTaskBackend,
     Task,

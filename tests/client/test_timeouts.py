@@ -1,0 +1,91 @@
+"""Tests that a call's timeout covers the search for the leader, whichever way the peers fail."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+from tests.client.breaking_proxy import BreakingProxy
+from z4sql.client import AsyncClient, Client, OutcomeUnknown, Unavailable
+from z4sql.client.discovery import Discovery, Search
+from z4sql.client.errors import Code
+from z4sql.client.transports.base import AttemptFailed
+from z4sql.testing import TestCluster
+
+KINDS = pytest.mark.parametrize("kind", [Client, AsyncClient])
+
+
+@contextmanager
+def failing_address(failure: str) -> Iterator[str]:
+    """Yield an address that refuses connections, drops them, or accepts them and never responds."""
+    with ExitStack() as stack:
+        listener = stack.enter_context(socket.socket())
+        listener.bind(("127.0.0.1", 0))
+        if failure != "refused":
+            listener.listen(0 if failure == "black-holed" else 100)
+        if failure == "black-holed":
+            # The kernel ignores further connection requests while the backlog is full.
+            stack.enter_context(socket.create_connection(listener.getsockname()))
+        yield f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+async def create(client: Client | AsyncClient) -> str:
+    if isinstance(client, Client):
+        return await asyncio.to_thread(client.create, "timeouts")
+    return await client.create("timeouts")
+
+
+async def close(client: Client | AsyncClient) -> None:
+    await (asyncio.to_thread(client.close) if isinstance(client, Client) else client.close())
+
+
+async def fail_concurrently(client: Client | AsyncClient, timeout_s: float) -> list[BaseException | str]:
+    """Create more tasks than can be in flight, and check that all of them end before a second timeout."""
+    calls = asyncio.gather(*(create(client) for _ in range(4)), return_exceptions=True)
+    # A timer on the same machine is delayed as much as the calls are.
+    await asyncio.wait([calls], timeout=1.9 * timeout_s)
+    assert calls.done()
+    return calls.result()
+
+
+@KINDS
+@pytest.mark.parametrize("failure", ["refused", "black-holed", "frozen"])
+async def test_timeout_includes_the_search_and_the_wait_for_other_creates(
+    kind: type[Client | AsyncClient], failure: str
+) -> None:
+    with ExitStack() as stack:
+        client = kind([stack.enter_context(failing_address(failure)) for _ in range(3)], timeout_s=2)
+        errors = await fail_concurrently(client, 2)
+        await close(client)
+    for error in errors:
+        assert isinstance(error, Unavailable)
+        assert ("z4 dev" in str(error), "TLS" in str(error)) == (failure == "refused", failure != "refused")
+
+
+@KINDS
+async def test_timeout_applies_when_a_connected_peer_freezes(
+    cluster: TestCluster, kind: type[Client | AsyncClient], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Discovery, "addresses", property(lambda self: self.endpoints))
+    async with BreakingProxy(cluster.address) as proxy:
+        client = kind(proxy.address, timeout_s=4)
+        await create(client)
+        proxy.drops_all = True
+        errors = await fail_concurrently(client, 4)
+        await close(client)
+    assert all(isinstance(error, OutcomeUnknown | Unavailable) for error in errors)
+
+
+@pytest.mark.fast
+def test_unresponsive_endpoints_leave_time_for_the_last_one() -> None:
+    search, remaining_s, probed = Search(Discovery(["a:1", "b:1", "c:1"])), 0.75, []
+    while step := search.start_next(1.0, remaining_s):
+        probed.append(step)
+        remaining_s -= step[1]
+        search.update({step[0]: AttemptFailed(Code.UNAVAILABLE, "timed out")})
+    assert probed == [("a:1", 0.25), ("b:1", 0.25), ("c:1", 0.25)]
+    assert search.is_decided and search.choice is None

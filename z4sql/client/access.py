@@ -1,0 +1,221 @@
+"""The settings with which a client reaches a cluster: endpoints, a token and TLS."""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import ssl
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from stat import S_ISREG
+from typing import Any, Final, Literal
+
+from z4sql.urls import Redactor
+
+DEFAULT_ENDPOINT: Final = "127.0.0.1:6355"
+
+Metadata = tuple[tuple[str, str], ...]
+
+
+@dataclass(slots=True, frozen=True)
+class Tls:
+    """The TLS configuration of a client. All files are in PEM format.
+
+    If a file is replaced, it is reloaded for the next connection.
+
+    Attributes:
+        ca_file: The certificates of the trusted certificate authorities (default: the public ones).
+        certificate_file: The client certificate, for clusters that require mutual TLS (default: none).
+        key_file: The private key of `certificate_file`. Pass both or neither.
+    """
+
+    ca_file: str | Path | None = None
+    certificate_file: str | Path | None = None
+    key_file: str | Path | None = None
+
+    def fingerprint(self) -> tuple[tuple[int, int, int], ...]:
+        """Return the inode, modification time and size of each file, to detect that one was replaced.
+
+        Raises:
+            OSError: A file does not exist or is inaccessible.
+        """
+        files = (self.ca_file, self.certificate_file, self.key_file)
+        found = [os.stat(file) for file in files if file is not None]
+        return tuple((stat.st_ino, stat.st_mtime_ns, stat.st_size) for stat in found)
+
+    def ssl_context(self) -> ssl.SSLContext:
+        """Build an `ssl` context from the TLS files. This raises the same errors as `credentials`."""
+        ca, _, _ = self.read_files()
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        if ca is None:
+            context.load_default_certs()
+        else:
+            context.load_verify_locations(cadata=ca.decode("ascii", errors="ignore"))
+        if self.certificate_file is not None:
+            context.load_cert_chain(self.certificate_file, self.key_file)
+        return context
+
+    def credentials(self) -> Any:
+        """Return gRPC channel credentials with the contents of the files.
+
+        Raises:
+            OSError: A file cannot be read.
+            ValueError: A file is not in PEM format, or only one of `certificate_file` and `key_file` is set.
+        """
+        import grpc
+
+        return grpc.ssl_channel_credentials(*self.read_files())
+
+    def read_files(self) -> tuple[bytes | None, bytes | None, bytes | None]:
+        """Return the CA certificates, the private key and the client certificate from their files.
+
+        This method raises the same errors as `credentials`.
+        """
+        if (self.certificate_file is None) != (self.key_file is None):
+            raise ValueError("certificate_file and key_file must be set together")
+        return (
+            _read_pem("ca_file", self.ca_file),
+            _read_pem("key_file", self.key_file),
+            _read_pem("certificate_file", self.certificate_file),
+        )
+
+
+class TokenFile:
+    """An access token that is stored in a file and reloaded when the file changes.
+
+    Each call sends the current token, so tokens can be rotated without restarting the application.
+    """
+
+    def __init__(self, path: str | Path) -> None:
+        """Read the token from a file.
+
+        Args:
+            path: The file that contains the token. Surrounding whitespace is ignored.
+
+        Raises:
+            OSError: The file cannot be read.
+        """
+        self._path = Path(path)
+        self._fingerprint = self._read_fingerprint()
+        self._token = self._path.read_text().strip()
+
+    def __str__(self) -> str:
+        with suppress(OSError):
+            if (fingerprint := self._read_fingerprint()) != self._fingerprint:
+                # The file may be empty while it is being rewritten.
+                self._token = self._path.read_text().strip() or self._token
+                self._fingerprint = fingerprint
+        return self._token
+
+    def _read_fingerprint(self) -> tuple[int, ...]:
+        found = self._path.stat()
+        # A pipe can be read only once, so it never counts as changed.
+        return (found.st_ino, found.st_mtime_ns, found.st_size) if S_ISREG(found.st_mode) else ()
+
+
+@dataclass(slots=True, frozen=True)
+class Access:
+    """A client's optional token and TLS configuration.
+
+    Without TLS, the token goes only to loopback addresses.
+    """
+
+    token: str | TokenFile = field(default="", repr=False)
+    tls: Tls | None = None
+
+    @classmethod
+    def resolve(cls, token: str | TokenFile | None, tls: Tls | Literal[False] | None) -> Access:
+        """Return the access settings, reading `token` or `tls` from the environment if it is None."""
+        if token is None:
+            token = os.environ.get("Z4_TOKEN", "")
+            if not token and (token_file := os.environ.get("Z4_TOKEN_FILE")):
+                token = TokenFile(token_file)
+        if tls is None and (ca_file := os.environ.get("Z4_TLS_CA_FILE")):
+            tls = Tls(ca_file)
+        return cls(token, tls or None)
+
+    def check_all(self, endpoints: Sequence[str]) -> None:
+        """Validate the endpoints, the token and the TLS files.
+
+        Raises:
+            ValueError: `endpoints` is empty, an endpoint or a TLS file is invalid, or the token cannot be
+                sent safely to an endpoint.
+            OSError: A TLS file cannot be read.
+        """
+        if not endpoints:
+            raise ValueError("endpoints: must contain at least one HOST:PORT address")
+        for endpoint in endpoints:
+            if not is_valid_endpoint(endpoint):
+                redacted = Redactor([str(endpoint)]).redact(repr(endpoint))
+                raise ValueError(
+                    f"endpoints: invalid address {redacted} (expected HOST:PORT, such as 127.0.0.1:6355); "
+                    "pass multiple endpoints as a list"
+                )
+            self.check(endpoint)
+        if self.tls is not None:
+            self.tls.read_files()
+
+    def check(self, endpoint: str) -> None:
+        """Check that the token can be sent to ``endpoint``.
+
+        Raises:
+            ValueError: The token is not a valid header value, or would cross the network in plain text.
+        """
+        token = str(self.token)
+        if not (token.isascii() and token.isprintable()):
+            raise ValueError("invalid token: it must be a single line of printable ASCII characters")
+        if token and self.tls is None and not is_loopback(endpoint):
+            raise ValueError(
+                f"cannot send a token to {endpoint} without TLS; pass tls=Tls(ca_file=...) or --ca FILE"
+            )
+
+    def metadata(self, endpoint: str, cluster_id: str = "") -> Metadata | None:
+        """Return the request headers for a call to `endpoint`.
+
+        If `cluster_id` is given, the headers make peers of any other cluster reject the call.
+        """
+        headers: Metadata = (("z4-cluster-id", cluster_id),) if cluster_id else ()
+        token = str(self.token)
+        if token and (self.tls is not None or is_loopback(endpoint)):
+            headers = (*headers, ("authorization", f"Bearer {token}"))
+        return headers or None
+
+
+def _read_pem(name: str, file: str | Path | None) -> bytes | None:
+    if file is None:
+        return None
+    data = Path(file).read_bytes()
+    if b"-----BEGIN " not in data:
+        raise ValueError(f"{name}: {file} is not in PEM format")
+    return data
+
+
+def is_loopback(endpoint: str) -> bool:
+    """Return True if `endpoint` is an address of this machine's loopback interface."""
+    host = endpoint.rpartition(":")[0].strip("[]")
+    if host == "localhost":
+        return True
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
+
+
+def is_valid_endpoint(endpoint: object) -> bool:
+    """Return True if `endpoint` has the form ``HOST:PORT``, with an IPv6 address in brackets."""
+    host, _, port = endpoint.rpartition(":") if isinstance(endpoint, str) else ("", "", "")
+    is_valid_host = bool(host) and (":" not in host or (host.startswith("[") and host.endswith("]")))
+    return is_valid_host and port.isdecimal() and 0 < int(port) < 1 << 16
+
+
+def resolve_endpoints(endpoints: str | Sequence[str] | None) -> Sequence[str]:
+    """Return `endpoints` as a sequence.
+
+    If it is None, use ``Z4_ENDPOINT``, or else the default local address.
+    """
+    if endpoints is None:
+        text = os.environ.get("Z4_ENDPOINT") or DEFAULT_ENDPOINT
+        return [item.strip() for item in text.split(",") if item.strip()]
+    return [endpoints] if isinstance(endpoints, str) else endpoints

@@ -1,0 +1,160 @@
+"""The asyncio connection to a cluster, which probes addresses concurrently and can open streams."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Sequence
+from typing import Any, Final
+
+import grpc
+from google.protobuf.message import Message
+
+from z4sql.client.access import Access
+from z4sql.client.connection import ClusterConnection, R
+from z4sql.client.discovery import ProbeResult, Search
+from z4sql.client.errors import Closed, ClusterMismatch
+from z4sql.client.forks import can_use_grpc, claim_grpc
+from z4sql.client.http_connection import BlockingConnection, run_blocking
+from z4sql.client.transports.base import AttemptFailed
+from z4sql.client.transports.grpc import GrpcTransport
+
+_PROBE_TIMEOUT_S: Final = 10.0
+_REFRESH_TIMEOUT_S: Final = 2.0
+_inherited: list[object] = []
+"""The gRPC objects inherited from the parent process.
+
+They are kept alive because destroying them in a forked child could hang.
+"""
+
+
+class GrpcConnection(ClusterConnection):
+    """A connection that uses gRPC. If gRPC cannot run in this process, threads send unary calls over HTTP."""
+
+    _transport: GrpcTransport
+
+    def __init__(self, endpoints: Sequence[str], access: Access) -> None:
+        """Validate the endpoints and credentials, as `Access.check_all` does, without connecting."""
+        super().__init__(endpoints, access, GrpcTransport(access.tls))
+        self._fallback = BlockingConnection(endpoints, access)
+        self._probes: dict[str, asyncio.Task[ProbeResult | AttemptFailed]] = {}
+        """The probes in flight, by address. A slow probe may outlast the search that started it."""
+        self._search_task: asyncio.Task[None] | None = None
+        self._search_done = asyncio.Event()
+        """An event that is set when the search is decided. The search then continues in the background."""
+        self._loop: asyncio.AbstractEventLoop | None = None
+        """The event loop to which the channels belong."""
+        self._pid = os.getpid()
+
+    @property
+    def verified_leader(self) -> str | None:
+        """Return the address that calls are sent to if it is known to be the leader's, or None otherwise."""
+        return self.discovery.leader if self.current == self.discovery.leader else None
+
+    async def call(
+        self, path: str, request: Message | bytes, response: type[R], timeout_s: float, **options: Any
+    ) -> R:
+        """Send a unary call. See `ClusterConnection.call`."""
+        if can_use_grpc():
+            return await super().call(path, request, response, timeout_s, **options)
+        started_s = time.monotonic() - options.pop("spent_s", 0.0)
+
+        def call_in_thread() -> R:
+            spent_s = time.monotonic() - started_s
+            return run_blocking(
+                self._fallback.call(path, request, response, timeout_s, spent_s=spent_s, **options)
+            )
+
+        return await asyncio.to_thread(call_in_thread)
+
+    async def close(self) -> None:
+        """Abort all calls in flight, and reject further calls."""
+        self._is_closed = True
+        self._leave_parent()
+        await self._fallback.close()
+        await self._transport.close()
+
+    def _leave_parent(self) -> None:
+        """In the child of a fork, stop using the parent's channels and event loop."""
+        if self._pid != os.getpid():
+            _inherited.append((self._transport.detach_channels(), self._probes, self._search_task))
+            self._pid, self._loop = os.getpid(), None
+
+    def bind_loop(self) -> None:
+        """Bind the connection to the running event loop, and discard the channels of a loop that has stopped.
+
+        Raises:
+            Closed: Another running loop uses this connection.
+        """
+        self._leave_parent()
+        loop = asyncio.get_running_loop()
+        if loop is self._loop:
+            return
+        if self._loop is not None and self._loop.is_running():
+            raise Closed(
+                "cannot use this AsyncClient because another event loop is using it; create one for each "
+                "loop, or use the thread-safe Client"
+            )
+        self._loop, self._search_task, self._probes = loop, None, {}
+        self._transport.detach_channels()
+
+    async def leader(self, timeout_s: float) -> str | None:
+        """Return the address to send calls to. See `ClusterConnection.leader`."""
+        self.bind_loop()
+        return self.current or await self._find_leader(timeout_s)
+
+    async def refresh_leader(self) -> str | None:
+        """Search for the leader again and return its address, even if the address in use still works."""
+        return await self._find_leader(_REFRESH_TIMEOUT_S)
+
+    async def ping(self, endpoint: str) -> bool:
+        """Return True if the peer at `endpoint` responds. Streams to that peer use the same connection."""
+        try:
+            await self._identify(endpoint, _PROBE_TIMEOUT_S)
+        except AttemptFailed:
+            return False
+        return True
+
+    def stream(self, endpoint: str, path: str, response: type[Message]) -> grpc.aio.StreamStreamCall:
+        """Open a bidirectional stream to the address that `leader` returned."""
+        return self._transport.stream(
+            endpoint, path, response, self.access.metadata(endpoint, self.cluster_id)
+        )
+
+    async def _find_leader(self, timeout_s: float) -> str | None:
+        """Start a search unless one is still undecided, and wait at most `timeout_s` for its decision."""
+        if self._is_closed:
+            raise Closed
+        claim_grpc()
+        if self._search_task is None or self._search_task.done() or self._search_done.is_set():
+            if self._search_task is not None:
+                self._search_task.cancel()
+            found = self._search_done = asyncio.Event()
+            self._search_task = asyncio.create_task(self._search(found))
+            self._search_task.add_done_callback(lambda _: found.set())
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._search_done.wait()
+        except TimeoutError:
+            return None
+        if self.discovery.mismatch:
+            raise ClusterMismatch(self.discovery.mismatch)
+        return self.discovery.current
+
+    async def _search(self, found: asyncio.Event) -> None:
+        """Probe all known addresses concurrently, and set `found` once the search is decided."""
+        await self._transport.reload_credentials()
+        search, probes = Search(self.discovery), self._probes
+        while not self._is_closed:
+            for address in search.start_all():
+                if address not in probes:
+                    probes[address] = asyncio.create_task(self.probe(address, _PROBE_TIMEOUT_S))
+            if not probes:
+                return
+            wait_s = min(search.wait_s, _PROBE_TIMEOUT_S)
+            await asyncio.wait(probes.values(), timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+            finished = {address: probes.pop(address) for address in list(probes) if probes[address].done()}
+            search.update({address: one.result() for address, one in finished.items() if not one.cancelled()})
+            if search.is_decided:
+                found.set()

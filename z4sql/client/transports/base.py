@@ -1,0 +1,61 @@
+"""The interface that gRPC and HTTP implement: one attempt of a call to one address."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, Protocol
+
+from z4sql.client.access import Metadata
+from z4sql.client.errors import Code, Z4Error, error_from_status
+
+_RETRYABLE_CODES: Final = frozenset({Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED})
+
+
+class Transport(Protocol):
+    """Sends requests to addresses. It knows nothing about clusters, leaders or retries.
+
+    The coroutines of a blocking transport block instead of suspending.
+    """
+
+    async def send(
+        self, address: str, path: str, request: bytes, metadata: Metadata | None, timeout_s: float
+    ) -> bytes:
+        """Send one request, and return the response within `timeout_s` or raise `AttemptFailed`."""
+
+    def is_connected(self, address: str) -> bool:
+        """Return False if the connection to `address` was lost. Another server may now use the port."""
+
+    async def sleep(self, delay_s: float) -> None:
+        """Wait between two attempts."""
+
+
+@dataclass(eq=False)
+class AttemptFailed(Exception):
+    """The failure of one attempt of a call."""
+
+    code: Code
+    message: str
+    reason: str = ""
+    """The reason that a peer reported. It is empty if the transport generated the error."""
+    field: str = ""
+    was_sent: bool = True
+    cause: Exception | None = None
+    """The error of the socket or of TLS, if the transport knows it."""
+
+    @property
+    def is_retryable(self) -> bool:
+        """Return True if the peer was unreachable or unavailable, so that another attempt may succeed."""
+        return self.code in _RETRYABLE_CODES
+
+    @property
+    def may_have_executed(self) -> bool:
+        """Return True if a peer may have executed the attempt in spite of the failure."""
+        if self.reason:
+            return self.code is Code.DEADLINE_EXCEEDED or self.reason == "OUTCOME_UNKNOWN"
+        return self.is_retryable and self.was_sent
+
+    def to_error(self) -> Z4Error:
+        """Return the public exception for this failure."""
+        if self.code is Code.UNIMPLEMENTED and not self.reason:
+            return Z4Error("the peer does not support this call; upgrade all peers of the cluster")
+        return error_from_status(self.code, self.message, self.reason, self.field)

@@ -1,0 +1,163 @@
+"""The transport that sends calls over asyncio gRPC channels."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import suppress
+from typing import Any
+from weakref import WeakSet
+
+import grpc
+from google.protobuf.any_pb2 import Any as AnyMessage
+from google.protobuf.empty_pb2 import Empty
+from google.protobuf.message import Message
+from google.protobuf.unknown_fields import UnknownFieldSet
+
+from z4sql.client.access import Metadata, Tls
+from z4sql.client.errors import Closed, Code
+from z4sql.client.forks import claim_grpc
+from z4sql.client.transports.base import AttemptFailed
+
+OPTIONS = (
+    # Connect to peers directly, because a proxy in the environment is meant for web traffic.
+    ("grpc.enable_http_proxy", 0),
+    ("grpc.keepalive_time_ms", 10_000),
+    ("grpc.keepalive_timeout_ms", 5_000),
+    ("grpc.http2.ping_timeout_ms", 5_000),
+    ("grpc.keepalive_permit_without_calls", 1),
+    ("grpc.http2.max_pings_without_data", 0),
+    ("grpc.max_receive_message_length", 64 << 20),
+    ("grpc.max_send_message_length", 64 << 20),
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 1_000),
+    # Resolve names again quickly, so that a peer is found soon after its address changes.
+    ("grpc.dns_min_time_between_resolutions_ms", 1_000),
+    ("grpc.service_config", json.dumps({"methodConfig": []})),
+)
+_DETAILS_KEY = "grpc-status-details-bin"
+"""The trailer that is present in errors from a peer, and absent in errors that gRPC generates."""
+_STATUS_DETAILS_FIELD = 3
+_NEVER_SENT = ("failed to connect to all addresses", "errors resolving", "DNS resolution failed")
+"""The prefixes of gRPC's error messages for a request that was never sent because there was no connection."""
+
+
+class GrpcTransport:
+    """A `Transport` with one channel for each address, which is created on first use."""
+
+    def __init__(self, tls: Tls | None) -> None:
+        self._tls = tls
+        self._tls_fingerprint = None if tls is None else tls.fingerprint()
+        self._pems = None if tls is None else tls.read_files()
+        self._channels: dict[str, grpc.aio.Channel] = {}
+        self._streams: WeakSet[grpc.aio.StreamStreamCall] = WeakSet()
+        self._is_closed = False
+
+    async def send(
+        self, address: str, path: str, request: bytes, metadata: Metadata | None, timeout_s: float
+    ) -> bytes:
+        """Send one request. See `Transport.send`."""
+        try:
+            reply: bytes = await self._channel(address).unary_unary(path)(
+                request, timeout=timeout_s, metadata=metadata
+            )
+        except grpc.aio.AioRpcError as error:
+            raise decode_failure(error) from None
+        except Closed as error:
+            raise AttemptFailed(Code.CANCELLED, str(error), was_sent=False) from None
+        except asyncio.CancelledError:
+            # gRPC also raises this error if the channel was closed during the call.
+            task = asyncio.current_task()
+            if task is not None and task.cancelling():
+                raise
+            raise AttemptFailed(Code.CANCELLED, "the connection was closed") from None
+        return reply
+
+    def is_connected(self, address: str) -> bool:
+        """Return True if the channel to `address` is connected. gRPC would reconnect silently."""
+        channel = self._channels.get(address)
+        return channel is not None and channel.get_state() is grpc.ChannelConnectivity.READY
+
+    async def sleep(self, delay_s: float) -> None:
+        """Wait between two attempts."""
+        await asyncio.sleep(delay_s)
+
+    def stream(
+        self, address: str, path: str, response: type[Message], metadata: Metadata | None
+    ) -> grpc.aio.StreamStreamCall:
+        """Open a bidirectional stream to `address`. The caller writes serialized requests to it."""
+        call = self._channel(address).stream_stream(path, response_deserializer=response.FromString)(
+            metadata=metadata
+        )
+        self._streams.add(call)
+        return call
+
+    async def reload_credentials(self) -> None:
+        """Reload the TLS files if they have changed. If they are unusable, keep the old credentials."""
+        with suppress(OSError, ValueError):
+            if self._tls is not None and (fingerprint := self._tls.fingerprint()) != self._tls_fingerprint:
+                self._pems, self._tls_fingerprint = self._tls.read_files(), fingerprint
+                # An existing channel would reconnect with the credentials that it was created with.
+                await self._close_channels()
+
+    def detach_channels(self) -> object:
+        """Stop using the channels without closing them, and return them."""
+        channels, self._channels, self._streams = self._channels, {}, WeakSet()
+        return channels
+
+    async def close(self) -> None:
+        """Abort all calls in flight, and reject further calls."""
+        self._is_closed = True
+        await self._close_channels()
+
+    async def _close_channels(self) -> None:
+        # Older releases of grpcio leave streams open when their channel is closed.
+        while self._streams:
+            self._streams.pop().cancel()
+        while self._channels:
+            _, channel = self._channels.popitem()
+            await channel.close()
+
+    def _channel(self, address: str) -> grpc.aio.Channel:
+        if self._is_closed:
+            raise Closed
+        channel = self._channels.get(address)
+        if channel is None:
+            claim_grpc()
+            if self._pems is None:
+                channel = grpc.aio.insecure_channel(address, options=OPTIONS)
+            else:
+                credentials = grpc.ssl_channel_credentials(*self._pems)
+                channel = grpc.aio.secure_channel(address, credentials, options=OPTIONS)
+            self._channels[address] = channel
+        return channel
+
+
+def dial_blocking(address: str, tls: Tls | None = None) -> grpc.Channel:
+    """Return a blocking (non-asyncio) channel to `address`."""
+    if tls is None:
+        return grpc.insecure_channel(address, options=OPTIONS)
+    return grpc.secure_channel(address, tls.credentials(), options=OPTIONS)
+
+
+def decode_failure(error: Any) -> AttemptFailed:
+    """Convert the error of a blocking or asyncio gRPC call, including the details that a peer attached."""
+    message = error.details() or error.code().name
+    failure = AttemptFailed(Code[error.code().name], message, was_sent=not message.startswith(_NEVER_SENT))
+    if not failure.was_sent and "Connection refused" in message:
+        failure.cause = ConnectionRefusedError()
+    # The generated classes for `google.rpc.Status` and its details would need another dependency.
+    status = next((value for key, value in error.trailing_metadata() or () if key == _DETAILS_KEY), b"")
+    for detail in map(AnyMessage.FromString, _read_fields(status, _STATUS_DETAILS_FIELD)):
+        for first in _read_fields(detail.value, 1)[:1]:
+            if detail.TypeName() == "google.rpc.ErrorInfo":
+                failure.reason = first.decode()
+            elif detail.TypeName() == "google.rpc.BadRequest":
+                failure.field = b"".join(_read_fields(first, 1)).decode()
+    return failure
+
+
+def _read_fields(message: bytes, number: int) -> list[bytes]:
+    """Return the values of the field `number` of a serialized message whose class is not available."""
+    fields = UnknownFieldSet(Empty.FromString(message))
+    return [fields[index].data for index in range(len(fields)) if fields[index].field_number == number]

@@ -22,7 +22,7 @@ from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from typing import Final, Protocol, cast
 
-from z4sql.proto.fields import Extra
+from z4sql.proto.fields import MAX_PRIORITY, Extra
 from z4sql.tasks import events, keys, model, record
 from z4sql.tasks.accelerator.build import LIBRARY, digest_source
 
@@ -120,9 +120,8 @@ def _list_constants() -> dict[str, object]:
     """Return the Python values of the constants, under the names that ``loops.c`` uses."""
     enumerations = {"STATE": record.State, "EXTRA": Extra, "EVENT": events.EventKind}
     members = {f"{prefix}_{member.name}": member for prefix, kind in enumerations.items() for member in kind}
-    return (
-        vars(keys) | vars(events) | vars(model) | vars(record) | members | {"EVENT_BYTES": events.EVENT.size}
-    )
+    others = {"EVENT_BYTES": events.EVENT.size, "MAX_PRIORITY": MAX_PRIORITY}
+    return vars(keys) | vars(events) | vars(model) | vars(record) | members | others
 
 
 _is_disabled = os.environ.get(SWITCH, "").lower() in _OFF

@@ -178,10 +178,7 @@ async def _lease_all(caller: Caller, namespace: str, count: int) -> tuple[Any, l
     await caller.create([pb.CreateTaskRequest(namespace=namespace)] * count)
     start = pb.ConsumeStart(namespaces=[namespace])
     stream = await caller.open("Queue/Consume", pb.ConsumeRequest(start=start, credit=count))
-    tokens: list[int] = []
-    while len(tokens) < count:
-        tokens += [one.lease_token for one in pb.ConsumeResponse.FromString(await stream.read()).deliveries]
-    return stream, tokens
+    return stream, await _receive(stream, count)
 
 
 async def settlements(caller: Caller) -> None:
@@ -201,6 +198,73 @@ async def departing_consumers(caller: Caller) -> None:
     for stream, _ in leased:
         stream.cancel()
     await asyncio.sleep(3)
+
+
+async def _receive(stream: Any, count: int) -> list[int]:
+    tokens: list[int] = []
+    while len(tokens) < count:
+        tokens += [one.lease_token for one in pb.ConsumeResponse.FromString(await stream.read()).deliveries]
+    return tokens
+
+
+async def _work(stream: Any, count: int) -> None:
+    """Acknowledge `count` tasks as they arrive, and request another one for each."""
+    for _ in range(count):
+        acks = [pb.Ack(lease_token=token) for token in await _receive(stream, 1)]
+        await stream.write(pb.ConsumeRequest(acks=acks, credit=len(acks)).SerializeToString())
+
+
+async def suspects(caller: Caller) -> None:
+    request = pb.ConsumeRequest(start=pb.ConsumeStart(namespaces=["suspects"]), credit=10_000)
+    stream, _ = await _lease_all(caller, "suspects", request.credit)
+    stream.cancel()
+    stream = await caller.open("Queue/Consume", request)
+    await _receive(stream, request.credit)
+    stream.cancel()
+    await _work(await caller.open("Queue/Consume", request), 500)
+
+
+async def polling_process(caller: Caller) -> None:
+    """One process takes 30,000 leases in 1,000 calls that share a session ID, and settles none."""
+    await caller.create([pb.CreateTaskRequest(namespace="polled")] * 30_000)
+    for start in range(1, 1_000, 100):
+        requests = [
+            pb.LeaseRequest(
+                namespaces=["polled", f"polled{number}"],
+                max_tasks=30,
+                process_id=b"process",
+                session=bytes(16),
+                session_call=number,
+            )
+            for number in range(start, start + 100)
+        ]
+        await caller.call_all("Queue/Lease", requests)
+
+
+async def automatic_renewals(caller: Caller) -> None:
+    await caller.create([pb.CreateTaskRequest(namespace="renewed")] * 10_000)
+    start = pb.ConsumeStart(namespaces=["renewed"], lease_ms=4_000)
+    stream = await caller.open("Queue/Consume", pb.ConsumeRequest(start=start, credit=10_000))
+    await stream.write(pb.ConsumeRequest(started_tokens=await _receive(stream, 10_000)).SerializeToString())
+    await asyncio.sleep(6)
+
+
+async def throttled_namespaces(caller: Caller) -> None:
+    await caller.call(
+        "Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace="full.*", max_concurrency=1)
+    )
+    await caller.create([pb.CreateTaskRequest(namespace=f"full.{number}") for number in range(2_000)] * 2)
+    request = pb.ConsumeRequest(start=pb.ConsumeStart(namespaces=["full.*"]), credit=4_000)
+    stream = await caller.open("Queue/Consume", request)
+    await _receive(stream, 2_000)
+    for _ in range(100):
+        await caller.create([pb.CreateTaskRequest(namespace="unrelated")])
+
+
+async def pattern_credit(caller: Caller) -> None:
+    await caller.create([pb.CreateTaskRequest(namespace=f"wide.{number}") for number in range(10_000)])
+    request = pb.ConsumeRequest(start=pb.ConsumeStart(namespaces=["wide.*"]), credit=1)
+    await _work(await caller.open("Queue/Consume", request), 200)
 
 
 async def many_consumers(caller: Caller) -> None:
@@ -278,6 +342,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
     for scenario in (
         *(keyed_tasks, large_metadata, rejected_input, json_bodies, bulk_changes, delete_namespace),
         *(settlements, departing_consumers, many_consumers, key_batches, watchers, disconnect),
+        *(suspects, polling_process, automatic_renewals, throttled_namespaces, pattern_credit),
         # new_namespaces creates the namespaces that the three scenarios after it use.
         *(new_namespaces, list_namespaces, pattern_settings, pattern_lease),
     )

@@ -120,6 +120,26 @@ async def calls_of_one_process(world: World, size: int) -> AsyncIterator[None]:
         await call(world, ["n"], process_id=b"p")
 
 
+async def one_session_id_for_many_scopes(world: World, size: int) -> AsyncIterator[None]:
+    await world.create([NewTask("n")] * (size + ROUNDS))
+    for number in range(size):
+        await call(world, ["n", f"other{number}"], session=b"s", stream=number + 1)
+    await asyncio.sleep(5)
+    yield
+    for number in range(size, size + ROUNDS):
+        await call(world, ["n", f"other{number}"], session=b"s", stream=number + 1)
+
+
+async def writes_with_many_sessions(world: World, size: int) -> AsyncIterator[None]:
+    await world.create([NewTask("n")] * size)
+    for number in range(size):
+        await call(world, ["n"], session=b"%d" % number, stream=1)
+    await asyncio.sleep(5)
+    yield
+    await world.create([NewTask("other")])
+    await idle(world)
+
+
 async def tasks_for_many_consumers(world: World, size: int) -> AsyncIterator[None]:
     for number in range(size):
         Client(world, ["n"], 1)
@@ -285,6 +305,7 @@ def measure(path: Path, scenario: Scenario, size: int) -> int:
     "scenario",
     [
         *(suspects, calls_of_one_process, extensions_of_a_busy_stream),
+        *(one_session_id_for_many_scopes, writes_with_many_sessions),
         *(tasks_for_many_consumers, revocations_with_many_consumers, new_namespaces_for_many_consumers),
         *(credit_for_many_namespaces, calls_for_many_namespaces, writes_with_throttled_namespaces),
         *(idle_streams, idle_calls, idle_inherited_leases, idle_revoked_leases, idle_withheld_suspects),
@@ -370,6 +391,25 @@ def test_queues_of_missing_namespaces_and_unused_patterns_are_deleted(tmp_path: 
         await asyncio.sleep(due_queue.PATTERN_LINGER_S + 1)
         queues = world.dispatcher._leadership.queues
         assert (list(queues._queues), queues._pools) == (["n.a"], {})
+        await close(world)
+
+    run(play())
+
+
+@pytest.mark.parametrize("is_inherited", [False, True])
+def test_unary_session_is_deleted_after_its_last_lease(tmp_path: Path, is_inherited: bool) -> None:
+    async def play() -> None:
+        world = World(tmp_path, 1)
+        await world.create([NewTask("n")])
+        delivery = await call(world, ["n"], session=b"s", stream=1)
+        if is_inherited:
+            world.depose()
+        await asyncio.sleep(100)
+        sessions = world.dispatcher._leadership.sessions
+        assert sessions._sessions
+        Client(world, ["n"], 0).consumer.acknowledge([delivery.token], lambda *_: None)
+        await asyncio.sleep(31)
+        assert not sessions._sessions and not sessions._scopes
         await close(world)
 
     run(play())

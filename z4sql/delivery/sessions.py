@@ -14,7 +14,9 @@ leader creates one session for each ID and namespace.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from bisect import bisect_left, insort
+from collections import deque
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -23,6 +25,7 @@ from z4sql.delivery.consumer import Consumer
 from z4sql.delivery.context import DeliveryContext, decode_namespace
 from z4sql.delivery.leases import LeaseTable, TaskLease
 from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.namespaces import ANY
 
 RECONNECT_TIMEOUT_S: Final = 3.0
 """How long a consumer has to reconnect after its stream breaks, in seconds."""
@@ -33,8 +36,13 @@ This timeout is longer than `RECONNECT_TIMEOUT_S`, because a client may not noti
 unreachable until a keepalive ping times out.
 """
 _SWEEP_S: Final = 30.0
-"""The interval at which sessions of unary callers are checked for having no leases left, in seconds."""
+"""The interval at which inherited sessions of unary callers are checked for having no leases, in seconds."""
 _LEASES_PER_STEP: Final = 5_000
+_MAX_MISMATCHES: Final = 64
+"""How many sessions with a consumer's ID and one of its namespaces are examined in vain when it connects.
+
+Only a client that uses one session ID for many different subscriptions reaches this limit.
+"""
 
 
 class SessionTakenOver(Exception):
@@ -66,6 +74,8 @@ class Sessions:
         """The sessions, keyed first by session ID and then by the set of subscribed namespaces and
         patterns.
         """
+        self._scopes: dict[bytes, list[tuple[str, ...]]] = {}
+        """The scopes of the sessions with each ID, in order. The names in each scope are in order too."""
         self._unclaimed: dict[int, TaskLease] = {}
         """The leases of cluster version 4 whose sessions are unknown, by token.
 
@@ -73,6 +83,8 @@ class Sessions:
         """
         self._claims: dict[int, Consumer] | None = {}
         """The consumers that have listed each token as held, or None once all inherited leases are known."""
+        self._inherited: deque[tuple[bytes, frozenset[str], _Session]] = deque()
+        """The ID and scope of each unary session of an earlier leader, and the session."""
         self._sweeping = asyncio.create_task(self._sweep(), name="session sweep")
 
     def inherit(self, lease: TaskLease, terms: pb.LeaseTerms | None) -> None:
@@ -85,8 +97,9 @@ class Sessions:
             else:
                 self._unclaimed[lease.token] = lease
         elif terms.session:
-            sessions = self._sessions.setdefault(terms.session, {})
-            session = sessions.setdefault(frozenset([namespace]), _Session(0, is_unary=terms.is_unary))
+            scope = frozenset([namespace])
+            if (session := self._sessions.get(terms.session, {}).get(scope)) is None:
+                self._add(terms.session, scope, session := _Session(0, is_unary=terms.is_unary))
             session.stream = max(session.stream, terms.session_stream)
             session.leases.append(lease)
 
@@ -96,7 +109,9 @@ class Sessions:
             return
         for name, sessions in self._sessions.items():
             for scope, session in sessions.items():
-                if not session.is_unary:
+                if session.is_unary:
+                    self._inherited.append((name, scope, session))
+                else:
                     session.timer = self._loop.call_later(
                         FAILOVER_RECONNECT_TIMEOUT_S, self._expire, name, scope
                     )
@@ -129,26 +144,23 @@ class Sessions:
         if not claim.session:
             return
         require(self.found.is_set(), "cannot start a session before session recovery has finished")
-        sessions = self._sessions.setdefault(claim.session, {})
+        sessions = self._sessions.get(claim.session, {})
         # A client numbers its streams in increasing order, so this stream is outdated or a duplicate if its
         # number is not the highest.
         if scope in sessions and sessions[scope].stream >= claim.stream:
             raise SessionTakenOver
         leases: list[TaskLease] = []
         # One ID can have several sessions, each with a different scope. All that match are merged.
-        for previous_scope, previous in list(sessions.items()):
-            # A newer stream with a narrower scope causes no error, because it may belong to another tenant.
-            if previous.stream >= claim.stream or not all(
-                name in consumer.namespaces for name in previous_scope
-            ):
-                continue
+        for previous_scope in dict.fromkeys(self._find_covered(consumer)):
+            previous = sessions[previous_scope]
             if previous.consumer is not None:
                 # Its stream broke, and this peer has not noticed yet.
                 previous.consumer.on_taken_over()
             if previous.timer is not None:
                 previous.timer.cancel()
-            leases += self._active_leases(sessions.pop(previous_scope))
-        sessions[scope] = _Session(claim.stream, consumer, is_unary=claim.is_unary)
+            leases += self._active_leases(previous)
+            self._delete(claim.session, previous_scope)
+        self._add(claim.session, scope, _Session(claim.stream, consumer, is_unary=claim.is_unary))
         leases += self._claim_unclaimed(consumer)
         for lease in leases:
             if lease.consumer is not None:
@@ -160,6 +172,34 @@ class Sessions:
                 # The client never received the task, so the attempt does not count.
                 lease.sent = False
                 self._leases.release(lease)
+
+    def _find_covered(self, consumer: Consumer) -> Iterator[frozenset[str]]:
+        """Yield the scopes of the sessions that ``consumer`` takes over. A scope may be repeated."""
+        claim, namespaces = consumer.claim, consumer.namespaces
+        sessions, scopes = self._sessions.get(claim.session, {}), self._scopes.get(claim.session, [])
+        if namespaces.scope in sessions:
+            yield namespaces.scope
+        mismatches = 0
+        for name in namespaces.matches:
+            for at in range(bisect_left(scopes, (name.removesuffix(ANY),)), len(scopes)):
+                first, scope = scopes[at][0], frozenset(scopes[at])
+                if not (first.startswith(name[:-1]) if name.endswith(ANY) else first == name):
+                    break
+                # A newer stream with a narrower scope causes no error, since it may be of another tenant.
+                if sessions[scope].stream < claim.stream and all(other in namespaces for other in scope):
+                    yield scope
+                elif (mismatches := mismatches + 1) == _MAX_MISMATCHES:
+                    return
+
+    def _add(self, name: bytes, scope: frozenset[str], session: _Session) -> None:
+        self._sessions.setdefault(name, {})[scope] = session
+        insort(self._scopes.setdefault(name, []), tuple(sorted(scope)))
+
+    def _delete(self, name: bytes, scope: frozenset[str]) -> None:
+        scopes = self._scopes[name]
+        del self._sessions[name][scope], scopes[bisect_left(scopes, tuple(sorted(scope)))]
+        if not scopes:
+            del self._sessions[name], self._scopes[name]
 
     def _claim_unclaimed(self, consumer: Consumer) -> list[TaskLease]:
         """Remove and return the leases without a known session that ``consumer`` lists as held."""
@@ -184,21 +224,21 @@ class Sessions:
             session.consumer = None
             session.leases += leases
             session.timer = self._loop.call_later(RECONNECT_TIMEOUT_S, self._expire, name, scope)
+        elif session is not None and session.consumer is None and session.timer is None:
+            # The last lease of a unary caller has ended.
+            self._expire(name, scope)
 
     def _expire(self, name: bytes, scope: frozenset[str]) -> None:
         """End a session whose consumer did not reconnect in time, and release its leases.
 
         A session that uses unary `Lease` calls is kept for as long as it has active leases.
         """
-        sessions = self._sessions[name]
-        session = sessions[scope]
+        session = self._sessions[name][scope]
         session.leases = self._active_leases(session)
         if session.is_unary and session.leases:
             session.timer = None
             return
-        del sessions[scope]
-        if not sessions:
-            del self._sessions[name]
+        self._delete(name, scope)
         for lease in session.leases:
             self._leases.release(lease)
 
@@ -206,18 +246,19 @@ class Sessions:
         return [lease for lease in session.leases if lease in self._leases and not lease.settling]
 
     async def _sweep(self) -> None:
-        """Delete the sessions of unary callers that have stopped calling, once their leases have ended."""
-        swept_index, examined = 0, 0
+        """Delete the inherited sessions of unary callers that do not call again, once their leases end."""
         await self.found.wait()
-        while True:
+        waiting, swept_index = self._inherited, 0
+        while waiting:
             await asyncio.sleep(_SWEEP_S)
             if swept_index == (swept_index := self._context.state.applied_index()):
                 continue
-            for name in list(self._sessions):
-                for scope, session in list(self._sessions.get(name, {}).items()):
-                    examined += 1 + len(session.leases)
-                    if session.consumer is None and session.timer is None:
-                        self._expire(name, scope)
-                if examined >= _LEASES_PER_STEP:
-                    examined = 0
-                    await asyncio.sleep(0)
+            examined = 0
+            for _ in range(len(waiting)):
+                name, scope, session = entry = waiting.popleft()
+                if self._sessions.get(name, {}).get(scope) is session:
+                    self._expire(name, scope)
+                    if session.leases:
+                        waiting.append(entry)
+                if (examined := examined + 1 + len(session.leases)) >= _LEASES_PER_STEP:
+                    break

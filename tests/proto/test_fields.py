@@ -22,11 +22,18 @@ import pytest
 
 from tests.waiting import wait_for
 from z4sql.app import App
+from z4sql.cli import z4
 from z4sql.cli.base.output import task_json
 from z4sql.cli.z4t import main
 from z4sql.client import InvalidArgument, NewTask, Task
+from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import SCHEDULE_OPTIONS, SETTINGS, TASK_FIELDS, TASK_OPTIONS, FieldType, TaskField
+from z4sql.proto.rpcs import Rpc
+from z4sql.proto.since import find_unsupported
+from z4sql.services.creation.creator import new_task
+from z4sql.tasks.commands import CommandBuilder
 from z4sql.testing import TestCluster
+from z4sql.versions import NEWEST, OLDEST
 
 CONSOLE = Path(__file__).parents[2] / "z4sql" / "web" / "console"
 NODE = shutil.which("node")
@@ -120,6 +127,9 @@ def test_option_reaches_every_output_from_every_input(
     assert pyarrow.parquet.read_table(tmp_path / "tasks.parquet")[row.column].to_pylist() == [value] * 3
     lines = (tmp_path / "tasks.csv").read_text().splitlines()
     assert [line[row.name] for line in csv.DictReader(lines)] == [str(value)] * 3
+    assert z4.main(["archive", "-t", cluster.address, "--to", str(tmp_path / "archive"), "--once", name]) == 0
+    archived = [pyarrow.parquet.ParquetFile(path).read() for path in tmp_path.glob("archive/**/*.parquet")]
+    assert {cell for file in archived for cell in file[row.column].to_pylist()} == {value}
     client.namespaces.delete(name)
     run_z4t(cluster, "produce", "--allow-finished", tmp_path / "tasks.jsonl")
     assert list_options(next(iter(client.list(name)))) == {row.name: value}
@@ -131,6 +141,19 @@ def test_option_above_its_limit_is_rejected(cluster: TestCluster, row: TaskField
     with pytest.raises(InvalidArgument) as rejected:
         cluster.client.create("rejected", **{row.attribute: row.to_attribute(value)})
     assert rejected.value.field in (row.name, row.attribute)
+
+
+def test_fields_are_rejected_before_their_cluster_version() -> None:
+    for row in TASK_OPTIONS:
+        request = NewTask("n", **choose_arguments(row)).to_request()
+        for version in (row.since - 1 if row.since else NEWEST, NEWEST):
+            builder = CommandBuilder(lambda: 1, lambda: 1, lambda version=version: version)
+            is_too_new = row.since > version
+            assert bool(builder.create_tasks([new_task(request)]).invalid) == is_too_new
+            assert bool(find_unsupported(Rpc.CREATE_TASK, request, version)) == is_too_new
+    for row in SETTINGS:
+        change = pb.UpdateNamespaceRequest(**{row.name: row.maximum})
+        assert bool(find_unsupported(Rpc.UPDATE_NAMESPACE, change, OLDEST)) == (row.since > OLDEST)
 
 
 @pytest.mark.parametrize("row", SCHEDULE_OPTIONS, ids=lambda row: row.name)

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from itertools import compress
-from operator import attrgetter
+from itertools import compress, count
+from operator import attrgetter, ne
 from types import EllipsisType
 from typing import Any, Final, TypeVar
 
@@ -26,9 +26,11 @@ _MAX_MS = timedelta.max // timedelta(milliseconds=1)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 ARGUMENT_NAMES: Final = {row.name: row.attribute for row in (*TASK_OPTIONS, *SETTINGS)}
 """The name of the Python argument for each task option and namespace setting."""
-_SCALAR_FIELDS: Final = tuple(row for row in TASK_FIELDS if row.type is not FieldType.BATCH_RESULT)
-_read_scalar_fields: Final = attrgetter(*(row.name for row in _SCALAR_FIELDS))
+_OPTION_NAMES: Final = tuple(row.name for row in TASK_OPTIONS)
+_FIELD_NAMES: Final = tuple(row.name for row in TASK_FIELDS if row.type is not FieldType.BATCH_RESULT)
+_DURATIONS: Final = tuple(row for row in TASK_FIELDS if row.unit)
 _read_options: Final = attrgetter(*(row.attribute for row in TASK_OPTIONS))
+_read_fields: Final = attrgetter(*_FIELD_NAMES)
 
 
 @dataclass(slots=True, frozen=True)
@@ -87,9 +89,11 @@ class NewTask:
         """
         options = {}
         if (values := _read_options(self)) != _NO_OPTIONS:
-            for row, value, default in zip(TASK_OPTIONS, values, _NO_OPTIONS, strict=True):
-                if value != default:
-                    options[row.name] = encode_duration(row, value) if row.unit else value
+            for at in compress(count(), map(ne, values, _NO_OPTIONS)):
+                options[_OPTION_NAMES[at]] = values[at]
+            for row in _DURATIONS:
+                if row.name in options:
+                    options[row.name] = encode_duration(row, options[row.name])
         request = build_message(
             pb.CreateTaskRequest,
             ARGUMENT_NAMES,
@@ -231,8 +235,11 @@ class Task:
     def from_message(cls, message: pb.Task) -> Task:
         """Convert a protobuf message."""
         optional = {}
-        for row in compress(_SCALAR_FIELDS, _read_scalar_fields(message)):
-            optional[row.attribute] = row.to_attribute(getattr(message, row.name))
+        for name in compress(_FIELD_NAMES, _read_fields(message)):
+            optional[name] = getattr(message, name)
+        for row in _DURATIONS:
+            if row.name in optional:
+                optional[row.attribute] = row.to_attribute(optional.pop(row.name))
         if message.HasField("batch_result"):
             optional["batch_result"] = BatchResult.from_message(message.batch_result)
         return cls(
@@ -449,10 +456,10 @@ def encode_duration(row: Field, duration: timedelta) -> int:
         TypeError: `duration` is not a timedelta.
     """
     assert row.unit is not None
-    count, fraction = divmod(timedelta(milliseconds=to_ms(duration, row.attribute)), row.unit)
+    units, fraction = divmod(timedelta(milliseconds=to_ms(duration, row.attribute)), row.unit)
     if fraction:
         raise invalid(row.attribute, f"must be a whole number of seconds, got {duration.total_seconds()} s")
-    return count
+    return units
 
 
 def encode_limit(limit: int | EllipsisType | None, field_name: str) -> int | None:

@@ -127,75 +127,26 @@ class TaskField(Field):
 
 
 TASK_FIELDS: Final = (
-    TaskField(
-        "priority",
-        "Priority from 0 to 9. Higher values are delivered first",
-        Extra.PRIORITY,
-        FieldType.INTEGER,
-        MAX_PRIORITY,
-        is_in_schedules=True,
-    ),
-    TaskField(
-        "group",
-        "Group whose tasks run sequentially",
-        Extra.GROUP,
-        FieldType.NAME,
-        is_in_schedules=True,
-        column_name="group_name",
-    ),
-    TaskField(
-        "limit_key",
-        "Key whose tasks share concurrency and rate limits",
-        Extra.LIMIT_KEY,
-        FieldType.NAME,
-        is_in_schedules=True,
-    ),
-    TaskField(
-        "unique_key",
-        "Deduplication key, held by at most one task at a time",
-        Extra.UNIQUE_KEY,
-        FieldType.NAME,
-    ),
-    TaskField(
-        "result",
-        "Result that the worker stored",
-        Extra.RESULT,
-        FieldType.BYTES,
-        MAX_RESULT_BYTES,
-        is_option=False,
-    ),
-    TaskField(
-        "progress",
-        "Progress that a worker reported most recently",
-        Extra.PROGRESS,
-        FieldType.TEXT,
-        MAX_PROGRESS_BYTES,
-        is_option=False,
-    ),
+    TaskField("priority", "Priority from 0 to 9. Higher values are delivered first",
+              Extra.PRIORITY, FieldType.INTEGER, MAX_PRIORITY, is_in_schedules=True),
+    TaskField("group", "Group whose tasks run sequentially",
+              Extra.GROUP, FieldType.NAME, is_in_schedules=True, column_name="group_name"),
+    TaskField("limit_key", "Key whose tasks share concurrency and rate limits",
+              Extra.LIMIT_KEY, FieldType.NAME, is_in_schedules=True),
+    TaskField("unique_key", "Deduplication key, held by at most one task at a time",
+              Extra.UNIQUE_KEY, FieldType.NAME),
+    TaskField("result", "Result that the worker stored",
+              Extra.RESULT, FieldType.BYTES, MAX_RESULT_BYTES, is_option=False),
+    TaskField("progress", "Progress that a worker reported most recently",
+              Extra.PROGRESS, FieldType.TEXT, MAX_PROGRESS_BYTES, is_option=False),
     TaskField("batch", "Batch that the task is a member of", Extra.BATCH, FieldType.NAME, since=4),
-    TaskField(
-        "after_batch",
-        "Batch that must finish before the task starts",
-        Extra.AFTER_BATCH,
-        FieldType.NAME,
-        since=4,
-    ),
-    TaskField(
-        "traceback",
-        "End of the stack trace that belongs to last_error",
-        Extra.TRACEBACK,
-        FieldType.TEXT,
-        MAX_TRACEBACK_BYTES,
-        is_option=False,
-    ),
-    TaskField(
-        "batch_result",
-        "Number of members of after_batch in each final state, once that batch has finished",
-        Extra.BATCH_RESULT,
-        FieldType.BATCH_RESULT,
-        is_option=False,
-    ),
-)
+    TaskField("after_batch", "Batch that must finish before the task starts",
+              Extra.AFTER_BATCH, FieldType.NAME, since=4),
+    TaskField("traceback", "End of the stack trace that belongs to last_error",
+              Extra.TRACEBACK, FieldType.TEXT, MAX_TRACEBACK_BYTES, is_option=False),
+    TaskField("batch_result", "Number of members of after_batch in each final state, once all have finished",
+              Extra.BATCH_RESULT, FieldType.BATCH_RESULT, is_option=False),
+)  # fmt: skip
 """The optional fields of a task, in the order of their columns. Add new fields at the end."""
 TASK_OPTIONS: Final = tuple(row for row in TASK_FIELDS if row.is_option)
 SCHEDULE_OPTIONS: Final = tuple(row for row in TASK_OPTIONS if row.is_in_schedules)
@@ -237,82 +188,33 @@ class Setting(Field):
 
 SETTINGS: Final = (
     Setting("ack_deadline_seconds", "Default duration of a lease", 1, _WEEK_SECONDS, "int"),
-    Setting(
-        "max_attempts",
-        "Number of attempts after which a failing task is dead",
-        *(1, 1_000_000, "int"),
-        stored_name="attempts_max",
-    ),
-    Setting(
-        "min_backoff_ms", "Minimum delay before a retry", 0, _WEEK_MS, "int", stored_name="backoff_min_ms"
-    ),
-    Setting(
-        "max_backoff_ms", "Maximum delay before a retry", 0, _WEEK_MS, "int", stored_name="backoff_max_ms"
-    ),
+    Setting("max_attempts", "Number of attempts after which a failing task is dead",
+            1, 1_000_000, "int", stored_name="attempts_max"),
+    Setting("min_backoff_ms", "Minimum delay before a retry",
+            0, _WEEK_MS, "int", stored_name="backoff_min_ms"),
+    Setting("max_backoff_ms", "Maximum delay before a retry",
+            0, _WEEK_MS, "int", stored_name="backoff_max_ms"),
     Setting("backoff_multiplier", "Factor by which the delay grows with each attempt", 1, 100, "double"),
-    Setting(
-        "retention_seconds",
-        "Time for which finished tasks are retained, unless they are dead",
-        *(0, _DECADE_SECONDS, "int"),
-    ),
-    Setting(
-        "dead_retention_seconds", "Time for which dead tasks are retained", 0, _DECADE_SECONDS, "int", since=4
-    ),
-    Setting(
-        "max_concurrency",
-        "Maximum number of concurrently running tasks",
-        *(-1, 1_000_000_000),
-        unset=-1,
-        is_limit=True,
-        stored_name="running_max",
-    ),
-    Setting(
-        "rate_limit",
-        "Maximum number of task starts per second",
-        *(0, 1_000_000, "double"),
-        unset=0,
-        is_limit=True,
-        stored_name="starts_per_second",
-    ),
-    Setting(
-        "max_concurrency_per_key",
-        "Default concurrency limit of each limit key",
-        *(-1, 1_000_000_000),
-        unset=-1,
-        is_limit=True,
-        stored_name="key_running_max",
-    ),
-    Setting(
-        "rate_limit_per_key",
-        "Default rate limit of each limit key, in tasks per second",
-        *(0, 1_000_000, "double"),
-        unset=0,
-        is_limit=True,
-        stored_name="key_starts_per_second",
-    ),
-    Setting(
-        "burst",
-        "Number of tasks that the rate limit lets start together",
-        *(0, 100_000),
-        unset=0,
-        is_limit=True,
-        since=4,
-    ),
-    Setting(
-        "burst_per_key", "Default burst size of each limit key", 0, 100_000, unset=0, is_limit=True, since=4
-    ),
-    Setting(
-        "attempt_timeout_ms",
-        "Time after which an attempt fails, or 0 if there is no timeout",
-        *(0, _WEEK_MS),
-        unset=0,
-        since=4,
-    ),
-    Setting(
-        "max_snoozes",
-        "Number of snoozes and releases of a task after which each one counts as an attempt",
-        *(0, 1_000_000_000),
-        since=4,
-    ),
-)
+    Setting("retention_seconds", "Time for which finished tasks are retained, unless they are dead",
+            0, _DECADE_SECONDS, "int"),
+    Setting("dead_retention_seconds", "Time for which dead tasks are retained",
+            0, _DECADE_SECONDS, "int", since=4),
+    Setting("max_concurrency", "Maximum number of concurrently running tasks",
+            -1, 1_000_000_000, unset=-1, is_limit=True, stored_name="running_max"),
+    Setting("rate_limit", "Maximum number of task starts per second",
+            0, 1_000_000, "double", unset=0, is_limit=True, stored_name="starts_per_second"),
+    Setting("max_concurrency_per_key", "Default concurrency limit of each limit key",
+            -1, 1_000_000_000, unset=-1, is_limit=True, stored_name="key_running_max"),
+    Setting("rate_limit_per_key", "Default rate limit of each limit key, in tasks per second",
+            0, 1_000_000, "double", unset=0, is_limit=True, stored_name="key_starts_per_second"),
+    Setting("burst", "Number of tasks that the rate limit lets start together",
+            0, 100_000, unset=0, is_limit=True, since=4),
+    Setting("burst_per_key", "Default burst size of each limit key",
+            0, 100_000, unset=0, is_limit=True, since=4),
+    Setting("attempt_timeout_ms", "Time after which an attempt fails, or 0 if there is no timeout",
+            0, _WEEK_MS, unset=0, since=4),
+    Setting("max_snoozes",
+            "Number of snoozes and releases of a task after which each one counts as an attempt",
+            0, 1_000_000_000, since=4),
+)  # fmt: skip
 """The numeric settings of a namespace. Add new settings at the end. Pausing is a separate operation."""

@@ -10,7 +10,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache, lru_cache
+from itertools import compress
 from json import JSONDecoder
+from operator import attrgetter
 from typing import Any, Final, TypeVar
 
 from google.protobuf.descriptor import Descriptor
@@ -47,6 +49,8 @@ _FIXED_BYTES: Final = {1: 8, 5: 4}
 _SMALL: Final = tuple(bytes((number,)) for number in range(128))
 _LOW_BITS: Final = 21
 _LOW_MASK: Final = (1 << _LOW_BITS) - 1
+_FIELD_NAMES: Final = tuple(row.name for row in TASK_FIELDS)
+_read_fields: Final = attrgetter(*_FIELD_NAMES)
 _read = JSONDecoder().raw_decode
 
 
@@ -69,7 +73,7 @@ def timestamp_us(at: Timestamp) -> int:
 
 def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
     """Convert a task to its API message. If `with_events` is False, omit the task's event history."""
-    optional = {row.name: value for row in TASK_FIELDS if (value := getattr(task, row.name))}
+    optional = {name: getattr(task, name) for name in compress(_FIELD_NAMES, _read_fields(task))}
     if task.batch_result:
         optional["batch_result"] = task.batch_result._asdict()
     message = pb.Task(

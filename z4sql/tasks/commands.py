@@ -95,6 +95,7 @@ from z4sql.tasks.record import (
 from z4sql.tasks.unique_keys import OnExisting
 
 FINGERPRINT_BYTES = 16
+_ON_EXISTING = {kind.name.lower(): kind for kind in OnExisting}
 _DELAY = struct.Struct(">Q")
 
 CREATED = struct.Struct("<BQq")
@@ -452,10 +453,11 @@ class CommandBuilder:
                     )
                 text = check_sizes(task)
                 task_request_id = validate_request_id(task.request_id) if task.request_id else b""
-                extras, flags = b"", 0
-                if read_options(task) != NO_OPTIONS:
-                    extras = encode_extras(validate_extras(task, envelope.version))
+                extras, flags, in_lane = b"", 0, False
+                if (options := read_options(task)) != NO_OPTIONS:
+                    extras = encode_extras(validate_extras(task, options, envelope.version))
                     flags = bool(task.batch) * FLAG_IN_BATCH | bool(task.after_batch) * FLAG_AWAITS_BATCH
+                    in_lane = bool(task.priority or task.group or task.limit_key or flags)
                 unique = None
                 if task.unique_key or task.unique_for_ms or task.on_existing:
                     unique = _unique_task(task)
@@ -480,10 +482,10 @@ class CommandBuilder:
                 flags=flags,
             )
             any_by_clock |= by_clock
-            any_lanes = any_lanes or bool(extras and (task.priority or task.group or task.limit_key or flags))
+            any_lanes = any_lanes or in_lane
             if unique is not None:
                 command.unique_tasks[len(records)].CopyFrom(unique)
-            if not by_clock:
+            if request_id and not by_clock:
                 delays[len(records)] = prefix + _delay(task)
             if len(task.payload) > MAX_PAYLOAD_INLINE_BYTES:
                 command.payloads[len(records)] = task.payload
@@ -746,10 +748,11 @@ def _unique_task(task: NewTask) -> pb.UniqueTask:
         raise InvalidTask(
             "unique_for_ms", f"must be between 0 and {MAX_UNIQUE_FOR_MS} (10 years), got {task.unique_for_ms}"
         )
-    names = {kind.name.lower(): kind for kind in OnExisting}
-    if (on_existing := names.get(task.on_existing or "skip")) is None:
+    if (on_existing := _ON_EXISTING.get(task.on_existing or "skip")) is None:
         validate_name("on_existing", task.on_existing)
-        raise InvalidTask("on_existing", f"must be one of {', '.join(names)}, got {task.on_existing!r}")
+        raise InvalidTask(
+            "on_existing", f"must be one of {', '.join(_ON_EXISTING)}, got {task.on_existing!r}"
+        )
     return pb.UniqueTask(
         on_existing=pb.UniqueTask.OnExisting.Name(on_existing), period_us=task.unique_for_ms * 1_000
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import struct
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import compress
@@ -194,8 +194,8 @@ read_options: Final = attrgetter(*(option.name for option in TASK_OPTIONS))
 NO_OPTIONS: Final = read_options(NewTask(""))
 
 
-def validate_extras(task: NewTask, cluster_version: int) -> dict[int, bytes]:
-    """Validate a task's optional fields, and return them by `Extra` number.
+def validate_extras(task: NewTask, options: Sequence[object], cluster_version: int) -> dict[int, bytes]:
+    """Validate `options`, which `read_options` returned for `task`, and return them by `Extra` number.
 
     Raises:
         InvalidTask: If one of them is invalid, or if two of them cannot be combined.
@@ -207,10 +207,10 @@ def validate_extras(task: NewTask, cluster_version: int) -> dict[int, bytes]:
             "cannot be combined with group; use only one of them, or set a limit on the namespace",
         )
     extras: dict[int, bytes] = {}
-    for option in compress(TASK_OPTIONS, read_options(task)):
-        if option.since > cluster_version:
-            raise UpgradeRequired(option.name)
-        extras[option.extra] = _ENCODERS[option.type](option.name, getattr(task, option.name), option.limit)
+    for name, extra, since, encode, limit in compress(_OPTIONS, options):
+        if since > cluster_version:
+            raise UpgradeRequired(name)
+        extras[extra] = encode(name, getattr(task, name), limit)
     if task.after_batch and task.after_batch == task.batch:
         raise InvalidTask("after_batch", "must differ from batch, because a task cannot wait for itself")
     return extras
@@ -231,7 +231,7 @@ def validate_name(field_name: str, name: str, max_bytes: int = MAX_NAME_BYTES) -
 
 
 def _validate_text(field_name: str, text: str, max_bytes: int) -> bytes:
-    encoded = encode_field(field_name, text)
+    encoded = text.encode() if text.isascii() else encode_field(field_name, text)
     if len(encoded) > max_bytes:
         raise InvalidTask(field_name, f"has {len(encoded)} bytes; the limit is {max_bytes}")
     return encoded
@@ -249,6 +249,9 @@ _ENCODERS: Final[Mapping[FieldType, Callable[[str, Any, int], bytes]]] = {
     FieldType.INTEGER: _validate_integer,
 }
 """The function that validates and encodes an option of each type, given its name, value and limit."""
+_OPTIONS: Final = [
+    (row.name, int(row.extra), row.since, _ENCODERS[row.type], row.limit) for row in TASK_OPTIONS
+]
 
 
 def check_time(task: NewTask, due_us: int) -> None:
@@ -329,6 +332,7 @@ DECODERS: Final[Mapping[FieldType, Callable[[bytes], Any]]] = {
     FieldType.BATCH_RESULT: BatchResult.decode,
 }
 """The function that decodes the stored value of an optional field of each type."""
+_FIELDS: Final = {int(row.extra): (row.name, DECODERS[row.type]) for row in TASK_FIELDS}
 
 
 @dataclass(slots=True, frozen=True)
@@ -388,10 +392,11 @@ class Task:
             events = tuple(replace(event, at_us=clock.to_wall_clock(event.at_us)) for event in events)
         deliver_at_us, sequence = decode_suffix(task_key[-SUFFIX_BYTES:])
         created = TaskEvent(EventKind.CREATED, record.created_at_us, 0, "")
-        extras = record.extras
-        optional = {
-            row.name: DECODERS[row.type](extras[row.extra]) for row in TASK_FIELDS if row.extra in extras
-        }
+        optional = {}
+        for extra, value in record.extras.items():
+            if extra in _FIELDS:
+                name, decode = _FIELDS[extra]
+                optional[name] = decode(value)
         if record.large_result:
             optional["result"] = record.large_result
         return cls(

@@ -408,8 +408,10 @@ def encode_extras(extras: Mapping[int, bytes]) -> bytes:
     """Encode optional fields for a record. The result is empty if there are none."""
     if not extras:
         return b""
-    parts = [encode_extra(kind, value) for kind, value in sorted(extras.items())]
-    return sum(map(len, parts)).to_bytes(EXTRAS_LENGTH_BYTES, "little") + b"".join(parts)
+    data = b""
+    for kind in sorted(extras):
+        data += EXTRA.pack(kind, len(extras[kind])) + extras[kind]
+    return len(data).to_bytes(EXTRAS_LENGTH_BYTES, "little") + data
 
 
 def decode_extras(data: bytes) -> dict[int, bytes]:

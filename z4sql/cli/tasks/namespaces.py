@@ -92,7 +92,7 @@ def add(commands: Commands) -> None:
         "change the settings of a namespace, creating it if necessary",
         example="z4t namespace set welcome_emails --max-attempts 5 --ack-deadline 30s --retention 7d",
     )
-    _add_settings(set_parser, SETTINGS, "no limit")
+    _add_settings(set_parser, SETTINGS, "removes the setting")
     pause = _add_namespace_command(
         subcommands,
         "pause",
@@ -170,7 +170,7 @@ def add(commands: Commands) -> None:
         "set the concurrency and rate limits of a key (a concurrency of 0 pauses it)",
         example="z4t limit set webhooks acme --max-concurrency 5 --rate-limit 10",
     )
-    _add_settings(limit_set, _KEY_LIMITS, "the namespace's per-key limit")
+    _add_settings(limit_set, _KEY_LIMITS, "restores the namespace's per-key setting")
     _add_key_command(
         subcommands,
         "delete",
@@ -183,9 +183,9 @@ def add(commands: Commands) -> None:
 def _add_settings(parser: argparse.ArgumentParser, settings: Iterable[Setting], none: str) -> None:
     """Add a flag for each of `settings`. The help text `none` describes the effect of removing a limit."""
     for row in settings:
-        removal = f", or 'none' for {none} (default: unchanged)"
+        removal = f"; 'none' {none} (default: unchanged)"
         if row.is_rate:
-            add_field_flag(parser, row, _parse_rate, "RATE", f", a rate such as '100 per minute'{removal}")
+            add_field_flag(parser, row, _parse_rate, "RATE", f", or a rate such as '100 per minute'{removal}")
         elif row.unset is not None and not row.unit:
             add_field_flag(parser, row, _parse_count, "N", removal)
         else:

@@ -295,18 +295,17 @@ class Rows:
     def _extra(self, name: str) -> pa.Array:
         """Return the optional column `name`, decoding only the records that have optional fields."""
         extra_rows = np.flatnonzero(self._header["flags"] & FLAG_EXTRAS)
-        stored: list[bytes | None] = []
-        data, at, field = self._data, self._extras_at(), _EXTRAS[name]
-        for row in extra_rows.tolist():
-            start = int(at[row])
+        field, data, stored = _EXTRAS[name], self._data, []
+        for start in self._extras_at()[extra_rows].tolist() if len(extra_rows) else ():
             end = start + EXTRAS_LENGTH_BYTES + extras_length(data, start)
             stored.append(decode_extras(data[start:end]).get(field.extra))
-        values = np.full(self.count, 0 if field.type is FieldType.INTEGER else None, object)
-        values[extra_rows] = np.fromiter(_convert_extras(name, stored), object, len(stored))
+        values: list[object] = [0 if field.type is FieldType.INTEGER else None] * self.count
+        for row, value in zip(extra_rows.tolist(), _convert_extras(name, stored), strict=True):
+            values[row] = value
         if name == "result":
             for row in np.flatnonzero(self._header["flags"] & FLAG_LARGE_RESULT).tolist():
                 values[row] = Record(data[self._starts[row] : self._ends[row]]).result
-        return pa.array(values.tolist(), TYPES[name])
+        return pa.array(values, TYPES[name])
 
     def _events_at(self) -> NDArray[np.int64]:
         at = self._extras_at()
@@ -459,9 +458,8 @@ class SmallRowBatch:
             case "result":
                 return [record.result or None for record in self._records]
             case _ if name in _EXTRAS:
-                return _convert_extras(
-                    name, [record.extras.get(_EXTRAS[name].extra) for record in self._records]
-                )
+                extra = _EXTRAS[name].extra
+                return _convert_extras(name, [record.extras.get(extra) for record in self._records])
             case "metadata" | "events":
                 return [getattr(record, name) for record in self._records]
             case "lease_owner" | "last_error" | "request_id":

@@ -50,8 +50,6 @@ class Actors:
         self.consuming = True
         self.finishing = True
         """The flag that keeps the reliable consumers running, which stay connected and ack every task."""
-        self.has_version_4 = False
-        """True if the cluster supports batches, progress, large results and changes by unique key."""
         self._addresses = list(addresses)
         self._seed = seed
         self._later: list[str] = []
@@ -110,7 +108,7 @@ class Actors:
                 create.limit_key = f"key {generator.randrange(2)}"
             case 3 | 4:
                 create.priority = generator.choice((4, 9))
-        if self.has_version_4 and not create.unique_key and (chance := generator.random()) < 0.3:
+        if not create.unique_key and (chance := generator.random()) < 0.3:
             batch = f"batch {now // 2_000_000}"
             if chance < 0.05 and not create.group and not create.limit_key and not create.priority:
                 create.after_batch = batch
@@ -157,7 +155,7 @@ class Actors:
         async with self.client(generator) as client:
             while self.producing:
                 await asyncio.sleep(0.15 + generator.random() * 0.3)
-                if self.has_version_4 and generator.random() < 0.4:
+                if generator.random() < 0.4:
                     canceled = Canceled("", now_us(), unique_key=generator.choice(_UNIQUE_KEYS))
                 elif self._later:
                     canceled = Canceled(self._later.pop(generator.randrange(len(self._later))), now_us())
@@ -303,7 +301,7 @@ class Actors:
                 for one in reply.deliveries:
                     task = Task.from_message(one.task)
                     delivery = _UnaryDelivery(client, held, task, one.lease_token, loop.time())
-                    if self.has_version_4 and generator.random() < 0.5:
+                    if generator.random() < 0.5:
                         delivery.outbox = outbox
                     self._record_delivery(name, delivery)
                     handled = asyncio.create_task(self._handle(name, delivery, generator.random()))
@@ -318,7 +316,7 @@ class Actors:
         """
         generator = random.Random(chance)
         await asyncio.sleep(generator.random() * 0.05)
-        for number in range(generator.randrange(3) if self.has_version_4 and chance > 0.4 else 0):
+        for number in range(generator.randrange(3) if chance > 0.4 else 0):
             await self._send_lease_request(
                 name, delivery, LeaseAction.EXTEND, LEASE, f"report {number} of lease {delivery.token}"
             )
@@ -331,7 +329,7 @@ class Actors:
             await self._send_lease_request(name, delivery, LeaseAction.DEAD)
         elif chance < 0.8:
             # Six extensions last longer than the attempt timeout.
-            for _ in range(6 if self.has_version_4 and chance > 0.76 else 3):
+            for _ in range(6 if chance > 0.76 else 3):
                 await asyncio.sleep(LEASE.total_seconds() * 0.4)
                 await self._send_lease_request(name, delivery, LeaseAction.EXTEND, LEASE)
             await self._send_lease_request(name, delivery, LeaseAction.ACK)
@@ -356,7 +354,7 @@ class Actors:
             match action:
                 case LeaseAction.ACK:
                     generator = self.generator(f"result {delivery.token}")
-                    result = generator.randbytes(generator.choice(_RESULT_SIZES) if self.has_version_4 else 0)
+                    result = generator.randbytes(generator.choice(_RESULT_SIZES))
                     lease_request.result = digest_result(result)
                     outcomes = await delivery.ack(result)
                 case LeaseAction.NACK:

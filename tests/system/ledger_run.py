@@ -183,8 +183,6 @@ async def run(
     addresses = [peer.service_address for peer in cluster.members]
     actors = Actors(addresses, "ledger", MAX_ATTEMPTS, seed)
     history = actors.history
-    info = await asyncio.to_thread(info_of, cluster.members[0])
-    actors.has_version_4 = info is not None and info.cluster_version >= 4
     async with AsyncClient(addresses, timeout_s=20) as client:
         await client.namespaces.set(
             "ledger",
@@ -198,9 +196,8 @@ async def run(
         schedule = await client.schedule(_SCHEDULED, every=every, overlap="all", catch_up="all")
         history.first_occurrence_us = timestamp_us(schedule.next_times[0])
         producing = [actors.produce(f"producer{n}") for n in range(3)] + [actors.cancel("canceler")]
-        if actors.has_version_4:
-            await _configure_version_4(client, history)
-            producing += map(actors.finish, RETAINED_STATES)
+        await _configure_timeouts(client, history)
+        producing += map(actors.finish, RETAINED_STATES)
         consuming = [actors.consume(f"consumer{n}") for n in range(4)] + [actors.call("caller")]
         loose = [asyncio.create_task(one) for one in (*producing, *consuming)]
         try:
@@ -218,7 +215,7 @@ async def run(
             loose += steady
             actors.consuming = False
             await _wait_until_none(client, "ledger", ["scheduled", "leased"])
-            for namespace, state in RETAINED_STATES.items() if actors.has_version_4 else ():
+            for namespace, state in RETAINED_STATES.items():
                 await _wait_until_none(client, namespace, list({"done", "dead"} - {state}))
             actors.finishing = False
             await asyncio.wait_for(asyncio.gather(*loose), PATIENCE_S)
@@ -229,7 +226,7 @@ async def run(
     return history
 
 
-async def _configure_version_4(client: AsyncClient, history: History) -> None:
+async def _configure_timeouts(client: AsyncClient, history: History) -> None:
     """Set the attempt timeout, and create the namespaces that test retention and skipped occurrences."""
     history.timeout_us = 2_200_000
     await client.namespaces.set("ledger", attempt_timeout=timedelta(microseconds=history.timeout_us))

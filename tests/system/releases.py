@@ -10,12 +10,16 @@ from pathlib import Path
 
 import pytest
 
+from tests.system.peers import FaultyCluster, info_of
 from z4sql.cli.dev.local_cluster import PeerProcess
 from z4sql.server.config import PREFIX, RENAMED_SETTINGS
+from z4sql.versions import RELEASES
 
 ROOT = Path(__file__).resolve().parents[2]
-COMMITS = {"0.2.0": "5cdcf85", "0.3.0": "3fa15f0f"}
-"""The commit of each release, as listed in CHANGELOG.md."""
+COMMITS = {"0.2.0": "5cdcf85", "0.3.0": "8aeab649"}
+"""The last commit of each release."""
+LAST = RELEASES[-2].name
+"""The release from which this one can be upgraded."""
 
 
 def source_of(release: str, directory: Path) -> Path:
@@ -29,7 +33,7 @@ def source_of(release: str, directory: Path) -> Path:
 
 @cache
 def _archive(commit: str) -> bytes:
-    words = ["git", "archive", commit, "proto", "raftcore", "z4sql", "tests"]
+    words = ["git", "archive", commit, ":!docs", ":!clients"]
     try:
         return subprocess.run(words, cwd=ROOT, capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError):
@@ -39,8 +43,21 @@ def _archive(commit: str) -> bytes:
 def run_source(peer: PeerProcess, source: Path) -> None:
     """Make the peer run the code in `source` from its next start, with the installed dependencies."""
     peer.environment |= {"PYTHONPATH": str(source), "PYTHONSAFEPATH": "1"}
-    # Each release understands only its own names of the settings.
+    # Release 0.2.0 understands only the old names of the settings, and later releases only the new ones.
     for old, new in RENAMED_SETTINGS.items():
-        stale, current = (old, new) if source == ROOT else (new, old)
+        stale, current = (new, old) if source.name == "z4 0.2.0" else (old, new)
         if (value := peer.environment.pop(PREFIX + stale.upper(), None)) is not None:
             peer.environment[PREFIX + current.upper()] = value
+
+
+def restart_with(cluster: FaultyCluster, name: str, source: Path) -> None:
+    """Restart the named peer with the code in `source`."""
+    (peer,) = (peer for peer in cluster.members if peer.name == name)
+    peer.stop()
+    run_source(peer, source)
+    cluster.revive()
+
+
+def versions_of(cluster: FaultyCluster) -> set[int]:
+    """Return the cluster versions that the peers report. An unreachable peer counts as 0."""
+    return {info.cluster_version if (info := info_of(peer)) else 0 for peer in cluster.members}

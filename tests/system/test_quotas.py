@@ -10,13 +10,14 @@ import pytest
 
 from tests.rpc.plain_calls import call
 from tests.system.peers import FaultyCluster, FaultyPeer
-from tests.system.releases import ROOT, run_source, source_of
-from tests.system.test_upgrades import replace, versions_of
+from tests.system.releases import ROOT, restart_with, run_source, source_of, versions_of
 from tests.waiting import wait_for
 from z4sql.cli.cluster.members import EQUAL, check
 from z4sql.client import Client, NewTask, Quota, QuotaExceeded
 from z4sql.proto import z4_pb2 as pb
 from z4sql.versions import NEWEST
+
+pytestmark = pytest.mark.system
 
 
 def create_batch(peer: FaultyPeer, namespace: str) -> pb.CreateTaskResult:
@@ -43,7 +44,7 @@ def test_tenants_are_isolated_with_data_from_release_0_2_0(tmp_path: Path) -> No
 
             for source, expected_version in ((source_of("0.3.0", tmp_path), 4), (ROOT, NEWEST)):
                 for peer in cluster.members:
-                    replace(cluster, peer.name, source)
+                    restart_with(cluster, peer.name, source)
                 wait_for(
                     lambda wanted=expected_version: versions_of(cluster) == {wanted}, 60, "the new version"
                 )

@@ -1,12 +1,15 @@
-"""Tests the features of cluster version 4 through an upgrade from 0.2.0, a failover and a restore."""
+"""Tests that load, leases and stored features survive a rolling upgrade from the previous release."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+import os
+import subprocess
+import sys
 import threading
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
@@ -15,14 +18,12 @@ from pathlib import Path
 
 import grpc
 import pytest
-from google.protobuf.message import Message
 
 from tests.cli.runner import run_cli
 from tests.system.peers import FaultyCluster, FaultyPeer
-from tests.system.releases import ROOT, run_source, source_of
+from tests.system.releases import LAST, ROOT, restart_with, run_source, source_of, versions_of
 from tests.system.test_backups import restored
-from tests.system.test_upgrades import LAST, versions_of
-from tests.system.test_upgrades import replace as restart_with
+from tests.system.test_long_tasks import LEASE_S, call, read_first_index, run_python_worker
 from tests.waiting import wait_for
 from z4sql.cli.cluster.members import EQUAL, check
 from z4sql.client import (
@@ -30,24 +31,22 @@ from z4sql.client import (
     Client,
     Dead,
     NewTask,
-    NotFound,
-    Outcome,
     PreconditionFailed,
     Task,
     Worker,
-    Z4Error,
     current_attempt,
 )
 from z4sql.client.model import BatchResult
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
+from z4sql.tasks.keys import SEQUENCE_BITS
 from z4sql.versions import NEWEST, OLDEST
 
 SECOND, DAY = timedelta(seconds=1), timedelta(days=1)
 TIMEOUT_S = 60
 LARGE_RESULT = bytes(range(256)) * 256
 NAMESPACES = ("hung", "failing", "lost", "imports", "batches", "brief", "limited", "skipping")
-"""The namespaces that hold the state of cluster version 4."""
+"""The namespaces whose state the previous release creates."""
 
 
 def addresses_of(cluster: FaultyCluster) -> list[str]:
@@ -122,101 +121,89 @@ class Load:
                 await asyncio.sleep(0.1)
 
 
-def check_client_rejects_new_options(address: str, held_id: str) -> None:
-    """Check that each new option fails, and that it does not affect the other tasks of its call."""
-    with Client(address, timeout_s=TIMEOUT_S) as client:
-        settings = client.namespaces
-        calls: dict[str, Callable[[], object]] = {
-            "batch": lambda: client.create("rejected", batch="b"),
-            "after_batch": lambda: client.create("rejected", after_batch="b"),
-            "attempt_timeout": lambda: settings.set("rejected", attempt_timeout=SECOND),
-            "max_snoozes": lambda: settings.set("rejected", max_snoozes=1),
-            "dead_retention": lambda: settings.set("rejected", dead_retention=DAY),
-            "burst": lambda: settings.set("rejected", rate_limit=1, burst=5),
-            "burst of a key": lambda: settings.set_limit("rejected", "key", rate_limit=1, burst=5),
-            "expire_after": lambda: client.schedule("rejected", every=DAY, expire_after=SECOND),
-            "unique_key": lambda: client.cancel("held", unique_key="key"),
-            "unique_key and ID": lambda: client.cancel("held", held_id, unique_key="other"),
-        }
-        assert {name: reason_of(call) for name, call in calls.items()} == dict.fromkeys(
-            calls, "UPGRADE_INCOMPLETE"
-        )
-        callback, plain = client.create_many([NewTask("rejected", after_batch="b"), NewTask("reports")])
-        assert isinstance(callback, PreconditionFailed) and isinstance(plain, str)
-        with client.consume("reports", limit=1) as deliveries:
-            for delivery in deliveries:
-                with pytest.raises(Z4Error):
-                    delivery.report_progress("lost")
-                assert delivery.ack() is Outcome.DONE
-        # An upgraded peer converts a rate with a period, so this call may succeed.
-        if not reason_of(lambda: settings.set_limit("held", address, rate_limit="120 per minute")):
-            limit = lambda: settings.limit("held", address).rate_limit  # noqa: E731
-            wait_for(lambda: limit() == 2, TIMEOUT_S, "the rate limit")
-        with pytest.raises(NotFound):
-            settings.get("rejected")
-        assert client.get("held", held_id, linearizable=True).state == "scheduled"
+def check_new_options_are_rejected(cluster: FaultyCluster) -> None:
+    """Check that no peer of either release ignores an option that needs the newest cluster version."""
+    for address in addresses_of(cluster):
+        with Client(address, timeout_s=TIMEOUT_S) as client, pytest.raises(PreconditionFailed) as raised:
+            client.quotas.set("rejected*", max_tasks=1, max_keys=1)
+        assert (raised.value.reason, raised.value.field) == ("UPGRADE_INCOMPLETE", "max_keys")
 
 
-def reason_of(call: Callable[[], object]) -> str:
-    """Return the reason of the error that `call` raises, or an empty string if it succeeds."""
-    try:
-        call()
-    except Z4Error as error:
-        return error.reason or repr(error)
-    return ""
+@contextmanager
+def run_old_worker(cluster: FaultyCluster, source: Path, directory: Path) -> Iterator[None]:
+    """Run a worker of the release in `source`. Its handler behaves like that of `run_python_worker`."""
+    program = "echo started >> old; until [ -e continue ]; do sleep 0.1; done"
+    z4t = [sys.executable, "-m", "z4sql.cli.z4t", "-t", ",".join(addresses_of(cluster))]
+    environment = os.environ | {"PYTHONPATH": str(source)}
+    command = [*z4t, "consume", "old", "--exec", program]
+    with subprocess.Popen(command, cwd=directory, env=environment) as worker:
+        try:
+            yield
+        finally:
+            (directory / "continue").touch()
+            worker.terminate()
 
 
-def check_peer_rejects_new_options(peer: FaultyPeer, held_id: str) -> None:
-    """Check that an upgraded peer does not forward new options of other clients to an old leader."""
-    schedule = pb.Schedule(namespace="rejected", every_ms=60_000, expire_after_ms=1000)
-    requests = [
-        (Rpc.CREATE_TASK, pb.CreateTaskRequest(namespace="rejected", after_batch="b", tts_ms=1)),
-        (Rpc.UPDATE_NAMESPACE, pb.UpdateNamespaceRequest(namespace="rejected", attempt_timeout_ms=1000)),
-        (Rpc.UPDATE_NAMESPACE, pb.UpdateNamespaceRequest(namespace="rejected", dead_retention_seconds=1)),
-        (Rpc.SET_SCHEDULE, pb.SetScheduleRequest(schedule=schedule)),
-        (Rpc.CHANGE_TASK, pb.ChangeTaskRequest(namespace="held", task_id=held_id, unique_key="k", cancel={})),
-        (Rpc.LEASE, pb.LeaseRequest(namespaces=["polled"], acks=[pb.Ack(lease_token=1)])),
-    ]
-    with grpc.insecure_channel(peer.service_address) as channel:
-        for rpc, request in requests:
-            with pytest.raises(grpc.RpcError) as raised:
-                channel.unary_unary(rpc)(request.SerializeToString(), timeout=TIMEOUT_S)
-            assert raised.value.code() is grpc.StatusCode.FAILED_PRECONDITION, request
-
-        def call(rpc: Rpc, request: Message) -> bytes:
-            return channel.unary_unary(rpc)(request.SerializeToString(), timeout=TIMEOUT_S)
-
-        call(Rpc.CREATE_TASK, pb.CreateTaskRequest(namespace="polled", tts_ms=1))
-        leased = call(Rpc.LEASE, pb.LeaseRequest(namespaces=["polled"], lease_ms=600_000, wait_ms=20_000))
-        (delivery,) = pb.LeaseResponse.FromString(leased).deliveries
-        report = pb.Extension(lease_token=delivery.lease_token, lease_ms=600_000, progress="lost")
-        settled = call(Rpc.SETTLE, pb.SettleRequest(namespaces=["polled"], extensions=[report]))
-        (settlement,) = pb.SettleResponse.FromString(settled).settled
-        assert settlement.status == grpc.StatusCode.INVALID_ARGUMENT.value[0]
+def lease(cluster: FaultyCluster, namespace: str) -> str:
+    """Lease a task without a session, as a JSON worker does, and return the token."""
+    response = call(
+        cluster.leader(), "Lease", namespaces=[namespace], lease_ms=LEASE_S * 1000, wait_ms=30_000
+    )
+    return response["deliveries"][0]["leaseToken"]
 
 
-def upgrade_under_load(cluster: FaultyCluster, client: Client) -> None:
-    """Create state on release 0.2.0, then upgrade the followers and finally the leader."""
-    held_id = client.create("held", unique_key="key", delay=DAY)
-    client.namespaces.set_limit("load", "key", max_concurrency=2, rate_limit=500)
-    client.schedule("skipping", every=SECOND)
-    load = Load(addresses_of(cluster))
-    with load.run():
-        leader = cluster.leader()
-        first, second = cluster.others(leader)
-        load.wait_for_progress()
-        check_client_rejects_new_options(leader.service_address, held_id)
-        for peer in (first, second):
-            restart_with(cluster, peer.name, ROOT)
+def settle(cluster: FaultyCluster, kind: str, token: str) -> None:
+    response = call(cluster.leader(), "Settle", namespaces=["json"], **{kind: [{"lease_token": token}]})
+    assert not response["settled"][0].get("status"), response
+
+
+@pytest.mark.system
+def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
+    """The previous release grants the leases, and compacts their log entries before the upgrade starts."""
+    source, starts = source_of(LAST, tmp_path), [tmp_path / "python", tmp_path / "old"]
+    with FaultyCluster(tmp_path) as cluster:
+        for peer in cluster.members:
+            run_source(peer, source)
+            # Each rewrite drops all applied entries from the log.
+            peer.environment |= {"Z4_REWRITE_INTERVAL": "2s", "Z4_SCRUB_INTERVAL": "0"}
+        cluster.form()
+        load = Load(addresses_of(cluster))
+        with (
+            Client(addresses_of(cluster), timeout_s=TIMEOUT_S) as client,
+            load.run(),
+            run_python_worker(addresses_of(cluster), tmp_path),
+            run_old_worker(cluster, source, tmp_path),
+        ):
+            client.namespaces.set("hung", attempt_timeout=5 * SECOND, max_attempts=1)
+            for namespace in ("python", "old", "json", "hung"):
+                client.create(namespace, unique_key="key")
+            wait_for(lambda: all(map(Path.exists, starts)), TIMEOUT_S, "the handlers to start")
+            token = lease(cluster, "json")
+            is_compacted = lambda peer: read_first_index(peer) > int(token) >> SEQUENCE_BITS  # noqa: E731
+            wait_for(lambda: all(map(is_compacted, cluster.members)), TIMEOUT_S, "compaction")
+
+            leader = cluster.leader()
+            for peer in cluster.others(leader):
+                restart_with(cluster, peer.name, ROOT)
+                load.wait_for_progress()
+                assert versions_of(cluster) <= {0, OLDEST}
+            check_new_options_are_rejected(cluster)
+            lease(cluster, "hung")
+            restart_with(cluster, leader.name, ROOT)
+            wait_for(lambda: versions_of(cluster) == {NEWEST}, TIMEOUT_S, "the newest cluster version")
+            settle(cluster, "extensions", token)
+            # The next leader can learn of the old leases only from the state.
+            restart_with(cluster, cluster.leader().name, ROOT)
             load.wait_for_progress()
-            assert versions_of(cluster) <= {0, OLDEST}
-            check_peer_rejects_new_options(peer, held_id)
-            check_client_rejects_new_options(peer.service_address, held_id)
-        restart_with(cluster, leader.name, ROOT)
-        wait_for(lambda: versions_of(cluster) == {NEWEST}, TIMEOUT_S, "the newest cluster version")
-        load.wait_for_progress()
-    assert client.cancel("held", unique_key="key").id == held_id
-    assert client.namespaces.limit("load", "key").max_concurrency == 2
+
+            settle(cluster, "acks", token)
+            (tmp_path / "continue").touch()
+            for namespace in ("python", "old", "json"):
+                assert wait_for_task(client, namespace, "done").attempts == 1
+            assert "timed out" in wait_for_task(client, "hung", "dead").last_error
+            assert client.quotas.set("accepted*", max_keys=1).max_keys == 1
+        assert [path.read_text() for path in starts] == ["started\n"] * 2
+        assert check(cluster.leader().service_address, TIMEOUT_S) == EQUAL
 
 
 def wait_for_task(client: Client, namespace: str, state: str) -> Task:
@@ -291,7 +278,8 @@ def lose_worker(client: Client, address: str) -> None:
 
 
 def use_limits_and_schedules(client: Client, leader: FaultyPeer) -> None:
-    """Set bursts, and check that the schedule from release 0.2.0 now counts its skipped occurrences."""
+    """Set bursts, and check that a schedule counts its skipped occurrences."""
+    client.schedule("skipping", every=SECOND)
     assert client.namespaces.set("limited", rate_limit="6 per minute", burst=5, burst_per_key=3).burst == 5
     assert client.namespaces.set_limit("limited", "key", rate_limit=1, burst=4).burst == 4
 
@@ -330,18 +318,22 @@ def finish_open_batch(cluster: FaultyCluster) -> None:
 
 
 @pytest.mark.long
-def test_new_state_survives_an_upgrade_a_failover_and_a_restore(tmp_path: Path) -> None:
+def test_stored_features_survive_an_upgrade_a_failover_and_a_restore(tmp_path: Path) -> None:
     backup = tmp_path / "backup"
     with FaultyCluster(tmp_path / "original") as cluster:
         for peer in cluster.members:
             run_source(peer, source_of(LAST, tmp_path))
         cluster.form()
         with Client(addresses_of(cluster), timeout_s=TIMEOUT_S) as client:
-            upgrade_under_load(cluster, client)
             use_worker_features(client, addresses_of(cluster))
             lose_worker(client, cluster.leader().service_address)
             use_limits_and_schedules(client, cluster.leader())
         state = read_state(cluster)
+
+        for peer in cluster.members:
+            restart_with(cluster, peer.name, ROOT)
+        wait_for(lambda: versions_of(cluster) == {NEWEST}, TIMEOUT_S, "the newest cluster version")
+        assert read_state(cluster) == state
 
         leader = cluster.leader()
         leader.kill()

@@ -10,33 +10,18 @@ from pathlib import Path
 import pytest
 
 from tests.system.ledger_run import FAULTS, judge
-from tests.system.peers import FaultyCluster, info_of
-from tests.system.releases import ROOT, run_source, source_of
+from tests.system.peers import FaultyCluster
+from tests.system.releases import LAST, ROOT, restart_with, run_source, source_of, versions_of
 from tests.system.test_ledger_histories import chosen_seed
 from tests.waiting import wait_for
 from z4sql.cli import z4t
 from z4sql.cli.cluster.members import EQUAL, check
 from z4sql.client import Client
-from z4sql.versions import NEWEST, OLDEST, RELEASE, RELEASES
+from z4sql.versions import NEWEST, OLDEST, RELEASE
 
 HERE = "tests/system/test_upgrades.py"
-LAST = RELEASES[-2].name
 
 
-def replace(cluster: FaultyCluster, name: str, source: Path) -> None:
-    """Restart the named peer with the code in `source`."""
-    (peer,) = (peer for peer in cluster.members if peer.name == name)
-    peer.stop()
-    run_source(peer, source)
-    cluster.revive()
-
-
-def versions_of(cluster: FaultyCluster) -> set[int]:
-    """Return the cluster versions that the peers report. An unreachable peer counts as 0."""
-    return {info.cluster_version if (info := info_of(peer)) else 0 for peer in cluster.members}
-
-
-@pytest.mark.long
 def test_two_releases_work_together_until_all_members_run_the_new_one(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -50,7 +35,7 @@ def test_two_releases_work_together_until_all_members_run_the_new_one(
         with Client([first.service_address, second.service_address]) as client:
             for peer in (second, first):
                 client.create("n", payload=b"before")
-                replace(cluster, peer.name, ROOT)
+                restart_with(cluster, peer.name, ROOT)
                 assert peer is first or versions_of(cluster) == {OLDEST}
                 client.create("n", payload=b"after", request_id=peer.name)
             wait_for(lambda: versions_of(cluster) == {NEWEST}, 20, "the newest cluster version")
@@ -82,7 +67,7 @@ def test_rolling_upgrade_under_load_loses_no_tasks_and_keeps_replicas_equal(
         def step(
             cluster: FaultyCluster, name: str = name, release: str = release, is_end: bool = is_end
         ) -> None:
-            replace(cluster, name, ROOT if release == RELEASE else last)
+            restart_with(cluster, name, ROOT if release == RELEASE else last)
             if is_end:
                 wait_for(lambda: versions_of(cluster) == {NEWEST}, 20, "the newest cluster version")
             else:

@@ -20,6 +20,7 @@ from hypothesis import HealthCheck, settings
 import z4sql.grpc_defaults  # noqa: F401 - Test modules import gRPC before any entry point of the server.
 from raftcore.core.errors import StorageError
 from raftcore.storage.kv import Store
+from tests.documents.named_tests import read_module_markers
 from z4sql.testing import TestCluster
 
 # CI images often disable bytecode caching. That makes a peer start 50% slower, and the tests start hundreds.
@@ -124,18 +125,34 @@ def pytest_collection() -> Generator[None, object, object]:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--fast", action="store_true", help="run only the modules that are marked `fast`")
+    parser.addoption(
+        "--tier",
+        choices=("main", "system"),
+        help="run only the tests that are not marked `system`, or only those that are (default: both)",
+    )
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Skip other modules under ``--fast`` without importing them, which would take a third of the run."""
-    if config.getoption("--fast") and collection_path.match("test_*.py"):
-        return "pytestmark = pytest.mark.fast\n" not in collection_path.read_text() or None
-    return None
+    """Skip modules without selected tests before they are imported.
+
+    Importing them would take a third of `make test-fast`, and `make test` does not install all their imports.
+    """
+    if not collection_path.match("test_*.py"):
+        return None
+    source = collection_path.read_text()
+    module_markers = read_module_markers(source)
+    tier = config.getoption("--tier")
+    return (
+        (config.getoption("--fast") and "pytest.mark.fast" not in module_markers)
+        or (tier == "main" and "pytest.mark.system" in module_markers)
+        or (tier == "system" and "pytest.mark.system" not in source)
+        or None
+    )
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark the tests that the ``long_after`` marker designates as long, and interleave the test modules.
+    """Apply the ``long_after`` marker and the ``--tier`` option, and interleave the test modules.
 
     This hook runs before the ``-m`` option selects tests.
     """
@@ -147,6 +164,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             cases[function] += 1
             if cases[function] > marker.args[0]:
                 item.add_marker(pytest.mark.long)
+    if tier := config.getoption("--tier"):
+        items[:] = [item for item in items if bool(item.get_closest_marker("system")) == (tier == "system")]
     if hasattr(config, "workerinput"):
         # In this order, modules that start many processes seldom run at the same time.
         items.sort(key=lambda item: crc32(item.nodeid.partition("::")[0].encode()))

@@ -16,6 +16,11 @@ jobs:
   test:
     runs-on: ubuntu-latest
     timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        # These are the targets of .ci/run, and the test of the container image.
+        target: [test, test-system, test-compose]
     steps:
       - uses: actions/checkout@v4
         with:
@@ -26,7 +31,7 @@ jobs:
           python-version: "3.11"
           cache: pip
           cache-dependency-path: constraints.txt
-      - run: .ci/run
+      - run: make ${{ matrix.target }}
 
   docs:
     runs-on: ubuntu-latest

@@ -13,8 +13,8 @@ from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 
+import httpx
 import pytest
-from fastapi.testclient import TestClient
 from pydantic import BaseModel
 
 from z4sql.app import App, TaskPolicy, policies
@@ -206,10 +206,12 @@ def test_mypy_reports_wrong_arguments_and_options(tmp_path: Path) -> None:
     assert checked.returncode == 0, checked.stdout
 
 
-def test_fastapi_example_enqueues_its_task() -> None:
+async def test_fastapi_example_enqueues_its_task() -> None:
     example = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "fastapi" / "shop.py"))
     user = {"name": "Ada", "email": "ada@example.com"}
     with example["app"].capture() as tasks:
-        assert TestClient(example["api"]).post("/users", json=user).json() == {"task_id": tasks[0].id}
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(example["api"])) as http:
+            response = await http.post("http://shop/users", json=user)
+        assert response.json() == {"task_id": tasks[0].id}
         assert tasks[0].arguments == {"user": example["User"](**user)}
-        tasks.run_all()
+        await asyncio.to_thread(tasks.run_all)

@@ -22,6 +22,8 @@ from z4sql.cli.dev.local_cluster import free_ports
 from z4sql.cli.z4t import make_parser
 from z4sql.versions import RELEASE
 
+pytestmark = pytest.mark.system
+
 
 def run(module: str, *arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
     clean = {key: value for key, value in os.environ.items() if not key.startswith("Z4_")}

@@ -28,6 +28,8 @@ from z4sql.cli import z4t
 from z4sql.client import BatchResult, Client, InvalidArgument, NewTask, UniqueKeyHeld
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 Run = Callable[..., tuple[int, str, str]]
 
 

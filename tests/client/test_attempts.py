@@ -24,6 +24,8 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 TIMEOUT = timedelta(seconds=2.5)
 """The attempt timeout, within which a handler must start even on a busy machine."""
 

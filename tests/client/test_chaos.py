@@ -16,6 +16,8 @@ from tests.client.breaking_proxy import BreakingProxy, pin
 from z4sql.client import AsyncClient, Delivery, NewTask, Outcome
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 COUNT = 120
 PREFETCH = 30
 RESPONSES_BETWEEN_FAULTS = 3

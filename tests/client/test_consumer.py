@@ -30,6 +30,8 @@ from z4sql.client import (
 from z4sql.client.consumer.stream import ConsumeStream
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[TestCluster]:

@@ -9,6 +9,8 @@ import pytest
 
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 _PREAMBLE = """
 import asyncio, multiprocessing, os, signal, sys, threading, time
 from pathlib import Path

@@ -16,6 +16,8 @@ from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster
 from z4sql.testing.ports import free_address
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def connection(cluster: TestCluster) -> Iterator[HttpConnection]:

@@ -22,6 +22,8 @@ from tests.waiting import until
 from z4sql.client import AsyncClient, Outcome, PreconditionFailed, Snooze, Task, Worker, is_lease_lost
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 SHORT, LONG = timedelta(seconds=2), timedelta(minutes=5)
 
 

@@ -23,6 +23,8 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.forwarding import Dialer
 
+pytestmark = pytest.mark.system
+
 TOKEN = "secret-token"
 
 

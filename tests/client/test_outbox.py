@@ -22,6 +22,8 @@ from tests.client.killed_relay import RELAY, STEPS, load, run
 from z4sql.client import AccessDenied, NewTask, Unavailable, Z4Error
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 _FORK_CONTEXT = get_context("forkserver")
 _FORK_CONTEXT.set_forkserver_preload(["tests.client.killed_relay"])
 

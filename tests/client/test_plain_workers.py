@@ -167,6 +167,7 @@ def test_idle_typescript_worker_survives_a_crash_of_the_peer(cluster: TestCluste
         worker.wait()
 
 
+@pytest.mark.system
 def test_typescript_worker_stops_when_its_request_is_rejected(cluster: TestCluster, package: Path) -> None:
     program = f"""
         import {{ Rejected, Worker }} from "z4-worker";
@@ -214,6 +215,7 @@ def test_shell_worker_settles_tasks_by_exit_code(cluster: TestCluster, tmp_path:
         worker.wait()
 
 
+@pytest.mark.system
 async def test_typescript_worker_aborts_a_handler_before_a_rival_receives_its_task(
     cluster: TestCluster, package: Path
 ) -> None:

@@ -18,6 +18,8 @@ from tests.system.idle_process import within
 from z4sql.client import Outcome, Task, Worker
 from z4sql.testing import Clock, TestCluster
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[TestCluster]:

@@ -16,6 +16,8 @@ import pytest
 
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 _GUNICORN = "gunicorn --bind fd://{fd} --timeout 120 --no-control-socket"
 _SERVERS = {
     "uwsgi": "uwsgi --http-socket fd://{fd} --master --processes 2 --die-on-term --need-app "

@@ -35,6 +35,8 @@ from z4sql.client import (
 )
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 
 @contextmanager
 def running(worker: Worker) -> Iterator[None]:

@@ -17,6 +17,8 @@ from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 
+pytestmark = pytest.mark.system
+
 FAILED_PRECONDITION = grpc.StatusCode.FAILED_PRECONDITION.value[0]
 _names = count()
 

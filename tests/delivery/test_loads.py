@@ -20,6 +20,8 @@ from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask
 from z4sql.proto import z4_pb2 as pb
 
+pytestmark = pytest.mark.system
+
 ELECTION_TIMEOUT_S = CoreConfig().election_timeout_us / 1e6
 
 

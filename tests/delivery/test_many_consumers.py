@@ -17,6 +17,8 @@ from tests.waiting import until, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient
 
+pytestmark = pytest.mark.system
+
 CONSUMERS_PER_CLIENT = 50
 CREDIT = 4
 

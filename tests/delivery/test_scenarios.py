@@ -17,6 +17,8 @@ from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.proto import z4_pb2 as pb
 
+pytestmark = pytest.mark.system
+
 _names = count()
 EDGES = [
     datetime(1970, 1, 1, tzinfo=UTC),

@@ -23,6 +23,8 @@ from z4sql.cli.z4t import make_parser
 from z4sql.server import config
 from z4sql.versions import RELEASE
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).resolve().parents[2]
 CHART = ROOT / "deploy/helm/z4"
 ALERTS = CHART / "alerts.yaml"
@@ -43,7 +45,7 @@ Manifest = dict[str, Any]
 
 
 def run(program: str, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    """Run a tool, or skip the test if it is not installed. `make test` fetches helm and promtool."""
+    """Run a tool, or skip the test if it is not installed. `make test-system` fetches helm and promtool."""
     found = shutil.which(program, path=f"{ROOT / '.tools'}:{os.environ['PATH']}")
     if found is None:
         pytest.skip(f"{program} is not installed")

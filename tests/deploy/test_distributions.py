@@ -16,6 +16,8 @@ import pytest
 from z4sql.testing import TestCluster
 from z4sql.versions import RELEASE
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).resolve().parents[2]
 CLIENT = ROOT / "clients" / "python"
 CLIENT_PROJECT = tomllib.loads((CLIENT / "pyproject.toml").read_text())

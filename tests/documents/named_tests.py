@@ -18,7 +18,7 @@ A document may not cite this test as the only evidence for a specific guarantee.
 def validate_test_names(cell: str) -> None:
     """Validate the test names in `cell`, which is a cell of a Markdown table in the documentation.
 
-    At least one of the named tests must run as part of `make test`. The general simulation test
+    At least one of the named tests must run in CI. The general simulation test
     `RANDOM_WORLDS` does not satisfy this requirement.
 
     Raises:
@@ -33,14 +33,14 @@ def validate_test_names(cell: str) -> None:
         if path.endswith(".py"):
             assert function in names_of(TESTS / path), name
     assert any(is_run_every_time(name) and name != RANDOM_WORLDS for name in names), (
-        "needs a test of its own that `make test` runs"
+        "needs a test of its own that `make test` or `make test-system` runs"
     )
 
 
 def is_run_every_time(name: str) -> bool:
-    """Return True if the named test runs in `make test`, and not only in a long run."""
+    """Return True if the named test runs in CI, and not only in a long run."""
     path, _, function = name.partition("::")
-    return not path.endswith(".py") or function not in long_names_of(TESTS / path)
+    return not path.endswith(".py") or function not in find_marked(TESTS / path, "long")
 
 
 @cache
@@ -50,15 +50,21 @@ def names_of(path: Path) -> frozenset[str]:
 
 
 @cache
-def long_names_of(path: Path) -> frozenset[str]:
-    """Return the names of the tests in a file that run only in a long run."""
-    lines = path.read_text().splitlines()
-    is_long = "pytestmark = pytest.mark.long" in lines
+def find_marked(path: Path, marker: str) -> frozenset[str]:
+    """Return the names of the tests in a file that have `marker`, directly or through their module."""
+    marker = f"pytest.mark.{marker}"
+    is_module_marked = marker in read_module_markers(path.read_text())
     return frozenset(
         node.name
         for node in _functions(path)
-        if is_long or "pytest.mark.long" in map(ast.unparse, node.decorator_list)
+        if is_module_marked or marker in map(ast.unparse, node.decorator_list)
     )
+
+
+def read_module_markers(source: str) -> list[str]:
+    """Return the markers in the ``pytestmark`` of a test module, such as "pytest.mark.fast"."""
+    assignment = re.search(r"^pytestmark = (\[.*?\]$|[^\n]*)", source, re.MULTILINE | re.DOTALL)
+    return re.findall(r"pytest\.mark\.\w+", assignment[0]) if assignment else []
 
 
 def _functions(path: Path) -> list[ast.FunctionDef | ast.AsyncFunctionDef]:

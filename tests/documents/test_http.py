@@ -13,6 +13,8 @@ import pytest
 
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = ("how-to/call-the-http-api.md", "how-to/use-the-key-value-store.md")
 BLOCKS = [

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.documents.named_tests import TESTS, is_run_every_time, names_of, validate_test_names
+from tests.documents.named_tests import TESTS, find_marked, is_run_every_time, names_of, validate_test_names
 
 pytestmark = pytest.mark.fast
 
@@ -38,6 +38,15 @@ def test_every_cited_test_exists() -> None:
         if not path.is_file() or (function and function not in names_of(path)):
             missing.append(f"{file}::{function}")
     assert missing == []
+
+
+def test_make_test_runs_an_end_to_end_test_of_each_guarantee_and_interface() -> None:
+    section = TEXT.partition("\n## End-to-end tests of `make test`\n")[2].partition("\n## ")[0]
+    cited = re.findall(r"`([\w/]+\.py)::(\w+)`", section)
+    assert len(cited) > 10
+    for file, function in cited:
+        for marker in ("system", "long", "client"):
+            assert function not in find_marked(TESTS / file, marker), f"{function} is marked `{marker}`"
 
 
 def test_no_other_page_cites_tests() -> None:

@@ -7,8 +7,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.engines.clickhouse import check_clickhouse_recipe
 from tests.engines.deployment import ARCHIVE_ROOT, Archive, run_deployment
+
+pytestmark = pytest.mark.system
 
 
 def test_clickhouse_returns_each_task_once(tmp_path: Path) -> None:

@@ -40,6 +40,7 @@ from tests.engines.servers import (
 )
 
 pytestmark = [
+    pytest.mark.system,
     pytest.mark.client,
     pytest.mark.skipif(not (TRINO.is_dir() and find_spec("pyspark")), reason="needs `make test-engines`"),
 ]

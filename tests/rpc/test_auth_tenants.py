@@ -28,6 +28,8 @@ from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports, i
 from z4sql.proto import z4_pb2 as pb
 from z4sql.runtime.namespace_metrics import MAX_LABELS
 
+pytestmark = pytest.mark.system
+
 MARKER = "markersecret"
 PASSWORD = "correct-horse"
 ROLES = {

@@ -23,6 +23,8 @@ from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, InvalidArgument, NewTask
 from z4sql.proto import z4_pb2 as pb
 
+pytestmark = pytest.mark.system
+
 T = TypeVar("T")
 
 FAR = 4_000_000_000

@@ -24,6 +24,8 @@ from z4sql.rpc.messages import parse
 from z4sql.services.namespaces import MAX_ATOMIC_MATCHES
 from z4sql.web.json_messages import MAX_MEMBERS
 
+pytestmark = pytest.mark.system
+
 METHODS = [method for service in pb.DESCRIPTOR.services_by_name.values() for method in service.methods]
 MARK = "\N{SECTION SIGN}"
 """The character from which oversized values are built.

@@ -33,6 +33,8 @@ from z4sql.rpc.methods import LocalCall
 from z4sql.services.kv import KeyValue
 from z4sql.testing.ports import free_ports as free_port_numbers
 
+pytestmark = pytest.mark.system
+
 RAW = {"content-type": "application/octet-stream"}
 
 

@@ -24,6 +24,8 @@ from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AccessDenied, Client, Conflict, InvalidArgument, NewTask, Quota, QuotaExceeded
 from z4sql.proto import z4_pb2 as pb
 
+pytestmark = pytest.mark.system
+
 TOKENS = {name: "z4_" + name[0] * 43 for name in ("root", "a", "b")}
 
 

@@ -26,8 +26,11 @@ def service(tmp_path: Path) -> Iterator[QueryService]:
 
 
 @pytest.fixture(scope="session")
-def reference_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReferenceServer]:
+def reference_server(
+    pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[ReferenceServer]:
     """Provide a real MySQL server, or skip the test if none is installed."""
+    assert pytestconfig.getoption("--tier") != "main", "a test that needs MySQL must be marked `system`"
     program = server_program()
     if program is None:
         pytest.skip("there is no MySQL to compare with: tests/sql/reference/fetch_mysql .mysql")

@@ -17,7 +17,10 @@ from tests.sql.reference.comparison import MySqlRunner, Z4Runner
 from z4sql.sql.values.signatures import SIGNATURES, Signature
 from z4sql.tasks.model import NewTask
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="memory is measured through /proc")
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.skipif(sys.platform != "linux", reason="memory is measured through /proc"),
+]
 
 ROWS: list[dict[str, object]] = []
 SMALL_LIMIT_MB = 64

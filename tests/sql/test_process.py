@@ -21,6 +21,8 @@ from z4sql.sql.catalog.z4_tables import TABLES
 from z4sql.sql.options import OPTIONS_VARIABLE, ProcessOptions
 from z4sql.tasks.model import NewTask
 
+pytestmark = pytest.mark.system
+
 T = TypeVar("T")
 DAY = us("2022-04-16")
 QUESTION = (

@@ -20,6 +20,8 @@ from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
 
+pytestmark = pytest.mark.system
+
 NAMESPACE = "mail/ü=1"
 METADATA = {"user_id": "ada@example.com", "é": "ü", "b": '"', "aa": "", "template": "welcome"}
 BOUNDS = f"namespace = '{NAMESPACE}' AND deliver_at >= '2000-01-01'"

@@ -40,6 +40,8 @@ from z4sql.client.grpc_connection import GrpcConnection
 from z4sql.proto import z4_pb2 as pb
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 NAMESPACE = "mail/ü=1"
 FORMATS = {"parquet": Destination, "delta": DeltaDestination}
 

@@ -32,6 +32,8 @@ from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
 from z4sql.versions import NEWEST, RELEASE
 
+pytestmark = pytest.mark.system
+
 DAY = timedelta(days=1)
 
 

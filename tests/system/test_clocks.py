@@ -19,6 +19,8 @@ from tests.system.clocked_server import OFFSET, OFFSET_FILE
 from tests.system.peers import FaultyCluster, PeerProcess, info_of
 from tests.waiting import wait_for
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).resolve().parents[2]
 HOUR_S = 3600
 

@@ -10,6 +10,8 @@ import uvloop
 from benchmarks.writes import create_during_flood
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.long
 def test_no_election_happens_while_streams_flood_the_leader(tmp_path: Path) -> None:

@@ -19,6 +19,8 @@ from tests.waiting import wait_for
 from z4sql.cli import z4t
 from z4sql.client import Client, OutcomeUnknown, Unavailable
 
+pytestmark = pytest.mark.system
+
 Damage = Callable[[Path, int], None]
 """The type of a function that damages a log directory.
 

@@ -17,6 +17,8 @@ from tests.system.disks import LoopDisk, SmallDisk, newest_wal, truncate
 from tests.system.peers import SYNCS, FaultyCluster, info_of, injected, needs_root
 from tests.waiting import wait_for
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module")
 def formed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyCluster]:

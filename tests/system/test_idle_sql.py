@@ -13,6 +13,8 @@ from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
 
+pytestmark = pytest.mark.system
+
 TASKS = "tasks WHERE namespace = 'n' AND deliver_at BETWEEN '2000-01-01' AND '2100-01-01'"
 COUNT = f"SELECT COUNT(*) FROM {TASKS}"
 

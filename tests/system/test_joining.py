@@ -16,6 +16,8 @@ from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
 
+pytestmark = pytest.mark.system
+
 
 def tasks(peer: PeerProcess) -> object:
     """Return the task count from the peer's SQL server, or the error message if the query fails."""

@@ -19,6 +19,8 @@ from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, Z4Error
 
+pytestmark = pytest.mark.system
+
 CLIENTS = 4
 KEYS = 8
 

@@ -18,6 +18,8 @@ from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).resolve().parents[2]
 LINE = re.compile(r"(\w): (\d+) flows, (\d+) local, (\d+) lost; (?:(\d+) new .* latency (\d+) ms)?")
 

@@ -131,6 +131,7 @@ def single_peer_run(directory: Path, moment: Moment) -> Death:
     return death
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     "moment",
     [
@@ -294,6 +295,7 @@ def test_leader_becomes_a_follower_after_a_ten_second_suspension(cluster: Faulty
     stopped_leader(cluster, 10)
 
 
+@pytest.mark.system
 def test_check_reports_equal_states_and_unreachable_members(cluster: FaultyCluster) -> None:
     def check() -> subprocess.CompletedProcess[str]:
         return run_cli("z4t", "-t", cluster.members[0].service_address, "-timeout", "30", "check")

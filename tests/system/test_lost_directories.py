@@ -14,7 +14,7 @@ from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import PeerProcess
 from z4sql.client import Client, OutcomeUnknown, Unavailable
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.system, pytest.mark.long]
 
 
 def z4t(*arguments: str) -> str:

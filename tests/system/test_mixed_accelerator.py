@@ -14,6 +14,8 @@ from z4sql.client import Client, NewTask
 from z4sql.tasks import accelerator
 from z4sql.tasks.accelerator.build import LIBRARY
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.skipif(accelerator.load(LIBRARY)[0] is None, reason="needs `make accelerator`")
 @pytest.mark.parametrize("switches", [("on", "off", "on"), ("off", "on", "off")], ids="-".join)

@@ -11,6 +11,8 @@ import pytest
 from tests.system.partitions import SCENARIOS
 from tests.system.peers import needs_root
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).resolve().parents[2]
 
 

@@ -25,6 +25,8 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.server.config import load
 from z4sql.server.security import Security
 
+pytestmark = pytest.mark.system
+
 ADMIN = new_token()
 _TIMEOUT_S = 90.0
 

@@ -16,6 +16,8 @@ from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
 
+pytestmark = pytest.mark.system
+
 WAIT_S = 40.0
 SERVER = """
 import functools, sys

@@ -5,11 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 
 import pymysql
+import pytest
 
 from tests.system.peers import FaultyCluster
 from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import is_serving_sql
 from z4sql.client import Client
+
+pytestmark = pytest.mark.system
 
 WITHOUT_LINUX = """
 import os, resource, socket, sys, sysconfig, time, urllib.request

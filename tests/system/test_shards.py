@@ -15,6 +15,8 @@ from tests.system.peers import info_of
 from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).parents[2]
 ZONES = ("a", "b", "c", "c")
 

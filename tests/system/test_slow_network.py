@@ -10,6 +10,8 @@ import pytest
 
 from tests.system.peers import needs_root
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).resolve().parents[2]
 
 

@@ -25,6 +25,8 @@ from z4sql.backup.format import BackupInfo, StateFile, write_backup
 from z4sql.cli import z4, z4t
 from z4sql.client import Client, NewTask
 
+pytestmark = pytest.mark.system
+
 
 def metric(peer: FaultyPeer, name: str) -> float:
     with suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{peer.ports.metrics}/metrics") as page:

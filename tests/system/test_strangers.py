@@ -30,6 +30,8 @@ from z4sql.access.users import new_token, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 
+pytestmark = pytest.mark.system
+
 CREATE = "/z4.Collection/CreateTask"
 CONNECTIONS = 60
 REQUESTS = 100

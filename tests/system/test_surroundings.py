@@ -24,6 +24,8 @@ from z4sql.client import Client
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.forwarding import Dialer
 
+pytestmark = pytest.mark.system
+
 FORMER, LATER = new_token(), new_token()
 PASSWORD = "seen"
 

@@ -25,6 +25,8 @@ from z4sql.client import Client, OutcomeUnknown, Unavailable
 from z4sql.proto import z4_pb2 as pb
 from z4sql.versions import NEWEST, RELEASE
 
+pytestmark = pytest.mark.system
+
 COUNT = "SELECT COUNT(*) FROM tasks WHERE namespace = %s AND deliver_at >= '1970-01-01'"
 
 

@@ -13,6 +13,8 @@ from tests.system.releases import ROOT
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:

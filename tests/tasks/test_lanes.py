@@ -361,6 +361,7 @@ BUGS = {
 }
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("bug", BUGS)
 @pytest.mark.long_after(2)
 def test_random_histories_detect_injected_bug(

@@ -24,6 +24,8 @@ from z4sql.access.users import new_token, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask, Outcome
 
+pytestmark = pytest.mark.system
+
 READER, PARTIAL, PRODUCER, CONSUMER = (new_token() for _ in range(4))
 TODAY = "deliver_at BETWEEN NOW() - INTERVAL 1 DAY AND NOW() + INTERVAL 1 DAY"
 

@@ -21,6 +21,8 @@ from z4sql.cli.cluster import status
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.proto import z4_pb2 as pb
 
+pytestmark = pytest.mark.system
+
 _TIMEOUT_S = 5.0
 
 

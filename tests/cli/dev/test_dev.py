@@ -16,6 +16,8 @@ import pytest
 
 from z4sql.client import Client
 
+pytestmark = pytest.mark.system
+
 COMMAND = [sys.executable, "-m", "z4sql.cli.z4", "dev"]
 
 

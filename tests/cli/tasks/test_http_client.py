@@ -24,6 +24,8 @@ from z4sql.client import Retry, Snooze, Task, Worker, current_attempt
 from z4sql.proto import z4_pb2 as pb
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 TASK = Task.from_message(pb.Task(id="a", deliver_at=datetime.now(UTC), created_at=datetime.now(UTC)))
 GZIP = {"content-encoding": "gzip"}
 RESPONSES = {

@@ -21,6 +21,8 @@ from z4sql.client import Client, TaskFailed
 from z4sql.testing import TestCluster
 from z4sql.testing.ports import free_ports
 
+pytestmark = pytest.mark.system
+
 RESPONSES = {
     "ok": (200, {}, b"thanks"),
     "later": (503, {"retry-after": "0"}, b"deploying"),

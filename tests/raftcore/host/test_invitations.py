@@ -19,6 +19,8 @@ from tests.raftcore.host.dict_machine import DictMachine
 from tests.raftcore.host.led_host import config_of, led
 from tests.raftcore.host.peers import Peer, assert_same_state, form, propose
 
+pytestmark = pytest.mark.system
+
 
 async def send_request(peer: Peer, method: str, request: bytes) -> bytes:
     async with grpc.aio.insecure_channel(peer.address) as channel:

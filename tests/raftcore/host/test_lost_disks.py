@@ -11,6 +11,8 @@ import pytest
 from tests.raftcore.host.peers import CallFailed, Peer, assert_same_state, form, leader_of, propose
 from z4sql.testing.ports import free_address
 
+pytestmark = pytest.mark.system
+
 LISTENING = {"HOST_CONFIG": json.dumps({"formation_wait_s": 1.0})}
 
 

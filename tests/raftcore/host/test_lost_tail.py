@@ -15,6 +15,8 @@ import pytest
 from tests.raftcore.host.peers import Peer, form, leader_of
 from tests.system.disks import newest_wal, truncate
 
+pytestmark = pytest.mark.system
+
 COMMANDS = 300
 
 

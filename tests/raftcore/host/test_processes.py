@@ -10,6 +10,8 @@ import pytest
 from tests.raftcore.host.peers import CallFailed, Peer, assert_same_state, form, leader_of, propose
 from z4sql.testing.ports import free_address
 
+pytestmark = pytest.mark.system
+
 
 async def test_single_host_cluster_keeps_its_state_after_kill_9(peers: list[Peer]) -> None:
     one = peers[0]

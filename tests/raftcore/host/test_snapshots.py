@@ -13,6 +13,8 @@ import pytest
 from tests.raftcore.host.peers import CallFailed, Peer, leader_of
 from tests.system.idle_process import IdleProcess
 
+pytestmark = pytest.mark.system
+
 SETTINGS = {
     "state_sync_interval_s": 0.1,
     "trailing_entries": 5,

@@ -20,6 +20,8 @@ from tests.raftcore.kv.jepsen.cluster import Cluster, Network, NodeProcess
 from tests.raftcore.kv.jepsen.nemesis import Nemesis
 from tests.raftcore.kv.jepsen.workload import Recorder
 
+pytestmark = pytest.mark.system
+
 CLIENTS = 5
 
 

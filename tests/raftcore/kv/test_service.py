@@ -19,6 +19,8 @@ from raftcore.kv.node import CALL, KvNode
 from tests.raftcore.kv.jepsen.cluster import Cluster, NodeProcess
 from z4sql.testing.ports import free_address
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 async def cluster(tmp_path: Path):

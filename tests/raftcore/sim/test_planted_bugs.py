@@ -43,6 +43,8 @@ from raftcore.storage import watermark
 from tests.raftcore.sim.leader_worlds import LeadersArePaused, LeadersChangeMembers
 from tests.samples import sampled
 
+pytestmark = pytest.mark.system
+
 SEEDS = 120
 
 

@@ -97,6 +97,7 @@ def test_isolated_host_creates_its_replica_from_a_snapshot() -> None:
     assert world.child is not None and len(world.child.hosts) == 3
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("host", "world", "first", "description"),
     [

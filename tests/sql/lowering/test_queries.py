@@ -10,6 +10,8 @@ import json
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.sql.reference.comparison import MySqlRunner, QueryResult, Z4Runner, rows_of_corpus, same
 from z4sql.sql.values.types import Kind
 
@@ -46,6 +48,7 @@ def test_queries_match_recorded_results(ours: Z4Runner) -> None:
     assert wrong == []
 
 
+@pytest.mark.system
 def test_recorded_results_match_mysql(ours: Z4Runner, theirs: MySqlRunner) -> None:
     wrong = []
     for case in map(json.loads, LINES):

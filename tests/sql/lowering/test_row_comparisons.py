@@ -33,6 +33,7 @@ def tasks(tmp_path: Path) -> Iterator[QueryService]:
     machine.close()
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("operator", ["=", "<>", "<", "<=", ">", ">=", "<=>"])
 def test_row_comparisons_match_mysql(ours: Z4Runner, theirs: MySqlRunner, operator: str) -> None:
     pairs = [f"({one}, {other})" for one, other in product(CELLS, CELLS)]

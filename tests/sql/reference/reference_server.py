@@ -1,6 +1,6 @@
 """A temporary MySQL server for comparing results. It uses a private directory and only a Unix socket.
 
-`fetch_mysql` unpacks a server, and `make test` runs that script. To use another server, set
+`fetch_mysql` unpacks a server, and `make test-system` runs that script. To use another server, set
 ``Z4_REFERENCE_SERVER`` to the path of its executable.
 """
 

@@ -7,6 +7,8 @@ import pytest
 from tests.sql.reference.comparison import MySqlRunner, Z4Runner, rows_of_corpus
 from z4sql.sql.values.signatures import SIGNATURES
 
+pytestmark = pytest.mark.system
+
 ROWS = rows_of_corpus(5)
 COUNTED = (1582, 1064, 1305)
 SKIPPED = frozenset({"BENCHMARK", "GROUP_CONCAT", "INSERT", "LAST_VALUE", "LIST_ADD", "LIST_DROP", "SLEEP"})

@@ -11,6 +11,8 @@ from tests.samples import examples
 from tests.sql.reference.comparison import MySqlRunner, QueryResult, Z4Runner, rows_of_corpus, same
 from tests.sql.reference.expressions import queries
 
+pytestmark = pytest.mark.system
+
 ROWS = rows_of_corpus(200)
 CHECKS = [HealthCheck.too_slow, HealthCheck.data_too_large, HealthCheck.filter_too_much]
 

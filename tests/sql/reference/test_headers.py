@@ -11,6 +11,8 @@ from tests.sql.reference.comparison import MySqlRunner, Z4Runner, rows_of_corpus
 from z4sql.sql.wire.packets import ColumnType
 from z4sql.sql.wire.resultset import wire_type
 
+pytestmark = pytest.mark.system
+
 LINES = (Path(__file__).resolve().parents[2] / "corpus" / "queries.jsonl").read_text().splitlines()
 QUERIES = [case["sql"] for case in map(json.loads, LINES) if "error" not in case and "only_here" not in case]
 ROWS = rows_of_corpus(5)

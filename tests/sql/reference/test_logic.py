@@ -7,10 +7,13 @@ from __future__ import annotations
 
 from decimal import Decimal
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.sql.reference.comparison import Z4Runner, rows_of_corpus
+
+pytestmark = pytest.mark.system
 
 Written = tuple[str, Decimal | None]
 """A SQL expression and its expected value."""

@@ -22,6 +22,8 @@ from tests.sql.tool_results import TOOLS, Statement, create_front, drain, filled
 from z4sql.sql.catalog.catalog import SYSTEM_TABLES
 from z4sql.sql.statements.server import Front
 
+pytestmark = pytest.mark.system
+
 FILLED = {
     "tasks": "SELECT * FROM tasks WHERE namespace IN ('welcome_emails', 'other')"
     " AND deliver_at > '2000-01-01'",
@@ -53,7 +55,7 @@ COLUMNS_OF_THE_SERVER = frozenset(
     }
 )
 _SAMPLE = frozenset({"command_line", "dbeaver", "dump", "grafana", "python"})
-"""The client tools whose statements `make test` checks. `make test-long` checks those of all tools."""
+"""The client tools whose statements CI checks. `make test-long` checks those of all tools."""
 OURS = re.compile(r"(?i)\b(from|table|oj)\s+(`?z4`?\.)?`?(tasks|namespaces)\b")
 
 

@@ -8,6 +8,8 @@ import pytest
 
 from tests.sql.reference.comparison import MySqlRunner, Z4Runner, rows_of_corpus
 
+pytestmark = pytest.mark.system
+
 ROWS = rows_of_corpus(200)[:30]
 VALUES = (
     *("''", "'abc'", "'12abc'", "'12'", "'1e2x'", "'2026-02-30'", "'2026-03-01'", "'2026-03-01x'"),

@@ -28,6 +28,8 @@ from z4sql.sql.context import StatementContext
 from z4sql.sql.values.temporal import EPOCH, naive_text, to_utc_us, transitions
 from z4sql.sql.values.types import TableDefinition
 
+pytestmark = pytest.mark.system
+
 ZONES = ("Europe/Berlin", "America/New_York", "Australia/Lord_Howe", "Asia/Kolkata", "America/Sao_Paulo")
 SECOND_US = 1_000_000
 STEPS_S = [900 * step for step in range(-8, 9)] + [-1, 1, 3599, 7199]

@@ -42,6 +42,7 @@ from z4sql.server.config import parse_size
 from z4sql.times import parse_duration
 
 _TICK_S: Final = 0.25
+_MAX_BATCH_TASKS: Final = 1_000
 _SAMPLE_S: Final = 10.0
 _QUERY_S: Final = 1.0
 _WORKER_RESTART_S: Final = 50.0
@@ -123,8 +124,12 @@ class Soak:
             self._stopping.set()
 
     def _create_tasks(self, step: int) -> None:
-        """Enqueue one typed task and a batch, and retry both until they are acknowledged."""
-        first, size = self._created + 1, max(1, round(self._rate * _TICK_S))
+        """Enqueue one typed task and a batch, and retry both until they are acknowledged.
+
+        The batch makes up for skipped steps, because a varying rate would look like growth.
+        """
+        behind = round(self._rate * (time.monotonic() - self._started_s)) - self._created
+        first, size = self._created + 1, min(max(behind, 1), _MAX_BATCH_TASKS)
         now_s, text = time.time(), os.urandom(100).hex()
         batch = [_build_task(number, now_s) for number in range(first + 1, first + size)]
         report = build_report.using(request_id=str(first), group=f"tenant-{step % 7}")

@@ -216,6 +216,20 @@ def test_pattern_consumer_joins_its_queues_in_steps(
     run(play())
 
 
+def test_queues_that_wake_each_other_share_one_time_slice(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def play() -> None:
+        world = World(tmp_path / "state", 1)
+        await world.create([NewTask(f"a.{number}") for number in range(300)])
+        with count_calls(due_queue.DueQueue, "_lease") as counter:
+            await asyncio.wait_for(SteadyConsumer(world, ["a.*"], 1_000).wait_for_tasks(300), 60)
+        counter.check(300, 1)
+
+    monkeypatch.setattr(due_queue, "_SLICE_S", 0)
+    run(play())
+
+
 def test_pattern_consumer_gets_tasks_of_a_recreated_namespace(tmp_path: Path) -> None:
     """A consumer with a namespace pattern receives tasks from a namespace that was deleted and recreated.
 

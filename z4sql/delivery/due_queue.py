@@ -337,7 +337,6 @@ class DueQueues:
 
         After `_SLICE_S` seconds, any remaining queues are left for the next event loop iteration.
         """
-        self._running = False
         until_s = self._loop.time() + _SLICE_S
         try:
             while self._scheduled and not self.context.ended:
@@ -349,8 +348,8 @@ class DueQueues:
         except Exception as error:
             self.context.failed(error)
             return
-        if self._scheduled and not self.context.ended:
-            self._running = True
+        self._running = bool(self._scheduled) and not self.context.ended
+        if self._running:
             self._loop.call_soon(self._run)
 
 

@@ -218,9 +218,10 @@ class FollowedPeer(Protocol):
         """Return the time since the peer last had contact with the cluster, in milliseconds."""
         ...
 
-    async def rows(self, table: str) -> str:
-        """Return the rows of a table that is not stored in the replicated state, as a JSON array of objects.
+    async def rows(self, table: str, patterns: Sequence[str]) -> str:
+        """Return the rows of a table that is not in the replicated state, for the namespaces in `patterns`.
 
+        The result is a JSON array with two items: an array of objects, and whether rows were omitted.
         The result is an empty string if the rows are unavailable.
         """
         ...
@@ -441,7 +442,9 @@ class ChangeFeed:
         _send(writer, frame(FrameType.READ_INDEX, READ_INDEX.pack(number, index)))
 
     async def _handle_rows(self, writer: asyncio.StreamWriter, number: int, body: bytes) -> None:
-        rows = await self._source.rows(body[READ.size :].decode(errors="replace"))
+        # The name of the table and the patterns are separated by null characters.
+        table, *patterns = body[READ.size :].decode(errors="replace").split("\0")
+        rows = await self._source.rows(table, patterns)
         _send(writer, frame(FrameType.ROWS, READ.pack(number), rows.encode()))
 
 

@@ -34,7 +34,7 @@ from pymysql.converters import encoders
 from raftcore.storage.kv import Batch, Store, StoreSnapshot
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.engine.engine import Engine
-from z4sql.sql.executor.executor import QueryService
+from z4sql.sql.executor.executor import LiveRows, QueryService
 from z4sql.sql.scan import record_columns
 from z4sql.sql.scan.builder import QueryActivity
 from z4sql.sql.scan.column_cache import ReplicaView, SegmentCache
@@ -197,8 +197,8 @@ class _Copy:
     async def read_index(self, timeout_s: float) -> int:
         return 0
 
-    async def fetch_rows(self, table: str, timeout_s: float) -> list[dict[str, object]]:
-        return []
+    async def fetch_rows(self, table: str, patterns: object, timeout_s: float) -> LiveRows:
+        return [], False
 
 
 async def _serve(store: Store, now_us: int, run: Callable[[int], list[Verdict]]) -> list[Verdict]:

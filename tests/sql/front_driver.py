@@ -16,7 +16,7 @@ from z4sql.sql.catalog.z4_tables import TABLES
 from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import ReplicaUnavailable, SqlError, mysql_error
-from z4sql.sql.executor.executor import QueryService, SystemRows
+from z4sql.sql.executor.executor import LiveRows, QueryService, SystemRows
 from z4sql.sql.executor.result import Ok, Result, ResultSet, SmallResult
 from z4sql.sql.executor.statement_cache import CachedShape
 from z4sql.sql.scan.builder import QueryActivity
@@ -57,7 +57,7 @@ class NoCopy:
     async def read_index(self, timeout_s: float) -> int:
         raise ReplicaUnavailable("there is no copy")
 
-    async def fetch_rows(self, table: str, timeout_s: float) -> list[dict[str, object]]:
+    async def fetch_rows(self, table: str, patterns: object, timeout_s: float) -> LiveRows:
         raise ReplicaUnavailable("there is no copy")
 
 

@@ -14,7 +14,7 @@ from z4sql.archive.reader import ArchiveReader
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import Engine
-from z4sql.sql.executor.executor import QueryService, QuerySettings
+from z4sql.sql.executor.executor import LiveRows, QueryService, QuerySettings
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.scan.builder import QueryActivity
 from z4sql.sql.scan.column_cache import ReplicaView, SegmentCache
@@ -58,8 +58,8 @@ class DirectCopy:
     async def wait_for(self, index: int, timeout_s: float) -> None:
         self.waited_for = index
 
-    async def fetch_rows(self, table: str, timeout_s: float) -> list[dict[str, object]]:
-        return self.live_rows.get(table, [])
+    async def fetch_rows(self, table: str, patterns: object, timeout_s: float) -> LiveRows:
+        return self.live_rows.get(table, []), False
 
 
 @cache

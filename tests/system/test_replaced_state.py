@@ -35,7 +35,7 @@ NOW_US = 1_650_000_000_000_000
 class NoLive:
     """A stub source of live tables (those outside the replicated state) that returns no rows."""
 
-    async def rows(self, table: str) -> str:
+    async def rows(self, table: str, patterns: object) -> str:
         return ""
 
 

@@ -20,7 +20,7 @@ from tests.tasks.life_history import History
 from tests.tasks.stores import add_tasks, open_machine
 from tests.waiting import wait_for
 from z4sql.rpc.errors import CallError
-from z4sql.services.live_tables import LiveTables
+from z4sql.services.live_tables import LiveRows, LiveTables
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.reader import TaskReader
 from z4sql.testing import TestCluster
@@ -119,8 +119,8 @@ async def test_overview_is_incomplete_until_charts_are_loaded(
             return []
 
     class Leader:
-        async def rows(self, _table: str) -> bytes:
-            return b"[]"
+        async def rows(self, _table: str, _patterns: object) -> LiveRows:
+            return LiveRows([])
 
     monkeypatch.setattr(overview, "_MAX_CACHE_AGE_S", 0.0)
     machine = open_machine(tmp_path / "state", with_due_index=True)

@@ -140,16 +140,9 @@ class Subscription:
             isinstance(namespace, str) and namespace.startswith(self._prefixes)
         )
 
-    def select(self, wanted: str) -> Sequence[str]:
-        """Return the names and patterns to which the consumer subscribes, and the namespaces that they match.
-
-        Args:
-            wanted: The exact name or pattern to look for, or an empty string to return all of them.
-        """
-        if not wanted:
-            return list(dict.fromkeys(chain(*self.matches.values(), self.matches)))
-        is_known = wanted in self.scope or any(wanted in names for names in self.matches.values())
-        return (wanted,) if is_known else ()
+    def list_names(self) -> Sequence[str]:
+        """Return the subscribed names and patterns, and the namespaces that they match."""
+        return list(dict.fromkeys(chain(*self.matches.values(), self.matches)))
 
 
 class ConsumerListener(Protocol):

@@ -371,14 +371,16 @@ class MemberAddresses(_message.Message):
     def __init__(self, member_id: _Optional[str] = ..., peer_address: _Optional[str] = ..., service_address: _Optional[str] = ..., sql_address: _Optional[str] = ..., metrics_address: _Optional[str] = ..., version: _Optional[str] = ...) -> None: ...
 
 class GetRowsRequest(_message.Message):
-    __slots__ = ("table", "namespace", "allow_large")
+    __slots__ = ("table", "namespace", "allow_large", "namespaces")
     TABLE_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     ALLOW_LARGE_FIELD_NUMBER: _ClassVar[int]
+    NAMESPACES_FIELD_NUMBER: _ClassVar[int]
     table: str
     namespace: str
     allow_large: bool
-    def __init__(self, table: _Optional[str] = ..., namespace: _Optional[str] = ..., allow_large: _Optional[bool] = ...) -> None: ...
+    namespaces: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, table: _Optional[str] = ..., namespace: _Optional[str] = ..., allow_large: _Optional[bool] = ..., namespaces: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class GetRowsResponse(_message.Message):
     __slots__ = ("rows", "is_truncated")

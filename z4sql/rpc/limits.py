@@ -45,6 +45,8 @@ MAX_BATCH_METADATA_BYTES: Final = 4 << 20
 """Maximum combined size of the metadata of all tasks in one `CreateTasksRequest`, in bytes."""
 MAX_SETTLEMENTS: Final = 10_000
 """Maximum combined number of acks, nacks and lease extensions in one message."""
+MAX_ROW_PATTERNS: Final = 10_000
+"""Maximum number of namespaces and patterns in one `GetRowsRequest`."""
 
 
 class Limit(NamedTuple):
@@ -111,6 +113,7 @@ _LIMITS_BY_NAME: Final = {
 LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
     # Cluster administration
     "CreateShardRequest": {"tags": Limit(MAX_NAME_BYTES, 64)},
+    "GetRowsRequest": {"namespaces": Limit(MAX_NAMESPACE_BYTES, MAX_ROW_PATTERNS)},
     "ShardRequest": {"data": Limit(MAX_BATCH_BYTES)},
     "MemberReport": {"faults": Limit(1_024, 1_000)},
     # Namespaces

@@ -72,6 +72,8 @@ class _Round:
     tasks: Counter[tuple[str, str]] = field(default_factory=Counter)
     """The number of tasks, keyed by namespace label and task state."""
     due_tasks: Counter[str] = field(default_factory=Counter)
+    merged: int = 0
+    """The number of namespaces that are reported as `OTHER`."""
     ages_s: dict[str, float] = field(default_factory=dict)
     attempts_s: dict[str, float] = field(default_factory=dict)
     """How long the longest-running task attempt has been running, in seconds, keyed by namespace label."""
@@ -107,6 +109,7 @@ class NamespaceSurvey(Collector):
         """
         pending, label, age_s = self._pending, self._labels.assign(namespace), oldest_due_age_s
         pending.due_tasks[label] += due_tasks
+        pending.merged += label == OTHER
         for state, count in counts.items():
             pending.tasks[label, state] += count
         if label != namespace and age_s >= _OVERDUE_S:
@@ -169,3 +172,6 @@ class NamespaceSurvey(Collector):
         for label in published.ages_s | published.attempts_s:
             attempts.add_metric([label], published.attempts_s.get(label, 0.0))
         yield attempts
+        yield GaugeMetricFamily(
+            "z4_unlabeled_namespaces", "namespaces that are reported together as other", published.merged
+        )

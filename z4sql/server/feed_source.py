@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 from raftcore import Entry, Host, Index
@@ -59,5 +61,6 @@ class FeedSource:
         written_at_us = self._state.clock().to_wall_clock(newest_us)
         return max(0, self._host.time.clocks.wall_us() - written_at_us) // 1000 if newest_us else 0
 
-    async def rows(self, table: str) -> str:
-        return await self._live.rows(table)
+    async def rows(self, table: str, patterns: Sequence[str]) -> str:
+        found = await self._live.rows(table, patterns)
+        return "" if found is None else json.dumps(found)

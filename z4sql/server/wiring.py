@@ -219,7 +219,7 @@ def build_services(settings: Settings, guard: Guard | None, cluster: ClusterComp
     admin = Admin(cluster, cluster.reconciler, cluster.host_monitor, cluster.upgrade, cluster.faults)
     backups = Backups(cluster, cluster.stores, checkpoint_dir)
     quotas = Quotas(cluster, cluster.stores, cluster.bus)
-    live = LiveTables(cluster, dispatcher, cluster.upgrade)
+    live = LiveTables(cluster, dispatcher, cluster.upgrade, quotas)
     creator, reads, changes = Creator(cluster), TaskReads(cluster), TaskChanges(cluster)
     # These callbacks run for every created task. The create path was measured with them, so they stay.
     creates = TaskCreates(

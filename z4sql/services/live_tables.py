@@ -1,6 +1,7 @@
 """Provides the SQL tables that are not in the replicated state: members, consumers, leases and others.
 
-Each peer reports its own metrics and backlog. The other tables come from the leader.
+Each peer reports its own metrics, backlog and quotas. The other tables come from the leader. A row limit
+applies only to the rows that the caller has selected, so that other tenants cannot displace them.
 """
 
 from __future__ import annotations
@@ -8,15 +9,15 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import Iterable
-from itertools import islice
-from typing import Final
+from collections.abc import Callable, Iterable, Sequence
+from functools import cache
+from typing import Any, Final, NamedTuple
 
 import grpc
 from grpc import StatusCode
 from prometheus_client import REGISTRY
 
-from raftcore import Role
+from raftcore import RaftError, Role
 from z4sql.cluster.upgrade import Upgrade
 from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.delivery.due_counter import MAX_WAIT_S, DueCounter
@@ -24,13 +25,16 @@ from z4sql.delivery.leases import TaskLease
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError
+from z4sql.rpc.limits import MAX_ROW_PATTERNS
 from z4sql.rpc.methods import Context, LocalCall, Methods
 from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.context import ServiceContext
-from z4sql.tasks.namespaces import ANY
+from z4sql.services.quotas import Quotas
+from z4sql.tasks.keys import SUFFIX_BYTES
+from z4sql.tasks.namespaces import ANY, compile_patterns
 from z4sql.tasks.record import State
 
-Row = dict[str, object]
+Row = dict[str, Any]
 _TIMEOUT_S: Final = 2.0
 _APPLIED_TIMEOUT_S: Final = 0.5
 """Timeout for querying a member's applied log index, in seconds.
@@ -42,12 +46,23 @@ _MAX_CONSUMER_ROWS: Final = 20_000
 _MAX_RESPONSE_BYTES: Final = 4_000_000
 """Maximum size of the rows in one response, in bytes. It is below gRPC's default message limit of 4 MiB."""
 _MAX_LEASES: Final = 5_000
+_LEASES_PER_STEP: Final = 1_000
+
+
+class LiveRows(NamedTuple):
+    """The selected rows of a table, and whether its row limit has omitted some of them."""
+
+    rows: list[Row]
+    is_truncated: bool = False
 
 
 class LiveTables:
     """Provides the rows of the members, consumers and leases tables from the leader's memory."""
 
-    def __init__(self, context: ServiceContext, dispatcher: Dispatcher, upgrade: Upgrade) -> None:
+    def __init__(
+        self, context: ServiceContext, dispatcher: Dispatcher, upgrade: Upgrade, quotas: Quotas
+    ) -> None:
+        self._quotas = quotas
         self._name = context.name
         self._host = context.host
         self._state = context.state
@@ -67,39 +82,59 @@ class LiveTables:
         if request.table not in _TABLES:
             known = ", ".join(_TABLES)
             raise CallError(StatusCode.INVALID_ARGUMENT, f"table: must be one of {known}", field="table")
-        rows = await self._own_rows(request.table, request.namespace)
-        if request.namespace:
-            rows = [row for row in rows if row.get("namespace") == request.namespace]
+        matches = compile_patterns(request.namespaces or (ANY,))
+        rows, is_truncated = await self._own_rows(
+            request.table, lambda name: request.namespace in ("", name) and matches(name)
+        )
         count = len(rows)
         while len(text := json.dumps(rows[:count])) > _MAX_RESPONSE_BYTES and not request.allow_large:
             count //= 2
-        return pb.GetRowsResponse(rows=text, is_truncated=count < len(rows))
+        return pb.GetRowsResponse(rows=text, is_truncated=is_truncated or count < len(rows))
 
-    async def rows(self, table: str) -> str:
-        """Return the rows of `table` as a JSON array.
+    async def rows(self, table: str, patterns: Sequence[str]) -> LiveRows | None:
+        """Return the rows of `table` whose namespaces match `patterns`, or None if they are unavailable.
 
-        Without a leader, ``members`` is built from this peer's own view. For ``consumers`` and ``leases``,
-        the result is then an empty string instead of an empty array, so that "unknown" is not mistaken for
-        "no rows".
+        The tables ``members`` and ``metrics`` have no namespaces, and are always returned in full. Without a
+        leader, ``members`` is built from this peer's own view.
         """
-        if table == "metrics":
-            return json.dumps(list(self._metrics()))
-        if table == "backlog":
-            return json.dumps(await self._backlog_rows())
-        request, call = pb.GetRowsRequest(table=table, allow_large=True), LocalCall((), _TIMEOUT_S)
+        matches = compile_patterns(patterns)
         try:
-            rows = (await self._forwarding.run_on_leader(Rpc.GET_ROWS, self.get_rows, request, call)).rows
-        except CallError:
-            rows = json.dumps(self._member_rows()) if table == "members" else ""
-        if table != "members":
-            return rows
-        return json.dumps(await asyncio.gather(*map(self._with_applied, json.loads(rows))))
+            match table:
+                case "metrics":
+                    return LiveRows(list(self._metrics()))
+                case "backlog":
+                    return LiveRows(await self._backlog_rows(matches))
+                case "quotas":
+                    return LiveRows([_build_quota_row(one) for one in self._quotas.read_all().values()])
+                case "members":
+                    rows = (await self._fetch_from_leader(table, ())).rows
+                case _ if not patterns:
+                    return LiveRows([])
+                case _:
+                    # A leader that runs 0.3.0 ignores the patterns, and so does any if there are too many.
+                    sent = patterns if len(patterns) <= MAX_ROW_PATTERNS else ()
+                    rows, is_truncated = await self._fetch_from_leader(table, sent)
+                    return LiveRows([row for row in rows if matches(row["namespace"])], is_truncated)
+        except (CallError, RaftError):
+            if table != "members":
+                return None
+            rows = self._member_rows()
+        return LiveRows(await asyncio.gather(*map(self._with_applied, rows)))
 
-    async def _backlog_rows(self) -> list[Row]:
+    async def _fetch_from_leader(self, table: str, patterns: Sequence[str]) -> LiveRows:
+        request = pb.GetRowsRequest(table=table, allow_large=True, namespaces=patterns)
+        call = LocalCall((), _TIMEOUT_S)
+        response = await self._forwarding.run_on_leader(Rpc.GET_ROWS, self.get_rows, request, call)
+        rows = json.loads(response.rows)
+        # A leader that runs 0.3.0 does not report that it has reached a row limit.
+        may_be_cut = self._state.cluster_version() < 5 and len(rows) in (_MAX_LEASES, _MAX_CONSUMER_ROWS)
+        return LiveRows(rows, response.is_truncated or may_be_cut)
+
+    async def _backlog_rows(self, is_wanted: Callable[[str], bool]) -> list[Row]:
         rows: list[Row] = []
         deadline_s = time.monotonic() + MAX_WAIT_S
         async for name in TimeSliced(self._state.scan_namespaces()):
-            if not name.endswith(ANY) and (reader := self._state.reader()):
+            if is_wanted(name) and not name.endswith(ANY) and (reader := self._state.reader()):
                 running_tasks = reader.counts(name)[State.LEASED]
                 now_us = self._clock.now_us() - self._state.offset_us()
                 due_tasks = await self._due_counter.count(name, now_us, deadline_s)
@@ -127,14 +162,14 @@ class LiveTables:
             return None
         return pb.ClusterInfo.FromString(response).applied_index
 
-    async def _own_rows(self, table: str, namespace: str) -> list[Row]:
+    async def _own_rows(self, table: str, is_wanted: Callable[[str], bool]) -> LiveRows:
         match table:
             case "members":
-                return self._member_rows()
+                return LiveRows(self._member_rows() if is_wanted("") else [])
             case "consumers":
-                return list(islice(self._consumer_rows(namespace), _MAX_CONSUMER_ROWS))
+                return await self._consumer_rows(is_wanted)
             case _:
-                return await self._lease_rows()
+                return await self._lease_rows(is_wanted)
 
     def _member_rows(self) -> list[Row]:
         status, reader = self._host.status(), self._state.reader()
@@ -171,27 +206,43 @@ class LiveTables:
             )
         return rows
 
-    def _consumer_rows(self, wanted: str) -> Iterable[Row]:
-        """Yield a row per consumer and namespace. Consumers with the most namespaces come last."""
-        return (
-            {
-                "name": consumer.name,
-                "namespace": namespace,
-                "credit": consumer.credit,
-                "leases": len(consumer.held),
-                "draining": consumer.draining,
-                "long_attempt_seconds": long_attempts_s.get(namespace),
-            }
-            for consumer in sorted(
-                self._dispatcher.consumers, key=lambda item: sum(map(len, item.namespaces.matches.values()))
-            )
-            for long_attempts_s in (consumer.find_long_attempts(),)
-            for namespace in consumer.namespaces.select(wanted)
-        )
+    async def _consumer_rows(self, is_wanted: Callable[[str], bool]) -> LiveRows:
+        """Return a row per consumer and namespace. Consumers with the most namespaces come last."""
+        rows: list[Row] = []
+        async for consumer in TimeSliced(sorted(self._dispatcher.consumers, key=lambda one: len(one.served))):
+            namespaces = list(filter(is_wanted, consumer.namespaces.list_names()))
+            long_attempts_s = consumer.find_long_attempts() if namespaces else {}
+            for namespace in namespaces:
+                if len(rows) == _MAX_CONSUMER_ROWS:
+                    return LiveRows(rows, is_truncated=True)
+                rows.append(
+                    {
+                        "name": consumer.name,
+                        "namespace": namespace,
+                        "credit": consumer.credit,
+                        "leases": len(consumer.held),
+                        "draining": consumer.draining,
+                        "long_attempt_seconds": long_attempts_s.get(namespace),
+                    }
+                )
+        return LiveRows(rows)
 
-    async def _lease_rows(self) -> list[Row]:
-        leases = self._dispatcher.oldest_leases(_MAX_LEASES)
-        return [row async for lease in TimeSliced(leases) if (row := self._build_lease_row(lease))]
+    async def _lease_rows(self, is_wanted: Callable[[str], bool]) -> LiveRows:
+        """Return the rows of the oldest leases in the wanted namespaces."""
+        rows: list[Row] = []
+        leases = self._dispatcher.oldest_leases(self._dispatcher.lease_count)
+        is_wanted_key = cache(lambda name: is_wanted(name.decode()))
+        for at in range(0, len(leases), _LEASES_PER_STEP):
+            step = leases[at : at + _LEASES_PER_STEP]
+            async for lease in TimeSliced(
+                [one for one in step if is_wanted_key(one.task_key[1:-SUFFIX_BYTES])]
+            ):
+                if row := self._build_lease_row(lease):
+                    if len(rows) == _MAX_LEASES:
+                        return LiveRows(rows, is_truncated=True)
+                    rows.append(row)
+            await asyncio.sleep(0)
+        return LiveRows(rows)
 
     def _build_lease_row(self, lease: TaskLease) -> Row | None:
         """Return the row of `lease`, or None if the lease has ended."""
@@ -220,3 +271,13 @@ class LiveTables:
                     "value": sample.value,
                     "help": metric.documentation,
                 }
+
+
+def _build_quota_row(quota: pb.Quota) -> Row:
+    """Return the row of a quota. A usage is NULL if its limit is."""
+    row: Row = {"namespace": quota.namespace, "measuring": quota.measuring}
+    for field, limit in quota.ListFields():
+        if field.name.startswith("max_"):
+            usage = field.name.replace("max_", "used_")
+            row |= {field.name: limit, usage: getattr(quota, usage)}
+    return row

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from datetime import UTC, datetime
 
 from starlette.requests import Request
@@ -63,11 +62,11 @@ class ExplainEndpoint:
 
     async def _consumers(self, namespace: str) -> list[ConnectedConsumer] | None:
         """Return the consumers connected to `namespace`, or None if no leader is available to report them."""
-        rows = await self._live.rows("consumers")
-        if not rows:
+        found = await self._live.rows("consumers", [namespace])
+        if found is None:
             return None
         return [
             ConnectedConsumer(row["name"], row["leases"], row["credit"], row["draining"])
-            for row in json.loads(rows)
+            for row in found.rows
             if row["namespace"] == namespace
         ]

@@ -75,6 +75,8 @@ _MAX_CHARTED: Final = 20
 _MAX_LISTED: Final = 12
 _MAX_QUERIED: Final = 200
 """Maximum number of namespaces in one SQL statement."""
+_MAX_ERROR_ROWS: Final = 200
+"""The LIMIT of the statement `_ERRORS`."""
 _RETRY_MS: Final = 500
 _STEP_S: Final = 600
 """Width of a chart's time slot, in seconds. The SQL statements below repeat this number."""
@@ -174,6 +176,7 @@ class _Charts:
     attempted: Mapping[str, int] = field(default_factory=dict)
     """The number of recently attempted tasks, by namespace."""
     held_up: Sequence[BlockedLane] = ()
+    has_more_errors: bool = False
     counted: tuple[int, int] = (0, 0)
     """The total number of tasks and the number of finished tasks at the time these charts were computed."""
 
@@ -277,7 +280,8 @@ class Overview:
         except StorageError:
             problem = "this peer is installing a snapshot; retry shortly"
             raise CallError(StatusCode.UNAVAILABLE, problem, reason="STARTING", retry_ms=_RETRY_MS) from None
-        consumers = await self._consumers(grant)
+        notes: list[str] = []
+        consumers = await self._consumers(grant, notes)
         waiting = await asyncio.to_thread(_find_overdue, reader, namespaces, consumers, now)
         first = {entry.namespace: None for entry in waiting}
         largest = [entry.name for entry in namespaces if not entry.paused]
@@ -307,7 +311,14 @@ class Overview:
             + _check_long_attempts(consumers or {})
             + check_errors(charts.errors, charts.attempted)
         )
-        alerts += await asyncio.to_thread(_check_schedules, reader, grant, self._clock.now_us())
+        alerts += await asyncio.to_thread(_check_schedules, reader, grant, self._clock.now_us(), notes)
+        if len(largest) > _MAX_QUERIED:
+            notes.append(
+                "Errors, overdue alerts and the tasks done in the last hour each cover at most "
+                f"{_MAX_QUERIED} of {len(largest):,} namespaces."
+            )
+        if charts.has_more_errors:
+            notes.append("Only the most frequent errors are shown and checked for alerts.")
         alerts = [*self._history.list_alerts(), *sorted(alerts, key=lambda alert: -alert.tasks)]
         alert_kinds = {name: alert.kind for alert in reversed(alerts) for name in alert.namespaces}
         # The sort is stable, and `namespaces` has the largest first.
@@ -320,6 +331,7 @@ class Overview:
             "at": format_timestamp(now),
             "is_complete": is_complete,
             "chart_error": view.problem,
+            "notes": notes,
             "alerts": [asdict(alert) for alert in alerts],
             "namespaces_total": len(namespaces),
             "overdue": sum(entry.tasks for entry in waiting),
@@ -366,17 +378,19 @@ class Overview:
         }
         return json.dumps(content).encode()
 
-    async def _consumers(self, grant: Grant) -> dict[str, list[Row]] | None:
-        """Return the connected consumers of each namespace in `grant`, or None if no leader can report
-        them.
+    async def _consumers(self, grant: Grant, notes: list[str]) -> dict[str, list[Row]] | None:
+        """Return the connected consumers of each namespace in `grant`, or None if there is no leader.
+
+        If some are omitted, add a note to `notes`.
         """
-        rows = await self._live.rows("consumers")
-        if not rows:
+        connected = await self._live.rows("consumers", grant.patterns)
+        if connected is None:
             return None
+        if connected.is_truncated:
+            notes.append(f"Only {len(connected.rows):,} subscriptions of consumers are counted.")
         found: dict[str, list[Row]] = defaultdict(list)
-        for row in json.loads(rows):
-            if grant.allows(row["namespace"]):
-                found[row["namespace"]].append(row)
+        for row in connected.rows:
+            found[row["namespace"]].append(row)
         return found
 
     async def _refresh_charts(
@@ -427,6 +441,7 @@ class Overview:
             sum(row["done"] or 0 for row in hour),
             {row["namespace"]: row["tried"] or 0 for row in hour},
             [_to_blocked_lane(row) for row in blocked_rows if row["n"] >= MIN_FAILING_TASKS],
+            len(errors) == _MAX_ERROR_ROWS or len({row["error"] for row in errors}) > _MAX_CHARTED,
         )
 
     async def _select(
@@ -581,10 +596,10 @@ def _find_overdue(
     return found
 
 
-def _check_schedules(reader: TaskReader, grant: Grant, now_us: int) -> list[Alert]:
+def _check_schedules(reader: TaskReader, grant: Grant, now_us: int, notes: list[str]) -> list[Alert]:
     """Return alerts for the schedules that are late or have skipped runs, in the namespaces of `grant`.
 
-    This function blocks on disk reads, so run it in a thread.
+    If some are omitted, add a note to `notes`. This function blocks, so run it in a thread.
     """
     found = []
     try:
@@ -596,20 +611,28 @@ def _check_schedules(reader: TaskReader, grant: Grant, now_us: int) -> list[Aler
                 error = find_error(schedule, reader.quotas_covering(namespace), now_us)
                 lateness = timedelta(microseconds=schedule.lateness_us(now_us))
                 found.append(create_late_schedule_alert(namespace, name, lateness, str(error or "")))
-        found += islice(_find_skipping_schedules(reader, grant, now_us), _MAX_LISTED)
+        skipping = _find_skipping_schedules(reader, grant, now_us, notes)
+        found += islice(skipping, _MAX_LISTED)
+        if next(names, None) or next(skipping, None):
+            notes.append(f"At most {_MAX_LISTED} late and {_MAX_LISTED} skipping schedules are listed.")
     except StorageError:
         return []  # A snapshot is replacing the state.
     return found
 
 
-def _find_skipping_schedules(reader: TaskReader, grant: Grant, now_us: int) -> Iterator[Alert]:
+def _find_skipping_schedules(
+    reader: TaskReader, grant: Grant, now_us: int, notes: list[str]
+) -> Iterator[Alert]:
     """Yield an alert for each active schedule that has recently skipped an occurrence."""
-    for namespace, name, history in islice(reader.schedule_histories(), _MAX_CHECKED_SCHEDULES):
+    histories = (entry for entry in reader.schedule_histories() if grant.allows(entry[0]))
+    for namespace, name, history in islice(histories, _MAX_CHECKED_SCHEDULES):
         skip = next((outcome for outcome in history.recent[:2] if outcome.kind in SKIP_CAUSES), None)
-        if skip is None or skip.at_us < now_us - _RECENT_SKIP_US or not grant.allows(namespace):
+        if skip is None or skip.at_us < now_us - _RECENT_SKIP_US:
             continue
         if (schedule := reader.schedule(namespace, name)) is not None and not schedule.plan.paused:
             yield create_skipping_schedule_alert(namespace, name, skip.kind, skip.count, skip.task_id)
+    if next(histories, None):
+        notes.append(f"Only {_MAX_CHECKED_SCHEDULES:,} schedules are checked for skipped runs.")
 
 
 def _filter_with_lanes(reader: TaskReader, names: Iterable[str]) -> list[str]:

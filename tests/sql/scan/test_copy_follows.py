@@ -43,7 +43,7 @@ class Peer:
         self.replica = 1
         self.reachable = True
         self.last_contact_ms = 0
-        self.table_rows = "[]"
+        self.table_rows = "[[], false]"
         self._builder = CommandBuilder(
             lambda: time.time_ns() // 1000, lambda: self.machine.clock_us, lambda: NEWEST
         )
@@ -74,7 +74,7 @@ class Peer:
     async def checkpoint(self, path: Path, *, verify: bool) -> Index:
         return self.machine.checkpoint(path)
 
-    async def rows(self, table: str) -> str:
+    async def rows(self, table: str, patterns: object) -> str:
         return self.table_rows
 
     def since_contact_ms(self) -> int:
@@ -133,10 +133,10 @@ async def test_lag_includes_the_time_since_the_peer_had_cluster_contact(tmp_path
 
 async def test_unavailable_peer_table_is_an_error_not_an_empty_result(tmp_path: Path) -> None:
     async with following(tmp_path) as (peer, copy, _):
-        assert await copy.fetch_rows("consumers", WAIT_S) == []
+        assert await copy.fetch_rows("consumers", ["*"], WAIT_S) == ([], False)
         peer.table_rows = ""
         with pytest.raises(ReplicaUnavailable, match="'consumers'.*leader"):
-            await copy.fetch_rows("consumers", WAIT_S)
+            await copy.fetch_rows("consumers", ["*"], WAIT_S)
 
 
 async def test_lag_grows_while_the_peer_sends_no_status(tmp_path: Path) -> None:

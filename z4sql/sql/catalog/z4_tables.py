@@ -100,7 +100,7 @@ BATCHES = _DEFINITIONS["batches"]
 NAMESPACES, LANES, SCHEDULES = (_DEFINITIONS[name] for name in ("namespaces", "lanes", "schedules"))
 LIVE = tuple(
     replace(_DEFINITIONS[name], live=True)
-    for name in ("backlog", "members", "consumers", "leases", "metrics")
+    for name in ("backlog", "members", "consumers", "leases", "metrics", "quotas")
 )
 
 
@@ -150,6 +150,8 @@ VIEWS = {
     "dead": View((State.DEAD,), "finished_at", "Tasks that failed permanently"),
     "finished_last": View(_FINISHED_STATES, "finished_at", "Finished tasks, regardless of their outcome"),
 }
+WITH_ROW_LIMIT: Final = frozenset({*VIEWS, "lanes", "batches", "consumers", "leases"})
+"""The views and tables whose row limit applies after the user's grants and the query's namespace filter."""
 
 _VIEW_TABLES = replace(
     TASKS, bounded=False, view=True, columns=tuple(replace(column, key="") for column in TASKS.columns)

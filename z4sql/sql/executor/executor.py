@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
@@ -23,7 +23,7 @@ from z4sql.sql.errors import Interrupted, SqlError, TimedOut
 from z4sql.sql.executor.admission import Admission
 from z4sql.sql.executor.compiled_query import CompiledQuery, PlannedRun, RunnableQuery, without_scan_order
 from z4sql.sql.executor.constants import Evaluation, NamespacesNeeded
-from z4sql.sql.executor.grants import filter_granted_rows, require_granted
+from z4sql.sql.executor.grants import filter_granted_rows, require_granted, select_patterns
 from z4sql.sql.executor.projection import SMALL_RESULT_ROWS
 from z4sql.sql.executor.query_run import QueryRun, ScannedRelation
 from z4sql.sql.executor.result import ResultSet, SmallResult, build_batch
@@ -49,6 +49,7 @@ from z4sql.sql.scan.store_scan import (
 )
 from z4sql.sql.values.temporal import fixed_offset_us, from_utc_us
 from z4sql.sql.values.types import ResultColumn, TableDefinition
+from z4sql.sql.values.warnings import TRUNCATED
 
 if TYPE_CHECKING:
     from z4sql.archive.reader import ArchiveReader
@@ -58,6 +59,10 @@ _LIVE_TABLE_TIMEOUT_S: Final = 5.0
 _MAX_DEPENDENCIES: Final = 16
 _SMALL_RESULT_BYTES: Final = 64 << 20
 """An upper bound on the size of a result of `SMALL_RESULT_ROWS` rows, in bytes."""
+_TRUNCATED_MESSAGE: Final = (
+    "The result may be incomplete, because the table '{}' has reached its row limit. Restrict the query to "
+    "fewer namespaces"
+)
 _SHORT: Final = 2 << 10
 """The maximum length, in characters, of a statement that is compiled on the event loop.
 
@@ -70,6 +75,8 @@ _T = TypeVar("_T")
 
 SystemRows = Callable[[TableDefinition], pa.Table]
 """A callback that returns the rows of a system table, such as a table in information_schema."""
+LiveRows = tuple[list[dict[str, object]], bool]
+"""The rows of a table that come from the peer, and whether the table's row limit has omitted any."""
 
 
 class QueryReplica(ReplicaSource, Protocol):
@@ -86,7 +93,7 @@ class QueryReplica(ReplicaSource, Protocol):
 
     async def read_index(self, timeout_s: float) -> int: ...
 
-    async def fetch_rows(self, table: str, timeout_s: float) -> list[dict[str, object]]: ...
+    async def fetch_rows(self, table: str, patterns: Sequence[str], timeout_s: float) -> LiveRows: ...
 
 
 @dataclass(slots=True, frozen=True)
@@ -113,8 +120,8 @@ class _Request:
     context: StatementContext
     limits: QueryLimits
     system_rows: SystemRows | None = None
-    live_rows: Mapping[str, list[dict[str, object]]] = field(default_factory=dict)
-    """The rows fetched from the peer for tables that are not in the store, keyed by table name."""
+    live_rows: Mapping[str, LiveRows] = field(default_factory=dict)
+    """The rows fetched from the peer for tables that are not in the store, keyed by source name."""
 
 
 class QueryService:
@@ -241,7 +248,7 @@ class QueryService:
         if compiled is None or planned is None:
             return None
         require_granted(planned.plan.ranges, context)
-        live_rows = await self._fetch_live_rows(planned.plan)
+        live_rows = await self._fetch_live_rows(planned.plan, context)
         request = _Request(compiled, planned, context, QueryLimits(context.limits), live_rows=live_rows)
         run = await self._admit(request)
         return None if run is None else _to_result_set(run)
@@ -273,7 +280,7 @@ class QueryService:
         require_granted(planned.plan.ranges, context)
         if len(text) > _SHORT:
             await _run_in_thread(limits, compiled.runnable, planned.plan, context)
-        live_rows = await self._fetch_live_rows(planned.plan)
+        live_rows = await self._fetch_live_rows(planned.plan, context)
         request = _Request(compiled, planned, context, limits, system_rows, live_rows)
         run = await self._admit(request)
         assert run is not None, "a newly compiled query must be runnable"
@@ -417,12 +424,17 @@ class QueryService:
         finally:
             self._admission.release(context.user)
 
-    async def _fetch_live_rows(self, planned: Plan) -> dict[str, list[dict[str, object]]]:
-        """Fetch the rows of the query's tables that exist only in the peer process, keyed by table name."""
-        return {
-            table: await self._replica.fetch_rows(table, _LIVE_TABLE_TIMEOUT_S)
-            for table in sorted(planned.live)
+    async def _fetch_live_rows(self, planned: Plan, context: StatementContext) -> dict[str, LiveRows]:
+        """Fetch the rows of the query's tables that exist only in the peer process, keyed by source name."""
+        wanted = {
+            name: (table, select_patterns(planned.views.get(name), context))
+            for name, table in planned.live.items()
         }
+        fetched = {
+            one: await self._replica.fetch_rows(*one, _LIVE_TABLE_TIMEOUT_S)
+            for one in sorted({*wanted.values()})
+        }
+        return {name: fetched[one] for name, one in wanted.items()}
 
     async def _catch_up(self, context: StatementContext, limits: QueryLimits) -> None:
         """Wait until the SQL replica is recent enough for the query.
@@ -496,6 +508,7 @@ class QueryService:
         scans, cached = query.build_scans(planned), self._cached(view, limits)
         failures: list[SqlError] = []
         relations: dict[str, object] = {}
+        truncated: list[str] = []
         for name, use in query.lowered.sources.items():
             reads: TableSource = source
             if use.table.database == DATABASE and use.table.name in VIEWS:
@@ -503,9 +516,10 @@ class QueryService:
                 names = planned.views.get(name)
                 reads = NearestSource(VIEWS[use.table.name], view, limits, context, names)
             elif name not in scans:
-                relations[name] = filter_granted_rows(
-                    use.table, _whole_table(use.table, view, request), context
-                )
+                rows, is_truncated = _whole_table(name, use.table, view, request)
+                relations[name] = filter_granted_rows(use.table, rows, context)
+                if is_truncated:
+                    truncated.append(use.table.name)
                 continue
             else:
                 scan = scans[name]
@@ -521,7 +535,10 @@ class QueryService:
         has_payloads = any("payload" in scan.columns for scan in scans.values())
         running = self._engine.run(query.sql, relations, has_long_rows=has_payloads)
         columns = query.lowered.columns
-        return QueryRun(columns, limits, context, running.batches, running=running, failures=failures)
+        run = QueryRun(columns, limits, context, running.batches, running=running, failures=failures)
+        for table in truncated:
+            run.warnings.add_once(TRUNCATED, _TRUNCATED_MESSAGE.format(table))
+        return run
 
     def _cached(self, view: ReplicaView, limits: QueryLimits) -> CachedSource:
         return CachedSource(view.store, limits, view.segments, self._engine)
@@ -592,23 +609,25 @@ def _apply_select_limit(query: exp.Expression, select_limit: int | None) -> exp.
     return query
 
 
-def _whole_table(table: TableDefinition, view: ReplicaView, request: _Request) -> pa.Table:
+def _whole_table(
+    source: str, table: TableDefinition, view: ReplicaView, request: _Request
+) -> tuple[pa.Table, bool]:
+    """Return the rows of a table that is not scanned by key range, and whether its row limit omitted any."""
     if table.bounded:
         raise SqlError(f"Internal error: table '{table.name}' is missing from the query plan")
-    if table.database == "z4":
-        live_rows = request.live_rows.get(table.name)
-        if table.name == NAMESPACES.name and request.compiled.namespaces is not None:
-            return request.compiled.namespaces
-        if table.name == LANES.name:
-            return build_lanes_table(table, view.store)
-        if table.name == BATCHES.name:
-            return build_batches_table(table, view.store)
-        if table.name == SCHEDULES.name:
-            return build_schedules_table(table, view.store)
-        return (
-            build_namespaces_table(table, view.store) if live_rows is None else build_table(table, live_rows)
-        )
-    return _system_table(table, request)
+    if table.database != DATABASE:
+        return _system_table(table, request), False
+    if table.live:
+        rows, is_truncated = request.live_rows[source]
+        return build_table(table, rows), is_truncated
+    if table.name in (LANES.name, BATCHES.name):
+        patterns = select_patterns(request.planned.plan.views.get(source), request.context)
+        build = build_lanes_table if table.name == LANES.name else build_batches_table
+        return build(table, view.store, patterns)
+    if table.name == SCHEDULES.name:
+        return build_schedules_table(table, view.store), False
+    pinned = request.compiled.namespaces
+    return build_namespaces_table(table, view.store) if pinned is None else pinned, False
 
 
 def _system_table(table: TableDefinition, request: _Request) -> pa.Table:

@@ -13,6 +13,7 @@ from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError, mysql_error
 from z4sql.sql.planner.requests import TimeRange
 from z4sql.sql.values.types import TableDefinition
+from z4sql.tasks.model import MAX_NAMESPACE_BYTES
 
 _NAMESPACES: Final = {
     "namespaces": "name",
@@ -22,6 +23,7 @@ _NAMESPACES: Final = {
     "backlog": "namespace",
     "consumers": "namespace",
     "leases": "namespace",
+    "quotas": "namespace",
 }
 """The name of the column that holds a row's namespace in each table, used to filter rows by permission."""
 _PUBLIC_TABLES: Final = frozenset({"members"})
@@ -38,6 +40,14 @@ def require_granted(ranges: Iterable[TimeRange], context: StatementContext) -> N
     for one in ranges:
         if not context.grant.allows(one.namespace):
             raise mysql_error(1142, context.user, context.host, one.namespace)
+
+
+def select_patterns(names: Iterable[str] | None, context: StatementContext) -> tuple[str, ...]:
+    """Return the valid ``names`` that the user may read, or all of the user's patterns if it is None."""
+    if names is None:
+        return context.grant.patterns
+    valid = (name for name in names if len(name.encode()) <= MAX_NAMESPACE_BYTES)
+    return tuple(sorted(filter(context.grant.allows, valid)))
 
 
 def filter_granted_rows(table: TableDefinition, rows: pa.Table, context: StatementContext) -> pa.Table:

@@ -27,7 +27,7 @@ from z4sql.sql.binder.bind import (
     table_column,
 )
 from z4sql.sql.binder.expression_types import Types
-from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, DATABASE, VIEWS
+from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, DATABASE, WITH_ROW_LIMIT
 from z4sql.sql.context import StatementContext
 from z4sql.sql.parser.nodes import conjuncts, function_name, strip_parentheses
 from z4sql.sql.planner.enclosure import Values
@@ -142,9 +142,9 @@ class Plan:
     sorted: bool = False
     sorted_by_id: bool = False
     views: Mapping[str, frozenset[str]] = field(default_factory=dict)
-    """The namespaces to which the query restricts each task view that it reads, keyed by source name."""
-    live: frozenset[str] = frozenset()
-    """The names of the tables whose rows are fetched from the peer process when the query runs."""
+    """The namespaces to which the query restricts each view or table with a row limit, by source name."""
+    live: Mapping[str, str] = field(default_factory=dict)
+    """The names of the tables whose rows are fetched from the peer when the query runs, by source name."""
     stored: bool = True
     """Whether the query reads a table of the `z4` database and therefore needs the store."""
 
@@ -175,7 +175,7 @@ class Planner:
         These do not depend on the values of literals, so they are reused when the query is replanned.
         """
         self._views: dict[str, tuple[TableReference, list[exp.Expression], _Roles]] = {}
-        """The table reference, namespace conditions and namespace columns of each task view in the query."""
+        """The table reference, namespace conditions and namespace columns of each table with a row limit."""
         self._read: dict[TableReference, tuple[TimeRange, ...]] = {}
         """The ranges of the tables that have been planned so far."""
 
@@ -198,7 +198,7 @@ class Planner:
                     table_conditions,
                     _find_key_roles(table, table_conditions, self._types),
                 )
-            elif definition.database == DATABASE and definition.name in VIEWS:
+            elif definition.database == DATABASE and definition.name in WITH_ROW_LIMIT:
                 self._views[table.relation] = _find_namespace_conditions(table, self._types)
         return self._build_plan()
 
@@ -246,7 +246,11 @@ class Planner:
                 for name, known in self._views.items()
                 if (names := self._namespaces(*known)) is not None
             },
-            live=frozenset(table.name for table in tables if table.live),
+            live={
+                table.relation: table.definition.name
+                for table in self._bound.tables
+                if table.definition is not None and table.definition.live
+            },
             stored=any(table.database == DATABASE for table in tables),
         )
 
@@ -336,18 +340,26 @@ class Planner:
         self, table: TableReference, table_conditions: list[exp.Expression], roles: _Roles
     ) -> frozenset[str] | None:
         """Return the namespaces to which the conditions restrict a view, or None if there is no limit."""
-        bounds = reduce(and_, self._analyze(table, table_conditions, roles)[1], TRUE)
+        assert table.definition is not None
+        # A consumer can subscribe to a pattern, or to a namespace that does not exist.
+        may_list = table.definition.name != "consumers"
+        bounds = reduce(and_, self._analyze(table, table_conditions, roles, may_list=may_list)[1], TRUE)
         if not bounds.has_namespace:
             return None
         return frozenset(time_range.namespace for time_range in bounds.region.ranges())
 
     def _analyze(
-        self, table: TableReference, table_conditions: list[exp.Expression], roles: _Roles
+        self,
+        table: TableReference,
+        table_conditions: list[exp.Expression],
+        roles: _Roles,
+        *,
+        may_list: bool = True,
     ) -> tuple[Predicates, list[Bounds]]:
         """Determine which namespaces, times and task IDs each condition on ``table`` can match.
 
         If the conditions alone do not identify the namespaces to read, the analysis is repeated with a lookup
-        of the namespaces that currently exist.
+        of the namespaces that currently exist, unless ``may_list`` is False.
 
         Returns:
             The `Predicates` object that did the analysis, and one `Bounds` for each of ``table_conditions``.
@@ -358,7 +370,7 @@ class Planner:
             found = None if column is None else roles.get(column)
             return None if found is None or column is None else (found, column.table is table)
 
-        for can_list_namespaces in (False, True):
+        for can_list_namespaces in sorted({False, may_list}):
             predicates = Predicates(self._folder, role, Values(self._folder, self._read, can_list_namespaces))
             found = [predicates.bounds(condition) for condition in table_conditions]
             if reduce(and_, found, TRUE).has_namespace:

@@ -31,7 +31,7 @@ import secrets
 import shutil
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import count
@@ -430,26 +430,30 @@ class SqlReplica:
             raise ReplicaUnavailable("no leader confirmed the linearizable read")
         return index
 
-    async def fetch_rows(self, table: str, timeout_s: float) -> list[dict[str, object]]:
-        """Request the rows of `table` from the peer.
+    async def fetch_rows(
+        self, table: str, patterns: Sequence[str], timeout_s: float
+    ) -> tuple[list[dict[str, object]], bool]:
+        """Request the rows of `table` whose namespaces match `patterns` from the peer.
 
         This is for tables whose data is not stored in the SQL replica.
 
         Returns:
-            One dictionary per row, keyed by column name.
+            One dictionary per row, keyed by column name, and whether the table's row limit omitted any.
 
         Raises:
             ReplicaUnavailable: If the peer or the leader is unreachable, or no valid response arrives in
                 time.
         """
         try:
-            response = await self._request(FrameType.FETCH_ROWS, table.encode(), timeout_s)
+            response = await self._request(
+                FrameType.FETCH_ROWS, "\0".join((table, *patterns)).encode(), timeout_s
+            )
             if not response:
                 raise ReplicaUnavailable(f"cannot read table '{table}': the leader is unreachable")
-            rows: list[dict[str, object]] = json.loads(response)
+            rows, is_truncated = json.loads(response)
         except (TimeoutError, ValueError):
             raise ReplicaUnavailable(f"reading table '{table}' timed out after {timeout_s} s") from None
-        return rows
+        return rows, is_truncated
 
     async def _request(self, kind: FrameType, body: bytes, timeout_s: float) -> bytes:
         """Send a request to the peer and return the response.

@@ -25,7 +25,7 @@ from z4sql.sql.scan.column_cache import ReplicaView
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.state_index import NEVER, Gap, compute_distances, decode_headers
 from z4sql.sql.scan.store_scan import TaskSource
-from z4sql.sql.values.warnings import warn_once
+from z4sql.sql.values.warnings import TRUNCATED, warn_once
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.keys import SUFFIX_BYTES, TASK, decode_suffix, namespace_prefix, time_bytes
 from z4sql.tasks.reader import TaskReader
@@ -40,8 +40,6 @@ _MAX_SKIPPED_TASKS: Final = 100_000
 """The total number of non-matching tasks that a store search may skip, shared by all namespaces."""
 _MIN_SKIPPED_TASKS: Final = 32
 """The number of non-matching tasks that a search may always skip, per namespace and direction."""
-_TRUNCATED: Final = 1265
-"""The code of MySQL's warning about truncated data (WARN_DATA_TRUNCATED)."""
 _TRUNCATED_MESSAGE: Final = (
     "The result may be incomplete, because the view contains only the {} tasks whose {} is closest to the "
     "current time. To search all tasks, query the table 'tasks'"
@@ -73,6 +71,7 @@ class NearestSource:
         self._tasks = TaskSource(replica_view.store, limits, replica_view.segments)
         self._segments = replica_view.segments
         self._now_us = context.now_us
+        self._is_cut_short = False
         counts, allows = TaskReader(replica_view.store).counts_of_namespaces(), context.grant.allows
         wanted = {name: sum(states[state] for state in view.states) for name, states in counts.items()}
         # Search the largest namespaces first, because their results narrow the search in the others.
@@ -103,9 +102,10 @@ class NearestSource:
             return
         found, clock, snapshot = self._nearest()
         # The task counts are per state and do not show how many tasks have failed. A view of failed tasks is
-        # therefore considered truncated only if it is full.
-        if len(found) < sum(self._spaces.values()) and (len(found) == MAX_VIEW_ROWS or not self._view.failed):
-            warn_once(_TRUNCATED, _TRUNCATED_MESSAGE.format(len(found), self._view.time))
+        # therefore considered truncated only if it is full, or if the search was cut short.
+        may_omit = len(found) == MAX_VIEW_ROWS or not self._view.failed or self._is_cut_short
+        if may_omit and len(found) < sum(self._spaces.values()):
+            warn_once(TRUNCATED, _TRUNCATED_MESSAGE.format(len(found), self._view.time))
         yield from self._tasks.to_batches(request, found, clock, snapshot)
 
     def _nearest(self) -> tuple[list[Item], ClockSteps, StoreSnapshot]:
@@ -157,6 +157,7 @@ class NearestSource:
                 skipped -= searcher.search(cursor, space, count, share)
             if searcher.farthest_us <= reach_us:
                 break
+        self._is_cut_short = searcher.is_cut_short
         if is_waiting_view and self._covers_all_namespaces:
             self._segments.cache_gaps(searcher.gaps, changes, searcher.farthest_us)
         return self._sorted(known | searcher.found, clock)[0], clock, snapshot
@@ -227,6 +228,8 @@ class NearestSearch:
         self.gaps: dict[bytes, Gap] = {}
         """The searched time range of each namespace in which no matching task was found."""
         self.found: dict[bytes, bytes] = {}
+        self.is_cut_short = False
+        """Whether the search of a namespace stopped because it had skipped too many tasks."""
 
     def search(self, cursor: StoreCursor, space: bytes, count: int, max_skipped: int) -> int:
         """Search one namespace, and add its matching tasks to `found`.
@@ -304,6 +307,7 @@ class NearestSearch:
             time_us = decode_suffix(key[-SUFFIX_BYTES:])[0]
             offset_us = abs(time_us - self._now_us)
             if found == count or skipped == max_skipped or self._is_beyond(offset_us):
+                self.is_cut_short |= skipped == max_skipped
                 return found, skipped, time_us
             if record[STATE_AT] in self._view.states and (
                 not self._view.failed or read_header(record).attempts

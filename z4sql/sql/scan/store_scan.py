@@ -46,8 +46,8 @@ from z4sql.tasks.keys import (
     namespace_prefix,
     parse_id,
 )
-from z4sql.tasks.lanes import UNLIMITED, all_lanes
-from z4sql.tasks.namespaces import NamespaceSettings
+from z4sql.tasks.lanes import UNLIMITED, Lane, all_lanes, lanes_in
+from z4sql.tasks.namespaces import ANY, NamespaceSettings, compile_patterns, namespaces_in
 from z4sql.tasks.reader import TaskReader, task_bounds
 from z4sql.tasks.record import State
 from z4sql.tasks.schedules import format_next_times
@@ -509,12 +509,24 @@ def build_namespaces_table(definition: TableDefinition, store: Store) -> pa.Tabl
     )
 
 
-def build_lanes_table(definition: TableDefinition, store: Store) -> pa.Table:
-    """Return a table of the groups and limit keys of all namespaces, with their task counts and limits."""
+def _scan_lanes(store: Store, patterns: Sequence[str]) -> Iterator[Lane]:
+    """Yield the groups, limit keys and batches of the namespaces that match `patterns`."""
+    if ANY in patterns:
+        return all_lanes(store)
+    matches = compile_patterns(patterns)
+    selected = [name for name in namespaces_in(store) if matches(name[1:].decode())]
+    return chain.from_iterable(lanes_in(store, name) for name in selected)
+
+
+def build_lanes_table(
+    definition: TableDefinition, store: Store, patterns: Sequence[str]
+) -> tuple[pa.Table, bool]:
+    """Return the groups and limit keys of the namespaces that match `patterns`, and whether more exist."""
     reader = TaskReader(store)
     clock, settings = reader.clock(), reader.namespaces()
     rows: list[Row] = []
-    for lane in islice((lane for lane in all_lanes(store) if lane.is_group or lane.is_limit_key), MAX_LANES):
+    lanes = (lane for lane in _scan_lanes(store, patterns) if lane.is_group or lane.is_limit_key)
+    for lane in islice(lanes, MAX_LANES):
         name = lane.ns_prefix[1:].decode()
         namespace_settings = settings.get(name)
         if namespace_settings is None:
@@ -537,14 +549,16 @@ def build_lanes_table(definition: TableDefinition, store: Store) -> pa.Table:
                 "rate_limit_text": format_rate(rate) or None,
             }
         )
-    return build_table(definition, rows)
+    return build_table(definition, rows), next(lanes, None) is not None
 
 
-def build_batches_table(definition: TableDefinition, store: Store) -> pa.Table:
-    """Return a table with one row per task batch in any namespace, including its task counts by outcome."""
+def build_batches_table(
+    definition: TableDefinition, store: Store, patterns: Sequence[str]
+) -> tuple[pa.Table, bool]:
+    """Return the batches of the namespaces that match `patterns`, and whether more exist."""
     clock = TaskReader(store).clock()
     rows: list[Row] = []
-    batches = ((lane, lane.progress) for lane in all_lanes(store) if lane.progress is not None)
+    batches = ((lane, lane.progress) for lane in _scan_lanes(store, patterns) if lane.progress is not None)
     for lane, progress in islice(batches, MAX_LANES):
         lane.read_latest(store)
         times = {"started_at": progress.started_at_us, "changed_at": progress.changed_at_us}
@@ -559,7 +573,7 @@ def build_batches_table(definition: TableDefinition, store: Store) -> pa.Table:
                 **{name: clock.to_wall_clock(at_us) if at_us else None for name, at_us in times.items()},
             }
         )
-    return build_table(definition, rows)
+    return build_table(definition, rows), next(batches, None) is not None
 
 
 def build_schedules_table(definition: TableDefinition, store: Store) -> pa.Table:

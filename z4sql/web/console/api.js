@@ -115,7 +115,18 @@ export const runQuery = (query, params = [], { cancelWithView = true, timeout_ms
   );
 const toObjects = ({ columns, rows: results }) =>
   results.map((row) => Object.fromEntries(row.map((cell, index) => [columns[index].name, cell])));
-export const queryRows = async (query, params, options) => toObjects(await runQuery(query, params, options));
+const TRUNCATED_WARNING = 1265;
+// The reasons why the rows that `queryRows` returned for the current view are incomplete.
+export const truncationNotes = new Set();
+export const queryRows = async (query, params, options) => {
+  const response = await runQuery(query, params, options);
+  for (const { code, message } of response.warnings) if (code === TRUNCATED_WARNING) truncationNotes.add(`${message}.`);
+  if (response.truncated) truncationNotes.add(`This view uses only the first ${response.rows.length} rows of a query.`);
+  return toObjects(response);
+};
+// Describe the rows of a query with LIMIT, which must select COUNT(*) OVER () AS row_count.
+export const describeShown = (rows, order) =>
+  rows[0]?.row_count > rows.length ? `${rows.length} of ${rows[0].row_count}, ${order}` : order;
 // Return [rows, truncated]. A response is truncated at the row limit or at 16 MiB.
 export const queryPage = async (query, params, options) => {
   const response = await runQuery(query, params, options);

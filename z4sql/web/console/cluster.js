@@ -3,11 +3,11 @@
 import { latencyChart } from "./charts.js";
 import { actionButton, confirmAction, emptyState, h, stateIcon, panel, table } from "./dom.js";
 import { toNamespace, toNamespaces, toSql } from "./links.js";
-import { QUERY_TIMEOUT, call, fetchHistory, queryRows } from "./api.js";
+import { QUERY_TIMEOUT, call, fetchHistory, queryRows, describeShown } from "./api.js";
 import { formatTime, formatCount, plural, parseTimestamp, formatDuration, zoneName } from "./times.js";
 
 const CONSUMERS_QUERY =
-  "SELECT name, namespace, leases, credit, draining FROM consumers ORDER BY leases DESC, name LIMIT 50";
+  "SELECT name, namespace, leases, credit, draining, COUNT(*) OVER () AS row_count FROM consumers ORDER BY leases DESC, name LIMIT 50";
 const HIGH_UTILIZATION = 0.8,
   SLOW_FSYNC_US = 20_000;
 
@@ -269,7 +269,8 @@ export async function clusterView(_route, { session, hasRole, runAction }) {
           "header",
           {},
           h("h2", {}, "Consumers"),
-          h("span", { class: "muted" }, Array.isArray(consumers) ? "sorted by number of leases" : ""),
+          Array.isArray(consumers) &&
+            h("span", { class: "muted" }, describeShown(consumers, "sorted by number of leases")),
           h("span", { class: "grow" }),
           h("a", { href: toSql(CONSUMERS_QUERY) }, "Open as SQL"),
         ),

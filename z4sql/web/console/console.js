@@ -17,6 +17,7 @@ import {
   fetchSession,
   signOut,
   abortViewRequests,
+  truncationNotes,
 } from "./api.js";
 import { isPinned, pin, pinList, unpin } from "./pins.js";
 import { schedulesView } from "./schedules.js";
@@ -291,8 +292,10 @@ async function refresh({ force = false } = {}) {
       reportProgress: (text) => progress.replaceChildren(text),
     };
     try {
+      truncationNotes.clear();
       const page = await VIEWS[currentRoute.view].load(currentRoute, context);
       if (renderId !== latestRenderId) return;
+      page.nodes?.push(...[...truncationNotes].map((note) => h("p", { class: "notice" }, note)));
       failures = 0;
       refreshInterval_s = page.refreshInterval_s ?? DEFAULT_REFRESH_S;
       backoffFactor = page.waitedForCharts ? 1 : REFRESH_BACKOFF_FACTOR;

@@ -4,7 +4,7 @@ import { barsFromRows, taskHistogram, legend } from "./charts.js";
 import { consumersUnavailable } from "./cluster.js";
 import { showDialog, actionButton, emptyState, h, stateIcon, panel, table, alertBadge } from "./dom.js";
 import { encodeListItem, toNamespace, toNamespaces, toTasks, toTasksBetween } from "./links.js";
-import { QUERY_TIMEOUT, call, fetchOverview, placeholders, queryRows } from "./api.js";
+import { QUERY_TIMEOUT, call, fetchOverview, placeholders, queryRows, describeShown } from "./api.js";
 import { schedulesPanel } from "./schedules.js";
 import { escapeLike, exactTerm } from "./search.js";
 import { taskTable } from "./tasks.js";
@@ -38,7 +38,9 @@ export async function namespaceListView({ query }) {
         ORDER BY ${hasAlertSql} DESC, tasks_scheduled + tasks_leased + tasks_dead DESC, name LIMIT ${MAX_ROWS}`,
       [...nameParams, ...(onlyWithAlerts ? withAlerts : []), ...withAlerts],
     ),
-    queryRows("SELECT namespace, COUNT(*) AS n FROM consumers GROUP BY namespace").catch(() => null),
+    queryRows("SELECT namespace, COUNT(*) AS n FROM consumers GROUP BY namespace", [], { max_rows: 10_000 }).catch(
+      () => null,
+    ),
   ]);
   const matchCount = results[0]?.fitting ?? 0;
   const consumers = connected && new Map(connected.map(({ namespace, n }) => [namespace, n]));
@@ -221,7 +223,7 @@ const showSettingsDialog = (name, settings) =>
   });
 
 const LANES_QUERY =
-  "SELECT kind, name, running, waiting, max_concurrency, rate_limit_text, burst FROM lanes WHERE namespace = ? ORDER BY waiting DESC, running DESC, name LIMIT 10";
+  "SELECT kind, name, running, waiting, max_concurrency, rate_limit_text, burst, COUNT(*) OVER () AS row_count FROM lanes WHERE namespace = ? ORDER BY waiting DESC, running DESC, name LIMIT 10";
 const KEY_LIMITS = [
   ["maxConcurrency", "Max concurrency", "running tasks; 0 pauses the key", -1],
   ["rateLimitText", "Rate limit", "such as 100 per minute", ""],
@@ -251,7 +253,7 @@ function lanesPanel(namespace, lanes, { hasRole, runAction }) {
   };
   const section = panel(
     "Groups and limit keys",
-    "sorted by waiting tasks",
+    describeShown(lanes, "sorted by waiting tasks"),
     table(
       [
         "Name",
@@ -285,13 +287,13 @@ function lanesPanel(namespace, lanes, { hasRole, runAction }) {
 }
 
 const BATCHES_QUERY =
-  "SELECT * FROM batches WHERE namespace = ? ORDER BY unfinished > 0 DESC, changed_at DESC, name LIMIT 10";
+  "SELECT *, COUNT(*) OVER () AS row_count FROM batches WHERE namespace = ? ORDER BY unfinished > 0 DESC, changed_at DESC, name LIMIT 10";
 
 // Render the progress of a namespace's batches.
 function batchesPanel(namespace, batches) {
   const section = panel(
     "Batches",
-    "unfinished batches first",
+    describeShown(batches, "unfinished batches first"),
     table(
       ["Name", "Finished", ["Dead", "num"], ["Canceled or expired", "num optional"], ["Waiting callbacks", "num"]],
       batches.map(({ name, total, unfinished, dead, canceled, expired, waiting_callbacks: callbacks }) => [
@@ -303,6 +305,24 @@ function batchesPanel(namespace, batches) {
       ]),
     ),
   );
+  section.classList.add("spaced");
+  return section;
+}
+
+const QUOTA_UNITS = { Tasks: "Tasks", Bytes: "Task bytes", Records: "Records", Keys: "Keys", KeyBytes: "Key bytes" };
+
+// Render one row for each limit of the quotas that apply to a namespace.
+function quotasPanel(quotas) {
+  const rows = quotas.flatMap((quota) =>
+    Object.entries(QUOTA_UNITS)
+      .filter(([unit]) => quota[`max${unit}`] !== undefined)
+      .map(([unit, label]) => {
+        const [used, limit] = [Number(quota[`used${unit}`]), Number(quota[`max${unit}`])];
+        const usage = `${formatCount(used)}${quota.measuring ? "+" : ""}`;
+        return [quota.namespace, label, h("span", { class: used >= limit && "bad" }, usage), formatCount(limit)];
+      }),
+  );
+  const section = panel("Quotas", "", table(["Quota", "Resource", ["Used", "num"], ["Limit", "num"]], rows));
   section.classList.add("spaced");
   return section;
 }
@@ -322,7 +342,7 @@ export async function namespaceView({ names: [name] }, context) {
     to = now + 6 * HOUR_MS,
     rangeParams = [name, toSqlTimestamp(from), toSqlTimestamp(to)];
   const where = "namespace = ? AND deliver_at >= ? AND deliver_at < ?";
-  const [settings, [counts], chartRows, consumers, latest, schedulePage, lanes, batches] = await Promise.all([
+  const [settings, [counts], chartRows, consumers, latest, schedulePage, lanes, batches, quotaPage] = await Promise.all([
     call("Admin/GetNamespace", { namespace: name }),
     queryRows("SELECT * FROM namespaces WHERE name = ?", [name]),
     nullOnTimeout(
@@ -332,7 +352,7 @@ export async function namespaceView({ names: [name] }, context) {
       ),
     ),
     queryRows(
-      "SELECT name, credit, leases, draining FROM consumers WHERE namespace = ? ORDER BY leases DESC LIMIT 50",
+      "SELECT name, credit, leases, draining, COUNT(*) OVER () AS row_count FROM consumers WHERE namespace = ? ORDER BY leases DESC LIMIT 50",
       [name],
     ).catch((error) => error),
     nullOnTimeout(
@@ -344,6 +364,7 @@ export async function namespaceView({ names: [name] }, context) {
     call("Schedules/ListSchedules", { namespace: name }),
     nullOnTimeout(queryRows(LANES_QUERY, [name])),
     nullOnTimeout(queryRows(BATCHES_QUERY, [name])),
+    call("Admin/ListQuotas", { namespace: name }),
   ]);
   const isPaused = settings.paused && !(settings.pausedUntil && parseTimestamp(settings.pausedUntil) <= now);
   // The epoch means "indefinitely". It must be sent to clear the end time of a previous pause.
@@ -430,7 +451,11 @@ export async function namespaceView({ names: [name] }, context) {
           {},
           panel(
             "Consumers",
-            Array.isArray(consumers) ? plural(consumers.length, "consumer") : "",
+            !Array.isArray(consumers)
+              ? ""
+              : consumers[0]?.row_count > consumers.length
+                ? describeShown(consumers, "sorted by number of leases")
+                : plural(consumers.length, "consumer"),
             !Array.isArray(consumers)
               ? consumersUnavailable(consumers)
               : consumers.length
@@ -452,6 +477,7 @@ export async function namespaceView({ names: [name] }, context) {
           schedulePage.schedules.length > 0 && schedulesPanel(schedulePage, context),
           lanes?.length > 0 && lanesPanel(name, lanes, context),
           batches?.length > 0 && batchesPanel(name, batches),
+          quotaPage.quotas.length > 0 && quotasPanel(quotaPage.quotas),
           h(
             "section",
             { class: "panel spaced" },

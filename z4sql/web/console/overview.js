@@ -148,6 +148,7 @@ export async function overviewView(_at, { session, hasRole, runAction }) {
         ),
         data.chart_error &&
           h("p", { class: "muted" }, `Charts, errors and lateness are missing or stale: ${data.chart_error}.`),
+        data.notes?.length > 0 && h("p", { class: "muted" }, data.notes.join(" ")),
         alerts.length > 0 &&
           h(
             "ul",
@@ -296,7 +297,7 @@ export async function overviewView(_at, { session, hasRole, runAction }) {
         ),
         panel(
           "Errors",
-          "tasks due within 6 hours of now",
+          `${data.errors.length > MAX_ERRORS ? `the ${MAX_ERRORS} most frequent, ` : ""}tasks due within 6 hours of now`,
           data.errors.length
             ? h(
                 "ol",

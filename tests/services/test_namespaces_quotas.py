@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from itertools import islice
 from pathlib import Path
@@ -31,7 +32,12 @@ TOKENS = {name: "z4_" + name[0] * 43 for name in ("root", "a", "b")}
 
 @pytest.fixture(scope="module")
 def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
-    directory = tmp_path_factory.mktemp("quotas")
+    with start_peer(tmp_path_factory.mktemp("quotas"), sql=False) as started:
+        yield started
+
+
+@contextmanager
+def start_peer(directory: Path, *, sql: bool) -> Iterator[PeerProcess]:
     lines = ['peer_token = "between peers"']
     for name, token in TOKENS.items():
         lines += [f"[users.{name}]", f'tokens = ["{token_hash(token).hex()}"]']
@@ -40,7 +46,7 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
         )
         (directory / name).write_text(token)
     (directory / "access.toml").write_text("\n".join(lines))
-    with LocalCluster(directory, free_ports(1), sql=False) as cluster:
+    with LocalCluster(directory, free_ports(1), sql=sql) as cluster:
         (only,) = cluster.peers
         only.environment["Z4_ACCESS_FILE"] = str(directory / "access.toml")
         cluster.form()

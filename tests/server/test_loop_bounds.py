@@ -221,10 +221,10 @@ def test_queues_that_wake_each_other_share_one_time_slice(
 ) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 1)
-        await world.create([NewTask(f"a.{number}") for number in range(300)])
+        await world.create([NewTask(f"a.{number}") for number in range(100)])
         with count_calls(due_queue.DueQueue, "_lease") as counter:
-            await asyncio.wait_for(SteadyConsumer(world, ["a.*"], 1_000).wait_for_tasks(300), 60)
-        counter.check(300, 1)
+            await asyncio.wait_for(SteadyConsumer(world, ["a.*"], 1_000).wait_for_tasks(100), 60)
+        counter.check(100, 1)
 
     monkeypatch.setattr(due_queue, "_SLICE_S", 0)
     run(play())

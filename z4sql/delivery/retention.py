@@ -147,7 +147,7 @@ class Retention:
         if surveying:
             self._surveyed_s = now_s
         await self._measure_quotas()
-        key = NAMESPACE
+        key, existing = NAMESPACE, set[bytes]()
         while True:
             started_s = self._loop.time()
             namespaces = [
@@ -157,6 +157,7 @@ class Retention:
             self._worked_s += self._loop.time() - started_s
             for key, settings in namespaces:
                 name = key[2:].decode()
+                existing.add(key[1:])
                 await self._sweep_namespace(name, settings)
                 self._expire_waiting(name, settings)
                 self._attempts.apply_timeout(key[1:], settings.attempt_timeout_ms)
@@ -175,6 +176,10 @@ class Retention:
                     self._survey(name, settings)
             if len(namespaces) < _NAMESPACES_PER_STEP:
                 break
+        for ns_prefix in self._key_limits.keys() - existing:
+            self._positions.pop(ns_prefix[1:].decode(), None)
+            for saved in (self._floors, self._expiring, self._key_limits):
+                saved.pop(ns_prefix, None)
         if surveying:
             self._context.observer.on_survey_complete()
 
@@ -267,7 +272,7 @@ class Retention:
             self._worked_s += self._loop.time() - started_s
             if outdated and await self._execute(context.commands.refresh_lanes(outdated)) is None:
                 # Dropping the remembered limits makes the next pass retry.
-                del self._key_limits[ns_prefix]
+                self._key_limits[ns_prefix] = ()
                 return
             await asyncio.sleep(0)
 

@@ -14,12 +14,16 @@ import pytest
 from raftcore.core.codec import encode_group
 from raftcore.core.types import Entry, EntryKind, Index, Term
 from raftcore.storage.kv import Batch
+from tests.sql.service import create_service
 from tests.tasks.stores import CREATED_US, add_tasks, open_machine
+from z4sql.access.users import Grant
 from z4sql.proto.fields import TASK_FIELDS, FieldType
 from z4sql.sql.catalog.z4_tables import LANES, SCHEDULES
-from z4sql.sql.context import ResourceLimits
+from z4sql.sql.context import ResourceLimits, StatementContext
 from z4sql.sql.errors import Interrupted, LimitExceeded, SqlError, TimedOut
+from z4sql.sql.parser.grammar import parse
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, ScanRequest, TimeRange
+from z4sql.sql.scan import store_scan
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.record_columns import TYPES
 from z4sql.sql.scan.store_scan import EventSource, TaskSource, build_lanes_table, build_schedules_table
@@ -325,3 +329,24 @@ def test_scan_uses_the_clock_offset_from_its_start(machine: TaskMachine) -> None
     assert rows(source, request) == [{"created_at": instant(CREATED_US + 7_000_000)}] * 3
     read_batches += [*batches, *events]
     assert [at for one in read_batches for at in one.column(0).to_pylist()] == [instant(CREATED_US)] * 6
+
+
+@pytest.mark.parametrize("table", ["lanes", "batches"])
+async def test_row_limit_applies_after_the_grant_and_the_filter(
+    machine: TaskMachine, monkeypatch: pytest.MonkeyPatch, table: str
+) -> None:
+    monkeypatch.setattr(store_scan, "MAX_LANES", 2)
+    add_tasks(machine, [NewTask(name[0], group=name, batch=name) for name in ("a1", "a2", "b1")])
+    service, _ = create_service(machine)
+    for pattern, where, expected in (
+        ("*", "TRUE", (2, [1265])),
+        ("*", "namespace = 'a'", (2, [])),
+        ("*", "namespace = 'b'", (1, [])),
+        ("*", "namespace LIKE 'b%'", (1, [])),
+        ("b*", "TRUE", (1, [])),
+    ):
+        text = f"SELECT name FROM {table} WHERE {where}"
+        result = await service.run(parse(text), text, StatementContext(CREATED_US, grant=Grant((pattern,))))
+        count = sum([batch.num_rows async for batch in result.batches])
+        assert (count, [warning.code for warning in result.warnings.conditions]) == expected
+    service.close()

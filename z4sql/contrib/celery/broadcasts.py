@@ -14,8 +14,6 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
-from kombu.serialization import loads
-
 from z4sql.client.errors import Closed, QuotaExceeded, Unavailable, Z4Error
 from z4sql.contrib.celery import envelopes
 from z4sql.contrib.celery.cluster import TRANSIENT_ERRORS, Cluster, new_request_id
@@ -46,8 +44,8 @@ def broadcast(cluster: Cluster, exchange: str, messages: Sequence[Envelope]) -> 
     """Send `messages` to the in-memory queues that are currently bound to `exchange`.
 
     Raises:
-        QuotaExceeded: The key-value store or a key quota is full. A worker's own remote control messages are
-            dropped instead, because the worker must start and run tasks without them.
+        QuotaExceeded: The key-value store or a key quota is full. A worker's reply to a remote control
+            command is dropped instead, because the command has already taken effect.
     """
     request = pb.WriteKeysRequest(request_id=new_request_id())
     # The timestamp and the number order the messages if a watch receives them as a snapshot.
@@ -59,20 +57,9 @@ def broadcast(cluster: Cluster, exchange: str, messages: Sequence[Envelope]) -> 
     try:
         cluster.call(Rpc.WRITE_KEYS, request, pb.WriteKeysResponse)
     except QuotaExceeded as error:
-        if not all(_is_reply_or_greeting(exchange, message) for message in messages):
+        if not (exchange.startswith("reply.") and exchange.endswith(".pidbox")):
             raise
         _log.warning("dropped a message to the exchange %s: %s", exchange, error)
-
-
-def _is_reply_or_greeting(exchange: str, message: Envelope) -> bool:
-    """Return True for a reply to a remote control command, or the command that a worker sends at startup."""
-    if not exchange.endswith(".pidbox"):
-        return False
-    if exchange.startswith("reply."):
-        return True
-    content_type = message["content-type"]
-    command = loads(message["body"], content_type, message["content-encoding"], accept=[content_type])
-    return bool(command.get("method") == "hello")
 
 
 def _key_prefix(exchange: str) -> str:

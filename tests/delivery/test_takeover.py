@@ -13,7 +13,7 @@ from structlog.testing import capture_logs
 
 from tests.delivery.world import Listener, World, run
 from tests.tasks.audit import audit
-from z4sql.delivery import revocations, takeover
+from z4sql.delivery import attempts, revocations, takeover
 from z4sql.delivery.consumer import MAX_LEASE_MS, Consumer, Delivery, SessionClaim
 from z4sql.delivery.leases import TaskLease
 from z4sql.delivery.sessions import FAILOVER_RECONNECT_TIMEOUT_S, RECONNECT_TIMEOUT_S
@@ -178,6 +178,7 @@ def test_no_valid_settlement_is_rejected_and_no_timeout_is_missed(
         assert not audit(world.machine.store)
 
     monkeypatch.setattr(takeover, "LEASES_PER_STEP", 2)
+    monkeypatch.setattr(attempts, "_LEASES_PER_STEP", 2)
     with capture_logs() as events:
         run(play())
     assert not [event for event in events if event["log_level"] == "error"]
@@ -299,6 +300,25 @@ def test_new_leader_measures_a_timeout_from_the_start_on_a_stream(tmp_path: Path
         # Without a session, the leader cannot learn whether a report was lost with its predecessor.
         assert world.is_valid(waiting) == bool(session)
 
+    run(play())
+
+
+def test_timeout_is_enforced_after_many_other_attempts_have_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The ended attempts make the monitor rebuild its heaps."""
+
+    async def play() -> None:
+        world = World(tmp_path / "state", 1)
+        _, (hung, *others) = await lease(world, 20, is_unary=True, timeout_ms=10_000)
+        await asyncio.sleep(1)
+        await asyncio.gather(*(settle(world, other.token, SettleKind.ACK) for other in others))
+        await asyncio.sleep(8)
+        assert world.is_valid(hung)
+        await asyncio.sleep(1 + SLACK_S)
+        assert not world.is_valid(hung)
+
+    monkeypatch.setattr(attempts, "_LEASES_PER_STEP", 2)
     run(play())
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterable
-from heapq import heapify, heappop, heappush
+from heapq import heappop, heappush
+from itertools import count
 from typing import Final
 
 from z4sql.delivery.context import DeliveryContext
@@ -50,15 +51,19 @@ class AttemptMonitor:
         if self._checking is not None:
             self._checking.cancel()
 
-    def apply_timeout(self, ns_prefix: bytes, timeout_ms: int) -> None:
+    async def apply_timeout(self, ns_prefix: bytes, timeout_ms: int) -> None:
         """Apply a namespace's current timeout to the attempts that started before it was set."""
         if not timeout_ms:
             return
         started_before_us = self._context.builder.stamp_us() - timeout_ms * 1000
-        while (lease := self._find_oldest(ns_prefix)) is not None and lease.started_us <= started_before_us:
+        for moved in count(1):
+            if (lease := self._find_oldest(ns_prefix)) is None or lease.started_us > started_before_us:
+                return
             heappop(self._starts[ns_prefix])
             lease.timeout_ms = choose_timeout_ms(lease.timeout_ms, timeout_ms)
             heappush(self._deadlines, (_get_deadline_us(lease), lease.token))
+            if moved % _LEASES_PER_STEP == 0:
+                await asyncio.sleep(0)
 
     def find_longest_s(self, ns_prefix: bytes) -> float:
         """Return how long a namespace's oldest attempt has been running, in seconds, or 0 if none is."""
@@ -78,13 +83,14 @@ class AttemptMonitor:
             while True:
                 await asyncio.sleep(_PAUSE_S)
                 started = self._leases.take_started()
+                if self._added > 2 * len(self._leases) + _LEASES_PER_STEP:
+                    # Most of the entries belong to attempts that have ended, so rebuild the heaps.
+                    started += self._clear()
                 for at in range(0, len(started), _LEASES_PER_STEP):
                     self._add(started[at : at + _LEASES_PER_STEP])
                     await asyncio.sleep(0)
                 while self._fail_overdue() + self._leases.expire_revoked(_LEASES_PER_STEP):  # noqa: ASYNC110
                     await asyncio.sleep(0)
-                if self._added > 2 * len(self._leases) + _LEASES_PER_STEP:
-                    self._drop_ended()
         except Exception as error:
             self._context.failed(error)
 
@@ -98,22 +104,18 @@ class AttemptMonitor:
 
     def _fail_overdue(self) -> int:
         """Fail a limited number of attempts that have timed out, and return how many were examined."""
-        now_us, count = self._context.builder.stamp_us(), 0
-        while self._deadlines and self._deadlines[0][0] <= now_us and count < _LEASES_PER_STEP:
-            count += 1
+        now_us, examined = self._context.builder.stamp_us(), 0
+        while self._deadlines and self._deadlines[0][0] <= now_us and examined < _LEASES_PER_STEP:
+            examined += 1
             if (lease := self._leases.find_running(heappop(self._deadlines)[1])) is not None:
                 self._leases.time_out(lease, lease.timeout_ms)
-        return count
+        return examined
 
-    def _drop_ended(self) -> None:
-        """Remove the attempts that have ended from the heaps, so that the heaps do not grow without limit."""
-        for heap in (self._deadlines, *self._starts.values()):
-            heap[:] = [entry for entry in heap if self._leases.find_running(entry[1])]
-            heapify(heap)
-        self._starts = defaultdict(
-            list, {ns_prefix: heap for ns_prefix, heap in self._starts.items() if heap}
-        )
-        self._added = 0
+    def _clear(self) -> list[int]:
+        """Empty the heaps, and return the tokens that they held."""
+        tokens = {token: None for heap in (self._deadlines, *self._starts.values()) for _, token in heap}
+        self._deadlines, self._starts, self._added = [], defaultdict(list), 0
+        return list(tokens)
 
 
 def _get_deadline_us(lease: TaskLease) -> int:

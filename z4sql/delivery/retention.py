@@ -160,7 +160,7 @@ class Retention:
                 existing.add(key[1:])
                 await self._sweep_namespace(name, settings)
                 self._expire_waiting(name, settings)
-                self._attempts.apply_timeout(key[1:], settings.attempt_timeout_ms)
+                await self._attempts.apply_timeout(key[1:], settings.attempt_timeout_ms)
                 if checking:
                     self._check_archive(name, settings)
                     await self._check_missed(name)

@@ -295,6 +295,18 @@ def test_architecture_guide_links_to_existing_files_and_names(page: str) -> None
                 assert set(name.split(".")) <= defined_in(path), f"[{text}]({target}): no {name} there"
 
 
+def test_guide_to_extending_cites_only_existing_identifiers_and_paths() -> None:
+    guide = re.sub("```.*?```", "", (ROOT / "docs/how-to/extend-z4.md").read_text(), flags=re.DOTALL)
+    spans = set(re.findall("`([^`]+)`", guide))
+    paths = {span for span in spans if re.fullmatch(r"(tests|z4sql|raftcore)/[\w/.]+", span)}
+    assert {path for path in paths if not (ROOT / path).exists()} == set()
+    sources = [*MODULES, *ROOT.glob("z4sql/web/console/*.js"), *ROOT.glob("tests/**/*.py")]
+    known = {word for path in sources for word in re.findall(r"\w+", path.read_text())}
+    examples = {"budget_ms", "cooldown"}
+    cited = {word for span in spans - paths for word in re.findall(r"[A-Za-z_]\w+", span)}
+    assert cited - known - examples == set()
+
+
 def test_comments_refer_to_existing_modules_and_members() -> None:
     """Every module and member that a comment refers to exists.
 

@@ -192,8 +192,12 @@ def test_traceback_and_batch_result_can_be_queried_and_archived(
     )
 
 
-@pytest.mark.skipif(NODE is None, reason="Node.js is not installed")
-def test_console_file_of_purged_tasks_restores_every_option(cluster: TestCluster, tmp_path: Path) -> None:
+@pytest.mark.parametrize("source", ["console", "z4t export"])
+def test_file_of_purged_tasks_restores_every_option(
+    cluster: TestCluster, source: str, tmp_path: Path
+) -> None:
+    if source == "console" and NODE is None:
+        pytest.skip("Node.js is not installed")
     client = cluster.client
     plain = NewTask("purged", DUE, payload=b"\0\xff", expire_at=DUE.replace(year=2099))
     # The callbacks are due first, so they precede the members of their batches unless the file is reordered.
@@ -208,12 +212,24 @@ def test_console_file_of_purged_tasks_restores_every_option(cluster: TestCluster
         return [{**task, "id": "", "created_at": "", "etag": ""} for task in tasks]
 
     before = describe()
-    tasks = query(cluster, f"SELECT namespace, id, state FROM tasks WHERE namespace = 'purged' AND {BOUNDS}")
-    text = run_console(cluster, tmp_path, "bulk_actions.js", f"module.formatTasks({json.dumps(tasks)})")
+    if source == "console":
+        tasks = query(
+            cluster, f"SELECT namespace, id, state FROM tasks WHERE namespace = 'purged' AND {BOUNDS}"
+        )
+        text = run_console(cluster, tmp_path, "bulk_actions.js", f"module.formatTasks({json.dumps(tasks)})")
+        (tmp_path / "purged.jsonl").write_text(text)
+    else:
+        run_z4t(cluster, "export", "purged", tmp_path / "purged.jsonl")
     client.namespaces.delete("purged")
-    (tmp_path / "purged.jsonl").write_text(text)
     run_z4t(cluster, "produce", "--batch", 1, tmp_path / "purged.jsonl")
-    assert describe() == before
+    after = describe()
+    client.namespaces.delete("purged")
+    assert after == before
+    # A consumer could start a callback in the time before the members of its batch are recreated.
+    order = [
+        json.loads(line)["metadata"]["n"] for line in (tmp_path / "purged.jsonl").read_text().splitlines()
+    ]
+    assert order.index("0") < order.index("1") < order.index("2")
     assert len(before) == len(chain) + len(TASK_OPTIONS)
 
 

@@ -95,17 +95,37 @@ def _export(options: argparse.Namespace) -> None:
 
 
 class _JsonLinesWriter:
-    """A JSON Lines writer. ``z4t task list -o json`` prints this format, and ``z4t produce`` reads it."""
+    """A JSON Lines writer. ``z4t task list -o json`` prints this format, and ``z4t produce`` reads it.
+
+    Waiting callbacks stay in memory and are written last, because a callback that is recreated before the
+    members of its batch would not wait for them.
+    """
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
+        self._callbacks: list[Task] = []
 
     def write(self, tasks: Sequence[Task]) -> None:
-        lines = (json.dumps(task_json(task), ensure_ascii=False) for task in tasks)
-        self._file.write("".join(f"{line}\n" for line in lines).encode())
+        for task in tasks:
+            if task.after_batch and task.batch_result is None and task.state == "scheduled":
+                self._callbacks.append(task)
+            else:
+                self._write_line(task)
 
     def close(self) -> None:
-        pass
+        waiting = self._callbacks
+        while waiting:
+            # A callback can be a member of the batch that another callback waits for.
+            batches = {task.batch for task in waiting}
+            blocked = [task for task in waiting if task.after_batch in batches]
+            is_cycle = len(blocked) == len(waiting)
+            for task in waiting:
+                if is_cycle or task.after_batch not in batches:
+                    self._write_line(task)
+            waiting = [] if is_cycle else blocked
+
+    def _write_line(self, task: Task) -> None:
+        self._file.write(f"{json.dumps(task_json(task), ensure_ascii=False)}\n".encode())
 
 
 class _CsvWriter:

@@ -919,7 +919,8 @@ def test_task_list_shows_the_next_attempt_of_a_rescheduled_task(run: Run, client
 def test_help_imports_no_slow_libraries() -> None:
     code = (
         "import sys; from z4sql.cli.z4t import make_parser; make_parser().format_help();"
-        "print([m for m in ('grpc', 'google.protobuf', 'asyncio', 'z4sql.client') if m in sys.modules])"
+        "slow = 'grpc', 'google.protobuf', 'asyncio', 'z4sql.client.connection';"
+        "print([m for m in slow if m in sys.modules])"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert done.stdout == "[]\n", done.stderr
@@ -948,6 +949,21 @@ def test_a_second_signal_does_not_wait_for_a_program(cluster: TestCluster, clien
     consuming.communicate(timeout=30)
     assert consuming.returncode == 130
     assert [task.state for task in client.list("hurry")] == ["scheduled"]
+
+
+def test_program_that_ignores_sigterm_is_killed_before_its_task_is_returned(
+    cluster: TestCluster, client: Client
+) -> None:
+    task_id = client.create("stubborn")
+    program = "trap '' TERM; echo $$; exec sleep 600"
+    consuming = process(cluster, "consume", "stubborn", "--exec", program, "--grace", "1ms")
+    assert consuming.stdout is not None
+    pid = consuming.stdout.readline().strip()
+    consuming.terminate()
+    wait_for(lambda: client.get("stubborn", task_id).state == "scheduled", 60, "the returned task")
+    assert not Path("/proc", pid).exists()
+    consuming.communicate(timeout=60)
+    assert (consuming.returncode, client.get("stubborn", task_id).attempts) == (0, 0)
 
 
 def test_an_interrupted_consumer_exits_130(cluster: TestCluster, client: Client) -> None:

@@ -155,7 +155,7 @@ async def test_errors_identify_invalid_arguments_and_unreachable_endpoints(clien
         for call_method in (unreachable.consume("x").__aenter__, partial(unreachable.get, "x", "0" * 26)):
             with pytest.raises(Unavailable, match=r"no response from 127\.0\.0\.1:1 within 0.3 s"):
                 await call_method()
-        with pytest.raises(Unavailable, match="check the endpoints"):
+        with pytest.raises(Unavailable, match="z4 dev"):
             await unreachable.create("x")
     async with AsyncClient("nowhere.invalid:1", timeout_s=3) as unreachable:
         # Nothing was sent, so the error must not be `OutcomeUnknown`.

@@ -33,9 +33,12 @@ Celery(broker=url, backend=url).send_task("greet")
     "django": """
 import django
 from django.conf import settings
-settings.configure(TASKS={"default": {"BACKEND": "z4sql.contrib.django.Z4Backend"}})
+settings.configure(TASKS={"default": {"BACKEND": "z4sql.contrib.django.backend.Z4Backend"}})
 django.setup()
-from django.tasks import task
+try:
+    from django.tasks import task
+except ImportError:
+    from django_tasks import task
 @task
 def greet() -> None: ...
 greet.enqueue()
@@ -57,8 +60,6 @@ assert not slow, slow
 def test_unary_calls_import_neither_grpc_nor_the_worker(
     cluster: TestCluster, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    if name == "django":
-        pytest.importorskip("django.tasks")
     monkeypatch.setenv("Z4_ENDPOINT", cluster.address)
     done = subprocess.run(
         [sys.executable, "-c", PRODUCERS[name] + CHECK], capture_output=True, text=True, check=False

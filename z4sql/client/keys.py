@@ -24,7 +24,7 @@ from datetime import timedelta
 from types import TracebackType
 from typing import Final, Self
 
-from z4sql.client.connection import ClusterConnection
+from z4sql.client.connection import ClusterConnection, Retries
 from z4sql.client.errors import (
     AccessDenied,
     NotFound,
@@ -319,18 +319,17 @@ class AsyncKeys:
 
         assert isinstance(self._connection, GrpcConnection)
         request = build_message(pb.WatchKeysRequest, prefix=prefix, shard=self._shard)
-        backoff_s = _INITIAL_BACKOFF_S
-        first_deadline_s: float | None = asyncio.get_running_loop().time() + self._timeout_s
+        retries = Retries(self._connection.discovery, Rpc.WATCH_KEYS, self._timeout_s)
         while True:
-            endpoint = await self._find_peer(first_deadline_s)
+            endpoint = await self._connection.find_peer(retries)
             call = self._connection.stream(endpoint, Rpc.WATCH_KEYS, pb.WatchKeysResponse)
             has_response = False
             try:
-                async with asyncio.timeout_at(first_deadline_s):
+                async with asyncio.timeout(retries.remaining_s):
                     await call.write(request.SerializeToString())
                     response = await call.read()
                 while response is not grpc.aio.EOF:
-                    has_response, first_deadline_s = True, None
+                    has_response = True
                     if any(change.kind == "begin" for change in response.changes):
                         # An interrupted snapshot cannot be resumed, so the next stream must restart it.
                         request.from_index = 0
@@ -353,22 +352,10 @@ class AsyncKeys:
                     raise
             finally:
                 call.cancel()
-            backoff_s = _INITIAL_BACKOFF_S if has_response else min(backoff_s * 2, _MAX_BACKOFF_S)
-            await asyncio.sleep(backoff_s)
-
-    async def _find_peer(self, deadline_s: float | None) -> str:
-        """Return the address of a reachable peer.
-
-        Keep searching until the event loop time `deadline_s`, or indefinitely if it is None.
-        """
-        try:
-            async with asyncio.timeout_at(deadline_s):
-                while True:
-                    if (endpoint := await self._connection.leader(self._timeout_s)) is not None:
-                        return endpoint
-                    await asyncio.sleep(_MAX_BACKOFF_S / 2)
-        except TimeoutError:
-            raise self._connection.discovery.search_error(self._timeout_s) from None
+            if has_response:
+                # A watch that has started is resumed however long the cluster is unavailable.
+                retries = Retries(self._connection.discovery, Rpc.WATCH_KEYS, math.inf)
+                await asyncio.sleep(_INITIAL_BACKOFF_S)
 
     async def _write(
         self, rpc: Rpc, request: pb.SetKeyRequest | pb.DeleteKeyRequest | pb.WriteKeysRequest

@@ -52,6 +52,18 @@ async def test_peers_and_z4t_report_an_expired_certificate(ended: TlsFiles) -> N
     assert rejected.stderr.startswith(f"z4t: --cert {ended.certificate}: {whose}")
 
 
+async def test_z4t_explains_an_unknown_ca_and_a_wrong_name(tmp_path: Path) -> None:
+    for name in ("ours", "other"):
+        certificates.create_certificates(tmp_path / name, ["peer2"], ["z4.example"])
+    files = TlsFiles(*(tmp_path / "ours" / name for name in ("peer2.crt", "peer2.key", "ca.crt")))
+    context = server_context(files, clients="required", alpn=ALPN[:1])
+    async with station("c", "peer2", server_tls=context) as (_, _, address):
+        for name, text in (("ours", "is valid only for: "), ("other", "pass its CA certificate with --ca")):
+            ca = tmp_path / name / "ca.crt"
+            rejected = await asyncio.to_thread(run_cli, "z4t", "--ca", ca, "-t", address, "info")
+            assert rejected.returncode == 4 and text in rejected.stderr, rejected.stderr
+
+
 def test_loop_exception_handler_suppresses_only_unretrieved_tls_errors() -> None:
     logged: list[object] = []
 

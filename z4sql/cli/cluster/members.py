@@ -24,6 +24,7 @@ from z4sql.cli.base.connection import (
     get_connection,
     probe_endpoints,
     read_access,
+    read_endpoints,
     wait_for_leader,
 )
 from z4sql.cli.base.errors import NOT_FOUND, UNAVAILABLE, CommandError, to_command_error
@@ -317,15 +318,13 @@ def call_admin(
     from z4sql.client.http_connection import run_blocking
 
     address = wait_for_leader(options) if needs_leader else choose_endpoint(options)
+    if needs_leader or address not in read_endpoints(options):
+        # An advertised address must be verified again before each retry, which only a search does.
+        address = ""
     timeout_s = options.timeout_s or timeout_s or math.inf
     retry_s = min(retry_s, timeout_s)
     call = get_connection(options).call(
-        rpc,
-        request,
-        type(response),
-        retry_s,
-        wait_s=timeout_s - retry_s,
-        address="" if needs_leader else address,
+        rpc, request, type(response), retry_s, wait_s=timeout_s - retry_s, address=address
     )
     try:
         response.CopyFrom(run_blocking(call))

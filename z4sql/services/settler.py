@@ -125,12 +125,13 @@ class Settler:
         for ack in acks:
             yield
             self._ack(ack)
-        for nack in nacks:
-            yield
-            self._nack(nack)
+        # Extensions come first, so that one request can store a task's progress and then nack the task.
         for extension in extensions:
             yield
             self._extend(extension)
+        for nack in nacks:
+            yield
+            self._nack(nack)
         for at in range(0, len(started_tokens), _STARTS_PER_STEP):
             yield
             self._consumer.begin(started_tokens[at : at + _STARTS_PER_STEP])

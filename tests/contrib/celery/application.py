@@ -12,9 +12,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from celery import Celery, shared_task
+from celery import Celery, group, shared_task
+from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
+from celery.result import AsyncResult
+from kombu import Exchange, Queue
+from kombu.common import Broadcast
 
-import z4sql.contrib.celery  # noqa: F401 (The import registers the result backend without its entry point.)
 from tests.waiting import wait_for
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -22,21 +25,63 @@ ROOT = Path(__file__).resolve().parents[3]
 
 def create_app(url: str) -> Celery:
     created = Celery("shop", broker=url, backend=url)
-    created.conf.broker_transport_options = {"lease_seconds": float(os.environ.get("LEASE_SECONDS", 60))}
+    if url.startswith("z4:"):
+        created.conf.broker_transport_options = {"lease_seconds": float(os.environ.get("LEASE_SECONDS", 60))}
+    created.conf.accept_content = ["json", "pickle"]
+    created.conf.task_queues = [
+        Queue("celery"),
+        Queue("other", Exchange("other"), "other"),
+        Queue("topics", Exchange("topics", "topic"), "orders.#"),
+        Broadcast("everyone", routing_key="celery"),
+    ]
     return created
 
 
 app = create_app(os.environ.get("BROKER_URL", "z4://"))
 
 
+class Shop:
+    """The producer's side of the application, under a name that no other test uses."""
+
+    def __init__(self, cluster: Any) -> None:
+        self.name = f"shop{os.urandom(4).hex()}"
+        self.client = cluster.client
+        self.namespace = f"{self.name}.celery"
+        self.url = f"z4://{cluster.address}/{self.name}"
+        self.app = create_app(self.url)
+
+    def find_tasks(self, result: AsyncResult) -> list[Any]:
+        tasks = self.client.list(self.namespace)
+        return [task for task in tasks if task.metadata.get("task_id") == result.id]
+
+    def wait_for_states(self, result: AsyncResult, *states: str) -> Any:
+        """Wait until the z4 tasks of a Celery task have `states`, and return the last one."""
+
+        def find_last() -> Any:
+            tasks = self.find_tasks(result)
+            return tuple(task.state for task in tasks) == states and tasks[-1]
+
+        return wait_for(find_last, 15, f"states {states}")
+
+
+def read_lines(path: Path) -> list[str]:
+    return path.read_text().split() if path.exists() else []
+
+
 @contextmanager
-def run_worker(url: str, log: Path, *options: str, lease_s: float = 60) -> Iterator[subprocess.Popen[bytes]]:
-    """Start a worker with the command line `options`, wait until it is ready, and kill it afterwards."""
+def run_worker(
+    url: str, log: Path, *options: str, lease_s: float = 60, source: Path = ROOT
+) -> Iterator[subprocess.Popen[bytes]]:
+    """Start a worker with the command line `options`, wait until it is ready, and kill it afterwards.
+
+    The worker imports z4 from the directory `source`.
+    """
     command = [sys.executable, "-m", "celery", "-A", __name__, "worker", "--loglevel=info", *options]
-    environment = os.environ | {"BROKER_URL": url, "LEASE_SECONDS": str(lease_s)}
+    environment = os.environ | {"BROKER_URL": url, "LEASE_SECONDS": str(lease_s), "C_FORCE_ROOT": "1"}
+    environment["PYTHONPATH"] = os.pathsep.join([*filter(None, [os.environ.get("PYTHONPATH")]), str(ROOT)])
     with log.open("w") as output:
         worker = subprocess.Popen(
-            command, cwd=ROOT, env=environment, stdout=output, stderr=output, start_new_session=True
+            command, cwd=source, env=environment, stdout=output, stderr=output, start_new_session=True
         )
     try:
         wait_for(lambda: " ready." in log.read_text() or worker.poll() is not None, 30, "a ready worker")
@@ -88,3 +133,100 @@ def block(path: str) -> None:
 @shared_task(name="block_late", acks_late=True)
 def block_late(path: str) -> None:
     block(path)
+
+
+@shared_task(name="echo")
+def echo(value: Any) -> Any:
+    return value
+
+
+@shared_task(name="echo_ignored", ignore_result=True)
+def echo_ignored(value: Any) -> Any:
+    return value
+
+
+@shared_task(name="noise")
+def noise(size: int) -> str:
+    """Return `size` characters that compress poorly."""
+    return os.urandom(size // 2).hex()
+
+
+@shared_task(name="measure")
+def measure(values: list[str]) -> int:
+    return sum(map(len, values))
+
+
+@shared_task(name="describe", bind=True)
+def describe(self: Any, *names: str) -> list[Any]:
+    """Return attributes of the request."""
+    return [self.request.delivery_info.get(name, self.request.get(name)) for name in names]
+
+
+@shared_task(name="flaky", bind=True, max_retries=None)
+def flaky(self: Any, failures: int, retry_options: dict[str, Any] | None = None, path: str = "") -> list[Any]:
+    if self.request.retries < failures:
+        if path:
+            block(path)
+        self.retry(exc=ConnectionError("the gateway is down"), **{"countdown": 0} | (retry_options or {}))
+    info = self.request.delivery_info
+    return [self.request.retries, info["routing_key"], bool(info["redelivered"])]
+
+
+@shared_task(name="require_file")
+def require_file(path: str) -> str:
+    return Path(path).read_text()
+
+
+@shared_task(name="sleep")
+def sleep(duration_s: float, path: str = "") -> Any:
+    if path:
+        record(path, "started")
+    try:
+        time.sleep(duration_s)
+    except SoftTimeLimitExceeded:
+        return "interrupted"
+    return duration_s
+
+
+@shared_task(name="progress", bind=True, track_started=True)
+def progress(self: Any, path: str) -> None:
+    block(path)
+    for step in range(3):
+        self.update_state(state="PROGRESS", meta=step)
+
+
+@shared_task(name="replace_with_group", bind=True)
+def replace_with_group(self: Any, value: int) -> None:
+    raise self.replace(group(echo.s(value), echo.s(value + 1)))
+
+
+@shared_task(name="add_member", bind=True)
+def add_member(self: Any, value: int) -> int:
+    self.add_to_chord(echo.s(value + 1))
+    return value
+
+
+@shared_task(name="ignore")
+def ignore(path: str) -> None:
+    record(path, "ignored")
+    raise Ignore
+
+
+@shared_task(name="requeue_once", acks_late=True, reject_on_worker_lost=True)
+def requeue_once(path: str, crash: bool) -> int:
+    record(path, "started")
+    if len(read_lines(Path(path))) > 1:
+        return len(read_lines(Path(path)))
+    if crash:
+        os.kill(os.getpid(), signal.SIGKILL)
+    raise Reject(requeue=True)
+
+
+@shared_task(name="crash")
+def crash() -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+@shared_task(name="record_error")
+def record_error(request: Any, error: Exception, traceback: Any, path: str) -> None:
+    record(path, type(error).__name__)

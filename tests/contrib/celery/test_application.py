@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
 import socket
 from collections.abc import Iterator
@@ -19,12 +18,14 @@ from celery import Celery, chord
 from celery.result import AsyncResult
 
 from tests.contrib.celery.application import (
+    Shop,
     add,
     block,
     block_late,
     create_app,
     fail,
     fail_late,
+    read_lines,
     record,
     run_worker,
     total,
@@ -34,35 +35,12 @@ from tests.waiting import wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
-from z4sql.client import Client, Task, UnknownToken
+from z4sql.client import Client, UnknownToken
 from z4sql.contrib.celery import envelopes
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.testing import TestCluster
 
 TIMEOUT_S = 45
-
-
-class Shop:
-    """The producer's side of the application, under a name that no other test uses."""
-
-    def __init__(self, cluster: TestCluster) -> None:
-        name = f"shop{os.urandom(4).hex()}"
-        self.client = cluster.client
-        self.namespace = f"{name}.celery"
-        self.url = f"z4://{cluster.address}/{name}"
-        self.app = create_app(self.url)
-
-    def find_tasks(self, result: AsyncResult) -> list[Task]:
-        return [
-            task for task in self.client.list(self.namespace) if task.metadata.get("task_id") == result.id
-        ]
-
-    def wait_for_states(self, result: AsyncResult, *states: str) -> Task:
-        """Wait until the z4 tasks of a Celery task have `states`, and return the last one."""
-        wait_for(
-            lambda: tuple(task.state for task in self.find_tasks(result)) == states, 15, f"states {states}"
-        )
-        return self.find_tasks(result)[-1]
 
 
 @pytest.fixture(scope="module")
@@ -76,10 +54,6 @@ def shop(cluster: TestCluster) -> Iterator[Shop]:
     created = Shop(cluster)
     with created.app:
         yield created
-
-
-def read_lines(path: Path) -> list[str]:
-    return path.read_text().split() if path.exists() else []
 
 
 def query(cluster: TestCluster, statement: str, *arguments: object) -> Any:
@@ -117,9 +91,7 @@ def test_application_runs_on_each_pool(cluster: TestCluster, shop: Shop, tmp_pat
         shop.wait_for_states(delayed, "done")
         shop.wait_for_states(revoked_due, "canceled")
         assert not read_lines(log)
-        assert shop.wait_for_states(failed_late, "done", "dead").last_error.startswith(
-            "ValueError: no user bo"
-        )
+        assert shop.wait_for_states(failed_late, "dead").last_error.startswith("ValueError: no user bo")
         dead = shop.wait_for_states(failed, "dead")
         assert shop.wait_for_states(tomorrow, "scheduled").attempts == 0
         statement = (
@@ -130,8 +102,8 @@ def test_application_runs_on_each_pool(cluster: TestCluster, shop: Shop, tmp_pat
             lambda: query(cluster, statement, shop.namespace, dead.id), 15, "SQL"
         )
         assert (name, json.loads(arguments)) == ("fail", ["ana"])
-        assert error.startswith("ValueError: no user ana\n")
-        assert "application.py" in error
+        assert error == "ValueError: no user ana"
+        assert "application.py" in shop.client.get(dead.namespace, dead.id).traceback
 
         assert ping(shop.app) == [{f"celery@{socket.gethostname()}": {"ok": "pong"}}]
         with shop.app.connection() as connection:

@@ -16,7 +16,7 @@ import pytest
 from tests.waiting import wait_for
 from z4sql.client import Task
 from z4sql.client.errors import AccessDenied, Unavailable, Z4Error
-from z4sql.contrib.celery.message import STARTED
+from z4sql.contrib.celery.leases import STARTED
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster

@@ -61,11 +61,14 @@ for name in NAMES.split():
 
 
 def download() -> None:
-    """Create the environment and unpack both source distributions, unless that has been done."""
+    """Create the environment and unpack both source distributions, unless that has been done.
+
+    Also install the current code of the client, whose entry point registers the URL scheme.
+    """
     kombu_tests = DIRECTORY / f"kombu-{VERSION}" / TEST_FILES["kombu"][0]
+    pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"]
     if not kombu_tests.exists():
         subprocess.run([sys.executable, "-m", "venv", "--without-pip", DIRECTORY / "venv"], check=True)
-        pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"]
         subprocess.run([*pip, "--python", PYTHON, "install", "--no-compile", *REQUIREMENTS], check=True)
         for name in TEST_FILES:
             options = ["--no-deps", "--no-binary", name, "--dest", DIRECTORY]
@@ -73,6 +76,8 @@ def download() -> None:
             with tarfile.open(DIRECTORY / f"{name}-{VERSION}.tar.gz") as archive:
                 archive.extractall(DIRECTORY, filter="data")
     kombu_tests.write_text(KOMBU_TESTS)
+    client = ["--no-deps", "--force-reinstall", ROOT / "clients/python"]
+    subprocess.run([*pip, "--python", PYTHON, "install", *client], check=True)
 
 
 def run_suite(name: str, arguments: list[str], *, has_z4_results: bool) -> int:
@@ -85,7 +90,6 @@ def run_suite(name: str, arguments: list[str], *, has_z4_results: bool) -> int:
             url = f"z4://{cluster.address}"
             environment = os.environ | {
                 "PATH": f"{PYTHON.parent}:{os.environ['PATH']}",
-                "PYTHONPATH": str(ROOT / "clients/python"),
                 "REDIS_HOST": "127.0.0.1",
                 "REDIS_PORT": str(redis_port),
                 "TEST_BACKEND": url if has_z4_results else f"redis://127.0.0.1:{redis_port}",

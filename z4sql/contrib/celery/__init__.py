@@ -10,20 +10,41 @@ revocations and task results are stored in z4's key-value store. All calls to z4
 not work under gevent or in the child processes of Celery's prefork pool.
 
 Importing this package registers the URL scheme ``z4`` with Celery and with kombu, its messaging library. It
-also connects the Celery signal handlers in `z4sql.contrib.celery.worker`. These handlers do nothing if the
-application uses a different broker.
+also connects signal handlers, which load `z4sql.contrib.celery.worker` only in a worker.
 """
 
+from typing import Any
+
 from celery.app.backends import BACKEND_ALIASES
-from celery.signals import task_received, worker_init
+from celery.signals import beat_init, worker_init, worker_ready
 
 import z4sql.contrib.kombu_scheme  # noqa: F401
 from z4sql.contrib.celery.backend import Backend
+from z4sql.contrib.celery.cluster import Cluster
 from z4sql.contrib.celery.transport import Transport
-from z4sql.contrib.celery.worker import on_task_received, on_worker_init
 
 __all__ = ["Backend", "Transport"]
 
 BACKEND_ALIASES["z4"] = f"{__name__}:Backend"
-task_received.connect(on_task_received)
-worker_init.connect(on_worker_init)
+
+
+def _on_beat_init(**_: Any) -> None:
+    Cluster.is_in_daemon = True
+
+
+def _on_worker_init(sender: Any, **_: Any) -> None:
+    from z4sql.contrib.celery.worker import extend_worker
+
+    Cluster.is_in_daemon = True
+    extend_worker(sender.app)
+
+
+def _on_worker_ready(sender: Any, **_: Any) -> None:
+    from z4sql.contrib.celery.worker import Monitors
+
+    Monitors(sender)
+
+
+beat_init.connect(_on_beat_init)
+worker_init.connect(_on_worker_init)
+worker_ready.connect(_on_worker_ready)

@@ -3,61 +3,99 @@
 from __future__ import annotations
 
 import logging
+import math
+import queue
+import threading
+import time
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from celery import exceptions
+from celery import exceptions, states
 from celery.backends.base import KeyValueStoreBackend
 from kombu.utils.encoding import bytes_to_str, str_to_bytes
 
-from z4sql.client.errors import InvalidArgument, QuotaExceeded
-from z4sql.contrib.celery.cluster import TRANSIENT_ERRORS, Cluster
+from z4sql.client.errors import InvalidArgument, QuotaExceeded, Z4Error
+from z4sql.contrib.celery import large_values
+from z4sql.contrib.celery.chords import Chord, Outcome
+from z4sql.contrib.celery.cluster import MAX_TTL_MS, TRANSIENT_ERRORS, Cluster
+from z4sql.contrib.celery.options import warn_about_ignored
 
 _QUICK_POLL_S: Final = 0.02
 """The polling interval at the start of a wait, so that a short task does not take Celery's 0.5 s."""
+_OPTIONS: Final = ("global_keyprefix", "result_chord_ordered")
 
 _log = logging.getLogger(__name__)
 
 
 class Backend(KeyValueStoreBackend):
-    """The Celery result backend for ``z4://`` URLs. It stores task results in z4's key-value store.
-
-    A chord is a group of tasks followed by a callback. With this backend, Celery polls the group's results to
-    decide when to run the callback. The alternative, `implements_incr`, counts finished tasks instead. It is
-    disabled because it blocks a worker when groups are nested.
-    """
+    """The Celery result backend for ``z4://`` URLs. It stores task results in z4's key-value store."""
 
     supports_autoexpire = True
+    supports_failure_expires = True
     supports_native_join = True
+    supports_result_compression = True
 
     def __init__(self, url: str | None = None, **kwargs: Any) -> None:
         super().__init__(url=url, **kwargs)
-        self._cluster = Cluster(url or "z4://")
+        self.cluster = Cluster(url or "z4://")
+        options = self.app.conf.get("result_backend_transport_options") or {}
+        warn_about_ignored("result_backend_transport_options", options, _OPTIONS)
+        self.is_chord_ordered = options.get("result_chord_ordered", True)
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
-        return super().__reduce__(args, {**(kwargs or {}), "url": self.url})
+        return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
 
     def get(self, key: bytes) -> bytes | None:
-        return self._cluster.get_key(bytes_to_str(key))
+        found = self.cluster.read_key(bytes_to_str(key))
+        try:
+            return None if found is None else large_values.unpack(self.cluster, found.value)
+        except ValueError:
+            return None  # The chunks expire shortly before the key that refers to them.
 
     def mget(self, keys: list[bytes]) -> list[bytes | None]:
         return [self.get(key) for key in keys]
 
-    def set(self, key: bytes, value: str | bytes) -> None:
+    def set(self, key: bytes, value: str | bytes, expires: Any = None) -> None:
+        name, ttl_ms = (
+            bytes_to_str(key),
+            math.ceil(1000 * ((self.expires if expires is None else expires) or 0)),
+        )
+        if ttl_ms > MAX_TTL_MS:
+            ttl_ms = 0
         try:
-            self._cluster.set_key(bytes_to_str(key), str_to_bytes(value), int(1000 * (self.expires or 0)))
+            self.cluster.set_key(
+                name, large_values.pack(self.cluster, name, str_to_bytes(value), ttl_ms), ttl_ms
+            )
         except InvalidArgument as error:
             raise exceptions.BackendStoreError(f"cannot store the result in z4: {error}") from error
 
     def _set_with_state(self, key: bytes, value: str | bytes, state: str) -> None:
+        expires = self.app.conf.get("result_failure_expires") if state == states.FAILURE else None
         try:
-            self.set(key, value)
+            self.set(key, value, None if expires is None else self.prepare_expires(expires))
         except QuotaExceeded as error:
             # Celery would report a task that has succeeded as failed. With `track_started`, it would not run.
             _log.error("dropped the result %s in the state %s: %s", bytes_to_str(key), state, error)
 
     def delete(self, key: bytes) -> None:
-        self._cluster.delete_key(bytes_to_str(key))
+        self.cluster.delete_key(bytes_to_str(key))
+        large_values.delete_chunks(self.cluster, bytes_to_str(key))
+
+    def apply_chord(self, header_result_args: tuple[str, Any], body: Any, **_: Any) -> None:
+        group_id, results = header_result_args
+        Chord(self, group_id).open(results, body)
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        Chord(self, group_id).set_size(chord_size)
+
+    def add_to_chord(self, chord_id: str, result: Any) -> None:
+        Chord(self, chord_id).add(str(result.id))
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+        if request.group and request.id:
+            outcome = Outcome(str(request.id), request.group_index, state, self.encode_result(result, state))
+            Chord(self, request.group).finish_member(outcome, request.chord)
 
     def exception_safe_to_retry(self, exc: Exception) -> bool:
         return isinstance(exc, TRANSIENT_ERRORS)
@@ -70,3 +108,42 @@ class Backend(KeyValueStoreBackend):
                 return super().wait_for(task_id, interval or _QUICK_POLL_S, _QUICK_POLL_S, **kwargs)
             timeout = timeout and timeout - interval
         return super().wait_for(task_id, timeout, interval, **kwargs)
+
+    def wait_for_pending(
+        self, result: Any, timeout: float | None = None, on_message: Any = None, **kwargs: Any
+    ) -> Any:
+        if on_message is not None:
+            self._follow(result.id, timeout, on_message, kwargs.get("on_interval"))
+        return super().wait_for_pending(result, timeout, **kwargs)
+
+    def _follow(
+        self, task_id: str, timeout_s: float | None, on_message: Callable[[Any], None], on_interval: Any
+    ) -> None:
+        """Pass each state of a task to `on_message` until the task is ready. Polling would skip states."""
+        deadline_s = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
+        cluster, values = Cluster(self.url or "z4://"), queue.SimpleQueue[bytes | Z4Error]()
+        key = cluster.prefix + bytes_to_str(self.get_key_for_task(task_id))
+
+        def watch() -> None:
+            try:
+                for change in cluster.connection.watch(key, cluster.timeout_s):
+                    if (change.kind, change.key) == ("set", key):
+                        values.put(change.value)
+            except Z4Error as error:
+                values.put(error)
+
+        threading.Thread(target=watch, name="z4 result", daemon=True).start()
+        try:
+            while (left_s := deadline_s - time.monotonic()) > 0:
+                with suppress(queue.Empty):
+                    if isinstance(value := values.get(timeout=min(left_s, 0.5)), Z4Error):
+                        raise value
+                    meta = self.decode_result(large_values.unpack(cluster, value))
+                    on_message(meta)
+                    if meta["status"] in states.READY_STATES:
+                        return
+                if on_interval:
+                    on_interval()
+            raise exceptions.TimeoutError("The operation timed out.")
+        finally:
+            cluster.connection.close()

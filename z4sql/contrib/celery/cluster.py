@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
-from typing import Final
+import time
+from collections.abc import Iterator, Sequence
+from typing import Any, ClassVar, Final
 from urllib.parse import parse_qs, unquote, urlsplit
 
+from celery import current_task
 from google.protobuf.message import Message
 
 from z4sql.client.access import Access, Tls, TokenFile, resolve_endpoints
@@ -27,7 +29,14 @@ from z4sql.proto.rpcs import Rpc
 DEFAULT_PORT: Final = 6355
 TRANSIENT_ERRORS: Final = (Unavailable, OutcomeUnknown, Overloaded, Closed)
 """The errors after which the same call may succeed later."""
-_DEFAULT_TIMEOUT_S: Final = 15.0
+MAX_TTL_MS: Final = 366 * 86_400_000
+"""z4's limit on the lifetime of a key."""
+_DAEMON_TIMEOUT_S: Final = 15.0
+_TIMEOUT_S: Final = 6.0
+"""The default timeout outside workers. It outlasts an election, and lets ``delay()`` fail within 10 s."""
+_OUTAGE_S: Final = 3.0
+_OUTAGE_TIMEOUT_S: Final = 0.25
+"""The timeout during the `_OUTAGE_S` after a call has timed out, so that Celery's retries do not add up."""
 _TLS_FILES: Final = ("ca_file", "certificate_file", "key_file")
 _PARAMETERS: Final = ("peer", "timeout", "token_file", "tls", *_TLS_FILES)
 _KEYS_PER_PAGE: Final = 1_000
@@ -44,13 +53,19 @@ class Cluster:
         url: ``z4://[:TOKEN@]HOST[:PORT][/NAME][?PARAMETER=VALUE&...]``. A missing host, token or
             CA comes from the environment variables that `Client` reads.
         token: The token to use if the URL has none.
+        peers: The addresses of further peers.
 
     Raises:
         ValueError: The URL, the token or a TLS file is invalid, or the token would be sent in plaintext.
         OSError: A file cannot be read.
     """
 
-    def __init__(self, url: str, token: str = "") -> None:
+    is_in_daemon: ClassVar[bool] = False
+    """True in a worker and in ``celery beat``, where no user waits for a call."""
+    _outage_until_s: ClassVar[dict[str, float]] = {}
+    """By endpoint, because kombu replaces the whole connection after an error."""
+
+    def __init__(self, url: str, token: str = "", peers: Sequence[str] = ()) -> None:
         parts = urlsplit(url)
         query = parse_qs(parts.query)
         if unknown := query.keys() - _PARAMETERS:
@@ -64,7 +79,7 @@ class Cluster:
             raise ValueError("invalid parameter tls in the z4 URL: write tls=true or omit it")
         host = parts.hostname or ""
         endpoint = f"{f'[{host}]' if ':' in host else host}:{parts.port or DEFAULT_PORT}"
-        endpoints = [*resolve_endpoints(endpoint if host else None), *query.get("peer", ())]
+        endpoints = [*resolve_endpoints(endpoint if host else None), *query.get("peer", ()), *peers]
         token = unquote(parts.password or "") or token
         access = Access.resolve(
             TokenFile(options["token_file"]) if "token_file" in options else token or None,
@@ -72,43 +87,76 @@ class Cluster:
         )
         name = unquote(parts.path.strip("/"))
         self.prefix = f"{name}." if name else ""
-        """The prefix of all namespace names and keys. Methods such as `get_key` add it automatically."""
-        self.timeout_s = float(options.get("timeout", _DEFAULT_TIMEOUT_S))
+        """The prefix of all namespace names and keys. Methods such as `read_key` add it automatically."""
+        self.has_tls = access.tls is not None
         self.connection = HttpConnection(endpoints, access)
+        self._endpoint = endpoints[0]
+        self._timeout_s = float(options.get("timeout", 0))
 
-    def call(self, rpc: Rpc, request: Message, response: type[R]) -> R:
+    @property
+    def timeout_s(self) -> float:
+        """How long a call is retried, in seconds."""
+        return self._timeout_s or (_DAEMON_TIMEOUT_S if self._is_patient() else _TIMEOUT_S)
+
+    def _is_patient(self) -> bool:
+        # A worker with another broker imports this package too late to set `is_in_daemon`.
+        return self.is_in_daemon or bool(current_task)
+
+    def call(self, rpc: Rpc, request: Message | bytes, response: type[R], timeout_s: float = 0) -> R:
         """Call `rpc` and return its response. Retry across leader changes for up to `timeout_s` seconds.
 
         Raises:
             QuotaExceeded: A quota is exhausted, or the key-value store is full.
         """
+        is_outage = time.monotonic() < self._outage_until_s.get(self._endpoint, 0) and not self._is_patient()
+        timeout_s = _OUTAGE_TIMEOUT_S if is_outage else timeout_s or self.timeout_s
         try:
-            return self.connection.call(rpc, request, response, self.timeout_s)
-        except Overloaded as error:
-            if error.reason != "STORE_FULL":
-                raise
-            # kombu would treat `Overloaded` as a lost connection, and reconnect until keys are deleted.
-            raise QuotaExceeded(str(error), reason=error.reason) from None
+            return self.connection.call(rpc, request, response, timeout_s)
+        except (Unavailable, OutcomeUnknown, Overloaded) as error:
+            if error.reason == "STORE_FULL":
+                # kombu would treat `Overloaded` as a lost connection, and reconnect until keys are deleted.
+                raise QuotaExceeded(str(error), reason=error.reason) from None
+            if not is_outage:
+                self._outage_until_s[self._endpoint] = time.monotonic() + _OUTAGE_S
+            raise
 
-    def create_task(self, task: pb.CreateTaskRequest) -> None:
+    def create_task(self, task: pb.CreateTaskRequest, request_id: str) -> None:
         """Create a task, and wait until it is stored durably.
 
         This uses the CreateTasks RPC. CreateTask costs more because its response contains the whole task.
         """
-        request = pb.CreateTasksRequest(request_id=new_request_id(), tasks=[task])
+        request = pb.CreateTasksRequest(request_id=request_id, tasks=[task])
         (result,) = self.call(Rpc.CREATE_TASKS, request, pb.CreateTasksResponse).results
         if result.status:
             raise error_from_status(result.status, result.message, result.reason, result.field)
 
-    def get_key(self, key: str) -> bytes | None:
+    def get_task(self, namespace: str, task_id: str) -> pb.Task:
+        request = pb.GetTaskRequest(namespace=namespace, task_id=task_id, linearizable=True)
+        return self.call(Rpc.GET_TASK, request, pb.Task)
+
+    def change_task(self, namespace: str, task_id: str, **change: Any) -> None:
+        """Change a task. `change` holds the other fields of a `ChangeTaskRequest`."""
+        request = pb.ChangeTaskRequest(
+            request_id=new_request_id(), namespace=namespace, task_id=task_id, **change
+        )
+        self.call(Rpc.CHANGE_TASK, request, pb.ChangeTaskResponse)
+
+    def get_namespace(self, namespace: str) -> pb.Namespace:
+        return self.call(Rpc.GET_NAMESPACE, pb.GetNamespaceRequest(namespace=namespace), pb.Namespace)
+
+    def read_key(self, key: str) -> pb.Key | None:
         try:
-            return self.call(Rpc.GET_KEY, pb.GetKeyRequest(key=self.prefix + key), pb.Key).value
+            return self.call(Rpc.GET_KEY, pb.GetKeyRequest(key=self.prefix + key), pb.Key)
         except NotFound:
             return None
 
-    def set_key(self, key: str, value: bytes, ttl_ms: int = 0) -> None:
+    def set_key(self, key: str, value: bytes, ttl_ms: int = 0, lease: str = "") -> None:
         request = pb.SetKeyRequest(
-            request_id=new_request_id(), key=self.prefix + key, value=value, ttl_ms=ttl_ms
+            request_id=new_request_id(),
+            key=self.prefix + key,
+            value=value,
+            ttl_ms=ttl_ms,
+            lease=lease and self.prefix + lease,
         )
         self.call(Rpc.SET_KEY, request, pb.WriteKeysResponse)
 
@@ -116,12 +164,15 @@ class Cluster:
         request = pb.DeleteKeyRequest(request_id=new_request_id(), key=self.prefix + key)
         self.call(Rpc.DELETE_KEY, request, pb.WriteKeysResponse)
 
-    def list_values(self, prefix: str) -> Iterator[bytes]:
-        """Yield the values of all keys that start with `prefix`."""
-        request = pb.ListKeysRequest(prefix=self.prefix + prefix, limit=_KEYS_PER_PAGE)
+    def list_keys(self, prefix: str, after: str = "", page_size: int = _KEYS_PER_PAGE) -> Iterator[pb.Key]:
+        """Yield the keys that start with `prefix` and sort after `after`, without `self.prefix`."""
+        request = pb.ListKeysRequest(
+            prefix=self.prefix + prefix, after=after and self.prefix + after, limit=page_size
+        )
         while True:
             page = self.call(Rpc.LIST_KEYS, request, pb.ListKeysResponse)
-            yield from (key.value for key in page.keys)
+            for key in page.keys:
+                request.after, key.key = key.key, key.key.removeprefix(self.prefix)
+                yield key
             if not page.more:
                 return
-            request.after = page.keys[-1].key

@@ -1,7 +1,8 @@
 """Converts between kombu's message dictionaries and z4's tasks.
 
 A payload is one JSON object. A JSON body is embedded verbatim as ``body``, so that SQL and the console show
-the arguments. Any other body is stored as ``body_base64``.
+the arguments. Any other body is stored as ``body_base64``. A body that is too large is compressed with
+kombu's own header, which every release understands. If that is not enough, ``body_chunks`` names its chunks.
 """
 
 from __future__ import annotations
@@ -10,9 +11,12 @@ from base64 import b64decode, b64encode
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
+from kombu.compression import compress
 from kombu.utils.encoding import str_to_bytes
 from kombu.utils.json import dumps, loads
 
+from z4sql.contrib.celery import large_values
+from z4sql.contrib.celery.cluster import MAX_TTL_MS, Cluster
 from z4sql.proto import z4_pb2 as pb
 
 Envelope = dict[str, Any]
@@ -29,19 +33,31 @@ _METADATA_BY_HEADER: Final = {
     "retries": "retries",
 }
 _MAX_ZONE_OFFSET: Final = timedelta(hours=14)
+_MAX_UNIQUE_KEY_BYTES: Final = 255
+_CHUNK_LIFETIME: Final = timedelta(days=30)
+"""How long the chunks of a message are stored after it is due, unless its task succeeds."""
+CHUNKS: Final = "body_chunks"
 
 
 def encode(envelope: Envelope) -> bytes:
+    """Return the payload for a kombu message dictionary. It may exceed z4's limit despite compression."""
     rest = dict(envelope)
     body: bytes = str_to_bytes(rest.pop("body")) or b""
-    if rest["content-type"] == "application/json" and "compression" not in rest["headers"]:
-        return b"".join((_BODY_START, body, _BODY_END, dumps(rest)[1:].encode()))
-    text: str = dumps(rest | {"body_base64": b64encode(body).decode()})
-    return text.encode()
+    is_compressed = "compression" in rest["headers"]
+    if rest["content-type"] == "application/json" and not is_compressed:
+        payload = b"".join((_BODY_START, body, _BODY_END, dumps(rest)[1:].encode()))
+    else:
+        payload = dumps(rest | {"body_base64": b64encode(body).decode()}).encode()
+    if len(payload) <= large_values.MAX_BYTES or is_compressed:
+        return payload
+    body, method = compress(body, "zlib")
+    return encode(rest | {"body": body, "headers": rest["headers"] | {"compression": method}})
 
 
 def decode(payload: bytes) -> Envelope:
     """Parse a task's payload into a kombu message dictionary. This is the inverse of `encode`.
+
+    If the dictionary has the key `CHUNKS`, its body is empty.
 
     Raises:
         ValueError: The payload is not a message, for example because another program created the task.
@@ -49,11 +65,51 @@ def decode(payload: bytes) -> Envelope:
     body, is_json, rest = payload.removeprefix(_BODY_START).rpartition(_BODY_END)
     try:
         envelope: Envelope = loads(b"{" + rest if is_json else payload)
-        envelope["body"] = body if is_json else b64decode(envelope.pop("body_base64"))
+        envelope["body"] = (
+            body if is_json else b"" if CHUNKS in envelope else b64decode(envelope.pop("body_base64"))
+        )
         envelope["properties"]["delivery_info"]["redelivered"] = False
     except Exception as error:  # kombu's decoder calls the constructors of arbitrary registered types.
         raise ValueError(f"the payload is not a kombu message: {error!r}") from None
     return envelope
+
+
+def from_task(cluster: Cluster, task: pb.Task) -> Envelope:
+    """Return the kombu message dictionary that is stored as `task`.
+
+    Raises:
+        ValueError: The payload is not a message, or the chunks of its body are missing.
+        Z4Error: The chunks cannot be read.
+    """
+    envelope = decode(task.payload)
+    if CHUNKS in envelope:
+        envelope["body"] = large_values.read_chunks(cluster, envelope[CHUNKS])
+    return envelope
+
+
+def move_body_to_chunks(cluster: Cluster, envelope: Envelope, task: pb.CreateTaskRequest) -> None:
+    """Store the body of `envelope` in the key-value store, and refer to it in the payload of `task`."""
+    lifetime = max(task.deliver_at.ToDatetime(UTC) - datetime.now(UTC), timedelta(0)) + _CHUNK_LIFETIME
+    ttl_ms = lifetime // timedelta(milliseconds=1)
+    rest = dict(envelope)
+    body = str_to_bytes(rest.pop("body"))
+    rest[CHUNKS] = large_values.write_chunks(cluster, "messages", body, ttl_ms if ttl_ms <= MAX_TTL_MS else 0)
+    task.payload = dumps(rest).encode()
+
+
+def read_time(headers: dict[str, Any], name: str) -> datetime | None:
+    """Return the time in the header `name`, or None if it has none. A naive time is read as UTC."""
+    try:
+        time = datetime.fromisoformat(headers[name])
+    except (KeyError, TypeError, ValueError):
+        return None
+    return time if time.tzinfo else time.replace(tzinfo=UTC)
+
+
+def has_expired(headers: dict[str, Any], at: datetime) -> bool:
+    """Return True if the Celery task with `headers` has an ``expires`` time before `at`."""
+    expires = read_time(headers, "expires")
+    return expires is not None and expires < at
 
 
 def to_task(envelope: Envelope, namespace: str, priority: int) -> pb.CreateTaskRequest:
@@ -77,8 +133,9 @@ def to_task(envelope: Envelope, namespace: str, priority: int) -> pb.CreateTaskR
         )
         # The key lets a revocation cancel the task. A member of a group must reach a worker even if it is
         # revoked, because its chord would otherwise wait forever.
-        if not headers.get("group"):
-            task.unique_key = task.metadata.get("task_id", "")
+        task_id = task.metadata.get("task_id", "")
+        if not headers.get("group") and len(task_id.encode()) <= _MAX_UNIQUE_KEY_BYTES:
+            task.unique_key = task_id
         if task.unique_key:
             # A retry has the same unique key as the running attempt, so it must replace that attempt.
             task.on_existing = "replace" if headers.get("retries") else "refuse"

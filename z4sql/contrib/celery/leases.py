@@ -3,20 +3,28 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from z4sql.client.errors import NotFound, PreconditionFailed, Z4Error
-from z4sql.contrib.celery.cluster import Cluster, new_request_id
+from z4sql.client.errors import AccessDenied, NotFound, PreconditionFailed, Z4Error
+from z4sql.contrib.celery import large_values
+from z4sql.contrib.celery.cluster import Cluster
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
 RETRY_DELAY_S: Final = 0.5
 """How long a background thread waits before retrying a failed request, in seconds."""
+STARTED: Final = "started without acks_late"
+"""The progress text that is stored when a task starts without ``acks_late``.
+
+Such a task must not run again if its worker is lost.
+"""
 _LINGER_S: Final = 0.02
 """How long an ack or nack is delayed so that others can join the same request, in seconds.
 
@@ -24,19 +32,46 @@ The delay does not prevent the channel from fetching its next task.
 """
 _MAX_BATCH: Final = 1_000
 _EXTENSIONS_PER_LEASE: Final = 3
+_CANCEL_WINDOW_MS: Final = 3_600_000
+"""The delay of the nack that precedes a cancellation. It matters only if the worker is killed in between."""
 _INTERRUPTED: Final = "the worker disconnected while the task was running, so its outcome is unknown"
 
 _log = logging.getLogger(__name__)
 
 
+@dataclass(eq=False)
+class Lease:
+    """A channel's claim to run one task. Its times are values of `time.monotonic`."""
+
+    token: int
+    namespace: str
+    task_id: str
+    expires_s: float
+    """The time after which another worker may have the task. It is 0 once the lease has ended."""
+    started_s: float | None = None
+    is_last_run: bool = False
+    """True if the task started without ``acks_late``."""
+    revocation: str = ""
+    """The reason why z4 has withdrawn the task, such as a cancellation or a timeout."""
+    on_revoked: Callable[[], None] | None = None
+    chunks: str = ""
+    """The name of the chunks that hold the message's body. They are deleted when the task is done."""
+
+    @property
+    def is_lost(self) -> bool:
+        return bool(self.revocation) or time.monotonic() >= self.expires_s
+
+
 @dataclass(frozen=True)
 class Cancel:
-    """A request to cancel a leased task.
+    """A request to cancel a leased task, with `error` as its last error.
 
-    A worker sends it after discarding a task that was revoked in Celery.
+    A cancellation cannot store a reason, so a nack is sent first.
     """
 
     lease_token: int
+    error: str
+    traceback: str = ""
 
 
 Settlement = pb.Ack | pb.Nack | pb.Extension | Cancel
@@ -51,29 +86,44 @@ class Leases:
     def __init__(self, cluster: Cluster, duration_s: float) -> None:
         self.duration_ms = int(duration_s * 1000)
         self._cluster = cluster
-        self._extension_interval_s = duration_s / _EXTENSIONS_PER_LEASE
+        self._duration_s = duration_s
         self._changed = threading.Condition()
-        self._tasks: dict[int, tuple[str, str]] = {}
-        """The namespace and the task ID by lease token."""
+        self._leases: dict[int, Lease] = {}
         self._unsent: dict[int, Settlement] = {}
-        self._started: set[int] = set()
-        """The lease tokens of tasks that started without ``acks_late``. These tasks must not run again."""
         self._thread: threading.Thread | None = None
         self._is_closed = False
 
     def list_tokens(self) -> list[int]:
         with self._changed:
-            return list(self._tasks)
+            return list(self._leases)
 
-    def hold(self, delivery: pb.Delivery) -> None:
-        """Start renewing the lease of `delivery`. Renewal stops when the task is acked, nacked or
-        canceled.
-        """
+    def hold(self, delivery: pb.Delivery) -> Lease:
+        """Renew the lease of `delivery` until the task is acked, nacked or canceled."""
+        task = delivery.task
+        lease = Lease(delivery.lease_token, task.namespace, task.id, time.monotonic() + self._duration_s)
         with self._changed:
-            self._tasks[delivery.lease_token] = delivery.task.namespace, delivery.task.id
+            self._leases[lease.token] = lease
             if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name="z4 leases", daemon=True)
                 self._thread.start()
+        return lease
+
+    def start(self, lease: Lease, *, is_last_run: bool = False) -> None:
+        """Report that the task starts now. Its timeout and its duration count from here."""
+        lease.started_s, lease.is_last_run = time.monotonic(), is_last_run
+        self.settle(pb.Extension(lease_token=lease.token, progress=STARTED if is_last_run else None))
+
+    def revoke(self, revocation: pb.Revocation) -> None:
+        """Record that z4 has withdrawn a task, and release the task unless it is running."""
+        with self._changed:
+            lease = self._leases.get(revocation.lease_token)
+            if lease is None or lease.revocation:
+                return
+            lease.revocation = revocation.reason
+        if lease.on_revoked is not None:
+            lease.on_revoked()
+        elif lease.started_s is None:
+            self.settle(pb.Nack(lease_token=lease.token, release=True))
 
     def settle(self, settlement: Settlement) -> None:
         """Queue an ack, nack, cancellation or lease extension for the background thread to send.
@@ -82,12 +132,10 @@ class Leases:
         """
         with self._changed:
             token = settlement.lease_token
-            if token in self._tasks and isinstance(self._unsent.get(token), pb.Extension | None):
+            if token in self._leases and isinstance(self._unsent.get(token), pb.Extension | None):
                 if not self._unsent:
                     self._changed.notify()
                 self._unsent[token] = settlement
-                if isinstance(settlement, pb.Extension):
-                    self._started.add(token)
 
     def close(self) -> None:
         """Give up all remaining leases, and wait until the cluster has been notified or a request has failed.
@@ -96,29 +144,34 @@ class Leases:
         redelivery.
         """
         with self._changed:
-            for token in self._started:
-                self.settle(pb.Nack(lease_token=token, error=_INTERRUPTED, dead=True))
-            for token in self._tasks:
-                self.settle(pb.Nack(lease_token=token, release=True))
+            for token, lease in self._leases.items():
+                lease.expires_s = 0
+                if lease.is_last_run:
+                    self.settle(pb.Nack(lease_token=token, error=_INTERRUPTED, dead=True))
+                else:
+                    self.settle(pb.Nack(lease_token=token, release=True))
             self._is_closed = True
             self._changed.notify()
         if self._thread is not None:
             self._thread.join()
 
     def _run(self) -> None:
-        extend_at_s = time.monotonic() + self._extension_interval_s
+        interval_s = self._duration_s / _EXTENSIONS_PER_LEASE
+        extend_at_s = time.monotonic() + interval_s
         while self._unsent or not self._is_closed:
             with self._changed:
                 self._changed.wait_for(
                     lambda: self._unsent or self._is_closed, extend_at_s - time.monotonic()
                 )
                 if time.monotonic() >= extend_at_s:
-                    extend_at_s = time.monotonic() + self._extension_interval_s
-                    for token in self._tasks:
-                        self._unsent.setdefault(token, pb.Extension(lease_token=token))
+                    extend_at_s = time.monotonic() + interval_s
+                    for token, lease in self._leases.items():
+                        if not lease.revocation:
+                            self._unsent.setdefault(token, pb.Extension(lease_token=token))
                 if len(self._unsent) < _MAX_BATCH:
                     self._changed.wait_for(lambda: self._is_closed, _LINGER_S)
                 batch = dict(islice(self._unsent.items(), _MAX_BATCH))
+            sent_s = time.monotonic()
             try:
                 ended = self._send(batch)
             except Z4Error as error:
@@ -130,37 +183,52 @@ class Leases:
             with self._changed:
                 for token, settlement in batch.items():
                     if token in ended:
-                        del self._tasks[token]
-                        self._started.discard(token)
+                        self._leases.pop(token).expires_s = 0
+                    elif not self._is_closed:
+                        self._leases[token].expires_s = sent_s + self._duration_s
                     if token in ended or self._unsent[token] is settlement:
                         del self._unsent[token]
 
     def _send(self, batch: dict[int, Settlement]) -> set[int]:
-        """Send the acks, nacks, cancellations and extensions in `batch`. Return the tokens of ended
-        leases.
-        """
-        request = pb.SettleRequest(namespaces={self._tasks[token][0] for token in batch})
+        """Send the settlements in `batch`, and return the tokens of the leases that have ended."""
+        request = pb.SettleRequest(namespaces={self._leases[token].namespace for token in batch})
         for token, settlement in batch.items():
-            if isinstance(settlement, pb.Ack):
-                request.acks.append(settlement)
-            elif isinstance(settlement, pb.Nack):
-                request.nacks.append(settlement)
-            elif isinstance(settlement, pb.Extension):
-                request.extensions.append(settlement)
+            if isinstance(settlement, Cancel):
+                item: pb.Ack | pb.Nack | pb.Extension = pb.Nack(
+                    lease_token=token,
+                    error=settlement.error,
+                    traceback=settlement.traceback,
+                    delay_ms=_CANCEL_WINDOW_MS,
+                )
             else:
-                self._cancel(*self._tasks[token])
-        ended = {token for token, settlement in batch.items() if not isinstance(settlement, pb.Extension)}
-        if request.acks or request.nacks or request.extensions:
-            for result in self._cluster.call(Rpc.SETTLE, request, pb.SettleResponse).settled:
-                if result.status:
-                    _log.warning(
-                        "lost the lease of task %s: %s", self._tasks[result.lease_token][1], result.message
-                    )
-                    ended.add(result.lease_token)
+                item = settlement
+            if (started_s := self._leases[token].started_s) is not None:
+                item.running_ms = max(math.ceil((time.monotonic() - started_s) * 1000), 1)
+            if isinstance(item, pb.Ack):
+                request.acks.append(item)
+            elif isinstance(item, pb.Nack):
+                request.nacks.append(item)
+            else:
+                request.extensions.append(item)
+        ended = set()
+        for result in self._cluster.call(Rpc.SETTLE, request, pb.SettleResponse).settled:
+            lease, settlement = self._leases[result.lease_token], batch[result.lease_token]
+            if isinstance(settlement, Cancel):
+                self._cancel(lease, settlement, is_nacked=not result.status)
+            elif isinstance(settlement, pb.Extension):
+                # The token of a running task is kept, so that the prefetcher learns whether it was revoked.
+                if not result.status or lease.started_s is not None:
+                    continue
+            elif result.status and not lease.revocation:
+                _log.warning("lost the lease of task %s: %s", lease.task_id, result.message)
+            elif isinstance(settlement, pb.Ack) and lease.chunks and not result.status:
+                with suppress(Z4Error):  # The chunks also expire.
+                    large_values.delete_chunks(self._cluster, lease.chunks)
+            ended.add(lease.token)
         return ended
 
-    def _cancel(self, namespace: str, task_id: str) -> None:
-        request = pb.ChangeTaskRequest(request_id=new_request_id(), namespace=namespace, task_id=task_id)
-        request.cancel.SetInParent()
-        with suppress(NotFound, PreconditionFailed):
-            self._cluster.call(Rpc.CHANGE_TASK, request, pb.ChangeTaskResponse)
+    def _cancel(self, lease: Lease, cancel: Cancel, *, is_nacked: bool) -> None:
+        with suppress(AccessDenied, NotFound, PreconditionFailed):
+            # A nack is also rejected if an earlier request, whose response was lost, has applied it.
+            if is_nacked or self._cluster.get_task(lease.namespace, lease.task_id).last_error == cancel.error:
+                self._cluster.change_task(lease.namespace, lease.task_id, cancel={})

@@ -2,68 +2,124 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from datetime import UTC, datetime
+from typing import Any, Final, NamedTuple
 
 from celery.worker.state import revoked
 from kombu.transport import virtual
 
-from z4sql.contrib.celery.envelopes import Envelope
-from z4sql.contrib.celery.leases import Cancel, Leases, Settlement
+from z4sql.client.errors import format_error
+from z4sql.contrib.celery.envelopes import Envelope, has_expired
+from z4sql.contrib.celery.leases import Cancel, Lease, Leases, Settlement
 from z4sql.proto import z4_pb2 as pb
 
-STARTED: Final = "started without acks_late"
-"""The progress text that is stored when a task starts without ``acks_late``.
+LEASE: Final = "z4_lease"
+"""The key for the `Lease` in a kombu message dictionary. Broadcast messages have none."""
+_MAX_ERROR_BYTES: Final = 960
+"""The maximum size of a reported error. z4 stores at most 1 KiB, which must include `_RETRIED`."""
+_MAX_TRACEBACK_CHARACTERS: Final = 4_096
+_REVOKED: Final = "TaskRevokedError: "
+_RETRIED: Final = " (retried as a new task)"
 
-Such a task must not run again if its worker is lost.
-"""
-LEASE_TOKEN: Final = "z4_lease_token"  # noqa: S105
-"""The key for the lease token in a kombu message dictionary. Broadcast messages have no lease token."""
+
+class Failure(NamedTuple):
+    """The error with which an attempt failed."""
+
+    error: str
+    traceback: str = ""
+
+    @classmethod
+    def describe(cls, error: BaseException, traceback: str | None = "") -> Failure:
+        text = f"{type(error).__name__}: {format_error(error)}".removesuffix(": ")
+        tail = (traceback or "")[-_MAX_TRACEBACK_CHARACTERS:]
+        return cls(
+            text.encode()[:_MAX_ERROR_BYTES].decode(errors="ignore"), tail.encode(errors="replace").decode()
+        )
+
+
+def is_canceled_by_worker(task: pb.Task) -> bool:
+    """Return True if `DeliveredMessage.finish` has canceled `task`, so that Celery knows its outcome."""
+    has_reason = task.last_error.startswith(_REVOKED) or task.last_error.endswith(_RETRIED)
+    return has_reason and [event.kind for event in task.events[-2:]] == ["nacked", "canceled"]
 
 
 class DeliveredMessage(virtual.Message):
     """A kombu message that reports its task's outcome to z4.
 
     A Celery ack does not imply success. Celery also acks failed tasks, and by default it acks a task before
-    running it. The worker therefore records the outcome in `has_succeeded` and `failure`. An ack before the
-    task runs only allows the channel to fetch another task.
+    running it. The worker therefore records the outcome in the attributes. An ack before the task runs only
+    allows the channel to fetch another task.
     """
 
     def __init__(self, payload: Envelope, channel: Any, **kwargs: Any) -> None:
         super().__init__(payload, channel=channel, **kwargs)
-        self.is_acked_early = False
-        """True if Celery acks the task before running it. The lease then lasts until `finish` is called."""
-        self.has_succeeded = False
-        self.failure = ""
-        """The error with which the task failed permanently, if any."""
-        self._lease_token: int = payload.get(LEASE_TOKEN, 0)
+        self.lease: Lease = payload.get(LEASE) or Lease(0, "", "", float("inf"))
+        self.is_received = False
+        """True if a Celery worker has turned the message into a request, and will record its outcome."""
+        self.failure: Failure | None = None
+        self.is_retried = False
+        """True if Celery has sent a retry after `failure`."""
+        self.revocation = ""
+        """The reason why Celery has revoked the task."""
         self._leases: Leases = channel.leases
+        if self.errors:
+            self.failure = Failure.describe(self.errors[0][1])
 
-    def on_start_without_late_ack(self) -> None:
-        self.is_acked_early = True
-        self._leases.settle(pb.Extension(lease_token=self._lease_token, progress=STARTED))
+    def decode(self) -> Any:
+        try:
+            return super().decode()
+        except Exception as error:
+            # Celery acks a message that it cannot decode.
+            if "task" in self.headers:
+                self.failure = Failure.describe(error)
+            raise
+
+    def on_start(self, *, is_acked_early: bool) -> None:
+        """Report the start. If Celery acks the task early, the lease lasts until `finish` is called."""
+        self._leases.start(self.lease, is_last_run=is_acked_early)
 
     def on_ack(self) -> None:
-        if not self.is_acked_early:
+        if not self.lease.is_last_run:
             self.finish()
 
     def on_reject(self, requeue: bool) -> None:
         if requeue:
+            error, traceback = self.failure or Failure("requeued")
             self._leases.settle(
-                pb.Nack(lease_token=self._lease_token, error=self.failure or "requeued", delay_ms=0)
+                pb.Nack(lease_token=self.lease.token, error=error, traceback=traceback, delay_ms=0)
             )
-        else:
-            self.failure = self.failure or "the consumer rejected the message; see its log"
-            self.finish()
+            return
+        error = "the consumer rejected the message; see its log"
+        if "task" in self.headers and not self.is_received:
+            error = (
+                f"the worker has not registered the task {self.headers['task']!r}, or the message is invalid"
+            )
+        self.failure = self.failure or Failure(error)
+        self.finish()
+
+    def release(self) -> None:
+        """Return the task to z4, without using up an attempt."""
+        self._leases.settle(pb.Nack(lease_token=self.lease.token, release=True))
 
     def finish(self) -> None:
         """Report the task's outcome to z4, which ends the lease.
 
-        The task is canceled if it was revoked in Celery and did not succeed. Otherwise it becomes dead if
-        `failure` is set, and done if not.
+        The task is canceled if Celery has revoked it or replaced it with a retry. Otherwise it becomes dead
+        if `failure` is set, and done if not.
         """
-        settlement: Settlement = pb.Ack(lease_token=self._lease_token)
-        if not self.has_succeeded and "task" in self.headers and self.headers.get("id") in revoked:
-            settlement = Cancel(self._lease_token)
-        elif self.failure:
-            settlement = pb.Nack(lease_token=self._lease_token, error=self.failure, dead=True)
+        token, headers, revocation = self.lease.token, self.headers, self.revocation
+        # Celery discards a task before it announces the request if the task is already revoked.
+        if not self.is_received and "task" in headers and headers.get("id") in revoked:
+            revocation = "revoked"
+        if revocation and has_expired(headers, datetime.now(UTC)) and self.lease.started_s is None:
+            revocation = f"expired at {headers['expires']}"
+        settlement: Settlement = pb.Ack(lease_token=token)
+        if revocation:
+            settlement = Cancel(token, _REVOKED + revocation)
+        elif self.failure is not None:
+            error, traceback = self.failure
+            if self.is_retried:
+                settlement = Cancel(token, error + _RETRIED, traceback)
+            else:
+                settlement = pb.Nack(lease_token=token, error=error, traceback=traceback, dead=True)
         self._leases.settle(settlement)

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, Protocol
 
-from z4sql.client.errors import Z4Error
+from z4sql.client.errors import AccessDenied, NotFound, Z4Error
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.contrib.celery.leases import RETRY_DELAY_S, Leases
 from z4sql.proto import z4_pb2 as pb
@@ -21,6 +21,8 @@ MAX_TASKS: Final = 100
 _WAIT_S: Final = 5.0
 _TIMEOUT_S: Final = 3.0
 """How long to wait for a Lease response in addition to `_WAIT_S`, in seconds."""
+_REVOCATION_POLL_S: Final = 0.25
+"""How often a channel without a free slot checks whether its leases have been revoked, in seconds."""
 
 _log = logging.getLogger(__name__)
 
@@ -48,11 +50,13 @@ class Prefetcher:
     never arrived.
 
     The namespaces are fixed, because removing one from a session would lose the leases of its running tasks.
-    Create a new prefetcher to consume different queues.
+    Create a new prefetcher to consume different queues. If `is_ordered` is set, tasks are leased from a
+    namespace only while the namespaces before it have none.
     """
 
-    def __init__(self, receiver: Receiver, namespaces: Sequence[str]) -> None:
+    def __init__(self, receiver: Receiver, namespaces: Sequence[str], *, is_ordered: bool) -> None:
         self._receiver = receiver
+        self._is_ordered = is_ordered and len(namespaces) > 1
         self._namespaces = namespaces
         self._session = os.urandom(16)
         self._name = f"celery-{socket.gethostname()}-{os.getpid()}"
@@ -68,46 +72,72 @@ class Prefetcher:
         with self._receiver.slots_changed:
             self._stopped.set()
             self._receiver.slots_changed.notify_all()
-            request = self._build_request(0)
+            request = self._build_request(self._namespaces, 0)
         # If this request fails, the leases of the undelivered tasks expire instead.
         with suppress(Z4Error):
             self._call(request, 0.0)
 
     def _run(self) -> None:
         receiver = self._receiver
-        while True:
+        while not self._stopped.is_set():
             with receiver.slots_changed:
-                receiver.slots_changed.wait_for(
-                    lambda: self._stopped.is_set() or receiver.count_free_slots() > 0
+                has_free_slot = receiver.slots_changed.wait_for(
+                    lambda: self._stopped.is_set() or receiver.count_free_slots() > 0, _REVOCATION_POLL_S
                 )
-                if self._stopped.is_set():
-                    return
-                request = self._build_request(min(max(receiver.count_free_slots(), 1), MAX_TASKS))
             try:
-                deliveries = self._call(request, _WAIT_S)
+                if not has_free_slot:
+                    self._lease(self._namespaces, 0.0, max_tasks=0)
+                elif not (self._is_ordered and self._lease_in_order()):
+                    self._lease(self._namespaces, _WAIT_S)
             except Z4Error as error:
                 if not self._stopped.wait(RETRY_DELAY_S):
                     _log.warning("cannot lease tasks from %s: %s", ", ".join(self._namespaces), error)
-                continue
-            with receiver.slots_changed:
-                if not self._stopped.is_set():
-                    receiver.receive(deliveries)
 
-    def _build_request(self, max_tasks: int) -> pb.LeaseRequest:
+    def _lease_in_order(self) -> bool:
+        """Lease tasks from the first namespace that has any. Return False if none has."""
+        for namespace in self._namespaces:
+            # A Lease call waits for a while even if the namespace is empty, so the count is read first.
+            with suppress(AccessDenied):
+                try:
+                    if not self._receiver.cluster.get_namespace(namespace).HasField("due_since"):
+                        continue
+                except NotFound:
+                    continue
+            if self._lease([namespace], 0.0):
+                return True
+        return False
+
+    def _lease(self, namespaces: Sequence[str], wait_s: float, max_tasks: int = MAX_TASKS) -> bool:
+        """Fill the free slots, and collect the revocations. Return True if a task was leased."""
+        receiver = self._receiver
+        with receiver.slots_changed:
+            if self._stopped.is_set():
+                return False
+            request = self._build_request(namespaces, min(max(receiver.count_free_slots(), 0), max_tasks))
+        response = self._call(request, wait_s if request.max_tasks else 0.0)
+        for revocation in response.revoked:
+            receiver.leases.revoke(revocation)
+        with receiver.slots_changed:
+            if not self._stopped.is_set():
+                receiver.receive(response.deliveries)
+        return bool(response.deliveries)
+
+    def _build_request(self, namespaces: Sequence[str], max_tasks: int) -> pb.LeaseRequest:
         self._calls += 1
         return pb.LeaseRequest(
-            namespaces=self._namespaces,
+            namespaces=namespaces,
             consumer=self._name,
             lease_ms=self._receiver.leases.duration_ms,
             max_tasks=max_tasks,
             session=self._session,
             session_call=self._calls,
             held=self._receiver.leases.list_tokens(),
+            report_start=True,
         )
 
-    def _call(self, request: pb.LeaseRequest, wait_s: float) -> Sequence[pb.Delivery]:
+    def _call(self, request: pb.LeaseRequest, wait_s: float) -> pb.LeaseResponse:
         request.wait_ms = int(wait_s * 1000)
         # A call that may have reached the leader is not resent, because each call needs a new number.
         return self._receiver.cluster.connection.call(
             Rpc.LEASE, request, pb.LeaseResponse, _TIMEOUT_S, is_long_running=True, wait_s=wait_s
-        ).deliveries
+        )

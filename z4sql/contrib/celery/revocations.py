@@ -9,17 +9,20 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import Final
 
 from kombu.serialization import loads
 
-from z4sql.client.errors import NotFound, PreconditionFailed
+from z4sql.client.errors import InvalidArgument, NotFound, PreconditionFailed
 from z4sql.contrib.celery.cluster import Cluster, new_request_id
 from z4sql.contrib.celery.envelopes import Envelope
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
 _KEY_PREFIX: Final = "kombu/revoked/"
+_TIME_PREFIX: Final = "kombu/revoked-at/"
+"""The time of a revocation has a separate key, because release 0.3.0 expects only the ID in the other."""
 _TTL_MS: Final = 86_400_000
 
 
@@ -38,20 +41,25 @@ def read_revoked_ids(exchange: str, envelope: Envelope) -> list[str]:
 def revoke(cluster: Cluster, task_id: str, namespaces: Collection[str]) -> None:
     """Store the revocation, and cancel the task if it is waiting with an ETA in one of `namespaces`."""
     for namespace in namespaces:
-        with suppress(NotFound, PreconditionFailed):
+        with suppress(InvalidArgument, NotFound, PreconditionFailed):
             task = cluster.call(
                 Rpc.GET_TASK, pb.GetTaskRequest(namespace=namespace, unique_key=task_id), pb.Task
             )
             # The worker that has leased a task decides whether to discard it.
             if task.state == "scheduled":
-                request = pb.ChangeTaskRequest(
-                    request_id=new_request_id(), namespace=namespace, task_id=task.id, etag=task.etag
-                )
-                request.cancel.SetInParent()
-                cluster.call(Rpc.CHANGE_TASK, request, pb.ChangeTaskResponse)
+                cluster.change_task(namespace, task.id, etag=task.etag, cancel={})
     # This comes last because it fails if the key-value store is full.
-    cluster.set_key(_KEY_PREFIX + task_id, task_id.encode(), _TTL_MS)
+    request = pb.WriteKeysRequest(request_id=new_request_id())
+    for prefix, value in ((_KEY_PREFIX, task_id), (_TIME_PREFIX, datetime.now(UTC).isoformat())):
+        key = cluster.prefix + prefix + task_id
+        request.operations.add(set=pb.KeySet(key=key, value=value.encode(), ttl_ms=_TTL_MS))
+    cluster.call(Rpc.WRITE_KEYS, request, pb.WriteKeysResponse)
 
 
 def list_revoked_ids(cluster: Cluster) -> list[str]:
-    return [value.decode() for value in cluster.list_values(_KEY_PREFIX)]
+    return [key.value.decode() for key in cluster.list_keys(_KEY_PREFIX)]
+
+
+def is_revoked_after(cluster: Cluster, task_id: str, at: datetime) -> bool:
+    key = cluster.read_key(_TIME_PREFIX + task_id)
+    return key is not None and datetime.fromisoformat(key.value.decode()) > at

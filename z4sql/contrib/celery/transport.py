@@ -17,24 +17,34 @@ from typing import Any, Final
 from urllib.parse import quote, unquote, urlsplit
 
 from kombu.transport import virtual
+from kombu.transport.base import to_rabbitmq_queue_arguments
 
-from z4sql.client.errors import AccessDenied, Conflict, NotFound, Z4Error
-from z4sql.contrib.celery import envelopes, revocations
+from z4sql.client.errors import AccessDenied, Conflict, InvalidArgument, NotFound, Z4Error
+from z4sql.contrib.celery import envelopes, large_values, retries, revocations
 from z4sql.contrib.celery.broadcasts import Binding, Subscription, broadcast
-from z4sql.contrib.celery.cluster import DEFAULT_PORT, TRANSIENT_ERRORS, Cluster
+from z4sql.contrib.celery.cluster import DEFAULT_PORT, TRANSIENT_ERRORS, Cluster, new_request_id
 from z4sql.contrib.celery.envelopes import Envelope
 from z4sql.contrib.celery.events import EventSender, is_event
 from z4sql.contrib.celery.inbox import Inbox
 from z4sql.contrib.celery.leases import Leases
-from z4sql.contrib.celery.message import LEASE_TOKEN, STARTED, DeliveredMessage
+from z4sql.contrib.celery.message import LEASE, DeliveredMessage
+from z4sql.contrib.celery.options import KOMBU_OPTIONS, warn_about_ignored, warn_once
 from z4sql.contrib.celery.prefetcher import MAX_TASKS, Prefetcher
+from z4sql.contrib.celery.redelivery import open_delivery
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.versions import RELEASE
 
 _BINDINGS: Final = "kombu/bindings/"
 _PURGE_TIMEOUT_S: Final = 600.0
-_WORKER_LOST: Final = "the worker was lost while the task was running; set acks_late to run such tasks again"
+_QUEUE_ORDERS: Final = ("round_robin", "priority", "sorted")
+_HARMLESS_QUEUE_ARGUMENTS: Final = ("x-max-priority", "x-queue-type")
+"""RabbitMQ's arguments for features that every z4 queue has."""
+_REQUESTS: Final = "z4_requests"
+"""The message property that holds the requests of a failed publication, which kombu may try again."""
+
+Requests = dict[str, tuple[pb.CreateTaskRequest, str]]
+"""The task and the request ID with which a message was sent, by queue."""
 
 
 def _binding_key(*names: str) -> str:
@@ -61,7 +71,9 @@ class Channel(virtual.Channel):
     """The lease duration, in seconds. A lost worker's tasks are delivered again after this time."""
     zero_is_highest = False
     """If True, 0 is the highest priority, as with Redis. By default it is the lowest, as with RabbitMQ."""
-    from_transport_options = ("lease_seconds", "zero_is_highest")
+    queue_order_strategy = "round_robin"
+    """Whether queues share the consumer, or are drained in the given (``priority``) or ``sorted`` order."""
+    from_transport_options = ("lease_seconds", "zero_is_highest", "queue_order_strategy")
 
     def __init__(self, connection: Transport, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
@@ -87,17 +99,23 @@ class Channel(virtual.Channel):
 
     # Queues and bindings
 
+    def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> Any:
+        return to_rabbitmq_queue_arguments(arguments, **options)
+
     def _new_queue(self, queue: str, **options: Any) -> None:
         if options.get("auto_delete") or options.get("exclusive"):
-            self.connection.auto_delete_queues.add(queue)
-            if not options.get("durable"):
-                self.connection.transient_queues.add(queue)
+            self.connection.auto_delete_queues[queue] = bool(options.get("durable"))
+        else:
+            arguments = options.get("arguments") or {}
+            warn_about_ignored(f"the queue {queue!r}", arguments, _HARMLESS_QUEUE_ARGUMENTS)
 
     def _queue_bind(self, exchange: str, routing_key: str, pattern: str | None, queue: str) -> None:
         transport, router = self.connection, self.typeof(exchange)
         binding = Binding(routing_key or "", pattern, queue)
         # `kombu.common.Broadcast` declares its queues as durable, although each belongs to one consumer.
-        if router.type == "fanout" and queue in transport.auto_delete_queues:
+        # A queue that is never bound, such as that of the rpc backend, remains a namespace.
+        is_durable = transport.auto_delete_queues.get(queue)
+        if is_durable is not None and (router.type == "fanout" or not is_durable):
             transport.transient_queues.add(queue)
         try:
             if queue in transport.transient_queues:
@@ -133,16 +151,15 @@ class Channel(virtual.Channel):
 
     def _list_bindings(self, *exchange: str) -> list[tuple[str, Binding]]:
         """Return the exchange type and the binding of each durable queue, for one exchange or for all."""
-        rows = map(json.loads, self.cluster.list_values(_binding_key(*exchange)))
+        rows = [json.loads(key.value) for key in self.cluster.list_keys(_binding_key(*exchange))]
         return [(kind, Binding(*binding)) for kind, *binding in rows]
 
     def _size(self, queue: str) -> int:
         if queue in self.connection.transient_queues:
             return len(self._get_waiting(queue))
         # Every declaration reports the size, and a producer need not have the `read` role.
-        with suppress(NotFound, AccessDenied):
-            request = pb.GetNamespaceRequest(namespace=self.cluster.prefix + queue)
-            return self.cluster.call(Rpc.GET_NAMESPACE, request, pb.Namespace).due_tasks
+        with suppress(AccessDenied, InvalidArgument, NotFound):
+            return self.cluster.get_namespace(self.cluster.prefix + queue).due_tasks
         return 0
 
     def _purge(self, queue: str) -> int:
@@ -160,9 +177,18 @@ class Channel(virtual.Channel):
     # Publishing
 
     def basic_publish(self, message: Envelope, exchange: str, routing_key: str, **_: Any) -> None:
+        # A request whose outcome is unknown is repeated unchanged, so that the task is created only once.
+        requests: Requests = message["properties"].pop(_REQUESTS, {})
         self._inplace_augment_message(message, exchange, routing_key)
+        try:
+            self._publish(message, exchange, routing_key, requests)
+        except TRANSIENT_ERRORS:
+            message["properties"][_REQUESTS] = requests
+            raise
+
+    def _publish(self, message: Envelope, exchange: str, routing_key: str, requests: Requests) -> None:
         if not exchange:
-            self._put(routing_key, message)
+            self._put(routing_key, message, requests)
         elif is_event(message) and self._pid == os.getpid():
             self._events.add(exchange, message)
         else:
@@ -170,9 +196,9 @@ class Channel(virtual.Channel):
                 namespaces = {self.cluster.prefix + binding.queue for _, binding in self._list_bindings()}
                 for task_id in task_ids:
                     revocations.revoke(self.cluster, task_id, namespaces)
-            self.route(exchange, [message])
+            self.route(exchange, [message], requests)
 
-    def route(self, exchange: str, messages: Sequence[Envelope]) -> None:
+    def route(self, exchange: str, messages: Sequence[Envelope], requests: Requests | None = None) -> None:
         """Add each message to the durable queues that are bound to `exchange` with a matching routing key.
 
         If no queue matches, or the exchange type is fanout, broadcast the message to in-memory queues.
@@ -187,25 +213,39 @@ class Channel(virtual.Channel):
                 if self.exchange_types[kind].lookup([binding], exchange, routing_key, None)
             }
             for queue in queues:
-                self._put(queue, message)
+                self._put(queue, message, requests)
             if not queues or bindings[0][0] == "fanout":
                 broadcasts.append(message)
         if broadcasts:
             broadcast(self.cluster, exchange, broadcasts)
 
-    def _put(self, queue: str, message: Envelope, **_: Any) -> None:
+    def _put(self, queue: str, message: Envelope, requests: Requests | None = None, **_: Any) -> None:
         if queue in self.connection.transient_queues:
             self._get_waiting(queue).append(envelopes.decode(envelopes.encode(message)))
             self._inbox.wake()
             return
+        namespace, requests = self.cluster.prefix + queue, {} if requests is None else requests
         priority = self._get_message_priority(message, reverse=self.zero_is_highest)
-        task = envelopes.to_task(message, self.cluster.prefix + queue, priority)
+        if priority and "zero_is_highest" not in self.connection.client.transport_options:
+            warn_once(
+                "z4 runs priority 9 first, as RabbitMQ does, but Redis runs priority 0 first. "
+                "Set zero_is_highest in broker_transport_options to True or False."
+            )
+        if queue not in requests:
+            if retries.reuse_task(self.cluster, message, namespace, priority):
+                return
+            task = envelopes.to_task(message, namespace, priority)
+            if len(task.payload) > large_values.MAX_BYTES:
+                envelopes.move_body_to_chunks(self.cluster, message, task)
+            requests[queue] = task, new_request_id()
         try:
-            self.cluster.create_task(task)
+            self.cluster.create_task(*requests[queue])
         except Conflict:
             # Celery runs both tasks if an application reuses the ID of one that is still waiting.
+            task = requests[queue][0]
             task.unique_key = task.on_existing = ""
-            self.cluster.create_task(task)
+            requests[queue] = task, new_request_id()
+            self.cluster.create_task(*requests[queue])
 
     # Consuming
 
@@ -215,7 +255,7 @@ class Channel(virtual.Channel):
         super().basic_consume(queue, no_ack, callback, consumer_tag, **kwargs)
         self._consumer_callbacks[queue] = callback, no_ack
         if queue not in self.connection.transient_queues:
-            self._restart_prefetcher()
+            self._stop_prefetcher()
         self._inbox.wake()
 
     def basic_cancel(self, consumer_tag: str) -> None:
@@ -225,9 +265,9 @@ class Channel(virtual.Channel):
             return
         del self._consumer_callbacks[queue]
         if queue not in self.connection.transient_queues:
-            self._restart_prefetcher()
+            self._stop_prefetcher()
             for envelope in self._prefetched.pop(queue, ()):
-                self.leases.settle(pb.Nack(lease_token=envelope[LEASE_TOKEN], release=True))
+                self.leases.settle(pb.Nack(lease_token=envelope[LEASE].token, release=True))
 
     def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
         with self.slots_changed:
@@ -268,43 +308,32 @@ class Channel(virtual.Channel):
         """
         for delivery in deliveries:
             task, token = delivery.task, delivery.lease_token
-            self.leases.hold(delivery)
+            lease = self.leases.hold(delivery)
             try:
-                if task.progress == STARTED and not self._is_newly_redriven(task):
-                    raise ValueError(_WORKER_LOST)
-                envelope = envelopes.decode(task.payload)
+                envelope = open_delivery(self.cluster, task)
             except TRANSIENT_ERRORS:
                 self.leases.settle(pb.Nack(lease_token=token, release=True))
                 continue
             except (ValueError, Z4Error) as error:
                 self.leases.settle(pb.Nack(lease_token=token, error=str(error), dead=True))
                 continue
-            envelope[LEASE_TOKEN] = token
+            if task.progress:
+                # The task must not look started if this worker is lost while the task is only prefetched.
+                self.leases.settle(pb.Extension(lease_token=token, progress=""))
+            envelope[LEASE], lease.chunks = lease, envelope.get(envelopes.CHUNKS, "")
             envelope["properties"]["delivery_tag"] = str(token)
-            # A lost worker does not always use up an attempt, but it always leaves an error.
-            is_redelivered = task.attempts > 1 or bool(task.last_error)
-            envelope["properties"]["delivery_info"]["redelivered"] = is_redelivered
+            envelope["properties"][retries.DELIVERY] = list(
+                retries.Delivery(task.namespace, task.id, token, task.attempts, task.priority)
+            )
             self._prefetched[task.namespace.removeprefix(self.cluster.prefix)].append(envelope)
         if deliveries:
             self._inbox.wake()
 
-    def _is_newly_redriven(self, task: pb.Task) -> bool:
-        """Return True if no worker has been lost while holding `task` since the task was last redriven.
-
-        Raises:
-            Z4Error: If the task's history cannot be read.
-        """
-        if task.attempts > 1:
-            return False
-        # A lost worker does not always use up an attempt, so only the history shows what happened.
-        request = pb.GetTaskRequest(namespace=task.namespace, task_id=task.id, linearizable=True)
-        for event in reversed(self.cluster.call(Rpc.GET_TASK, request, pb.Task).events):
-            if event.kind in ("redriven", "lease_expired", "nacked"):
-                return event.kind == "redriven"
-        return False
-
     def deliver(self, max_per_queue: int) -> int:
         """Pass buffered messages to the consumers' callbacks, and return the number of messages passed."""
+        if self._prefetcher is None and not self.closed and (namespaces := self.list_namespaces()):
+            is_ordered = self.queue_order_strategy in ("priority", "sorted")
+            self._prefetcher = Prefetcher(self, namespaces, is_ordered=is_ordered)
         count = 0
         for queue in list(self._consumer_callbacks):
             for _ in range(min(len(self._get_waiting(queue)), max_per_queue)):
@@ -341,12 +370,21 @@ class Channel(virtual.Channel):
             self.slots_changed.notify_all()
             return self._unacked.pop(delivery_tag, None)
 
-    def _restart_prefetcher(self) -> None:
+    def list_namespaces(self) -> list[str]:
+        """Return the namespaces of the durable queues that the channel consumes, in order of preference."""
+        queues = [
+            queue for queue in list(self._consumer_callbacks) if queue not in self.connection.transient_queues
+        ]
+        if self.queue_order_strategy != "priority":
+            queues.sort()
+        return [self.cluster.prefix + queue for queue in queues]
+
+    def _stop_prefetcher(self) -> None:
+        """Stop leasing until the next call of `deliver`, by which time the consumer has all its queues."""
         if self._prefetcher is not None:
             self._prefetcher.stop()
-        queues = self._consumer_callbacks.keys() - self.connection.transient_queues
-        namespaces = sorted(self.cluster.prefix + queue for queue in queues)
-        self._prefetcher = Prefetcher(self, namespaces) if namespaces and not self.closed else None
+            self._prefetcher = None
+        self._inbox.wake()
 
 
 class Transport(virtual.Transport):
@@ -369,9 +407,19 @@ class Transport(virtual.Transport):
         super().__init__(client, **kwargs)
         self.inbox = Inbox()
         self.subscriptions: dict[str, Subscription] = {}
-        self.auto_delete_queues: set[str] = set()
+        self.auto_delete_queues: dict[str, bool] = {}
+        """Whether each auto-delete queue was declared as durable."""
         self.transient_queues: set[str] = set()
         self._pid = os.getpid()
+        # kombu would lose the path and the parameters of a failover URL, and z4 finds the leader by itself.
+        others = [urlsplit(url) for url in client.alt]
+        self._peers = [
+            f"{url.netloc.rpartition('@')[2]}{'' if url.port else f':{DEFAULT_PORT}'}" for url in others
+        ]
+        if all(url.scheme == "z4" for url in others):
+            client.cycle = None
+        else:
+            self._peers = []
         # Workers publish the host name in `inspect stats`, so the token must not remain part of it.
         url = urlsplit(client.hostname or "")
         if url.password:
@@ -382,10 +430,26 @@ class Transport(virtual.Transport):
         return RELEASE
 
     def establish_connection(self) -> Any:
-        self.cluster = Cluster(self.client.hostname or "", self.client.password or "")
-        timeout_s = self.client.connect_timeout or self.cluster.timeout_s
-        self.cluster.connection.call(Rpc.GET_CLUSTER_ID, b"", pb.ClusterId, timeout_s)
+        client = self.client
+        self.cluster = Cluster(client.hostname or "", client.password or "", self._peers)
+        self._warn_about_settings()
+        self.cluster.call(Rpc.GET_CLUSTER_ID, b"", pb.ClusterId, client.connect_timeout or 0)
         return super().establish_connection()
+
+    def _warn_about_settings(self) -> None:
+        options = self.client.transport_options
+        warn_about_ignored(
+            "broker_transport_options", options, (*Channel.from_transport_options, *KOMBU_OPTIONS)
+        )
+        if (order := options.get("queue_order_strategy", "round_robin")) not in _QUEUE_ORDERS:
+            warn_once(
+                f"z4 ignores the queue_order_strategy {order!r}. Use one of {', '.join(_QUEUE_ORDERS)}."
+            )
+        if self.client.ssl:
+            state = "uses the TLS settings of the URL" if self.cluster.has_tls else "is NOT encrypted"
+            warn_once(
+                f"z4 ignores broker_use_ssl, and the connection {state}. Put ca_file or tls=true in the URL."
+            )
 
     def close_connection(self, connection: Any) -> None:
         super().close_connection(connection)

@@ -1,21 +1,30 @@
-"""Extends a Celery worker whose broker is z4: it loads revocations and reports the outcome of each task."""
+"""Extends a Celery worker: it reports the outcome of each task to z4, and acts on changes made in z4."""
 
 from __future__ import annotations
 
+import logging
+import threading
 from functools import lru_cache
 from typing import Any, Final
 
 from celery import bootsteps
-from celery.exceptions import Ignore, Retry
-from celery.worker.state import revoked
+from celery.exceptions import Ignore, Retry, TaskRevokedError, TimeLimitExceeded
+from celery.signals import task_received, worker_shutdown
+from celery.worker import state
+from celery.worker.request import Request
 
-from z4sql.client.errors import format_error
-from z4sql.contrib.celery.message import DeliveredMessage
+from z4sql.contrib.celery.backend import Backend
+from z4sql.contrib.celery.cancellations import CancellationMonitor
+from z4sql.contrib.celery.chords import ChordMonitor
+from z4sql.contrib.celery.message import DeliveredMessage, Failure
+from z4sql.contrib.celery.retries import observe_retries
 from z4sql.contrib.celery.revocations import list_revoked_ids
-from z4sql.contrib.celery.transport import Transport
+from z4sql.contrib.celery.transport import Channel, Transport
 
-_MAX_ERROR_CHARACTERS: Final = 1_000
-"""The maximum length of a reported error, including its traceback. z4 stores at most 1 KiB."""
+_CHECK_INTERVAL_S: Final = 3.0
+_TIMED_OUT: Final = "the attempt timed out"
+
+_log = logging.getLogger(__name__)
 
 
 class LoadRevocations(bootsteps.StartStopStep):
@@ -28,17 +37,57 @@ class LoadRevocations(bootsteps.StartStopStep):
 
     def start(self, parent: Any) -> None:
         if isinstance(transport := parent.connection.transport, Transport):
-            revoked.update(list_revoked_ids(transport.cluster))
+            state.revoked.update(list_revoked_ids(transport.cluster))
 
 
-def on_worker_init(sender: Any, **_: Any) -> None:
-    sender.app.steps["consumer"].add(LoadRevocations)
+def extend_worker(app: Any) -> None:
+    """Prepare a worker of `app` before it starts its pool. This changes nothing for another broker."""
+    app.steps["consumer"].add(LoadRevocations)
+    task_received.connect(_on_task_received)
+    with app.connection_for_read() as connection:
+        if isinstance(connection.transport, Transport):
+            for task in app.tasks.values():
+                observe_retries(task)
 
 
-def on_task_received(request: Any, **_: Any) -> None:
+class Monitors:
+    """Runs the checks for canceled tasks and stalled chords in a thread, until the worker shuts down."""
+
+    def __init__(self, consumer: Any) -> None:
+        self._consumer = consumer
+        self._stopped = threading.Event()
+        worker_shutdown.connect(self._stop)
+        threading.Thread(target=self._run, name="z4 monitors", daemon=True).start()
+
+    def _stop(self, **_: Any) -> None:
+        self._stopped.set()
+
+    def _run(self) -> None:
+        app = self._consumer.app
+        cancellations = CancellationMonitor(app)
+        chords = ChordMonitor(app.backend) if isinstance(app.backend, Backend) else None
+        last_error = ""
+        while not self._stopped.wait(_CHECK_INTERVAL_S):
+            try:
+                if chords is not None:
+                    chords.check()
+                # The channel is replaced when the worker reconnects.
+                channel = getattr(self._consumer.task_consumer, "channel", None)
+                if channel is not None and isinstance(channel, Channel):
+                    for namespace in channel.list_namespaces():
+                        cancellations.check(channel.cluster, namespace)
+                last_error = ""
+            except Exception as error:  # The result backend can be of any kind.
+                if repr(error) != last_error:
+                    _log.warning("cannot check for canceled tasks and finished chords: %r", error)
+                last_error = repr(error)
+
+
+def _on_task_received(request: Any, **_: Any) -> None:
     # Celery has no signal for a task's outcome in the process that holds the message. It also overrides
     # `on_success` of a custom `Task.Request` class, so the subclass has to be added last.
     if isinstance(request.message, DeliveredMessage):
+        request.message.is_received = True
         request.__class__ = _add_reporting(request.__class__)
 
 
@@ -46,50 +95,134 @@ def on_task_received(request: Any, **_: Any) -> None:
 def _add_reporting(base: Any) -> Any:
     """Return a subclass of Celery's request class `base` that reports each task's outcome to z4."""
 
-    class ReportingRequest(base):
-        def on_accepted(self, *args: Any, **kwargs: Any) -> None:
-            if not self.task.acks_late:
-                self.message.on_start_without_late_ack()
-            super().on_accepted(*args, **kwargs)
+    return type(base.__name__, (ReportingRequest, base), {})
 
-        def on_success(self, outcome: Any, **kwargs: Any) -> None:
-            # Celery also calls this for failures, and without a runtime for a greenlet that it has killed.
-            failed, _, runtime_s = outcome if isinstance(outcome, tuple) else (True, None, None)
-            self.message.has_succeeded = not failed and runtime_s is not None
-            try:
-                super().on_success(outcome, **kwargs)
-            finally:
-                self._finish_if_acked_early()
 
-        def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> None:
-            self.message.failure = self.message.failure or _describe_failure(exc_info)
-            self._finish_if_acked_early()
+class ReportingRequest(Request):
+    """A mixin for Celery's request classes that reports each task's start and outcome to z4."""
+
+    _z4_is_stopped = False
+    """True if the task was terminated because z4 had revoked its lease."""
+
+    def execute_using_pool(self, pool: Any, **kwargs: Any) -> Any:
+        self._z4_pool, self._z4_lock = pool, threading.Lock()
+        self._discard_if_lost(TaskRevokedError)
+        return super().execute_using_pool(pool, **kwargs)
+
+    def on_accepted(self, *args: Any, **kwargs: Any) -> None:
+        # Only a prefork pool has already started the task. The others may have queued it for long.
+        if self._z4_pool.is_green:
+            from greenlet import GreenletExit
+
+            self._discard_if_lost(GreenletExit)
+        elif not self._z4_pool.uses_semaphore:
+            self._discard_if_lost(TaskRevokedError)
+        self.message.on_start(is_acked_early=not self.task.acks_late)
+        super().on_accepted(*args, **kwargs)
+        self.message.lease.on_revoked = self._stop
+        if self.message.lease.revocation:
+            self._stop()
+
+    def on_success(self, outcome: Any, **kwargs: Any) -> None:
+        self._on_ended()
+        # Celery also calls this for failures, and it raises an error for those that are not exceptions.
+        failed, value, _ = outcome if isinstance(outcome, tuple) else (True, outcome, None)
+        if failed:
+            self._record_failure(value)
+        try:
+            super().on_success(outcome, **kwargs)
+        finally:
+            self._finish()
+
+    def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> None:
+        self._on_ended()
+        self._record_failure(exc_info)
+        try:
             super().on_failure(exc_info, *args, **kwargs)
+        finally:
+            self._finish()
 
-        def on_timeout(self, soft: bool, timeout: float) -> None:
-            if not soft:
-                self.message.failure = f"TimeLimitExceeded: the task ran for more than {timeout} s"
-                self._finish_if_acked_early()
-            super().on_timeout(soft, timeout)
+    def on_timeout(self, soft: bool, timeout: float) -> None:
+        if not soft:
+            self._on_ended()
+            self.message.failure = Failure(f"TimeLimitExceeded: the task ran for more than {timeout} s")
+            self._finish()
+        super().on_timeout(soft, timeout)
 
-        def terminate(self, *args: Any, **kwargs: Any) -> None:
-            super().terminate(*args, **kwargs)
-            self._finish_if_acked_early()
+    def _announce_revoked(self, reason: str, *args: Any, **kwargs: Any) -> None:
+        self.message.revocation = reason
+        self._finish()
+        super()._announce_revoked(reason, *args, **kwargs)
 
-        def _finish_if_acked_early(self) -> None:
-            if self.message.is_acked_early:
-                self.message.finish()
+    def _announce_cancelled(self, *args: Any, **kwargs: Any) -> None:
+        # Celery would ack a greenlet that it has killed, as if the task had succeeded.
+        self.message.failure = Failure("the worker terminated the task when it shut down or disconnected")
+        if self.task.acks_late:
+            self.message.release()
+        super()._announce_cancelled(*args, **kwargs)
 
-    return ReportingRequest
+    def _retry_worker_lost(self, *args: Any, **kwargs: Any) -> Any:
+        # Celery 5.7 acks the task before it returns.
+        self.message.is_retried = True
+        self.message.is_retried = super()._retry_worker_lost(*args, **kwargs)
+        return self.message.is_retried
 
+    def _success_was_stored(self) -> Any:
+        if stored := super()._success_was_stored():
+            self.message.failure = None
+        return stored
 
-def _describe_failure(exc_info: Any) -> str:
-    """Return the error and the end of its traceback, or an empty string if the task has not failed."""
-    error = exc_info.exception
-    if hasattr(error, "tb"):  # billiard wraps the exception together with its traceback.
-        error = error.exc
-    if isinstance(error, Retry | Ignore):
-        return ""
-    summary = f"{type(error).__name__}: {format_error(error)}\n"
-    free = _MAX_ERROR_CHARACTERS - len(summary)
-    return format_error(summary + (exc_info.traceback[-free:] if free > 0 else "")).rstrip()
+    def _record_failure(self, exc_info: Any) -> None:
+        error = exc_info.exception
+        if hasattr(error, "tb"):  # billiard wraps the exception together with its traceback.
+            error = error.exc
+        if isinstance(error, Retry):
+            self.message.is_retried = True
+            error = error.exc or error
+        if not isinstance(error, Ignore) and self.message.failure is None:
+            self.message.failure = Failure.describe(error, exc_info.traceback)
+
+    def _discard_if_lost(self, error_type: type[BaseException]) -> None:
+        """Raise `error_type` instead of starting a task that another worker may have received."""
+        if (lease := self.message.lease).is_lost:
+            reason = lease.revocation or "its lease was lost"
+            _log.warning("Discarding prefetched task %s[%s]: %s", self.name, self.id, reason)
+            self.message.release()
+            state.task_ready(self)
+            self.acknowledge()
+            raise error_type(self.id)
+
+    def _stop(self) -> None:
+        """Terminate the running task, whose lease z4 has revoked. Any thread may call this."""
+        # The lock keeps the pool from giving the process another task in the meantime.
+        with self._z4_lock:
+            lease = self.message.lease
+            if lease.on_revoked is None or self._z4_is_stopped:
+                return
+            try:
+                self._z4_pool.terminate_job(self.worker_pid)
+            except NotImplementedError:
+                _log.warning("This pool cannot stop %s[%s]: %s", self.name, self.id, lease.revocation)
+            else:
+                _log.warning("Terminating %s[%s]: %s", self.name, self.id, lease.revocation)
+                # This keeps Celery from marking the task as revoked, although z4 may retry it.
+                self._z4_is_stopped = self._already_cancelled = True
+
+    def _on_ended(self) -> None:
+        with self._z4_lock:
+            self.message.lease.on_revoked = None
+
+    def _finish(self) -> None:
+        if self._z4_is_stopped:
+            self._z4_is_stopped, reason = False, self.message.lease.revocation
+            self.acknowledge()
+            # `CancellationMonitor` reports a cancellation, and z4 retries a task that has `acks_late`.
+            if reason.startswith(_TIMED_OUT) and not self.task.acks_late:
+                self.task.backend.mark_as_failure(
+                    self.id,
+                    TimeLimitExceeded(reason),
+                    request=self._context,
+                    store_result=self.store_errors,
+                )
+        if self.message.lease.is_last_run:
+            self.message.finish()

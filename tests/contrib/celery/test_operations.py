@@ -1,0 +1,296 @@
+"""z4's state of a task reflects its outcome in Celery, and changes that are made in z4 reach Celery."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from celery import chord
+from celery.exceptions import TimeLimitExceeded
+from celery.result import AsyncResult
+
+from tests.contrib.celery import application as tasks
+from tests.contrib.celery.application import ROOT, Shop, add, echo, flaky, read_lines, run_worker, total
+from tests.system.releases import source_of
+from tests.waiting import wait_for
+from z4sql.contrib.celery.chords import Chord, ChordMonitor
+from z4sql.contrib.celery.cluster import Cluster
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
+from z4sql.testing import TestCluster
+
+TIMEOUT_S = 90
+GATEWAY_ERROR = "ConnectionError: the gateway is down"
+
+
+@pytest.fixture(scope="module")
+def shop_with_worker(cluster: TestCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+    created = Shop(cluster)
+    with created.app, run_worker(created.url, tmp_path_factory.mktemp("worker") / "log", "--concurrency=1"):
+        yield created
+
+
+@pytest.fixture
+def shop(shop_with_worker: Shop) -> Shop:
+    """Provide an application whose worker has one process."""
+    shop_with_worker.app.set_current()
+    return shop_with_worker
+
+
+@pytest.fixture
+def idle_shop(cluster: TestCluster) -> Iterator[Shop]:
+    """Provide an application without a worker."""
+    created = Shop(cluster)
+    with created.app:
+        yield created
+
+
+def wait_for_result(result: AsyncResult, state: str) -> Any:
+    """Wait until a task has `state`, even if it was ready before, and return its result."""
+    wait_for(lambda: result.backend.get_state(result.id) == state, description=f"the state {state}")
+    return result.backend.get_result(result.id)
+
+
+def wait_for_retry(shop: Shop, result: AsyncResult, number: int = 1) -> Any:
+    wait_for_result(result, "RETRY")
+    wait_for(lambda: shop.find_tasks(result)[-1].metadata.get("retries") == str(number))
+    return shop.find_tasks(result)[-1]
+
+
+def test_retries_are_failed_attempts_of_one_task(shop: Shop) -> None:
+    result = flaky.delay(2, {"countdown": 1})
+    assert result.get(TIMEOUT_S)[0] == 2
+    task = shop.wait_for_states(result, "done")
+    events = shop.client.get(task.namespace, task.id).events
+    assert [event.detail for event in events if event.kind == "nacked"] == [GATEWAY_ERROR] * 2
+    assert task.attempts == 3
+
+    waiting = wait_for_retry(shop, flaky.delay(1, {"countdown": 1800}))
+    assert (waiting.state, waiting.last_error, waiting.progress) == ("scheduled", GATEWAY_ERROR, "")
+    assert "in flaky" in shop.client.get(waiting.namespace, waiting.id).traceback
+
+    dead = shop.wait_for_states(flaky.delay(9, {"max_retries": 3}), "dead")
+    assert (dead.attempts, dead.last_error) == (4, GATEWAY_ERROR)
+
+
+@pytest.mark.parametrize("options", [{"countdown": 86_400}, {"countdown": 600, "priority": 3}])
+def test_attempt_is_canceled_with_its_error_when_the_retry_needs_a_new_task(shop: Shop, options: Any) -> None:
+    result = flaky.delay(1, options)
+    shop.wait_for_states(result, "canceled", "scheduled")
+    assert shop.find_tasks(result)[0].last_error == f"{GATEWAY_ERROR} (retried as a new task)"
+    # The report of a later cancellation shows that the worker has seen the first one.
+    later = add.apply_async((1, 2), countdown=600)
+    shop.client.cancel(shop.namespace, shop.find_tasks(later)[0].id)
+    wait_for_result(later, "REVOKED")
+    assert result.state == "RETRY"
+
+
+def test_discarded_messages_are_not_shown_as_done(shop: Shop) -> None:
+    with shop.app.producer_or_acquire() as producer:
+        headers = {"task": "add", "id": "broken"}
+        options = {"content_type": "application/json", "content_encoding": "utf-8", "headers": headers}
+        producer.publish("{", routing_key="celery", **options)
+    assert shop.wait_for_states(AsyncResult("broken"), "dead").last_error.startswith("DecodeError")
+    assert "not registered" in shop.wait_for_states(shop.app.send_task("unknown"), "dead").last_error
+
+    shop.app.control.revoke_by_stamped_headers({"order": "17"}, reply=True, limit=1, timeout=TIMEOUT_S)
+    signature = add.s(1, 2)
+    signature.stamp(order="17")
+    assert shop.wait_for_states(signature.delay(), "canceled").last_error == "TaskRevokedError: revoked"
+
+
+def test_redrive_runs_an_expired_or_revoked_task(shop: Shop) -> None:
+    expired = add.apply_async((1, 2), countdown=0.3, expires=0.1)
+    assert shop.wait_for_states(expired, "canceled").last_error.startswith("TaskRevokedError: expired at 2")
+    shop.app.control.revoke("revoked", reply=True, limit=1, timeout=TIMEOUT_S)
+    for result in (expired, add.apply_async((1, 2), task_id="revoked")):
+        shop.client.redrive(shop.namespace, shop.wait_for_states(result, "canceled").id)
+        assert wait_for_result(result, "SUCCESS") == 3
+        shop.wait_for_states(result, "done")
+
+
+def test_task_that_is_made_due_in_z4_does_not_wait_for_its_eta(shop: Shop) -> None:
+    first, second = (add.apply_async((1, 2), countdown=3600) for _ in range(2))
+    retried = flaky.delay(1, {"countdown": 3600})
+    shop.client.run_now(shop.namespace, shop.find_tasks(first)[0].id)
+    shop.client.reschedule(shop.namespace, shop.find_tasks(second)[0].id, datetime.now(UTC))
+    shop.client.run_now(shop.namespace, wait_for_retry(shop, retried).id)
+    assert [first.get(TIMEOUT_S), second.get(TIMEOUT_S), retried.get(TIMEOUT_S)[0]] == [3, 3, 1]
+
+
+def test_revocation_after_a_redrive_takes_effect(shop: Shop) -> None:
+    result = add.apply_async((1, 2), expires=-1)
+    task = shop.wait_for_states(result, "canceled")
+    shop.client.namespaces.pause(shop.namespace)
+    shop.client.redrive(shop.namespace, task.id)
+    shop.app.control.revoke(result.id, reply=True, limit=1, timeout=TIMEOUT_S)
+    shop.client.namespaces.resume(shop.namespace)
+    shop.wait_for_states(result, "canceled")
+
+
+def test_redriving_the_failed_members_completes_a_chord(shop: Shop, tmp_path: Path) -> None:
+    path = tmp_path / "input"
+    member = tasks.require_file.s(str(path))
+    result = chord([member.clone(), echo.s("b"), member.clone() | echo.s()])(echo.s())
+    wait_for_result(result, "FAILURE")
+    path.write_text("a")
+    last = result.parent.results[2]
+    for failed in (result.parent.results[0], last.parent):
+        assert result.backend.get_state(result.id) == "FAILURE"
+        shop.client.redrive(shop.namespace, shop.wait_for_states(failed, "dead").id)
+        shop.wait_for_states(failed, "done")
+    assert wait_for_result(result, "SUCCESS") == ["a", "b", "a"]
+
+
+def test_cancel_revokes_waiting_tasks_and_fails_their_chords(shop: Shop) -> None:
+    delayed = echo.s(1).set(countdown=600)
+    plain, chained = chord([delayed.clone(), echo.s(2)])(total.s()), chord([delayed | echo.s()])(total.s())
+    retried = flaky.delay(1, {"countdown": 600})
+    wait_for_retry(shop, retried)
+    canceled = [plain.parent.results[0], chained.parent.results[0].parent, retried]
+    for result in canceled:
+        shop.client.cancel(shop.namespace, shop.find_tasks(result)[0].id)
+    for result in canceled:
+        wait_for_result(result, "REVOKED")
+    for result in (plain, chained):
+        assert "canceled in z4" in str(wait_for_result(result, "FAILURE"))
+    shop.client.redrive(shop.namespace, shop.find_tasks(canceled[0])[0].id)
+    assert wait_for_result(plain, "SUCCESS") == 3
+
+
+def test_cancel_terminates_a_running_task(shop: Shop, tmp_path: Path) -> None:
+    for task in (tasks.block, tasks.block_late):
+        result = task.delay(str(tmp_path / task.name))
+        wait_for(lambda task=task: read_lines(tmp_path / task.name))
+        shop.client.cancel(shop.namespace, shop.find_tasks(result)[0].id)
+        assert add.delay(1, 2).get(TIMEOUT_S) == 3
+        wait_for_result(result, "REVOKED")
+        shop.wait_for_states(result, "canceled")
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "solo"])
+@pytest.mark.long_after(2)
+def test_prefetched_task_is_discarded_when_its_lease_is_lost(
+    idle_shop: Shop, tmp_path: Path, pool: str
+) -> None:
+    shop, path = idle_shop, tmp_path / "records"
+    tasks.block.delay(str(path))
+    canceled, last = tasks.record.delay(str(path), "canceled"), add.delay(1, 2)
+    with run_worker(shop.url, tmp_path / "log", f"--pool={pool}", "--concurrency=1"):
+        wait_for(lambda: read_lines(path))
+        shop.client.cancel(shop.namespace, shop.wait_for_states(canceled, "leased").id)
+        wait_for(lambda: "was canceled in z4" in (tmp_path / "log").read_text())
+        path.with_name("continue").touch()
+        assert last.get(TIMEOUT_S) == 3
+    assert read_lines(path) == ["started"]
+
+
+def test_attempt_timeout_counts_from_the_start_of_a_task(shop: Shop, tmp_path: Path) -> None:
+    """A task waits in the prefetch buffer for longer than the timeout, behind two tasks that time out."""
+    path = tmp_path / "records"
+    shop.client.namespaces.set(shop.namespace, attempt_timeout=timedelta(seconds=2))
+    try:
+        hung = [tasks.sleep.delay(600, str(path)) for _ in range(2)]
+        quick = tasks.sleep.delay(0, str(path))
+        task = shop.wait_for_states(quick, "done")
+        assert (task.attempts, task.last_error) == (1, "")
+        assert task.last_attempt_at - task.created_at >= timedelta(seconds=3)
+        for result in hung:
+            assert isinstance(wait_for_result(result, "FAILURE"), TimeLimitExceeded)
+            assert "timed out" in shop.wait_for_states(result, "dead").last_error
+        assert len(read_lines(path)) == 3
+    finally:
+        shop.client.namespaces.set(shop.namespace, attempt_timeout=None)
+
+
+def test_large_values_and_chords_leave_no_keys(shop: Shop) -> None:
+    result = chord([echo.s(os.urandom(1_300_000).hex())])(tasks.measure.s())
+    assert result.get(TIMEOUT_S) == 2_600_000
+    group_id = result.parent.id
+    result.forget()
+
+    def list_remains() -> list[str]:
+        keys = shop.client.keys.list(f"{shop.name}.")
+        return [key.key for key in keys if "chunks" in key.key or group_id in key.key]
+
+    wait_for(lambda: not list_remains())
+
+
+def count_writes(cluster: Cluster) -> tuple[int, int]:
+    """Return the position of the task log, and the number of changes of keys, including one of this call.
+
+    The position of the key-value log is of no use, because the store logs its clock while any key can expire.
+    """
+    probe = cluster.call(Rpc.SET_KEY, pb.SetKeyRequest(key="probe"), pb.WriteKeysResponse)
+    return cluster.call(Rpc.GET_CLUSTER_INFO, b"", pb.ClusterInfo).commit_index, probe.version
+
+
+@pytest.mark.parametrize("size", [20, 5_000])
+@pytest.mark.long_after(1)
+def test_waiting_chord_causes_no_writes(tmp_path: Path, size: int) -> None:
+    with TestCluster(timeout_s=60, sql=False) as cluster, (shop := Shop(cluster)).app:
+        result = chord(echo.s(1).set(countdown=0 if number else 3600) for number in range(size))(total.s())
+        with run_worker(shop.url, tmp_path / "log", "--concurrency=2", "--without-heartbeat"):
+            wait_for(lambda: shop.client.namespaces.get(shop.namespace).tasks["done"] == size - 1, 100)
+
+            def is_quiet() -> bool:
+                """Celery would poll once per second, and the worker checks the chord every three seconds."""
+                position, changes = count_writes(Cluster(shop.url))
+                time.sleep(4)
+                return count_writes(Cluster(shop.url)) == (position, changes + 1)
+
+            wait_for(is_quiet)  # The worker's startup leaves keys that expire.
+            (late,) = shop.client.list(shop.namespace, states=["scheduled"])
+            shop.client.run_now(shop.namespace, late.id)
+            assert result.get(TIMEOUT_S) == size
+        assert sum(shop.client.namespaces.get(shop.namespace).tasks.values()) == size + 1
+
+
+def test_callback_is_sent_after_its_worker_was_lost(idle_shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop = idle_shop
+    result = chord([echo.s(1).set(ignore_result=True)])(total.s())
+    request = type(
+        "Request", (), {"id": result.parent[0].id, "group": result.parent.id, "group_index": 0, "chord": {}}
+    )
+    with monkeypatch.context() as patch:
+        patch.setattr(Chord, "_conclude", lambda *_: None)
+        shop.app.backend.on_chord_part_return(request, "SUCCESS", 1)
+    for _ in range(2):
+        ChordMonitor(shop.app.backend).check()
+    assert len(shop.find_tasks(result)) == 1
+
+
+def test_releases_continue_each_others_chords_and_retries(idle_shop: Shop, tmp_path: Path) -> None:
+    """The old worker consumes the default queue. The new one consumes it at first, and then another queue."""
+    shop, source = idle_shop, source_of("0.3.0", tmp_path)
+    shutil.rmtree(source / "tests")
+    shutil.copy(
+        ROOT / "z4sql/contrib/kombu_scheme.py", source / "z4sql/contrib"
+    )  # The installed entry point.
+    with run_worker(shop.url, tmp_path / "new", "--pool=threads", "--hostname=new"):
+        retried = flaky.delay(1, path=str(tmp_path / "records"))
+        wait_for(lambda: read_lines(tmp_path / "records"))
+        shop.app.control.cancel_consumer("celery", reply=True, limit=1, timeout=TIMEOUT_S)
+        (tmp_path / "continue").touch()
+        with run_worker(shop.url, tmp_path / "old", "--pool=solo", "--queues=celery", source=source):
+            mixed = chord([echo.s(1), echo.s(2).set(queue="other"), echo.s(3)])(echo.s())
+            failed = chord([tasks.fail.s("ana"), echo.s(2).set(queue="other")])(echo.s())
+            # The old worker starts this chord, and polls it.
+            polled = (echo.s(1) | chord([add.s(1).set(queue="other"), add.s(2)], total.s())).delay()
+            assert mixed.get(TIMEOUT_S) == [1, 2, 3]
+            assert "no user ana" in str(wait_for_result(failed, "FAILURE"))
+            assert polled.get(TIMEOUT_S) == 5
+            assert retried.get(TIMEOUT_S)[0] == 1
+            assert len(shop.find_tasks(retried)) == 1
+            assert tasks.measure.delay(["a" * 2_000_000]).get(TIMEOUT_S) == 2_000_000
+            too_large = echo.delay(os.urandom(1_300_000).hex())
+            assert "not a kombu message" in shop.wait_for_states(too_large, "dead").last_error
+    names = [task.metadata["task"] for task in shop.client.list(shop.namespace)]
+    assert names.count("total") == 1
+    assert "celery.chord_unlock" in names

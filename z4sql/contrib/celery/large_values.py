@@ -1,0 +1,53 @@
+"""Stores messages and results that exceed z4's size limit as several keys, which are called chunks."""
+
+from __future__ import annotations
+
+import zlib
+from typing import Final
+
+from z4sql.contrib.celery.cluster import Cluster, new_request_id
+
+MAX_BYTES: Final = 1 << 20
+"""z4's limit on the size of a payload and of a key's value."""
+_REFERENCE: Final = b"\0z4-chunks\0"
+_PREFIX: Final = "kombu/chunks/"
+
+
+def write_chunks(cluster: Cluster, owner: str, value: bytes, ttl_ms: int = 0, lease: str = "") -> str:
+    """Store `value` in chunks, and return a name for `read_chunks` that starts with `owner`."""
+    name, data = f"{owner}/{new_request_id()}", zlib.compress(value, 1)
+    for start in range(0, len(data), MAX_BYTES):
+        cluster.set_key(f"{_PREFIX}{name}/{start:012}", data[start : start + MAX_BYTES], ttl_ms, lease)
+    return name
+
+
+def read_chunks(cluster: Cluster, name: str) -> bytes:
+    """Return the value that `write_chunks` stored.
+
+    Raises:
+        ValueError: A chunk is missing.
+    """
+    try:
+        return zlib.decompress(b"".join(key.value for key in cluster.list_keys(f"{_PREFIX}{name}/")))
+    except zlib.error:
+        raise ValueError(f"the keys {cluster.prefix}{_PREFIX}{name}/* have expired or were deleted") from None
+
+
+def delete_chunks(cluster: Cluster, name: str) -> None:
+    """Delete the chunks of one value, or of all values of an owner."""
+    for key in cluster.list_keys(f"{_PREFIX}{name}/"):
+        cluster.delete_key(key.key)
+
+
+def pack(cluster: Cluster, key: str, value: bytes, ttl_ms: int = 0, lease: str = "") -> bytes:
+    """Return `value` if it fits into `key`. Otherwise, store it in chunks and return a reference to them."""
+    if len(value) <= MAX_BYTES:
+        return value
+    return _REFERENCE + write_chunks(cluster, key, value, ttl_ms, lease).encode()
+
+
+def unpack(cluster: Cluster, value: bytes) -> bytes:
+    """Return the original of a value that `pack` returned. See `read_chunks` for the errors."""
+    if not value.startswith(_REFERENCE):
+        return value
+    return read_chunks(cluster, value.removeprefix(_REFERENCE).decode())

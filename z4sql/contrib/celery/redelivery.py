@@ -1,0 +1,71 @@
+"""Decides whether a task that was delivered before may run again."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from itertools import pairwise
+from typing import Final
+
+from celery.worker.state import revoked
+
+from z4sql.contrib.celery import envelopes, retries, revocations
+from z4sql.contrib.celery.cluster import Cluster
+from z4sql.contrib.celery.envelopes import Envelope
+from z4sql.contrib.celery.leases import STARTED
+from z4sql.proto import z4_pb2 as pb
+
+_ENDINGS: Final = ("redriven", "lease_expired", "nacked")
+_CLOCK_TOLERANCE: Final = timedelta(seconds=1)
+
+
+def open_delivery(cluster: Cluster, task: pb.Task) -> Envelope:
+    """Return the message of a leased task.
+
+    A redrive overrides what would make Celery discard the task: an ``expires`` time that had passed, and an
+    earlier revocation. If an operator has made the task due before its ETA, the worker does not wait for the
+    ETA. The task's history is read only in these cases.
+
+    Raises:
+        ValueError: The task must not run. The message gives the reason.
+        Z4Error: The task's history or the chunks of its body cannot be read.
+    """
+    envelope = envelopes.from_task(cluster, task)
+    headers, is_redelivered = envelope.get("headers") or {}, retries.is_redelivered(task, envelope)
+    envelope["properties"]["delivery_info"]["redelivered"] = is_redelivered
+    was_started = task.progress == STARTED and is_redelivered
+    is_revoked = "task" in headers and headers.get("id") in revoked
+    now, eta = datetime.now(UTC), envelopes.read_time(headers, "eta")
+    is_early = eta is not None and eta > now + _CLOCK_TOLERANCE
+    if not (was_started or is_revoked or is_early or envelopes.has_expired(headers, now)):
+        return envelope
+    events = cluster.get_task(task.namespace, task.id).events
+    # A lost worker does not always use up an attempt, so only the history shows what happened.
+    endings = [event.kind for event in events if event.kind in _ENDINGS]
+    if was_started and endings[-1:] != ["redriven"]:
+        raise ValueError(
+            f"the task was interrupted while it was running ({task.last_error}); "
+            "set acks_late to run such tasks again"
+        )
+    if is_early and _is_hastened([event.kind for event in events]):
+        headers["eta"] = None
+    if redrives := [event.at.ToDatetime(UTC) for event in events if event.kind == "redriven"]:
+        if envelopes.has_expired(headers, redrives[-1]):
+            headers["expires"] = None
+        was_canceled = any(event.kind == "canceled" for event in events)
+        if (
+            is_revoked
+            and was_canceled
+            and not revocations.is_revoked_after(cluster, headers["id"], redrives[-1])
+        ):
+            revoked.discard(headers["id"])
+    return envelope
+
+
+def _is_hastened(kinds: list[str]) -> bool:
+    """Return True if the kinds of a task's events show that an operator has set the time of its message."""
+    for previous, kind in reversed(list(pairwise(["", *kinds]))):
+        if (previous, kind) == ("updated", "rescheduled"):
+            return False  # A retry has stored a new message, with a new ETA.
+        if kind in ("redriven", "rescheduled", "run_now"):
+            return True
+    return False

@@ -1,4 +1,4 @@
-"""Applications whose queues exist start, send tasks and run them while no key can be added."""
+"""Applications start, send tasks and run them while no key can be added."""
 
 from __future__ import annotations
 
@@ -49,12 +49,17 @@ def test_celery_application_runs_tasks(address: str, client: Client, tmp_path: P
     url, namespace, log = f"z4://{address}/{limit}", f"{limit}.celery", tmp_path / "log"
     with create_app(url) as earlier:
         earlier.send_task("add", (1, 2))
+        earlier.send_task("add", (1, 2), queue="topics")
         earlier.control.revoke(earlier.send_task("add", (0, 0), countdown=3_600).id)
     wait_for(lambda: not list(client.keys.list(f"{limit}.kombu/broadcasts/")), 60, "expired broadcasts")
     exhaust(client, limit, limit)
 
     with create_app(url) as producer, run_worker(url, log, "--pool=prefork", "-c1", "--task-events"):
         producer.send_task("add", (3, 4))
+        producer.send_task("add", (3, 4), queue="other", exchange="other", routing_key="other")
+        wait_for(
+            lambda: [task.state for task in client.list(f"{limit}.other")] == ["done"], 60, "a new queue"
+        )
         delayed = producer.send_task("add", (5, 6), countdown=3_600)
         with pytest.raises(QuotaExceeded):
             producer.control.revoke(delayed.id)

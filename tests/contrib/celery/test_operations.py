@@ -25,6 +25,8 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 TIMEOUT_S = 90
 GATEWAY_ERROR = "ConnectionError: the gateway is down"
 

@@ -24,6 +24,8 @@ from z4sql.contrib.celery.options import warn_once
 from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 PUBLISH = """
 import sys
 from celery import Celery

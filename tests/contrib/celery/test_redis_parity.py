@@ -27,6 +27,8 @@ from tests.waiting import wait_for
 from z4sql.testing import TestCluster
 from z4sql.testing.ports import free_ports
 
+pytestmark = pytest.mark.system
+
 TIMEOUT_S = 90
 Scenario = Callable[[Celery, Path], Any]
 """A function that takes the application and an unused path, and returns an outcome."""

@@ -19,7 +19,7 @@ from urllib.parse import quote, unquote, urlsplit
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 
-from z4sql.client.errors import AccessDenied, Conflict, InvalidArgument, NotFound, Z4Error
+from z4sql.client.errors import AccessDenied, Conflict, InvalidArgument, NotFound, QuotaExceeded, Z4Error
 from z4sql.contrib.celery import envelopes, large_values, retries, revocations
 from z4sql.contrib.celery.broadcasts import Binding, Subscription, broadcast
 from z4sql.contrib.celery.cluster import DEFAULT_PORT, TRANSIENT_ERRORS, Cluster, new_request_id
@@ -122,12 +122,22 @@ class Channel(virtual.Channel):
                 subscription = Subscription(self.cluster, self._inbox, exchange, router)
                 transport.subscriptions.setdefault(exchange, subscription).add(binding)
             else:
-                key = _binding_key(exchange, queue, binding.routing_key)
-                self.cluster.set_key(key, json.dumps([router.type, *binding]).encode())
+                self._store_binding(exchange, router.type, binding)
         except BaseException:
             # kombu has already recorded the binding, and would skip it when the declaration is retried.
             self.state.binding_delete(queue, exchange, routing_key)
             raise
+
+    def _store_binding(self, exchange: str, kind: str, binding: Binding) -> None:
+        key = _binding_key(exchange, binding.queue, binding.routing_key)
+        try:
+            self.cluster.set_key(key, json.dumps([kind, *binding]).encode())
+        except QuotaExceeded as error:
+            # Celery sends to such a queue by name, or declares it first, so it works without the key.
+            if kind != "direct" or binding.routing_key != binding.queue:
+                raise
+            self.connection.unstored_bindings[exchange].add(binding)
+            warn_once(f"cannot store the binding of the queue {binding.queue!r}: {error}")
 
     def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", *_: Any, **__: Any) -> None:
         self.state.binding_delete(queue, exchange, routing_key)
@@ -205,6 +215,7 @@ class Channel(virtual.Channel):
         """
         # The type comes from the bindings, because a publisher need not have declared the exchange.
         bindings, broadcasts = self._list_bindings(exchange), []
+        bindings += [("direct", binding) for binding in self.connection.unstored_bindings.get(exchange, ())]
         for message in messages:
             routing_key = message["properties"]["delivery_info"]["routing_key"] or ""
             queues = {
@@ -410,6 +421,8 @@ class Transport(virtual.Transport):
         self.auto_delete_queues: dict[str, bool] = {}
         """Whether each auto-delete queue was declared as durable."""
         self.transient_queues: set[str] = set()
+        self.unstored_bindings: defaultdict[str, set[Binding]] = defaultdict(set)
+        """The bindings that did not fit into the key-value store, by exchange."""
         self._pid = os.getpid()
         # kombu would lose the path and the parameters of a failover URL, and z4 finds the leader by itself.
         others = [urlsplit(url) for url in client.alt]

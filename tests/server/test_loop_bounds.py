@@ -227,6 +227,7 @@ def test_queues_that_wake_each_other_share_one_time_slice(
         counter.check(100, 1)
 
     monkeypatch.setattr(due_queue, "_SLICE_S", 0)
+    monkeypatch.setattr(due_queue, "_MAX_COMPARED_QUEUES", 10)
     run(play())
 
 

@@ -372,6 +372,7 @@ class Consumer:
                     taken.append(delivery)
                     size += len(delivery.record) + len(delivery.payload)
             ready.extendleft(reversed(active[len(read) :]))
+        self._process.add([delivery.token for delivery in taken])
         if returned:
             self.is_stalled = False
             self.add_credit(returned)
@@ -436,9 +437,9 @@ class Consumer:
                 # The task may have been withheld, but its lease and its attempt count from the delivery.
                 lease.started_us, lease.has_unsaved_start = now_us, not self.claim.report_start
                 self._extend(lease)
+                self._process.isolate(lease)
         lease.sent, lease.attempts, lease.task_id = True, header.attempts, decode_task_id(task_key, record)
         lease.sent_s, lease.started_us = self._loop.time(), now_us
-        self._process.add(lease)
         if self.claim.report_start:
             lease.started, self._unstarted[lease.token] = False, lease
             self._schedule_renewal(self._context.builder.stamp_us() + int(_UNREAD_S * 1e6))
@@ -605,9 +606,14 @@ class Consumer:
         """Remove ``lease`` from the leases that this consumer holds."""
         self.held.pop(lease.token, None)
         lease.consumer = None
-        self._process.remove(lease.token, is_lost=self.closed and not lease.settling)
-        self._unstarted.pop(lease.token, None)
-        self._revoked.pop(lease.token, None)  # The streams of the Go API never take their revocations.
+        if self.closed or lease.losses:
+            self._process.remove(lease.token, is_lost=self.closed and not lease.settling)
+        else:
+            self._process.tokens.discard(lease.token)  # This has the same effect, and speeds up most acks.
+        if self._unstarted:
+            self._unstarted.pop(lease.token, None)
+        if self._revoked:
+            self._revoked.pop(lease.token, None)  # The streams of the Go API never take their revocations.
         if self._has_unary_leases and not self.held:
             self._has_unary_leases = False
             self._owner.on_left(self, ())
@@ -625,7 +631,9 @@ class Consumer:
         """Make this consumer the holder of ``lease``, which its client obtained before it reconnected."""
         lease.consumer, lease.sent_s = self, self._loop.time()
         lease.had_companion, lease.process = False, None
-        self._process.add(lease)
+        self._process.add([lease.token])
+        if lease.is_suspect:
+            self._process.isolate(lease)
         timeout_ms = choose_timeout_ms(lease.timeout_ms, self.claim.timeout_ms)
         if timeout_ms != lease.timeout_ms:
             lease.timeout_ms = timeout_ms

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
+from collections.abc import Collection
 from typing import Final, Protocol
 
 from z4sql.delivery.leases import MAX_FREE_LOSSES, SUSPECT_LOSSES, TaskLease
@@ -35,11 +36,11 @@ class WorkerProcess:
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._tokens: set[int] = set()
+        self.tokens: set[int] = set()
         """The leases that the process holds, or held when the leader lost contact with it."""
         self._suspect_tokens: set[int] = set()
         self._lost_tokens: list[int] = []
-        """The members of ``_tokens`` that count only until the process turns out to be alive."""
+        """The members of ``tokens`` that count only until the process turns out to be alive."""
         self._isolated: OrderedDict[int, float] = OrderedDict()
         """The event loop time at which the isolation of each running suspect ends, by lease token."""
         self._withheld: OrderedDict[int, SuspectHolder] = OrderedDict()
@@ -51,29 +52,31 @@ class WorkerProcess:
         """
         self._timer: asyncio.TimerHandle | None = None
 
-    def add(self, lease: TaskLease) -> None:
-        """Record that the process has received or resumed ``lease``."""
-        while self._lost_tokens:
+    def add(self, tokens: Collection[int]) -> None:
+        """Record that the process has received or resumed leases, which shows that it is alive."""
+        while tokens and self._lost_tokens:
             self.remove(self._lost_tokens.pop())
-        self._tokens.add(lease.token)
-        if lease.is_suspect:
-            self._suspect_tokens.add(lease.token)
-            doublings = min(lease.losses - SUSPECT_LOSSES, MAX_FREE_LOSSES)
-            self._isolated[lease.token] = lease.sent_s + ISOLATION_S * 2**doublings
+        self.tokens.update(tokens)
+
+    def isolate(self, lease: TaskLease) -> None:
+        """Record that the process has received or resumed a suspect, so that other suspects must wait."""
+        self._suspect_tokens.add(lease.token)
+        doublings = min(lease.losses - SUSPECT_LOSSES, MAX_FREE_LOSSES)
+        self._isolated[lease.token] = self._loop.time() + ISOLATION_S * 2**doublings
 
     def remove(self, token: int, *, is_lost: bool = False) -> None:
         """Record that a lease has ended. If ``is_lost``, its task may have crashed the process."""
         if not is_lost:
-            self._tokens.discard(token)
+            self.tokens.discard(token)
             self._suspect_tokens.discard(token)
-        elif token in self._tokens:
+        elif token in self.tokens:
             self._lost_tokens.append(token)
         if self._isolated and self._isolated.pop(token, None) is not None and self._withheld:
             self._schedule_turn(0)
 
     def has_companion(self, lease: TaskLease) -> bool:
         """Return True if another task could have crashed the process. A suspect needs another suspect."""
-        tokens = self._suspect_tokens if lease.is_suspect else self._tokens
+        tokens = self._suspect_tokens if lease.is_suspect else self.tokens
         return len(tokens) > (lease.token in tokens)
 
     def find_isolation_s(self) -> float:

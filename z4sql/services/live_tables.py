@@ -209,8 +209,12 @@ class LiveTables:
     async def _consumer_rows(self, is_wanted: Callable[[str], bool]) -> LiveRows:
         """Return a row per consumer and namespace. Consumers with the most namespaces come last."""
         rows: list[Row] = []
-        async for consumer in TimeSliced(sorted(self._dispatcher.consumers, key=lambda one: len(one.served))):
-            namespaces = list(filter(is_wanted, consumer.namespaces.list_names()))
+        by_scope: dict[frozenset[str], list[str]] = {}
+        consumers = self._dispatcher.consumers
+        consumers.sort(key=lambda one: sum(map(len, one.namespaces.matches.values())))
+        async for consumer in TimeSliced(consumers):
+            if (namespaces := by_scope.get(scope := consumer.namespaces.scope)) is None:
+                namespaces = by_scope[scope] = list(filter(is_wanted, consumer.namespaces.list_names()))
             long_attempts_s = consumer.find_long_attempts() if namespaces else {}
             for namespace in namespaces:
                 if len(rows) == _MAX_CONSUMER_ROWS:

@@ -186,7 +186,9 @@ def test_key_quota_rejects_only_writes_that_enlarge_its_prefix(peer: PeerProcess
             with pytest.raises(QuotaExceeded) as caught:
                 write()
             assert caught.value.field == field
-        root.quotas.set("a_kv/*", max_key_bytes=0)
+        code, output = run_z4t(peer, "quota", "set", "a_kv/*", "--max-key-bytes", "0", "-o", "json")
+        assert (code, json.loads(output)["used_keys"]) == (0, 2)
+        assert run_z4t(peer, "quota", "get", "a_kv/*")[1].split()[-4:] == ["2", "2", "16", "0"]
         a.keys.write({"a_kv/1": None, "a_kv/2": b"4321"})
         a.keys.renew_lease("a_kv/l", ttl=timedelta(hours=1))
         b.keys.set("b_kv/1", bytes(100))

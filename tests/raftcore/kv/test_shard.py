@@ -313,10 +313,10 @@ async def test_batch_histories_are_linearizable(tmp_path: Path) -> None:
 async def test_checker_detects_partially_applied_batches(tmp_path: Path, monkeypatch) -> None:
     write_all = KvMachine._write_all
 
-    def in_part(self: KvMachine, batch: pb.Batch, result: pb.WriteResult) -> None:
-        write_all(self, batch, result)
+    def in_part(self: KvMachine, write: pb.Command, result: pb.WriteResult) -> None:
+        write_all(self, write, result)
         if not result.done:
-            self._set(batch.operations[0].set, pb.WriteResult(done=True))
+            self._set(pb.Command(set=write.batch.operations[0].set), pb.WriteResult(done=True))
 
     monkeypatch.setattr(KvMachine, "_write_all", in_part)
     for seed in range(20):

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from celery import Celery, group, shared_task
+from celery.backends.cache import CacheBackend
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 from celery.result import AsyncResult
 from kombu import Exchange, Queue
@@ -175,6 +176,11 @@ def flaky(self: Any, failures: int, retry_options: dict[str, Any] | None = None,
 @shared_task(name="require_file")
 def require_file(path: str) -> str:
     return Path(path).read_text()
+
+
+@shared_task(name="fail_with_other_backend", backend=CacheBackend(app, backend="memory"))
+def fail_with_other_backend() -> None:
+    raise ValueError
 
 
 @shared_task(name="sleep")

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
+import signal
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
 from celery import chord
+from celery.app.task import Context
 from celery.exceptions import TimeLimitExceeded
 from celery.result import AsyncResult
 
@@ -150,6 +154,12 @@ def test_redriving_the_failed_members_completes_a_chord(shop: Shop, tmp_path: Pa
     assert wait_for_result(result, "SUCCESS") == ["a", "b", "a"]
 
 
+def test_dead_member_warns_if_a_redrive_cannot_complete_its_chord(shop: Shop) -> None:
+    members = chord([tasks.fail_with_other_backend.s(), tasks.fail.s("ana")])(echo.s()).parent.results
+    dead = [shop.client.get(shop.namespace, shop.wait_for_states(member, "dead").id) for member in members]
+    assert ["part of a chord" in task.traceback for task in dead] == [True, False]
+
+
 def test_cancel_revokes_waiting_tasks_and_fails_their_chords(shop: Shop) -> None:
     delayed = echo.s(1).set(countdown=600)
     plain, chained = chord([delayed.clone(), echo.s(2)])(total.s()), chord([delayed | echo.s()])(total.s())
@@ -191,6 +201,22 @@ def test_prefetched_task_is_discarded_when_its_lease_is_lost(
         path.with_name("continue").touch()
         assert last.get(TIMEOUT_S) == 3
     assert read_lines(path) == ["started"]
+
+
+def test_prefetched_task_runs_once_after_its_lease_has_expired(idle_shop: Shop, tmp_path: Path) -> None:
+    shop, path = idle_shop, tmp_path / "records"
+    running = tasks.block.delay(str(path))
+    prefetched = tasks.record.delay(str(path), "prefetched")
+    with run_worker(shop.url, tmp_path / "log", "--concurrency=1", lease_s=4) as worker:
+        wait_for(lambda: f"[{prefetched.id}] received" in (tmp_path / "log").read_text())
+        wait_for(lambda: shop.find_tasks(running)[0].progress)
+        worker.send_signal(signal.SIGSTOP)
+        shop.wait_for_states(prefetched, "scheduled")
+        path.with_name("continue").touch()
+        worker.send_signal(signal.SIGCONT)
+        shop.wait_for_states(prefetched, "done")
+        assert add.delay(1, 2).get(TIMEOUT_S) == 3
+    assert read_lines(path) == ["started", "prefetched"]
 
 
 def test_attempt_timeout_counts_from_the_start_of_a_task(shop: Shop, tmp_path: Path) -> None:
@@ -254,15 +280,29 @@ def test_waiting_chord_causes_no_writes(tmp_path: Path, size: int) -> None:
         assert sum(shop.client.namespaces.get(shop.namespace).tasks.values()) == size + 1
 
 
+def finish_member(shop: Shop, result: AsyncResult, position: int) -> None:
+    """Report to the backend that a member of the chord `result` has returned its position."""
+    callback = shop.app.signature("total").set(task_id=result.id)
+    member = result.parent[position]
+    request = Context(id=member.id, group=result.parent.id, group_index=position, chord=callback)
+    shop.app.backend.on_chord_part_return(request, "SUCCESS", position)
+
+
+def test_concurrent_and_repeated_members_send_one_callback(idle_shop: Shop) -> None:
+    shop, size = idle_shop, 40
+    result = chord([echo.s(1)] * size)(total.s())
+    with ThreadPoolExecutor(16) as pool:
+        list(pool.map(lambda number: finish_member(shop, result, number // 2), range(2 * size)))
+    (callback,) = shop.find_tasks(result)
+    assert json.loads(shop.client.get(shop.namespace, callback.id).payload)["body"][0] == [list(range(size))]
+
+
 def test_callback_is_sent_after_its_worker_was_lost(idle_shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     shop = idle_shop
     result = chord([echo.s(1).set(ignore_result=True)])(total.s())
-    request = type(
-        "Request", (), {"id": result.parent[0].id, "group": result.parent.id, "group_index": 0, "chord": {}}
-    )
     with monkeypatch.context() as patch:
         patch.setattr(Chord, "_conclude", lambda *_: None)
-        shop.app.backend.on_chord_part_return(request, "SUCCESS", 1)
+        finish_member(shop, result, 0)
     for _ in range(2):
         ChordMonitor(shop.app.backend).check()
     assert len(shop.find_tasks(result)) == 1

@@ -85,6 +85,7 @@ class Leases:
 
     def __init__(self, cluster: Cluster, duration_s: float) -> None:
         self.duration_ms = int(duration_s * 1000)
+        self.extension_interval_s = duration_s / _EXTENSIONS_PER_LEASE
         self._cluster = cluster
         self._duration_s = duration_s
         self._changed = threading.Condition()
@@ -97,10 +98,13 @@ class Leases:
         with self._changed:
             return list(self._leases)
 
-    def hold(self, delivery: pb.Delivery) -> Lease:
-        """Renew the lease of `delivery` until the task is acked, nacked or canceled."""
+    def hold(self, delivery: pb.Delivery, requested_s: float) -> Lease:
+        """Renew the lease of `delivery` until the task is acked, nacked or canceled.
+
+        The lease counts from `requested_s`, because a paused process may read a response long after it came.
+        """
         task = delivery.task
-        lease = Lease(delivery.lease_token, task.namespace, task.id, time.monotonic() + self._duration_s)
+        lease = Lease(delivery.lease_token, task.namespace, task.id, requested_s + self._duration_s)
         with self._changed:
             self._leases[lease.token] = lease
             if self._thread is None:
@@ -156,15 +160,14 @@ class Leases:
             self._thread.join()
 
     def _run(self) -> None:
-        interval_s = self._duration_s / _EXTENSIONS_PER_LEASE
-        extend_at_s = time.monotonic() + interval_s
+        extend_at_s = time.monotonic() + self.extension_interval_s
         while self._unsent or not self._is_closed:
             with self._changed:
                 self._changed.wait_for(
                     lambda: self._unsent or self._is_closed, extend_at_s - time.monotonic()
                 )
                 if time.monotonic() >= extend_at_s:
-                    extend_at_s = time.monotonic() + interval_s
+                    extend_at_s = time.monotonic() + self.extension_interval_s
                     for token, lease in self._leases.items():
                         if not lease.revocation:
                             self._unsent.setdefault(token, pb.Extension(lease_token=token))

@@ -6,6 +6,7 @@ import logging
 import os
 import socket
 import threading
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, Protocol
@@ -39,7 +40,7 @@ class Receiver(Protocol):
 
     def count_free_slots(self) -> int: ...
 
-    def receive(self, deliveries: Sequence[pb.Delivery]) -> None: ...
+    def receive(self, deliveries: Sequence[pb.Delivery], requested_s: float) -> None: ...
 
 
 class Prefetcher:
@@ -88,7 +89,7 @@ class Prefetcher:
                 if not has_free_slot:
                     self._lease(self._namespaces, 0.0, max_tasks=0)
                 elif not (self._is_ordered and self._lease_in_order()):
-                    self._lease(self._namespaces, _WAIT_S)
+                    self._lease(self._namespaces, min(_WAIT_S, receiver.leases.extension_interval_s))
             except Z4Error as error:
                 if not self._stopped.wait(RETRY_DELAY_S):
                     _log.warning("cannot lease tasks from %s: %s", ", ".join(self._namespaces), error)
@@ -114,12 +115,13 @@ class Prefetcher:
             if self._stopped.is_set():
                 return False
             request = self._build_request(namespaces, min(max(receiver.count_free_slots(), 0), max_tasks))
+        requested_s = time.monotonic()
         response = self._call(request, wait_s if request.max_tasks else 0.0)
         for revocation in response.revoked:
             receiver.leases.revoke(revocation)
         with receiver.slots_changed:
             if not self._stopped.is_set():
-                receiver.receive(response.deliveries)
+                receiver.receive(response.deliveries, requested_s)
         return bool(response.deliveries)
 
     def _build_request(self, namespaces: Sequence[str], max_tasks: int) -> pb.LeaseRequest:

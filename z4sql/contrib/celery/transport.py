@@ -290,7 +290,8 @@ class Channel(virtual.Channel):
             request = pb.LeaseRequest(
                 namespaces=[self.cluster.prefix + queue], lease_ms=self.leases.duration_ms
             )
-            self.receive(self.cluster.call(Rpc.LEASE, request, pb.LeaseResponse).deliveries)
+            requested_s = time.monotonic()
+            self.receive(self.cluster.call(Rpc.LEASE, request, pb.LeaseResponse).deliveries, requested_s)
         return self._take(queue, no_ack) if self._get_waiting(queue) else None
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
@@ -313,13 +314,13 @@ class Channel(virtual.Channel):
         limit: int = self.qos.prefetch_count
         return (limit - len(self._unacked) if limit else MAX_TASKS) - waiting
 
-    def receive(self, deliveries: Sequence[pb.Delivery]) -> None:
+    def receive(self, deliveries: Sequence[pb.Delivery], requested_s: float) -> None:
         """Start renewing the leases of newly leased tasks, and buffer their messages until `deliver` is
         called.
         """
         for delivery in deliveries:
             task, token = delivery.task, delivery.lease_token
-            lease = self.leases.hold(delivery)
+            lease = self.leases.hold(delivery, requested_s)
             try:
                 envelope = open_delivery(self.cluster, task)
             except TRANSIENT_ERRORS:

@@ -23,6 +23,9 @@ from z4sql.contrib.celery.transport import Channel, Transport
 
 _CHECK_INTERVAL_S: Final = 3.0
 _TIMED_OUT: Final = "the attempt timed out"
+_CHORD_STAYS_FAILED: Final = (
+    "\nThis task is part of a chord. After a redrive, only the z4 result backend runs the chord's callback."
+)
 
 _log = logging.getLogger(__name__)
 
@@ -180,7 +183,15 @@ class ReportingRequest(Request):
             self.message.is_retried = True
             error = error.exc or error
         if not isinstance(error, Ignore) and self.message.failure is None:
-            self.message.failure = Failure.describe(error, exc_info.traceback)
+            self.message.failure = Failure.describe(
+                error, (exc_info.traceback or "") + self._warn_about_chord()
+            )
+
+    def _warn_about_chord(self) -> str:
+        """Return a note for an operator who is about to redrive the task, if that cannot resume its chord."""
+        context = self._context
+        is_member = context.chord or any("chord" in link.get("options", ()) for link in context.chain or ())
+        return _CHORD_STAYS_FAILED if is_member and not isinstance(self.task.backend, Backend) else ""
 
     def _discard_if_lost(self, error_type: type[BaseException]) -> None:
         """Raise `error_type` instead of starting a task that another worker may have received."""

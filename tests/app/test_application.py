@@ -17,8 +17,7 @@ import httpx
 import pytest
 from pydantic import BaseModel
 
-from z4sql.app import App, TaskPolicy, policies
-from z4sql.app.policies import PolicyReconciler
+from z4sql.app import App
 from z4sql.client import Client, TaskFailed
 from z4sql.testing import TestCluster
 
@@ -71,67 +70,6 @@ async def test_worker_runs_every_kind_of_function_under_its_declared_policy(clus
         working.cancel()
         with suppress(asyncio.CancelledError):
             await working
-
-
-OLD: dict[str, TaskPolicy] = {
-    "deploy.report": {"cron": "0 3 1 1 *", "max_attempts": 3, "timeout": timedelta(seconds=9)},
-    "deploy.removed": {"cron": "0 4 1 1 *"},
-}
-NEW: dict[str, TaskPolicy] = {"deploy.report": {"cron": "0 5 1 1 *"}, "deploy.added": {"cron": "0 6 1 1 *"}}
-
-
-def list_crons(client: Client) -> dict[str, str]:
-    schedules = client.schedules.list()
-    return {item.namespace: item.cron for item in schedules if item.namespace == item.name}
-
-
-def test_old_workers_do_not_undo_a_deploy_but_take_over_after_a_rollback(
-    client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    old, new = PolicyReconciler(client, "deploy", OLD), PolicyReconciler(client, "deploy", NEW)
-    old_crons, new_crons = ({name: item["cron"] for name, item in code.items()} for code in (OLD, NEW))
-    client.schedule("deploy.removed", name="by hand", cron="0 7 1 1 *")
-    old.reconcile(force=True)
-    assert list_crons(client) == old_crons and client.namespaces.get("deploy.report").max_attempts == 3
-
-    client.schedules.pause("deploy.report")
-    new.reconcile(force=True)
-    old.reconcile()
-    old.reconcile(force=True)  # An old worker restarts.
-    assert list_crons(client) == new_crons
-    assert client.schedules.get("deploy.report").paused
-    assert client.schedules.get("deploy.removed", "by hand")
-    report, default = client.namespaces.get("deploy.report"), client.namespaces.get("deploy.added")
-    assert (report.max_attempts, report.attempt_timeout) == (default.max_attempts, default.attempt_timeout)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(policies, "CHECK_INTERVAL_S", 0.25)
-        new.reconcile()  # This is the last report of the new workers, and it expires after one second.
-    deadline_s = time.monotonic() + 60
-    while list_crons(client) != old_crons:
-        assert time.monotonic() < deadline_s
-        time.sleep(0.1)
-        old.reconcile()
-
-
-def test_newest_declarations_prevail_when_two_workers_apply_concurrently(client: Client) -> None:
-    new = PolicyReconciler(client, "race", {"race.job": {"max_attempts": 2}})
-
-    class SlowOldWorker(PolicyReconciler):
-        def _apply(self, options: dict[str, list[str]]) -> None:
-            new.reconcile(force=True)
-            super()._apply(options)
-
-    SlowOldWorker(client, "race", {"race.job": {"max_attempts": 1, "max_concurrency": 1}}).reconcile()
-    new.reconcile()
-    namespace = client.namespaces.get("race.job")
-    assert (namespace.max_attempts, namespace.max_concurrency) == (2, None)
-
-
-def test_defaults_that_removed_options_return_to_are_those_of_the_server(client: Client) -> None:
-    namespace = client.namespaces.set("untouched", ack_deadline=timedelta(seconds=5))
-    for name, default in policies._DEFAULT_SETTINGS.items():
-        assert getattr(namespace, "attempt_timeout" if name == "timeout" else name) == default, name
 
 
 MODULE = """

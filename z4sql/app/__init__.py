@@ -9,7 +9,7 @@ This package is built on the public API of `z4sql.client`, and is distributed wi
 
 from z4sql.app.application import App
 from z4sql.app.capture import CapturedTask, CapturedTasks
-from z4sql.app.functions import EnqueueOptions, TaskFunction, TaskHandle
+from z4sql.app.functions import EnqueueOptions, PreparedTask, TaskFunction, TaskHandle
 from z4sql.app.policies import TaskPolicy
 
 __all__ = [
@@ -17,6 +17,7 @@ __all__ = [
     "CapturedTask",
     "CapturedTasks",
     "EnqueueOptions",
+    "PreparedTask",
     "TaskFunction",
     "TaskHandle",
     "TaskPolicy",

@@ -116,6 +116,7 @@ class App:
             raise ValueError(f"name: must consist of letters, digits, hyphens and underscores, got {name!r}")
         self.name = name
         self.functions: dict[str, TaskFunction[..., Any, Any]] = {}
+        self._aliases: dict[str, str] = {}
         self._middleware = tuple(middleware)
         self._cluster = _ClusterStore({"endpoints": endpoints, "token": token, "tls": tls})
         self.store: TaskStore = self._cluster
@@ -134,7 +135,14 @@ class App:
     def task(self, function: Callable[P, T], /) -> TaskFunction[P, T, T]: ...
 
     @overload
-    def task(self, *, name: str = "", process: bool = False, **policy: Unpack[TaskPolicy]) -> _Decorator: ...
+    def task(
+        self,
+        *,
+        name: str = "",
+        aliases: Sequence[str] = (),
+        process: bool = False,
+        **policy: Unpack[TaskPolicy],
+    ) -> _Decorator: ...
 
     def task(  # type: ignore[misc]  # mypy takes an option named "function" for a possible conflict.
         self,
@@ -142,6 +150,7 @@ class App:
         /,
         *,
         name: str = "",
+        aliases: Sequence[str] = (),
         process: bool = False,
         **options: Any,
     ) -> Any:
@@ -150,6 +159,7 @@ class App:
         Args:
             function: The function, which may be async. A synchronous function runs in a thread.
             name: The name of the task (default: the name of the function). Its namespace is ``APP.NAME``.
+            aliases: Former names of the task, whose remaining tasks the function also runs (default: none).
             process: Whether the function runs in a child process, which a timeout or a cancellation can kill
                 (default: False).
             **options: The retry policy, limits and schedule. See `TaskPolicy`.
@@ -164,20 +174,25 @@ class App:
         """
         policy = cast(TaskPolicy, options)
         if unknown := policy.keys() - TaskPolicy.__optional_keys__:
-            known = ", ".join(sorted({"name", "process", *TaskPolicy.__optional_keys__}))
+            known = ", ".join(sorted({"name", "aliases", "process", *TaskPolicy.__optional_keys__}))
             raise TypeError(f"unknown option {min(unknown)!r} for @app.task; the options are {known}")
 
         def register(function: Callable[..., Any]) -> TaskFunction[..., Any, Any]:
             if not name and not hasattr(function, "__name__"):
                 raise TypeError(f"{function!r} is not a named function; use @app.task(name=...)")
             namespace = f"{self.name}.{name or function.__name__}"
-            if namespace in self.functions:
+            if isinstance(aliases, str):
+                raise TypeError(f"aliases of {namespace}: must be a list of names, such as [{aliases!r}]")
+            former = tuple(f"{self.name}.{alias}" for alias in aliases if f"{self.name}.{alias}" != namespace)
+            if taken := {namespace, *former} & {*self.functions, *self._aliases}:
                 raise ValueError(
-                    f"two functions are named {namespace}; pass name= to @app.task for one of them"
+                    f"two functions are named {min(taken)}; pass name= to @app.task for one of them"
                 )
             _check_function(function, namespace, policy)
-            self.functions[namespace] = TaskFunction(self, function, namespace, policy, process)
-            return self.functions[namespace]
+            registered = self.functions[namespace] = TaskFunction(self, function, namespace, policy, process)
+            registered.aliases = former
+            self._aliases.update(dict.fromkeys(former, namespace))
+            return registered
 
         return register if function is None else register(function)
 
@@ -219,14 +234,21 @@ class App:
             ValueError: The application has no functions, or a name in `only` is unknown.
             Z4Error: The cluster is unreachable at startup, or rejects the worker or a policy.
         """
+        from z4sql.client.workers.deploys import watch_unserved
+
         worker = self._build_worker(concurrency, only)
         reconciler = await asyncio.to_thread(self._apply_policies) if apply_policies else None
         reconciling = None if reconciler is None else asyncio.create_task(_keep_reconciling(reconciler))
+        served = {f"{self.name}.{name}" for name in only} or {*self.functions}
+        served |= {alias for alias, namespace in self._aliases.items() if namespace in served}
         try:
-            await worker.run_async(signals=signals)
+            with watch_unserved(self.client, f"{self.name}.", served):
+                await worker.run_async(signals=signals)
         finally:
             if reconciling is not None:
                 reconciling.cancel()
+            if reconciler is not None:
+                await asyncio.to_thread(reconciler.stop)
 
     def _build_worker(self, concurrency: int, only: Sequence[str]) -> Worker:
         selected = {f"{self.name}.{name}" for name in only} or self.functions.keys()
@@ -238,7 +260,7 @@ class App:
         for namespace in sorted(selected):
             function = self.functions[namespace]
             function.serializer  # noqa: B018 - Report invalid annotations now, and not in the first attempt.
-            pools[function.is_async, function.runs_in_process].append(namespace)
+            pools[function.is_async, function.runs_in_process].extend((namespace, *function.aliases))
         from z4sql.client import Worker
 
         worker = Worker(**self._cluster.connection, middleware=self._middleware)
@@ -250,10 +272,13 @@ class App:
         return worker
 
     def _handle(self, task: Task) -> bytes | Awaitable[bytes]:
-        return self.functions[task.namespace].handle(task)
+        return self._find_function(task).handle(task)
 
     async def _handle_async(self, task: Task) -> bytes:
-        return await self.functions[task.namespace].handle_async(task)
+        return await self._find_function(task).handle_async(task)
+
+    def _find_function(self, task: Task) -> TaskFunction[..., Any, Any]:
+        return self.functions[self._aliases.get(task.namespace, task.namespace)]
 
     def _apply_policies(self) -> PolicyReconciler | None:
         """Apply the declared policies, and return the object that keeps them applied.
@@ -263,7 +288,7 @@ class App:
             them, so the result is None if the cluster denies access.
         """
         declared = {namespace: function.policy for namespace, function in self.functions.items()}
-        reconciler = PolicyReconciler(self.client, self.name, declared)
+        reconciler = PolicyReconciler(self.client, self.name, declared, self._aliases)
         try:
             reconciler.reconcile(force=True)
         except AccessDenied as error:

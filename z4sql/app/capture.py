@@ -4,14 +4,30 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import threading
 import uuid
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import copy_context
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from z4sql.app.functions import TaskFunction
-from z4sql.client import NewTask, NotFound, PreconditionFailed, Task, TaskFailed
+from z4sql.app.policies import get_setting
+from z4sql.client import (
+    Conflict,
+    Dead,
+    NewTask,
+    NotFound,
+    PreconditionFailed,
+    Retry,
+    Snooze,
+    Task,
+    TaskFailed,
+    UniqueKeyHeld,
+    WaitTimeout,
+)
 from z4sql.proto import z4_pb2 as pb
 
 if TYPE_CHECKING:
@@ -25,8 +41,10 @@ class CapturedTask:
         id: The ID that the task's handle has.
         function: The function that the task calls.
         options: The task as it would have been created, with its ``delay``, ``priority`` and other options.
-        state: ``scheduled`` until the task is ``done`` or ``canceled``, or ``dead`` if its last run raised.
+        state: The state that a cluster would report. After a failed run, it is ``scheduled`` until the
+            function's ``max_attempts`` are used up.
         encoded_result: The JSON result, once the task is done.
+        last_error: The error of the last failed run, or an empty string.
     """
 
     def __init__(
@@ -37,8 +55,11 @@ class CapturedTask:
         self.options = options
         self.state = "scheduled"
         self.encoded_result = b""
+        self.last_error = ""
         self._attempts = 0
         self._handler = handler
+        self._created_at = datetime.now(UTC)
+        self._batch_result: pb.BatchResult | None = None
 
     def __repr__(self) -> str:
         return f"<CapturedTask {self.function.namespace} {self.options.payload.decode()} {self.state}>"
@@ -76,6 +97,11 @@ class CapturedTask:
     def to_task(self) -> Task:
         """Convert this captured task to the `Task` that `TaskHandle.get` and `current_attempt` expose."""
         message = pb.Task(id=self.id, state=self.state, result=self.encoded_result, attempts=self._attempts)
+        message.last_error = self.last_error
+        message.created_at.FromDatetime(self._created_at)
+        message.deliver_at.FromDatetime(self._due_at)
+        if self._batch_result is not None:
+            message.batch_result.CopyFrom(self._batch_result)
         requested = self.options.to_request().ListFields()
         shared = pb.Task.DESCRIPTOR.fields_by_name
         message.MergeFrom(
@@ -83,39 +109,100 @@ class CapturedTask:
         )
         return Task.from_message(message)
 
+    @property
+    def _due_at(self) -> datetime:
+        return self.options.deliver_at or self._created_at + (self.options.delay or timedelta(0))
+
+    @property
+    def _is_unfinished(self) -> bool:
+        return self.state in ("scheduled", "leased")
+
+    @property
+    def _holds_unique_key(self) -> bool:
+        is_reserved = datetime.now(UTC) < self._created_at + (self.options.unique_for or timedelta(0))
+        return self._is_unfinished or (self.state in ("done", "dead") and is_reserved)
+
     @contextmanager
     def _attempt(self) -> Iterator[Task]:
         self.state = "leased"
         self._attempts += 1
         try:
             yield self.to_task()
-        finally:
-            self.state = "dead" if self.state == "leased" else self.state
+        except Snooze:
+            self.state = "scheduled"
+            self._attempts -= 1
+            raise
+        except BaseException as error:
+            is_last = self._attempts >= get_setting(self.function.policy, "max_attempts")
+            self.state = "dead" if is_last or isinstance(error, Dead) else "scheduled"
+            prefix = "" if isinstance(error, Dead | Retry) else f"{type(error).__name__}: "
+            self.last_error = f"{prefix}{error}"
+            raise
 
     def _finish(self, result: object) -> Any:
+        from z4sql.client.workers.handlers import to_task_result
+
+        self.encoded_result = to_task_result(self.to_task(), result)
         self.state = "done"
-        self.encoded_result = result if isinstance(result, bytes) else b""
         return self.function.serializer.decode_result(self.encoded_result)
 
 
 class CapturedTasks(list[CapturedTask]):
     """The tasks that were enqueued inside `App.capture`, in order.
 
-    Waiting for the handle of a captured task runs that task. Delays, retries, limits and unique keys are
-    recorded but not simulated. Use `z4sql.testing.cluster.TestCluster` to test those.
+    Waiting for the handle of a captured task runs that task. Options are validated, and unique keys, request
+    IDs, groups, batches and expiry take effect. A delay only affects the order of the tasks, and timeouts and
+    limits are not simulated. Use `z4sql.testing.cluster.TestCluster` to test those.
     """
 
     def run_all(self) -> None:
         """Run every scheduled task once, including those that the tasks enqueue."""
-        for task in self:
-            if task.state == "scheduled":
-                task.run()
+        for task in self._iterate_runnable():
+            task.run()
 
     async def run_all_async(self) -> None:
         """Run every scheduled task once. This is the async form of `run_all`."""
-        for task in self:
-            if task.state == "scheduled":
-                await task.run_async()
+        for task in self._iterate_runnable():
+            await task.run_async()
+
+    def _iterate_runnable(self, goal: CapturedTask | None = None) -> Iterator[CapturedTask]:
+        """Yield each scheduled task once, in the order in which a cluster would start them.
+
+        If `goal` is given, yield only that task and the tasks that it waits for.
+        """
+        yielded: set[CapturedTask] = set()
+        while True:
+            count, now = len(yielded), datetime.now(UTC)
+            wanted = list(self) if goal is None else [goal]
+            for task in wanted if goal is not None else ():
+                wanted += [other for other in self._list_blockers(task) if other not in wanted]
+            for task in sorted(wanted, key=lambda item: (max(item._due_at, now), -item.options.priority)):
+                if task.state != "scheduled" or task in yielded or self._list_blockers(task):
+                    continue
+                yielded.add(task)
+                if task.options.expire_at is not None and task.options.expire_at <= max(task._due_at, now):
+                    task.state = "expired"
+                    continue
+                if task.options.after_batch and task._batch_result is None:
+                    states = Counter(member.state for member in self._list_members(task))
+                    task._batch_result = pb.BatchResult(**states)
+                yield task
+            if len(yielded) == count:
+                return
+
+    def _list_members(self, callback: CapturedTask) -> list[CapturedTask]:
+        batch = callback.options.after_batch
+        return [task for task in self if task.options.batch == batch] if batch else []
+
+    def _list_blockers(self, task: CapturedTask) -> list[CapturedTask]:
+        """Return the unfinished tasks that `task` waits for, because of its batch or its group."""
+        group = (task.options.namespace, task.options.group)
+        earlier = [
+            other
+            for other in (self if task.options.group else ())
+            if (other.options.namespace, other.options.group) == group and other._due_at < task._due_at
+        ]
+        return [other for other in (*self._list_members(task), *earlier) if other._is_unfinished]
 
 
 class MemoryStore:
@@ -124,20 +211,47 @@ class MemoryStore:
     def __init__(self, middleware: Sequence[Middleware]) -> None:
         self.tasks = CapturedTasks()
         self._by_id: dict[str, CapturedTask] = {}
+        self._by_unique_key: dict[tuple[str, str], CapturedTask] = {}
+        self._by_request_id: dict[tuple[str, str], tuple[NewTask, str]] = {}
         self._middleware = middleware
+        self._lock = threading.Lock()
 
     def create(self, function: TaskFunction[..., Any, Any], task: NewTask) -> str:
-        """Record a task after validating its options, and return its ID."""
+        """Record a task unless it is a duplicate, and return its ID. Raise the errors of a cluster."""
+        task.validate()
+        request = (task.namespace, task.request_id)
+        with self._lock:
+            if not task.request_id:
+                return self._add(function, task).id
+            if request not in self._by_request_id:
+                self._by_request_id[request] = (task, self._add(function, task).id)
+            original, task_id = self._by_request_id[request]
+        if original != task:
+            message = f"request_id: {task.request_id!r} was already used for a different task"
+            raise Conflict(message, reason="REQUEST_ID_REUSED", field="request_id")
+        return task_id
+
+    def _add(self, function: TaskFunction[..., Any, Any], task: NewTask) -> CapturedTask:
         from z4sql.client.workers.attempts import WrappedHandler
 
-        task.to_request()
+        holder = self._by_unique_key.get((task.namespace, task.unique_key))
+        if holder is not None and holder._holds_unique_key:
+            if task.on_existing == "refuse":
+                raise UniqueKeyHeld(f"unique_key: task {holder.id} holds {task.unique_key!r}", holder.id)
+            if task.on_existing != "replace":
+                return holder
+            if holder.state == "scheduled":
+                holder.options, holder._created_at = task, datetime.now(UTC)
+                return holder
         handler = WrappedHandler(
             function.handle_async if function.is_async else function.handle, self._middleware, None
         )
         captured = CapturedTask(uuid.uuid4().hex, function, task, handler)
         self._by_id[captured.id] = captured
+        if task.unique_key:
+            self._by_unique_key[task.namespace, task.unique_key] = captured
         self.tasks.append(captured)
-        return captured.id
+        return captured
 
     def get(self, namespace: str, task_id: str) -> Task:
         """Return the current state of a task."""
@@ -151,26 +265,29 @@ class MemoryStore:
         task.state = "canceled"
 
     def wait(self, namespace: str, task_id: str, timeout_s: float | None) -> bytes:
-        """Run a task if it has not run yet, and return its encoded result."""
-        task = self._find(namespace, task_id)
-        if task.state == "scheduled":
+        """Run a scheduled task after the tasks that it waits for, and return its encoded result."""
+        goal = self._find(namespace, task_id)
+        for task in self.tasks._iterate_runnable(goal):
             task.run()
-        return _get_result(task)
+        return _get_result(goal)
 
     async def wait_async(self, namespace: str, task_id: str, timeout_s: float | None) -> bytes:
-        """Run a task on the caller's event loop if it has not run yet, and return its encoded result."""
-        task = self._find(namespace, task_id)
-        if task.state == "scheduled":
+        """Run a task like `wait`, but on the caller's event loop, and return its encoded result."""
+        goal = self._find(namespace, task_id)
+        for task in self.tasks._iterate_runnable(goal):
             await task.run_async()
-        return _get_result(task)
+        return _get_result(goal)
 
     def _find(self, namespace: str, task_id: str) -> CapturedTask:
-        if task_id not in self._by_id:
+        task = self._by_id.get(task_id)
+        if task is None or task.options.namespace != namespace:
             raise NotFound(f"task {task_id} of {namespace} was not captured")
-        return self._by_id[task_id]
+        return task
 
 
 def _get_result(task: CapturedTask) -> bytes:
+    if task._is_unfinished:
+        raise WaitTimeout(f"task {task.id} cannot finish, because it waits for a task that is running")
     if task.state != "done":
-        raise TaskFailed(task.state, "")
+        raise TaskFailed(task.state, task.last_error)
     return task.encoded_result

@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import cached_property, update_wrapper
 from typing import Any, Generic, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack
 
 from z4sql.app.policies import TaskPolicy
 from z4sql.app.serialization import Serializer
-from z4sql.client import Dead, NewTask, Retry, Task
+from z4sql.client import Dead, NewTask, NotFound, Task
 
 P = ParamSpec("P")
 CallT = TypeVar("CallT")
@@ -98,6 +98,7 @@ class TaskHandle(Generic[ResultT]):
             TaskFailed: The task is dead, canceled or expired.
             WaitTimeout: The task did not finish within `timeout`.
             NotFound: The task does not exist, for example because its retention has expired.
+            ValueError: The result does not match this version of the function's return annotation.
         """
         data = self._store.wait(self.namespace, self.id, _to_seconds(timeout))
         result: ResultT = self._serializer.decode_result(data)
@@ -135,11 +136,38 @@ class TaskHandle(Generic[ResultT]):
         return await asyncio.to_thread(self.get)
 
 
+@dataclass(frozen=True)
+class PreparedTask(Generic[ResultT]):
+    """A call whose arguments are validated and encoded, but whose task does not exist yet.
+
+    Attributes:
+        function: The function that the task calls.
+        task: The namespace, payload and options of the task, for example to store in an outbox.
+    """
+
+    function: TaskFunction[..., Any, ResultT]
+    task: NewTask
+    _store: TaskStore
+
+    def enqueue(self) -> TaskHandle[ResultT]:
+        """Create the task.
+
+        Returns:
+            The handle of the task.
+
+        Raises:
+            Z4Error: The cluster did not create the task. See `AsyncClient.create`.
+        """
+        task_id = self._store.create(self.function, self.task)
+        return TaskHandle(self.task.namespace, task_id, self._store, self.function.serializer)
+
+
 class TaskFunction(Generic[P, CallT, ResultT]):
     """A function that `App.task` has registered. Calling it runs the function directly.
 
     Attributes:
         namespace: The namespace of its tasks, which is ``APP.FUNCTION``.
+        aliases: The namespaces of the function's former names, which workers also serve.
         policy: The declared retry policy and schedule.
         is_async: Whether the function is a coroutine function.
         runs_in_process: Whether workers run the function in a child process.
@@ -150,6 +178,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
     ) -> None:
         update_wrapper(self, function)
         self.namespace = namespace
+        self.aliases: tuple[str, ...] = ()
         self.policy = policy
         self.is_async = inspect.iscoroutinefunction(function)
         self.runs_in_process = process
@@ -203,17 +232,48 @@ class TaskFunction(Generic[P, CallT, ResultT]):
             TypeError: An argument is missing, unknown or invalid, or cannot be stored as JSON.
             Z4Error: The cluster did not create the task. See `AsyncClient.create`.
         """
-        payload = self.serializer.encode_arguments(args, kwargs)
-        task = NewTask(self.namespace, payload=payload, **self._options)
-        return self.get_handle(self._app.store.create(self, task))
+        return self._prepare(args, kwargs).enqueue()
 
     async def enqueue_async(self, *args: P.args, **kwargs: P.kwargs) -> TaskHandle[ResultT]:
         """Enqueue a call of the function, and return its handle. This is the async form of `enqueue`."""
-        return await asyncio.to_thread(self.enqueue, *args, **kwargs)
+        # Encode on the event loop, so that no other coroutine can change an argument in the meantime.
+        return await asyncio.to_thread(self._prepare(args, kwargs).enqueue)
+
+    def prepare(self, *args: P.args, **kwargs: P.kwargs) -> PreparedTask[ResultT]:
+        """Validate and encode a call now, so that its task can be created when a transaction commits.
+
+        Args:
+            *args: The function's positional arguments.
+            **kwargs: The function's keyword arguments.
+
+        Returns:
+            The call. Later changes of the arguments do not affect it.
+
+        Raises:
+            TypeError: An argument is missing, unknown or invalid, or cannot be stored as JSON.
+            InvalidArgument: The cluster would reject an option, or the size of the arguments.
+        """
+        prepared = self._prepare(args, kwargs)
+        prepared.task.validate()
+        return prepared
+
+    def _prepare(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> PreparedTask[ResultT]:
+        payload = self.serializer.encode_arguments(args, kwargs)
+        task = NewTask(self.namespace, payload=payload, **self._options)
+        if isinstance(task.metadata, Mapping):
+            task = replace(task, metadata=dict(task.metadata))
+        return PreparedTask(self, task, self._app.store)
 
     def get_handle(self, task_id: str) -> TaskHandle[ResultT]:
-        """Return the handle of the task with the ID `task_id`, without checking that it exists."""
-        return TaskHandle(self.namespace, task_id, self._app.store, self.serializer)
+        """Return the handle of the task with the ID `task_id`, without checking that it exists.
+
+        If the function has aliases, this call looks for the task in their namespaces first.
+        """
+        store = self._app.store
+        for alias in self.aliases:
+            with suppress(NotFound):
+                return TaskHandle(store.get(alias, task_id).namespace, task_id, store, self.serializer)
+        return TaskHandle(self.namespace, task_id, store, self.serializer)
 
     def handle(self, task: Task) -> bytes | Awaitable[bytes]:
         """Run one attempt of a synchronous function.
@@ -243,9 +303,11 @@ class TaskFunction(Generic[P, CallT, ResultT]):
     def _decode(self, task: Task) -> inspect.BoundArguments:
         try:
             return self.serializer.decode_arguments(task.payload)
-        except (TypeError, ValueError) as error:
-            # During a deploy, a worker with newer code may accept these arguments.
-            raise Retry(f"cannot decode the arguments: {error}") from error
+        except Exception as error:  # A validator may raise anything for data that it does not expect.
+            from z4sql.client.workers.deploys import postpone_incompatible
+
+            problem = error if isinstance(error, TypeError | ValueError) else repr(error)
+            raise postpone_incompatible(task, problem) from error
 
 
 @contextmanager

@@ -1,9 +1,18 @@
 """Applies the retry policies and schedules that an application declares in code.
 
-During a rolling deploy, workers with different declarations run at the same time, and old workers may
-restart. They coordinate through the key-value store. Each distinct set of declarations is a *generation*,
-which is identified by its hash. Generations are ordered by their first appearance, and only the newest one
-that has a running worker is applied. After a rollback, the older generation therefore takes over again.
+Workers with different declarations run at the same time during a rolling deploy, or if they import different
+modules. They coordinate through the key-value store. Each distinct set of functions and declarations is a
+*generation*, which is identified by its hash. Generations are ordered by their first appearance. Each option
+of each function is applied by the newest running generation that declares it, and is removed only if no
+running generation declares it. After a rollback, the older generation therefore takes over again.
+
+These keys exist under ``APP.declarations/``:
+
+- ``state`` holds the order of the generations. Workers of release 0.3.0 share it, so its format is fixed.
+- ``applied`` holds the options that workers have applied, and the resulting values.
+- ``running/GENERATION`` lists the options of a generation, until a minute after its last worker has stopped.
+  It is empty for a worker of release 0.3.0.
+- ``workers/GENERATION/ID`` exists for each worker until it stops.
 """
 
 from __future__ import annotations
@@ -11,13 +20,16 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
-from collections.abc import Mapping
+import time
+import uuid
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
+from copy import deepcopy
+from dataclasses import dataclass, fields
 from datetime import timedelta
 from typing import Any, Final, TypedDict
 
-from z4sql.client import Client, NotFound, PreconditionFailed, Z4Error
+from z4sql.client import Client, Namespace, NotFound, PreconditionFailed, Schedule, Z4Error
 
 CHECK_INTERVAL_S = 15.0
 """How often a worker reports which policies its code declares, and checks whether it must apply them."""
@@ -26,15 +38,21 @@ _MISSED_CHECKS: Final = 4
 _MAX_GENERATIONS: Final = 100
 _OWNER_KEY: Final = "declared_by"
 """The metadata key that distinguishes an application's schedules from those created by other means."""
+_SCHEDULE: Final = "schedule"
+"""The name under which all options of a schedule are recorded, because they are applied together."""
+_OTHER_BOUND: Final = {"min_backoff": "max_backoff", "max_backoff": "min_backoff"}
+"""The options that one generation must control together, because those of two generations could conflict."""
+_RELEASE_0_3: Final = "0.3.0"
+"""The generation under which the options that workers of release 0.3.0 applied are recorded."""
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("z4.worker")
 
 
 class TaskPolicy(TypedDict, total=False):
     """The options of `App.task` that the cluster enforces. A worker applies them when it starts.
 
     An option that is never declared is left to the operator. One that is removed from the code returns to its
-    default.
+    default when no running worker declares it.
 
     Attributes:
         max_attempts: The number of attempts after which a failing task is dead (default: 20).
@@ -77,135 +95,351 @@ _DEFAULT_SETTINGS: Final[Mapping[str, Any]] = {
 }
 
 
-@dataclass(frozen=True)
-class _State:
-    """The record in the key-value store of which policy declarations an application's workers have applied.
+def get_setting(policy: Mapping[str, Any], option: str) -> Any:
+    """Return the value that `policy` declares for a namespace setting, or the setting's default."""
+    return policy.get(option, _DEFAULT_SETTINGS[option])
+
+
+_Options = dict[str, list[str]]
+"""The names of options, by namespace."""
+
+
+@dataclass
+class _Record:
+    """The record of the options that an application's workers have applied.
 
     Attributes:
-        generations: The hash of each set of declarations that a worker has reported, oldest first.
-        applied: The hash of the set that the cluster's settings match, or an empty string if that is
-            uncertain.
-        options: The names of the options that may have been applied, by namespace.
+        options: The generation that applied an option and the resulting value, by namespace and option. The
+            value is None if the outcome is uncertain.
+        functions: The namespaces of all functions of each of these generations.
+        version: The version of the record's key, or 0 if the key does not exist.
     """
 
-    generations: list[str] = field(default_factory=list)
-    applied: str = ""
-    options: dict[str, list[str]] = field(default_factory=dict)
+    options: dict[str, dict[str, tuple[str, str | None]]]
+    functions: dict[str, list[str]]
+    version: int
+
+    def mark_uncertain(self, options: _Options, generation: str) -> None:
+        for namespace, names in options.items():
+            self.options.setdefault(namespace, {}).update(dict.fromkeys(names, (generation, None)))
 
 
 class PolicyReconciler:
     """Updates the cluster's namespace settings and schedules to match the policies in a worker's code."""
 
-    def __init__(self, client: Client, app_name: str, policies: Mapping[str, TaskPolicy]) -> None:
-        """Prepare to apply `policies`, which maps each namespace to its declared policy."""
-        self._client = client
-        self._app_name = app_name
-        self._policies: dict[str, Mapping[str, Any]] = {name: item for name, item in policies.items() if item}
-        declared = json.dumps(self._policies, sort_keys=True, default=str)
-        self._generation = hashlib.sha256(declared.encode()).hexdigest()[:16]
-        # A user whose grant is the pattern "NAME.*" may also write these keys.
-        self._state_key = f"{app_name}.declarations/state"
-        self._running_prefix = f"{app_name}.declarations/running/"
-
-    def reconcile(self, *, force: bool = False) -> None:
-        """Apply this worker's policies, unless a worker with newer policies is running.
-
-        The call also tells other workers that this one is still running. If the key-value store or a key
-        quota is full, a forced call applies the policies without recording that, so that a worker can start.
+    def __init__(
+        self,
+        client: Client,
+        app_name: str,
+        policies: Mapping[str, TaskPolicy],
+        aliases: Mapping[str, str] | None = None,
+    ) -> None:
+        """Prepare to apply the policies.
 
         Args:
-            force: Whether to apply the policies even if a worker has applied them before (default: False).
+            client: The client that applies them.
+            app_name: The name of the application.
+            policies: The declared policy of every function, by namespace.
+            aliases: The current namespace of each former namespace (default: none). A former namespace has
+                the settings of the current one, but no schedule.
+        """
+        self._client = client
+        self._app_name = app_name
+        self._aliases = aliases or {}
+        self._policies: dict[str, Mapping[str, Any]] = dict(policies)
+        self._declared = {namespace: _list_options(policy) for namespace, policy in policies.items()}
+        for alias, namespace in self._aliases.items():
+            policy = self._policies[namespace]
+            self._policies[alias] = {name: policy[name] for name in policy.keys() - SCHEDULE_OPTIONS}
+            # Declaring an empty schedule moves it, so that it does not run under both names during a deploy.
+            self._declared[alias] = self._declared[namespace]
+        text = json.dumps([self._policies, self._aliases], sort_keys=True, default=str)
+        self._generation = hashlib.sha256(text.encode()).hexdigest()[:16]
+        # A user whose grant is the pattern "NAME.*" may also write these keys.
+        self._prefix = f"{app_name}.declarations/"
+        self._worker_key = f"{self._prefix}workers/{self._generation}/{uuid.uuid4().hex}"
+        self._reported_at_s: float | None = None
+        self._may_remove_at_s = 0.0
+
+    def reconcile(self, *, force: bool = False) -> None:
+        """Apply the options that no newer running worker declares, and remove those that no worker declares.
+
+        The call also tells other workers that this one is still running. If the key-value store or a key
+        quota is full, a forced call applies the options without recording that, so that a worker can start.
+
+        Args:
+            force: Whether the worker is starting (default: False). It then applies its options even if they
+                were applied before, and does not wait for workers that have stopped to return.
 
         Raises:
             Z4Error: A call failed, for example because a declaration is invalid.
         """
         try:
+            self._report()
             self._reconcile(force)
         except Z4Error as error:
             if not force or error.reason not in ("STORE_FULL", "QUOTA_EXCEEDED"):
                 raise
             _log.warning("policies_not_recorded error=%s", error)
-            state, _ = self._read_state()
-            if not self._is_superseded(state):
-                self._apply(self._merge_options(state))
+            generations = self._read("state")[0].get("generations", [])
+            owned = self._find_owned(generations, self._list_running(force))
+            self._apply(owned, self._read_record())
 
-    def _read_state(self) -> tuple[_State, int]:
-        """Return the stored state and the version of its key, which is 0 if the key does not exist."""
-        stored = self._client.keys.get(self._state_key)
-        return (_State(), 0) if stored is None else (_State(**json.loads(stored.value)), stored.version)
+    def stop(self) -> None:
+        """Report that this worker has stopped, so that the next worker to start need not wait for it."""
+        with suppress(Z4Error):  # The key also expires.
+            self._client.keys.delete(self._worker_key)
+
+    def _report(self) -> None:
+        ttl = timedelta(seconds=CHECK_INTERVAL_S * _MISSED_CHECKS)
+        self._client.keys.set(self._worker_key, "", ttl=ttl)
+        declared = json.dumps({namespace: names for namespace, names in self._declared.items() if names})
+        self._client.keys.set(f"{self._prefix}running/{self._generation}", declared, ttl=ttl)
+        now_s = time.time()  # The monotonic clock stops while the machine is suspended.
+        if self._reported_at_s is not None and now_s - self._reported_at_s > ttl.total_seconds() / 2:
+            # After an outage, the reports of other workers may have expired although they are running.
+            self._may_remove_at_s = now_s + ttl.total_seconds()
+        self._reported_at_s = now_s
 
     def _reconcile(self, force: bool) -> None:
-        keys = self._client.keys
-        ttl = timedelta(seconds=CHECK_INTERVAL_S * _MISSED_CHECKS)
-        keys.set(self._running_prefix + self._generation, "", ttl=ttl)
         while True:
-            state, version = self._read_state()
-            if self._is_superseded(state) or (state.applied == self._generation and not force):
-                return
-            state = self._claim(state)
-            with suppress(PreconditionFailed):  # Another worker has changed the state, so read it again.
-                version = self._store(state, version)
+            with suppress(PreconditionFailed):  # Another worker has changed a key, so read it again.
+                running = self._list_running(force)
+                generations = self._join(running)
+                record = self._read_record()
+                changes = self._plan(self._find_owned(generations, running), running, record, force)
+                if not changes:
+                    return
+                # A crash while the changes are applied must leave a record of them.
+                claim = deepcopy(record)
+                self._claim(claim, changes)
+                record.version = claim.version
                 break
-        self._apply(state.options)
-        options = {namespace: sorted(policy) for namespace, policy in self._policies.items()}
+        self._apply(changes, record)
         try:
-            self._store(_State(state.generations, self._generation, options), version)
+            self._store(record)
         except PreconditionFailed:
-            self._invalidate()
+            # Two workers have applied options concurrently, so their owner must apply them again.
+            while True:
+                with suppress(PreconditionFailed):
+                    self._claim(self._read_record(), changes)
+                    return
 
-    def _is_superseded(self, state: _State) -> bool:
-        if self._generation not in state.generations:
-            return False
-        newer = state.generations[state.generations.index(self._generation) + 1 :]
-        running = self._client.keys.list(self._running_prefix) if newer else ()
-        return any(item.key.removeprefix(self._running_prefix) in newer for item in running)
+    def _read(self, name: str) -> tuple[dict[str, Any], int]:
+        """Return the content of a key and its version, which is 0 if the key does not exist."""
+        stored = self._client.keys.get(self._prefix + name)
+        return ({}, 0) if stored is None else (json.loads(stored.value), stored.version)
 
-    def _claim(self, state: _State) -> _State:
-        """Return a copy of the stored state which records that this worker is about to apply its policies."""
-        generations = list(dict.fromkeys([*state.generations, self._generation]))[-_MAX_GENERATIONS:]
-        return _State(generations, "", self._merge_options(state))
+    def _read_record(self) -> _Record:
+        content, version = self._read("applied")
+        return _Record(content.get("options", {}), content.get("functions", {}), version)
 
-    def _merge_options(self, state: _State) -> dict[str, list[str]]:
+    def _store(self, record: _Record) -> None:
+        options = {namespace: entries for namespace, entries in record.options.items() if entries}
+        used = {generation for entries in options.values() for generation, _ in entries.values()}
+        known = {**record.functions, self._generation: sorted(self._policies)}
+        text = json.dumps({"options": options, "functions": {name: known[name] for name in used}})
+        key = self._prefix + "applied"
+        record.version = self._client.keys.set(key, text, expected_version=record.version)
+
+    def _claim(self, record: _Record, changes: _Options) -> None:
+        record.mark_uncertain(changes, self._generation)
+        self._store(record)
+
+    def _list_running(self, is_starting: bool) -> dict[str, _Options | None]:
+        """Return the options of each running generation, or None for one of release 0.3.0.
+
+        A generation whose workers have just stopped may be restarting, so only a starting worker omits it.
+        """
+        keys = self._client.keys
+        running = {
+            item.key.rpartition("/")[2]: json.loads(item.value or b"null")
+            for item in keys.list(self._prefix + "running/")
+        }
+        if not is_starting:
+            return running
+        alive = {item.key.split("/")[-2] for item in keys.list(self._prefix + "workers/")}
+        return {name: options for name, options in running.items() if options is None or name in alive}
+
+    def _join(self, running: Mapping[str, _Options | None]) -> list[str]:
+        """Return the generations, oldest first, after adding this worker's to the stored order.
+
+        A worker of release 0.3.0 removes every option in ``state`` that it does not declare, unless a newer
+        generation is running. Its options are therefore moved to the record, and it always counts as older.
+        """
+        state, version = self._read("state")
+        if adopted := state.get("options"):
+            record = self._read_record()
+            record.mark_uncertain({name: _list_options(item) for name, item in adopted.items()}, _RELEASE_0_3)
+            record.functions[_RELEASE_0_3] = sorted({*record.functions.get(_RELEASE_0_3, ()), *adopted})
+            self._store(record)
+        generations = list(dict.fromkeys([*state.get("generations", ()), self._generation]))
+        generations = generations[-_MAX_GENERATIONS:]
+        generations.sort(key=lambda name: running.get(name, {}) is not None)
+        joined = {"generations": generations, "applied": "", "options": {}}
+        if joined != state:
+            self._client.keys.set(self._prefix + "state", json.dumps(joined), expected_version=version)
+        return generations
+
+    def _find_owned(self, generations: list[str], running: Mapping[str, _Options | None]) -> _Options:
+        """Return this worker's options, except those that a newer running generation declares."""
+        is_known = self._generation in generations
+        newer = generations[generations.index(self._generation) + 1 :] if is_known else []
+        declarations = [running.get(generation) or {} for generation in newer]
         return {
-            namespace: sorted({*state.options.get(namespace, ()), *self._policies.get(namespace, ())})
-            for namespace in {*state.options, *self._policies}
+            namespace: [name for name in names if not _is_declared(declarations, namespace, name)]
+            for namespace, names in self._declared.items()
         }
 
-    def _store(self, state: _State, version: int) -> int:
-        return self._client.keys.set(self._state_key, json.dumps(asdict(state)), expected_version=version)
+    def _plan(
+        self, owned: _Options, running: Mapping[str, _Options | None], record: _Record, force: bool
+    ) -> _Options:
+        """Return the options that this worker must apply or remove."""
+        changes: _Options = {}
+        for namespace, names in owned.items():
+            for name in names:
+                generation, value = record.options.get(namespace, {}).get(name, ("", None))
+                if force or generation != self._generation or value is None:
+                    changes.setdefault(namespace, []).append(name)
+        # It is unknown which options a worker of release 0.3.0 declares.
+        may_remove = None not in running.values() and time.time() >= self._may_remove_at_s
+        declarations = [self._declared, *filter(None, running.values())]
+        for namespace, entries in record.options.items():
+            for name, (generation, _) in entries.items():
+                if not may_remove or _is_declared(declarations, namespace, name):
+                    names = owned.get(namespace, [])
+                    is_obsolete = name not in names and _OTHER_BOUND.get(name) in names
+                elif namespace in self._policies:
+                    # A newer release of this library may have applied an option that this one lacks.
+                    is_obsolete = name == _SCHEDULE or name in _DEFAULT_SETTINGS
+                else:
+                    # The settings of a removed function stay, because its remaining tasks need them.
+                    functions = record.functions[generation]
+                    is_obsolete = name == _SCHEDULE and self._is_abandoned(namespace, functions)
+                if is_obsolete:
+                    changes.setdefault(namespace, []).append(name)
+        return changes
 
-    def _invalidate(self) -> None:
-        """Mark the policies as not applied, so that the newest worker applies its policies again.
+    def _is_abandoned(self, namespace: str, siblings: Iterable[str]) -> bool:
+        """Return True if a function that this worker lacks was removed, so that its schedule must be deleted.
 
-        This is necessary if two workers have written different policies concurrently.
+        If this worker has none of the functions that were deployed with it, they are a separate part of the
+        application, whose workers may return. A paused schedule stays, so that a rollback does not resume it.
         """
-        while (stored := self._client.keys.get(self._state_key)) is not None:
-            state = _State(**json.loads(stored.value))
-            with suppress(PreconditionFailed):
-                self._store(replace(state, applied="", options=self._merge_options(state)), stored.version)
-                return
+        if self._policies.keys().isdisjoint(siblings) or self._client.namespaces.consumers(namespace):
+            return False
+        schedule = self._find_schedule(namespace)
+        return schedule is None or not schedule.paused
 
-    def _apply(self, options: Mapping[str, list[str]]) -> None:
-        for namespace, names in options.items():
-            policy = self._policies.get(namespace, {})
-            settings = {
-                "attempt_timeout" if name == "timeout" else name: policy.get(name, _DEFAULT_SETTINGS[name])
-                for name in names
-                if name in _DEFAULT_SETTINGS
-            }
-            schedule = {name: policy[name] for name in policy.keys() & SCHEDULE_OPTIONS}
+    def _apply(self, changes: _Options, record: _Record) -> None:
+        """Apply or remove the options in `changes`, and update `record` accordingly."""
+        # A schedule that moves must still exist under its former name when it is created under the new one.
+        for namespace in sorted(changes, key=self._aliases.__contains__):
+            names, entries = changes[namespace], record.options.setdefault(namespace, {})
             try:
-                if settings:
-                    self._client.namespaces.set(namespace, **settings)
-                if schedule:
-                    self._client.schedule(namespace, metadata={_OWNER_KEY: self._app_name}, **schedule)
-                elif SCHEDULE_OPTIONS.intersection(names):
-                    self._delete_schedule(namespace)
+                values = self._apply_settings(namespace, {*names} - {_SCHEDULE}, entries)
+                if _SCHEDULE in names:
+                    self._apply_schedule(namespace)
             except Exception as error:
                 error.add_note(f"This happened while applying the options of the task {namespace}.")
                 raise
+            for name in names:
+                if name in self._declared.get(namespace, ()):
+                    entries[name] = (self._generation, values.get(name, ""))
+                else:
+                    del entries[name]
 
-    def _delete_schedule(self, namespace: str) -> None:
-        with suppress(NotFound):
-            if self._client.schedules.get(namespace).metadata.get(_OWNER_KEY) == self._app_name:
-                self._client.schedules.delete(namespace)
+    def _apply_settings(
+        self, namespace: str, names: set[str], entries: Mapping[str, tuple[str, str | None]]
+    ) -> dict[str, str]:
+        """Apply or reset namespace settings, and return the resulting value of each option."""
+        if not names:
+            return {}
+        try:
+            before = self._client.namespaces.get(namespace)
+        except NotFound:
+            before = None
+        policy, settings = self._policies[namespace], {}
+        for name in names:
+            applied = entries.get(name, ("", None))[1]
+            if name not in self._declared[namespace] and applied not in (None, _describe(before, name)):
+                _log.warning("setting_kept namespace=%s setting=%s: it was changed by hand", namespace, name)
+            else:
+                settings[name] = get_setting(policy, name)
+        if not settings:
+            return {}
+        after = self._client.namespaces.set(namespace, **{_to_setting(k): v for k, v in settings.items()})
+        for option in sorted(settings):
+            old, new = _describe(before, option), _describe(after, option)
+            if old != new:
+                _log.log(
+                    logging.INFO if old == _describe(None, option) else logging.WARNING,
+                    "setting_changed namespace=%s setting=%s old=%s new=%s",
+                    *(namespace, option, old, new),
+                )
+        return {name: _describe(after, name) for name in names}
+
+    def _apply_schedule(self, namespace: str) -> None:
+        policy = self._policies.get(namespace, {})
+        options = {name: policy[name] for name in policy.keys() & SCHEDULE_OPTIONS}
+        before = self._find_schedule(namespace)
+        old = _describe_schedule(before)
+        if not options:
+            if before is not None and before.metadata.get(_OWNER_KEY) == self._app_name:
+                with suppress(NotFound):
+                    self._client.schedules.delete(namespace)
+                    _log.warning("schedule_deleted namespace=%s old=%s", namespace, old)
+            return
+        after = self._client.schedule(namespace, metadata={_OWNER_KEY: self._app_name}, **options)
+        new = _describe_schedule(after)
+        if before is None:
+            _log.info("schedule_created namespace=%s new=%s", namespace, new)
+            former = (self._find_schedule(name) for name, to in self._aliases.items() if to == namespace)
+            if any(schedule is not None and schedule.paused for schedule in former):
+                self._client.schedules.pause(namespace)
+                _log.warning("schedule_paused namespace=%s: it was paused under its former name", namespace)
+        elif old != new:
+            _log.warning("schedule_changed namespace=%s old=%s new=%s", namespace, old, new)
+
+    def _find_schedule(self, namespace: str) -> Schedule | None:
+        try:
+            return self._client.schedules.get(namespace)
+        except NotFound:
+            return None
+
+
+def _list_options(names: Iterable[str]) -> list[str]:
+    """Return the names under which the options `names` are coordinated and recorded."""
+    return sorted({_SCHEDULE if name in SCHEDULE_OPTIONS else name for name in names})
+
+
+def _is_declared(declarations: Iterable[_Options], namespace: str, name: str) -> bool:
+    names = {name, _OTHER_BOUND.get(name, name)}
+    return any(names.intersection(options.get(namespace, ())) for options in declarations)
+
+
+def _to_setting(option: str) -> str:
+    return "attempt_timeout" if option == "timeout" else option
+
+
+def _describe(namespace: Namespace | None, name: str) -> str:
+    """Return the value of an option in a namespace, or its default if the namespace does not exist."""
+    return str(_DEFAULT_SETTINGS[name] if namespace is None else getattr(namespace, _to_setting(name)))
+
+
+def _describe_schedule(schedule: Schedule | None) -> str:
+    """Return the definition of a schedule, without its state and history."""
+    state = (
+        "namespace",
+        "name",
+        "paused",
+        "created_at",
+        "last_at",
+        "next_times",
+        "tasks",
+        "error",
+        "lateness",
+    )
+    history = ("skipped", "recent")
+    names = [item.name for item in fields(Schedule) if item.name not in (*state, *history)]
+    return repr({name: str(value) for name in names if (value := getattr(schedule, name, None))})

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import inspect
 import json
-from collections.abc import Callable, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from functools import cached_property
 from types import GenericAlias
 from typing import Any, get_type_hints
 
@@ -20,6 +22,9 @@ class _PlainConverter:
 
     def load(self, value: Any) -> Any:
         return value
+
+    def load_completely(self, value: Any) -> Any:
+        return self.load(value)
 
 
 class _PydanticConverter(_PlainConverter):
@@ -39,6 +44,77 @@ class _PydanticConverter(_PlainConverter):
     def load(self, value: Any) -> Any:
         # Strict models accept a timestamp or a UUID as a string only in JSON mode.
         return self._adapter.validate_json(json.dumps(value))
+
+    def load_completely(self, value: Any) -> Any:
+        """Return the object for a JSON value that another version of the code may have written.
+
+        Raises:
+            ValueError: The value is invalid, or loading it would drop a field or change a type.
+        """
+        from pydantic import ValidationError
+
+        try:
+            # Dumping consumes a lazy iterable, so the result is loaded separately.
+            loaded = self._adapter.dump_python(
+                self.load(value), mode="json", by_alias=True, round_trip=True, warnings=False
+            )
+            if json.dumps(loaded) != json.dumps(value):
+                self._check_differences(value, loaded)
+            return self.load(value)
+        except ValidationError as error:
+            raise ValueError(_describe_error(error.errors()[0])) from error
+
+    def _check_differences(self, value: Any, loaded: Any) -> None:
+        """Raise `ValueError` if pydantic has ignored or coerced a part of `value` to produce `loaded`.
+
+        An alias or a validator can also rename or convert a member deliberately. Stricter validation
+        distinguishes these cases, because it still accepts such a member.
+        """
+        sent, kept = Counter(_list_members(value)), Counter(_list_members(loaded))
+        dropped = Counter(path for path, _ in sent.elements()) - Counter(path for path, _ in kept.elements())
+        dropped_fields = [path for path in dropped if path[-1:] != (None,)]
+        if dropped_fields and not self._can_forbid_extra:
+            raise ValueError(f"unknown field {'.'.join(filter(None, dropped_fields[0]))!r}")
+        for error in self._list_errors(value, extra="forbid") if dropped_fields else ():
+            is_unknown = error["type"] in ("extra_forbidden", "unexpected_keyword_argument")
+            if is_unknown and any(path[-1] == error["loc"][-1] for path in dropped_fields):
+                raise ValueError(f"unknown field {'.'.join(map(str, error['loc']))!r}")
+        coerced = [[key for key in path if key is not None] for path, _ in sent - kept if path not in dropped]
+        for error in self._list_errors(value, strict=True) if coerced else ():
+            if any(all(key in error["loc"] for key in keys) for keys in coerced):
+                raise ValueError(_describe_error(error))
+
+    @cached_property
+    def _can_forbid_extra(self) -> bool:
+        # The argument was added in pydantic 2.12, and reaches neither a model's __init__ nor a lazy iterable.
+        has_argument = "extra" in inspect.signature(self._adapter.validate_json).parameters
+        schema = repr(self._adapter.core_schema)
+        return has_argument and "'custom_init': True" not in schema and "'type': 'generator'" not in schema
+
+    def _list_errors(self, value: Any, **strictness: Any) -> list[Any]:
+        from pydantic import ValidationError
+
+        try:
+            self._adapter.validate_json(json.dumps(value), **strictness)
+        except ValidationError as error:
+            return error.errors()
+        return []
+
+
+def _list_members(value: Any, path: tuple[str | None, ...] = ()) -> Iterator[tuple[tuple[Any, ...], type]]:
+    """Yield the path and type of a JSON value and of its members. None stands for any index of an array."""
+    yield path, float if type(value) is int else type(value)
+    if isinstance(value, dict):
+        for key, member in value.items():
+            yield from _list_members(member, (*path, key))
+    elif isinstance(value, list):
+        for member in value:
+            yield from _list_members(member, (*path, None))
+
+
+def _describe_error(error: Mapping[str, Any]) -> str:
+    """Return a pydantic error as one line that omits the value, which may be confidential."""
+    return ": ".join(filter(None, (".".join(map(str, error["loc"])), error["msg"])))
 
 
 class Serializer:
@@ -91,7 +167,7 @@ class Serializer:
 
         Raises:
             TypeError: The payload is not a JSON object, or its members do not match the signature.
-            ValueError: The payload is not JSON, or an argument is invalid.
+            ValueError: The payload is not JSON, or an argument is invalid or has an unknown field.
         """
         members = json.loads(payload or b"{}")
         if not isinstance(members, dict):
@@ -101,7 +177,7 @@ class Serializer:
         bound = self._signature.bind_partial()
         for name, value in members.items():
             try:
-                bound.arguments[name] = self._converters[name].load(value)
+                bound.arguments[name] = self._converters[name].load_completely(value)
             except ValueError as error:
                 raise ValueError(f"invalid argument {name!r}: {error}") from error
         bound.apply_defaults()
@@ -119,8 +195,18 @@ class Serializer:
         return b"" if value is None else _to_json(value)
 
     def decode_result(self, data: bytes) -> Any:
-        """Decode the JSON result of a task, and return it as the function's return type."""
-        return self._converters["return"].load(json.loads(data or b"null"))
+        """Return the JSON result of a task as the function's return type.
+
+        Raises:
+            ValueError: The result does not match the return annotation, or has an unknown field.
+        """
+        try:
+            return self._converters["return"].load_completely(json.loads(data or b"null"))
+        except ValueError as error:
+            raise ValueError(
+                f"the task is done, but its result does not match the return annotation: {error}. Another "
+                "version of the code may have run it. The stored JSON is in handle.get().result."
+            ) from error
 
 
 def _build_pydantic_converters(

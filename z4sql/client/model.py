@@ -5,6 +5,8 @@ All times that the client returns are timezone-aware and in UTC.
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -19,7 +21,20 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from z4sql.client.errors import invalid
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.fields import MAX_RESULT_BYTES, SETTINGS, TASK_FIELDS, TASK_OPTIONS, Field, FieldType
+from z4sql.proto.fields import (
+    MAX_METADATA_BYTES,
+    MAX_METADATA_PAIRS,
+    MAX_NAME_BYTES,
+    MAX_PAYLOAD_BYTES,
+    MAX_REQUEST_ID_BYTES,
+    MAX_RESULT_BYTES,
+    MAX_UNIQUE_FOR_MS,
+    SETTINGS,
+    TASK_FIELDS,
+    TASK_OPTIONS,
+    Field,
+    FieldType,
+)
 
 MAX_UINT32 = (1 << 32) - 1
 _MAX_MS = timedelta.max // timedelta(milliseconds=1)
@@ -116,6 +131,56 @@ class NewTask:
         if self.expire_at is not None:
             set_timestamp(request.expire_at, self.expire_at, "expire_at")
         return request
+
+    def validate(self) -> None:
+        """Raise the error with which a cluster would reject the task's fields, without sending the task.
+
+        Use this if the task is created later, for example after a transaction has committed.
+
+        Raises:
+            InvalidArgument: A field is invalid or too large, or two fields cannot be combined.
+            ValueError: Both `deliver_at` and `delay` are set, or a time has no time zone.
+            TypeError: A field has the wrong type.
+        """
+        request = self.to_request()
+        metadata = json.dumps(dict(self.metadata), ensure_ascii=False)
+        sizes = {
+            "namespace": (self.namespace, MAX_NAME_BYTES),
+            "request_id": (self.request_id, MAX_REQUEST_ID_BYTES),
+            "payload": (self.payload, MAX_PAYLOAD_BYTES),
+            "metadata": (metadata, MAX_METADATA_BYTES),
+            **{row.attribute: (getattr(request, row.name), row.limit) for row in TASK_OPTIONS},
+        }
+        for name, (value, limit) in sizes.items():
+            if isinstance(value, int):
+                if not 0 <= value <= limit:
+                    raise invalid(name, f"must be between 0 and {limit}, got {value}")
+            elif (size := len(value.encode() if isinstance(value, str) else value)) > limit:
+                raise invalid(name, f"has {size} bytes; the limit is {limit}")
+        for name in ("namespace", *(row.attribute for row in TASK_OPTIONS if row.type is FieldType.NAME)):
+            if re.search("[\x00-\x1f\x7f-\x9f]", getattr(self, name) or ""):
+                raise invalid(name, "must not contain control characters")
+        due_at, expire_at = self.deliver_at, self.expire_at
+        rules = (
+            ("namespace", not self.namespace or self.namespace.endswith("*"), "must be a single namespace"),
+            ("metadata", len(self.metadata) > MAX_METADATA_PAIRS, f"exceeds {MAX_METADATA_PAIRS} pairs"),
+            ("limit_key", self.limit_key and self.group, "cannot be combined with group"),
+            ("after_batch", self.batch and self.after_batch == self.batch, "must differ from batch"),
+            ("unique_for", self.unique_for and not self.unique_key, "requires unique_key"),
+            ("unique_for", request.unique_for_ms > MAX_UNIQUE_FOR_MS, "must not exceed 10 years"),
+            ("on_existing", request.on_existing and not self.unique_key, "requires unique_key"),
+            (
+                "on_existing",
+                request.on_existing not in ("", "replace", "refuse"),
+                "must be one of skip, replace, refuse",
+            ),
+            ("deliver_at", due_at and due_at < _EPOCH, "must not be before 1970"),
+            ("expire_at", expire_at and expire_at < _EPOCH, "must not be before 1970"),
+            ("expire_at", expire_at and due_at and expire_at <= due_at, "must be later than deliver_at"),
+        )
+        for name, is_violated, problem in rules:
+            if is_violated:
+                raise invalid(name, problem)
 
 
 _NO_OPTIONS: Final = _read_options(NewTask(""))

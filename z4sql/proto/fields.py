@@ -18,10 +18,17 @@ from typing import Any, Final
 
 MAX_NAME_BYTES: Final = 255
 """The maximum size of a group name, a batch name, a limit key or a unique key, in bytes."""
+MAX_REQUEST_ID_BYTES: Final = 255
+MAX_UNIQUE_FOR_MS: Final = 10 * 366 * 86_400_000
+MAX_METADATA_PAIRS: Final = 64
+MAX_METADATA_BYTES: Final = 16 << 10
+MAX_PAYLOAD_BYTES: Final = 1 << 20
 MAX_PRIORITY: Final = 9
 MAX_RESULT_BYTES: Final = 64 << 10
 MAX_PROGRESS_BYTES: Final = 1024
 MAX_TRACEBACK_BYTES: Final = 4096
+INCOMPATIBLE_PREFIX: Final = "waiting for a compatible worker: "
+"""The start of the reason with which a worker snoozes a task that its code cannot understand."""
 
 _UNITS: Final = {"ms": timedelta(milliseconds=1), "seconds": timedelta(seconds=1)}
 _WEEK_SECONDS: Final = 7 * 86_400

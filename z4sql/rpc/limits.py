@@ -16,8 +16,12 @@ from google.protobuf.message import Message
 from raftcore.kv.shard import MAX_BATCH_BYTES, MAX_BATCH_SIZE, MAX_KEY_BYTES, MAX_VALUE_BYTES
 from z4sql.delivery.consumer import MAX_NAMESPACES
 from z4sql.proto.fields import (
+    MAX_METADATA_BYTES,
+    MAX_METADATA_PAIRS,
     MAX_NAME_BYTES,
+    MAX_PAYLOAD_BYTES,
     MAX_PROGRESS_BYTES,
+    MAX_REQUEST_ID_BYTES,
     MAX_RESULT_BYTES,
     MAX_TRACEBACK_BYTES,
     SCHEDULE_OPTIONS,
@@ -26,13 +30,7 @@ from z4sql.proto.fields import (
     TaskField,
 )
 from z4sql.rpc.errors import invalid
-from z4sql.tasks.model import (
-    MAX_METADATA_BYTES,
-    MAX_METADATA_PAIRS,
-    MAX_NAMESPACE_BYTES,
-    MAX_PAYLOAD_BYTES,
-    MAX_REQUEST_ID_BYTES,
-)
+from z4sql.tasks.model import MAX_NAMESPACE_BYTES
 from z4sql.tasks.record import MAX_LAST_ERROR_BYTES, MAX_LEASE_OWNER_BYTES
 from z4sql.tasks.schedules import MAX_CRON_LENGTH
 

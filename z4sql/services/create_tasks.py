@@ -12,6 +12,7 @@ from grpc import StatusCode
 
 from h2rpc.read_scheduler import call_task
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import MAX_REQUEST_ID_BYTES
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import (
     MALFORMED,
@@ -29,9 +30,6 @@ from z4sql.rpc.request_memory import RequestMemory
 from z4sql.services.creation.creator import Creator
 from z4sql.services.creation.forwarder import CreateResult, QueuedCreate
 from z4sql.services.creation.responses import encode_created_task, rejected_result, task_field
-from z4sql.tasks.model import (
-    MAX_REQUEST_ID_BYTES,
-)
 
 T = TypeVar("T")
 

@@ -23,6 +23,13 @@ from itertools import compress
 import numpy as np
 
 from raftcore import Membership, ShardId, encode_membership, require
+from z4sql.proto.fields import (
+    MAX_METADATA_BYTES,
+    MAX_METADATA_PAIRS,
+    MAX_PAYLOAD_BYTES,
+    MAX_REQUEST_ID_BYTES,
+    MAX_UNIQUE_FOR_MS,
+)
 from z4sql.tasks import accelerator
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.due import Due
@@ -48,11 +55,6 @@ from z4sql.tasks.lifecycle import (
 )
 from z4sql.tasks.model import (
     MAX_DELIVER_AT_US,
-    MAX_METADATA_BYTES,
-    MAX_METADATA_PAIRS,
-    MAX_PAYLOAD_BYTES,
-    MAX_REQUEST_ID_BYTES,
-    MAX_UNIQUE_FOR_MS,
     MIN_DELIVER_AT_US,
     NO_OPTIONS,
     MemberAddresses,

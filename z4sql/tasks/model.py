@@ -12,7 +12,16 @@ from itertools import compress
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from z4sql.proto.fields import MAX_NAME_BYTES, TASK_FIELDS, TASK_OPTIONS, FieldType
+from z4sql.proto.fields import (
+    MAX_METADATA_BYTES,
+    MAX_METADATA_PAIRS,
+    MAX_NAME_BYTES,
+    MAX_PAYLOAD_BYTES,
+    MAX_REQUEST_ID_BYTES,
+    TASK_FIELDS,
+    TASK_OPTIONS,
+    FieldType,
+)
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.errors import InvalidTask, UpgradeRequired
 from z4sql.tasks.events import EventKind, TaskEvent, decode_events
@@ -28,12 +37,7 @@ from z4sql.tasks.keys import (
 )
 from z4sql.tasks.record import NONE, Record, State, etag, metadata_json
 
-MAX_NAMESPACE_BYTES: Final = 255
-MAX_REQUEST_ID_BYTES: Final = 255
-MAX_UNIQUE_FOR_MS: Final = 10 * 366 * 86_400_000
-MAX_METADATA_PAIRS: Final = 64
-MAX_METADATA_BYTES: Final = 16 << 10
-MAX_PAYLOAD_BYTES: Final = 1 << 20
+MAX_NAMESPACE_BYTES: Final = MAX_NAME_BYTES
 MIN_DELIVER_AT_US: Final = 0
 MAX_DELIVER_AT_US: Final = 253_402_300_799_999_999
 """The latest delivery time, 9999-12-31 23:59:59.999999 UTC, in microseconds since the epoch."""

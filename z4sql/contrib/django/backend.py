@@ -6,23 +6,28 @@ JSON. The ID of a result is the task's unique key, because it must exist before 
 
 from __future__ import annotations
 
+import inspect
 import json
 import logging
 import re
+import sys
 import traceback
 import uuid
-from collections.abc import Iterable, Mapping, Sequence
+import warnings
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import fields
 from datetime import datetime
 from functools import cache, partial
+from importlib import import_module
 from typing import Any, Final
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.db import close_old_connections, connections, transaction
+from django.db import close_old_connections
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from z4sql.client import Client, Dead, InvalidArgument, NotFound, Retry, Snooze
+from z4sql.client import Client, Dead, InvalidArgument, NewTask, NotFound, Retry, Snooze
 from z4sql.client import Task as StoredTask
 from z4sql.client.model import encode_result
 from z4sql.contrib.django.framework import (
@@ -36,6 +41,7 @@ from z4sql.contrib.django.framework import (
     normalize_json,
     signals,
 )
+from z4sql.contrib.django.transactions import create_on_commit
 
 _DEFAULT_OPTIONS: Final[Mapping[str, Any]] = {
     "ENDPOINTS": None,
@@ -44,13 +50,13 @@ _DEFAULT_OPTIONS: Final[Mapping[str, Any]] = {
     "NAMESPACE_PREFIX": "django.",
     "MAX_ATTEMPTS": 1,
     "ENQUEUE_ON_COMMIT": True,
+    "ALIASES": {},
 }
 _STATUSES: Final = {
     "scheduled": TaskResultStatus.READY,
     "leased": TaskResultStatus.RUNNING,
     "done": TaskResultStatus.SUCCESSFUL,
 }
-_MAX_PAYLOAD_BYTES: Final = 1 << 20
 _EXCEPTION_PATH: Final = re.compile(r"(\w+(?:\.\w+)+): ")
 _log = logging.getLogger("z4.django")
 _get_client = cache(Client)
@@ -92,6 +98,7 @@ class Z4Backend(BaseTaskBackend):
         self.prefix: str = options["NAMESPACE_PREFIX"]
         self._max_attempts: int = options["MAX_ATTEMPTS"]
         self._waits_for_commit: bool = options["ENQUEUE_ON_COMMIT"]
+        self._aliases: Mapping[str, str] = options["ALIASES"]
 
     @property
     def client(self) -> Client:
@@ -99,42 +106,42 @@ class Z4Backend(BaseTaskBackend):
         return _get_client(**self.connection)
 
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
-        """Create a task now, or when the open transaction commits.
+        """Create a task now, or when the open transactions commit.
 
         Raises:
-            TypeError: An argument cannot be stored as JSON.
-            ValueError: The arguments are too large.
+            TypeError: The arguments do not match the function's signature, or cannot be stored as JSON.
+            InvalidArgument: The arguments are too large, or ``run_after`` is out of range.
             Z4Error: The cluster did not create the task.
         """
         self.validate_task(task)
         result = self._build_result(task, f"{uuid.uuid4().hex}:{task.queue_name}", args, kwargs)
-        payload = _to_json({"args": result.args, "kwargs": result.kwargs})
-        # Check the size now, because an error after the commit could not roll the transaction back.
-        if len(payload) > _MAX_PAYLOAD_BYTES:
-            raise ValueError(
-                f"the arguments take {len(payload)} bytes, but the limit is {_MAX_PAYLOAD_BYTES}"
-            )
-        create = partial(self._create, result, payload)
-        in_transaction = (item for item in connections.all(initialized_only=True) if item.in_atomic_block)
-        if self._waits_for_commit and (database := next(in_transaction, None)) is not None:
-            transaction.on_commit(create, using=database.alias)
-        else:
-            create()
-        return result
-
-    def _create(self, result: TaskResult, payload: bytes) -> None:
-        task = result.task
+        _check_arguments(result, task.func)
+        call = {"args": result.args, "kwargs": result.kwargs}
+        if _has_other_keys(call):
+            message = f"JSON converts the dictionary keys in the arguments of {task.module_path} to strings"
+            warnings.warn(message, RuntimeWarning, stacklevel=3)
         run_after = task.run_after
-        self.client.create(
+        new_task = NewTask(
             self.prefix + task.queue_name,
             deliver_at=timezone.make_aware(run_after)
             if run_after and timezone.is_naive(run_after)
             else run_after,
             metadata={"task": task.module_path, "priority": str(int(task.priority))},
-            payload=payload,
+            payload=_to_json(call),
             priority=convert_priority(task.priority),
             unique_key=result.id,
         )
+        # An error after the commit could not roll the transaction back.
+        new_task.validate()
+        create = partial(self._create, result, new_task)
+        if self._waits_for_commit:
+            create_on_commit(create, f"id={result.id} path={task.module_path}")
+        else:
+            create()
+        return result
+
+    def _create(self, result: TaskResult, task: NewTask) -> None:
+        self.client.create(**{field.name: getattr(task, field.name) for field in fields(task)})
         _update(result, enqueued_at=timezone.now())
         signals.task_enqueued.send(type(self), task_result=result)
 
@@ -143,6 +150,7 @@ class Z4Backend(BaseTaskBackend):
 
         Raises:
             TaskResultDoesNotExist: The ID is unknown, or the task's retention has expired.
+            ImportError: This version of the code does not have the task's function.
         """
         key, _, queue = str(result_id).partition(":")
         # A task that a schedule or another program created has no unique key, so its ID is used instead.
@@ -159,10 +167,24 @@ class Z4Backend(BaseTaskBackend):
 
         Returns:
             The task's return value as JSON.
+
+        Raises:
+            Snooze: This version of the code cannot run the task, so it is left for another worker.
         """
+        from z4sql.client.workers.deploys import postpone_incompatible
+
         close_old_connections()
         try:
-            return self._run(self._load_result(stored))
+            try:
+                result = self._load_result(stored)
+                _check_arguments(result, result.task.func)
+            except Exception as error:  # Importing the task's module may raise anything.
+                path = stored.metadata.get("task", "")
+                raise postpone_incompatible(stored, f"{path}: {type(error).__name__}: {error}") from error
+            try:
+                return self._run(result)
+            except _SignatureMismatch as error:
+                raise postpone_incompatible(stored, error) from error
         finally:
             close_old_connections()
 
@@ -178,6 +200,8 @@ class Z4Backend(BaseTaskBackend):
         except (Retry, Snooze):
             raise
         except (Exception, SystemExit) as error:
+            if isinstance(error, TypeError) and not has_returned:
+                _check_decorated_call(result, error)
             path = f"{type(error).__module__}.{type(error).__qualname__}"
             # A retry after an invalid return value would only repeat the task's effects.
             if result.attempts < self._max_attempts and not (has_returned or isinstance(error, Dead)):
@@ -217,12 +241,15 @@ class Z4Backend(BaseTaskBackend):
 
     def _load_result(self, stored: StoredTask) -> TaskResult:
         path = stored.metadata.get("task", "")
-        task = import_string(path)
+        task = import_string(self._aliases.get(path, path))
         if not isinstance(task, Task):
             raise ImportError(f"{path} is not a task; decorate the function with @task")
         queue = stored.namespace.removeprefix(self.prefix)
         priority = int(stored.metadata.get("priority", task.priority))
         call = json.loads(stored.payload or b"{}")
+        expected = {"args": list, "kwargs": dict}
+        if not isinstance(call, dict) or any(type(call[name]) is not expected.get(name) for name in call):
+            raise ValueError('unknown payload format; expected {"args": [...], "kwargs": {...}}')
         result = self._build_result(
             task.using(priority=priority, queue_name=queue, backend=self.alias),
             stored.unique_key if stored.unique_key.endswith(f":{queue}") else f"{stored.id}:{queue}",
@@ -244,6 +271,47 @@ class Z4Backend(BaseTaskBackend):
             _return_value=json.loads(stored.result or b"null"),
         )
         return result
+
+
+class _SignatureMismatch(TypeError):
+    """The arguments of a task do not match the signature of its function."""
+
+
+def _check_arguments(result: TaskResult, function: Callable[..., object]) -> None:
+    """Raise `_SignatureMismatch` if `function` itself, regardless of what it wraps, rejects the arguments."""
+    context = [None] if result.task.takes_context else []
+    try:
+        _get_signature(function).bind(*context, *result.args, **result.kwargs)
+    except TypeError as error:
+        raise _SignatureMismatch(f"invalid arguments for {result.task.module_path}: {error}") from None
+
+
+@cache
+def _get_signature(function: Callable[..., object]) -> inspect.Signature:
+    options: dict[str, Any] = {}
+    if sys.version_info >= (3, 14):
+        # Annotations may name types that are imported only under TYPE_CHECKING.
+        options["annotation_format"] = import_module("annotationlib").Format.FORWARDREF
+    return inspect.signature(function, follow_wrapped=False, **options)
+
+
+def _check_decorated_call(result: TaskResult, error: TypeError) -> None:
+    """Raise `_SignatureMismatch` if `error` means that a decorated function rejected its arguments.
+
+    This cannot be checked before the call, because a decorator may add or remove arguments.
+    """
+    inner = inspect.unwrap(result.task.func)
+    if inspect.isfunction(inner) and str(error).startswith(f"{inner.__qualname__}() "):
+        frames = traceback.walk_tb(error.__traceback__)
+        if all(frame.f_code is not inner.__code__ for frame, _ in frames):
+            raise _SignatureMismatch(f"invalid arguments for {result.task.module_path}: {error}") from error
+
+
+def _has_other_keys(value: object) -> bool:
+    """Return True if a dictionary in `value` has a key that is not a string."""
+    if isinstance(value, dict):
+        return any(not isinstance(key, str) or _has_other_keys(item) for key, item in value.items())
+    return isinstance(value, list) and any(map(_has_other_keys, value))
 
 
 def _list_errors(stored: StoredTask) -> list[TaskError]:

@@ -13,6 +13,7 @@ from grpc import StatusCode
 
 from raftcore import NotAccepted, NotLeader, OpenBatch, OutcomeUnknown, PayloadTooLarge, RaftError
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import MAX_METADATA_BYTES, MAX_METADATA_PAIRS, MAX_PAYLOAD_BYTES
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import (
     OUTCOME_UNKNOWN,
@@ -44,7 +45,7 @@ from z4sql.services.creation.responses import (
 )
 from z4sql.tasks.commands import CommandBuilder, CreateCommand
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.model import MAX_METADATA_BYTES, MAX_METADATA_PAIRS, MAX_PAYLOAD_BYTES, NewTask, check_sizes
+from z4sql.tasks.model import NewTask, check_sizes
 
 MAX_TASKS_PER_COMMAND: Final = 1_000
 MAX_GATHERED_TASKS: Final = 256

@@ -11,6 +11,7 @@ from django.db import connections
 from django.utils.autoreload import run_with_reloader
 
 from z4sql.client import Worker, Z4Error
+from z4sql.client.workers.deploys import watch_unserved
 from z4sql.contrib.django.backend import Z4Backend
 from z4sql.contrib.django.framework import task_backends
 
@@ -56,6 +57,7 @@ class Command(BaseCommand):
                 namespaces, concurrency=options["concurrency"], timeout=timeout, process=options["processes"]
             )(backend.run_attempt)
             self.stdout.write(f"Running the tasks of {', '.join(namespaces)}. Press Ctrl-C to stop.")
-            worker.run()
+            with watch_unserved(backend.client, backend.prefix, namespaces):
+                worker.run()
         except (Z4Error, ValueError) as error:
             raise CommandError(error) from error

@@ -1,0 +1,282 @@
+"""Tests of typed tasks whose producer and worker run different versions of the code."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import Any, Literal
+
+import pytest
+from pydantic import AliasChoices, BaseModel, ConfigDict, Field, model_validator
+from typing_extensions import TypedDict
+
+from tests.waiting import until
+from z4sql.app import App
+from z4sql.app.serialization import Serializer
+from z4sql.client import Dead, Retry, Snooze, TaskFailed, Z4Error, current_attempt
+from z4sql.testing import TestCluster
+
+PATIENCE = timedelta(seconds=60)
+
+
+class Model(BaseModel, frozen=True):
+    x: int = 0
+
+
+@dataclass
+class Data:
+    x: int = 0
+
+
+class Typed(TypedDict):
+    x: int
+
+
+class WithInit(Model, frozen=True):
+    def __init__(self, **values: Any) -> None:
+        super().__init__(**values)
+
+
+class Open(BaseModel):
+    model_config = ConfigDict(extra="allow")
+    inner: Data = Field(Data(), validation_alias=AliasChoices("inner", "former"))
+
+
+class Migrated(BaseModel):
+    at: datetime
+
+    @model_validator(mode="before")
+    @classmethod
+    def migrate(cls, values: dict[str, Any]) -> dict[str, Any]:
+        return {"at": values.pop("time", None), **values}
+
+
+class Plan(Enum):
+    FREE = "free"
+
+
+def build_serializer(annotation: Any) -> Serializer:
+    def function(value): ...
+
+    function.__annotations__ = {"value": annotation, "return": annotation}
+    return Serializer(function)
+
+
+NEWER = {"x": 1, "new": 2}
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        *((kind, NEWER) for kind in (Model, Data, Typed, WithInit, Model | None, int | Data)),
+        *((kind, [{"x": 2}, NEWER]) for kind in (list[Data], frozenset[Model], Iterable[Typed])),
+        (dict[str, Model], {"key": NEWER}),
+        (Model, {"new": None}),
+        (Open, {"inner": NEWER}),
+        (Open, {"former": NEWER}),
+        (Migrated, {"time": "2026-01-01T00:00:00Z", "new": 1}),
+        (Plan, "pro"),
+        (Literal["free"], "pro"),
+        (Iterable[int], [1, "two"]),
+        (int, "007"),
+        (int, 1.5),
+        (bool, 1),
+        (float, "0.10"),
+        (datetime, 5),
+        (date, "2026-01-01T10:00:00"),
+        (list[Data], [{"x": "1"}]),
+        (tuple[int, int], [1, 2, 3]),
+    ],
+    ids=str,
+)
+def test_value_that_would_lose_data_is_rejected_as_argument_and_result(annotation: Any, value: Any) -> None:
+    serializer = build_serializer(annotation)
+    with pytest.raises(ValueError, match="'value'"):
+        serializer.decode_arguments(json.dumps({"value": value}).encode())
+    with pytest.raises(ValueError, match="result"):
+        serializer.decode_result(json.dumps(value).encode())
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "expected"),
+    [
+        (Data, {}, Data()),
+        (float, 1, 1.0),
+        (Decimal, 5, Decimal(5)),
+        (int | str, "007", "007"),
+        (frozenset[Model], [{"x": 2}, {"x": 1}, {"x": 2}], {Model(x=1), Model(x=2)}),
+        (Open, {"former": {"x": 1}, "new": 2}, Open(inner=Data(1), new=2)),
+        (Migrated, {"time": "2026-01-01T00:00:00+00:00"}, Migrated(at=datetime(2026, 1, 1, tzinfo=UTC))),
+        (Any, NEWER, NEWER),
+    ],
+    ids=str,
+)
+def test_older_value_that_loses_nothing_is_accepted(annotation: Any, value: Any, expected: Any) -> None:
+    assert build_serializer(annotation).decode_result(json.dumps(value).encode()) == expected
+
+
+@asynccontextmanager
+async def working(app: App) -> AsyncIterator[None]:
+    worker = asyncio.create_task(app.run_worker())
+    try:
+        yield
+    finally:
+        worker.cancel()
+        with suppress(asyncio.CancelledError):
+            await worker
+
+
+@pytest.mark.parametrize("process", [False, True])
+async def test_old_worker_leaves_tasks_for_a_new_one_until_the_limit(
+    cluster: TestCluster, caplog: pytest.LogCaptureFixture, process: bool
+) -> None:
+    old, new = App(f"shop{process}", cluster.address), App(f"shop{process}", cluster.address)
+
+    @old.task(name="greet", max_attempts=1, process=process)
+    def greet_old(user: Data) -> str:
+        return "old"
+
+    @new.task(max_attempts=1)
+    def greet(user: dict[str, int] | None = None, language: str = "en") -> str:
+        return "new"
+
+    handles = [greet.enqueue({"x": 1}, language="de"), greet.enqueue(NEWER), greet.enqueue()]
+    async with working(old):
+        for handle, cause in zip(handles, ("'language'", "'new'", "'user'"), strict=True):
+            events = await until(lambda: [item for item in handle.get().events if item.kind == "snoozed"])  # noqa: B023
+            assert cause in events[0].detail
+        assert process or await until(lambda: "task_incompatible" in caplog.text)
+    async with working(new):
+        for handle in handles:
+            assert (await handle.wait_async(PATIENCE), handle.get().attempts) == ("new", 1)
+        cluster.client.namespaces.set(greet.namespace, max_snoozes=1)
+        unknown_format = greet.get_handle(cluster.client.create(greet.namespace, payload=b"\x80\x05"))
+        with pytest.raises(TaskFailed, match="max_snoozes.*compatible worker"):
+            await unknown_format.wait_async(PATIENCE)
+
+
+async def test_worker_serves_former_names_and_reports_removed_functions(
+    cluster: TestCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    app, client = App("renamed", cluster.address), cluster.client
+
+    @app.task(aliases=["before"])
+    def after(number: int) -> int:
+        return number
+
+    old_id = client.create("renamed.before", payload=b'{"number": 1}')
+    client.create("renamed.removed", delay=timedelta(days=30))
+    client.schedule("renamed.scheduled", cron="0 3 1 1 *")
+    client.create("renamed_too.job")
+    async with working(app):
+        assert await after.get_handle(old_id).wait_async(PATIENCE) == 1
+        assert await after.get_handle(after.enqueue(2).id).wait_async(PATIENCE) == 2
+        await until(lambda: "namespace=renamed.scheduled waiting_tasks=0 schedules=1" in caplog.text)
+    reported = {line.split()[1] for line in caplog.messages if line.startswith("namespace_not_served")}
+    assert reported == {"namespace=renamed.removed", "namespace=renamed.scheduled"}
+    with pytest.raises(ValueError, match="renamed.before"):
+        app.task(name="before")(print)
+
+
+NOW = datetime.now(UTC)
+OPTIONS: list[dict[str, Any]] = [
+    *({"priority": priority} for priority in (-1, 9, 10)),
+    *(
+        {name: text}
+        for name in ("group", "unique_key", "request_id")
+        for text in ("ä" * 127, "ä" * 128, "\n")
+    ),
+    {"group": "a", "limit_key": "b"},
+    {"batch": "a", "after_batch": "a"},
+    {"unique_for": timedelta(1)},
+    {"on_existing": "replace"},
+    {"unique_key": "long", "unique_for": timedelta(days=4_000)},
+    *({"unique_key": "a", "on_existing": action} for action in ("skip", "replace", "refuse", "ignore")),
+    {"unique_key": "a", "request_id": "same"},
+    {"request_id": "same", "priority": 1},
+    {"metadata": {str(number): "" for number in range(65)}},
+    *({"metadata": {"k": "ä" * size}} for size in (8_187, 8_188)),
+    {"deliver_at": datetime(1969, 1, 1, tzinfo=UTC)},
+    {"deliver_at": NOW, "expire_at": NOW},
+    {"delay": timedelta(1), "expire_at": NOW + timedelta(hours=1)},
+]
+
+
+def test_capture_accepts_rejects_and_deduplicates_like_a_cluster(cluster: TestCluster) -> None:
+    app = App("differential", cluster.address)
+
+    @app.task
+    def job(text: str) -> None: ...
+
+    def run() -> list[object]:
+        outcomes: list[object] = []
+        ids: dict[str, int] = {}
+        for options, text in [*((item, text) for item in OPTIONS for text in "aab"), ({}, "x" * (1 << 20))]:
+            try:
+                handle = job.using(**options).enqueue(text)
+                outcomes.append((options, ids.setdefault(handle.id, len(ids)), handle.get().payload))
+            except Z4Error as error:
+                outcomes.append((options, type(error), error.field.removesuffix("_ms")))
+        return outcomes
+
+    with app.capture():
+        captured = run()
+    assert captured == run()
+
+
+def test_captured_tasks_run_in_the_order_and_end_in_the_states_of_production() -> None:
+    app, ran = App("shop"), []
+
+    @app.task(max_attempts=2)
+    def step(name: str) -> str:
+        ran.append(name)
+        if error := {"retry": Retry("again"), "snooze": Snooze()}.get(name):
+            raise error
+        return "x" * (70_000 if name == "large" else 1)
+
+    @app.task
+    def summarize() -> int:
+        return current_attempt().task.batch_result.done
+
+    with app.capture() as tasks:
+        step.using(delay=timedelta(1), batch="b").enqueue("late")
+        step.using(group="g").enqueue("first")
+        step.using(group="g", priority=9).enqueue("second")
+        step.using(priority=5).enqueue("urgent")
+        expired = step.using(expire_at=NOW).enqueue("expired")
+        summary = summarize.using(after_batch="b").enqueue()
+        tasks.run_all()
+        assert [name for name in ran if name != "late"] == ["urgent", "first", "second"]
+        assert (summary.wait(), expired.get().state) == (1, "expired")
+        step.using(batch="c").enqueue("member")
+        assert summarize.using(after_batch="c").enqueue().wait() == 1
+        for name, error, states in (
+            ("retry", Retry, [("scheduled", 1), ("dead", 2)]),
+            ("snooze", Snooze, [("scheduled", 0)]),
+            ("large", Dead, [("dead", 1)]),
+        ):
+            handle = step.enqueue(name)
+            for state in states:
+                with pytest.raises(error):
+                    handle.wait()
+                assert (handle.get().state, handle.get().attempts) == state
+
+
+def test_prepared_task_is_validated_at_once_and_unaffected_by_later_changes() -> None:
+    app, items, metadata = App("shop"), [1], {"a": "1"}
+
+    @app.task
+    def ship(items: list[int]) -> None: ...
+
+    with app.capture() as tasks:
+        with pytest.raises(Z4Error):
+            ship.using(priority=10).prepare(items)
+        prepared = ship.using(metadata=metadata).prepare(items)
+        items.clear()
+        metadata.clear()
+        assert not tasks
+        assert prepared.enqueue().get().metadata == {"a": "1"} and tasks[0].arguments == {"items": [1]}

@@ -1,0 +1,232 @@
+"""Tests of the settings and schedules that workers with different declarations apply to a real peer."""
+
+from __future__ import annotations
+
+import logging
+import subprocess
+import sys
+from collections.abc import Callable
+from datetime import timedelta
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+from tests.system.releases import COMMITS
+from z4sql.app import TaskPolicy, policies
+from z4sql.app.policies import PolicyReconciler
+from z4sql.client import Client
+from z4sql.testing import TestCluster
+
+CRON, OTHER_CRON = "0 3 1 1 *", "0 4 1 1 *"
+Start = Callable[..., PolicyReconciler]
+
+
+@pytest.fixture
+def client(cluster: TestCluster) -> Client:
+    for namespace in cluster.client.namespaces.list():
+        cluster.client.namespaces.delete(namespace.name)
+    for key in cluster.client.keys.list():
+        cluster.client.keys.delete(key.key)
+    return cluster.client
+
+
+@pytest.fixture
+def start(client: Client) -> Start:
+    """Provide a function that starts a worker of the app "a" with the given policy for each function."""
+
+    def start(aliases: dict[str, str] | None = None, **declared: TaskPolicy) -> PolicyReconciler:
+        worker = PolicyReconciler(
+            client, "a", {f"a.{name}": item for name, item in declared.items()}, aliases
+        )
+        worker.reconcile(force=True)
+        return worker
+
+    return start
+
+
+def expire(client: Client, *workers: PolicyReconciler) -> None:
+    """Delete the keys that expire a minute after the workers have crashed."""
+    for key in client.keys.list():
+        if any(f"/{worker._generation}" in key.key for worker in workers):
+            client.keys.delete(key.key)
+
+
+def list_crons(client: Client) -> dict[str, str]:
+    return {item.name.removeprefix("a."): item.cron for item in client.schedules.list()}
+
+
+def test_old_workers_do_not_undo_a_deploy_but_take_over_after_a_rollback(
+    client: Client, start: Start
+) -> None:
+    old_code = {"report": {"cron": CRON, "max_attempts": 3, "rate_limit": 2}, "removed": {"cron": CRON}}
+    new_code = {"report": {"cron": OTHER_CRON, "max_attempts": 4}, "added": {"cron": CRON}}
+    client.schedule("a.removed", name="by hand", cron=CRON)
+    start(**old_code)
+    client.schedules.pause("a.report")
+    new = start(**new_code)
+    old = start(**old_code)
+    for worker in (old, new):
+        worker.reconcile()
+    assert list_crons(client) == {"report": OTHER_CRON, "added": CRON, "removed": CRON, "by hand": CRON}
+    report = client.namespaces.get("a.report")
+    assert (report.max_attempts, report.rate_limit) == (4, 2)
+
+    expire(client, old)
+    new.reconcile()
+    assert list_crons(client) == {"report": OTHER_CRON, "added": CRON, "by hand": CRON}
+    assert client.namespaces.get("a.report").rate_limit is None
+
+    old = start(**old_code)
+    assert client.namespaces.get("a.report").max_attempts == 4
+    expire(client, new)
+    old.reconcile()
+    assert list_crons(client) == {"report": CRON, "removed": CRON, "by hand": CRON}
+    assert client.namespaces.get("a.report").max_attempts == 3
+    assert client.schedules.get("a.report").paused
+
+
+@pytest.mark.parametrize("is_billing_first", [True, False])
+def test_workers_with_separate_functions_never_change_each_others_options(
+    client: Client, start: Start, is_billing_first: bool
+) -> None:
+    codes = [{"collect": {"cron": CRON}, "charge": {"max_attempts": 1}}, {"resize": {"max_attempts": 7}}]
+    workers = [start(**code) for code in (codes if is_billing_first else reversed(codes))]
+    billing, images = workers if is_billing_first else reversed(workers)
+    expire(client, billing)
+    images.reconcile()
+    images.reconcile(force=True)
+    assert list_crons(client) == {"collect": CRON}
+    assert [client.namespaces.get(name).max_attempts for name in ("a.charge", "a.resize")] == [1, 7]
+
+
+def test_schedule_stays_while_its_function_is_served_or_its_worker_restarts(
+    client: Client, start: Start
+) -> None:
+    complete = start(collect={"cron": CRON}, resize={})
+    partial = start(resize={})
+    complete.stop()
+    partial.reconcile()
+    assert list_crons(client)
+    expire(client, complete)
+    with client.consume("a.collect"):  # This is a worker with --no-apply-policies.
+        partial.reconcile()
+        assert list_crons(client)
+
+
+def test_nothing_is_removed_right_after_an_outage(client: Client, start: Start) -> None:
+    old, new = start(job={"cron": CRON}), start(job={})
+    expire(client, old, new)
+    new._reported_at_s -= 60
+    new.reconcile()
+    assert list_crons(client)
+
+
+def test_every_change_is_logged_and_manual_changes_last_until_a_worker_starts(
+    client: Client, start: Start, caplog: pytest.LogCaptureFixture
+) -> None:
+    def take_log() -> list[str]:
+        lines = [line.replace(" namespace=a.job", "").partition(" old={")[0] for line in caplog.messages]
+        caplog.clear()
+        return [line.partition(" new={")[0] for line in lines]
+
+    caplog.set_level(logging.INFO, "z4.worker")
+    code = {"cron": CRON, "max_attempts": 3, "rate_limit": "60 per minute", "min_backoff": timedelta(0)}
+    first = start(job=code)
+    assert len(take_log()) == 4
+    client.namespaces.set("a.job", max_attempts=9, max_backoff=timedelta(minutes=5))
+    first.reconcile()
+    assert not take_log() and client.namespaces.get("a.job").max_attempts == 9
+    second = start(job=code)
+    assert take_log() == ["setting_changed setting=max_attempts old=9 new=3"]
+
+    client.namespaces.set("a.job", max_attempts=9)
+    first.stop()
+    second.stop()
+    start(job={})
+    assert sorted(take_log()) == [
+        "schedule_deleted",
+        "setting_changed setting=min_backoff old=0:00:00 new=0:00:01",
+        "setting_changed setting=rate_limit old=1.0 new=None",
+        "setting_kept setting=max_attempts: it was changed by hand",
+    ]
+    job = client.namespaces.get("a.job")
+    assert (job.max_attempts, job.max_backoff) == (9, timedelta(minutes=5))
+
+
+def test_backoff_bounds_of_two_versions_are_not_mixed(client: Client, start: Start) -> None:
+    old = start(job={"min_backoff": timedelta(minutes=30)})
+    new = start(job={"max_backoff": timedelta(minutes=1)})
+    old.reconcile(force=True)
+    assert client.namespaces.get("a.job").min_backoff == timedelta(seconds=1)
+    expire(client, new)
+    old.reconcile()
+    assert client.namespaces.get("a.job").min_backoff == timedelta(minutes=30)
+
+
+def test_schedule_moves_with_its_pause_when_a_function_is_renamed(client: Client, start: Start) -> None:
+    old = start(before={"cron": CRON})
+    client.schedules.pause("a.before")
+    new = start({"a.before": "a.after"}, after={"cron": CRON, "max_attempts": 2})
+    old.reconcile(force=True)
+    assert list_crons(client) == {"after": CRON} and client.schedules.get("a.after").paused
+    assert client.namespaces.get("a.before").max_attempts == 2
+    expire(client, new)
+    old.reconcile()
+    assert list_crons(client)["before"] == CRON
+
+
+def test_newest_declarations_prevail_when_two_workers_apply_concurrently(client: Client) -> None:
+    new = PolicyReconciler(client, "a", {"a.job": {"max_attempts": 2}})
+
+    class SlowOldWorker(PolicyReconciler):
+        def _apply(self, *arguments: object) -> None:
+            new.reconcile(force=True)
+            super()._apply(*arguments)
+
+    SlowOldWorker(client, "a", {"a.job": {"max_attempts": 1}}).reconcile()
+    new.reconcile()
+    assert client.namespaces.get("a.job").max_attempts == 2
+
+
+def test_worker_applies_its_options_and_removes_none_when_it_cannot_write_keys(
+    client: Client, start: Start
+) -> None:
+    start(job={"cron": CRON})
+    client.quotas.set("a.*", max_keys=1)
+    try:
+        start(job={"max_attempts": 2})
+    finally:
+        client.quotas.delete("a.*")
+    assert list_crons(client) and client.namespaces.get("a.job").max_attempts == 2
+
+
+def test_workers_of_release_0_3_neither_lose_nor_undo_options(
+    client: Client, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    command = ["git", "show", f"{COMMITS['0.3.0']}:z4sql/app/policies.py"]
+    source = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True)
+    if source.returncode:
+        pytest.skip("release 0.3.0 is not in the repository")
+    monkeypatch.setitem(sys.modules, "previous", previous := ModuleType("previous"))
+    exec(source.stdout, previous.__dict__)  # noqa: S102
+    old = previous.PolicyReconciler(client, "a", {"a.job": {"max_attempts": 1}, "a.gone": {"cron": CRON}})
+    old.reconcile(force=True)
+    new = start(job={"max_attempts": 2}, added={"cron": CRON})
+    other = previous.PolicyReconciler(client, "a", {"a.resize": {"max_attempts": 3}})
+    for worker in (old, other, new, old, other):
+        worker.reconcile(force=worker is not new)
+        assert list_crons(client).keys() == {"gone", "added"}
+        assert client.namespaces.get("a.job").max_attempts == 2
+    expire(client, old, other)
+    new.reconcile()
+    assert list_crons(client).keys() == {"added"}
+    expire(client, new)
+    old.reconcile()
+    assert client.namespaces.get("a.job").max_attempts == 1 and "gone" in list_crons(client)
+
+
+def test_defaults_that_removed_options_return_to_are_those_of_the_server(client: Client) -> None:
+    namespace = client.namespaces.set("untouched", ack_deadline=timedelta(seconds=5))
+    for name, default in policies._DEFAULT_SETTINGS.items():
+        assert getattr(namespace, "attempt_timeout" if name == "timeout" else name) == default, name

@@ -139,6 +139,7 @@ nav:
       - reference/settings.md
       - reference/rpcs.md
       - reference/sql-tables.md
+      - reference/explain.md
       - reference/metrics.md
       - reference/limits.md
   - verification.md

@@ -17,7 +17,7 @@ from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import ReplicaUnavailable, SqlError, mysql_error
 from z4sql.sql.executor.executor import LiveRows, QueryService, SystemRows
-from z4sql.sql.executor.result import Ok, Result, ResultSet, SmallResult
+from z4sql.sql.executor.result import Ok, Result, ResultSet
 from z4sql.sql.executor.statement_cache import CachedShape
 from z4sql.sql.scan.builder import QueryActivity
 from z4sql.sql.scan.column_cache import Dependencies, ReplicaView
@@ -105,9 +105,6 @@ class RecordingRunner:
         return ResultSet((COLUMN,), _batches())
 
     def known(self, text: str, modes: Set[str]) -> CachedShape | None:
-        return None
-
-    def try_run_sync(self, known: CachedShape, context: StatementContext) -> SmallResult | None:
         return None
 
     async def run_cached(self, known: CachedShape, context: StatementContext) -> ResultSet | None:

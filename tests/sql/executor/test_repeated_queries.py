@@ -25,6 +25,7 @@ from z4sql.sql.executor.statement_cache import CachedShape
 from z4sql.sql.scan.column_cache import SegmentCache
 from z4sql.sql.statements.server import Front
 from z4sql.sql.wire.connections import ConnectionRegistry
+from z4sql.tasks.keys import format_id, make_sequence
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 
@@ -59,7 +60,9 @@ INSTANT = st.one_of(
 REGION = st.sampled_from(["r0", "r1", "r 1", 'r"1', "r\\\\1", "%", "R1", "r1 "])
 OTHER = st.sampled_from(["a", "b", "scheduled", "$.region", "2030-01-01"])
 EPOCH = st.integers(FIRST_US // 10**6 - 60, FIRST_US // 10**6 + 3 * 3600).map(str)
-VALUES = {"n": NAMESPACE, "t": INSTANT, "r": REGION, "x": OTHER, "u": EPOCH}
+IDS = [format_id(FIRST_US + n * MINUTE_US, make_sequence(1, n)) for n in range(16)]
+ID = st.sampled_from([*IDS[:4], IDS[0].lower(), f"{IDS[1]} ", ""])
+VALUES = {"i": ID, "n": NAMESPACE, "t": INSTANT, "r": REGION, "x": OTHER, "u": EPOCH}
 FORMS = [
     "SELECT * FROM tasks WHERE namespace = {n} AND deliver_at >= {t} AND deliver_at < {t}",
     "SELECT id, deliver_at FROM tasks t WHERE {n} = t.namespace AND t.deliver_at BETWEEN {t} AND {t}",
@@ -94,6 +97,8 @@ FORMS = [
     " WHERE t.namespace = {n} AND t.deliver_at >= {t} AND t.deliver_at < {t} AND t.deliver_at > {t}",
     "SELECT DISTINCT state FROM tasks WHERE namespace = {n} AND (deliver_at > {t} AND deliver_at < {t})"
     " HAVING state <> {x}",
+    "SELECT state FROM tasks WHERE namespace = {n} AND id = {i}",
+    "SELECT LOWER(id) FROM tasks WHERE id IN ({i}, {i}) AND namespace = {n} AND deliver_at < {t}",
     "SELECT name FROM namespaces WHERE name > {n}",
 ]
 SETTINGS = [
@@ -210,7 +215,7 @@ async def test_changing_range_values_reuses_the_plan(world: World, form: str) ->
     texts = []
     for minute in range(10, 16):
         values = {"t": f"'2030-01-01 00:{minute:02}:00'", "u": str(first + minute * 60), "n": "'shop'"}
-        text = form.replace("{r}", "'r1'")
+        text = form.replace("{r}", "'r1'").replace("{i}", f"'{IDS[minute]}'", 1).replace("{i}", "'none'")
         for kind, value in values.items():
             text = text.replace(f"{{{kind}}}", value, 1)
         texts.append(text.replace("{t}", "'2030-01-01 01:30'").replace("{u}", str(first + 5400)))

@@ -24,9 +24,8 @@ import pytest
 
 from raftcore.storage.kv import Batch
 from tests.samples import sampled
-from tests.sql.service import DirectCopy, create_service, run_query
+from tests.sql.service import DirectCopy
 from tests.tasks.life_history import NAMESPACES, SECOND_US, History
-from tests.tasks.stores import add_tasks
 from tests.tasks.task_log import START_US, TaskLog, opened
 from z4sql.proto.fields import TASK_FIELDS
 from z4sql.sql.context import ResourceLimits
@@ -35,13 +34,14 @@ from z4sql.sql.planner.requests import (
     MAX_TIMESTAMP_US,
     MIN_TIMESTAMP_US,
     ROWS,
+    AccessPath,
     ScanRequest,
     TimeRange,
     is_member,
     member_column,
 )
 from z4sql.sql.scan.builder import BuilderSettings, SegmentBuilder
-from z4sql.sql.scan.cached_scan import CachedSource, is_selective
+from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import SegmentCache, SegmentSettings, is_narrow
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.record_columns import KEY_COLUMNS, member_key
@@ -111,7 +111,8 @@ def random_request(choose: random.Random, now_us: int) -> tuple[ScanRequest, lis
         descending=choose.random() < 0.3,
         batch_rows=choose.choice((1, 5, 16_384, 16_384)),
     )
-    if is_selective(request):
+    if needles and choose.random() < 0.7:
+        request = request.using(AccessPath.ROW_FETCH)
         columns = (*columns, "metadata")
     else:
         members = {key for key, _ in needles} | set(choose.sample(KEYS, choose.choice((0, 1, 2))))
@@ -246,13 +247,14 @@ def set_clock(machine: TaskMachine, cache: SegmentCache, steps: ClockSteps) -> N
 def assert_counts(choose: random.Random, plain: TaskSource, cached: CachedSource, now_us: int) -> None:
     request, _ = random_request(choose, now_us)
     request = ScanRequest(request.ranges, ())
-    assert cached.count(request) == plain.count(request)
+    assert cached.count(request.using(AccessPath.STATE_COUNTERS)) == plain.count(request)
     for columns in (("namespace", "state"), ("state",), ("namespace", "attempts", "state")):
         expected = Counter(
             tuple(row.values()) for rows in rows_of(plain.scan(request.of(columns))) for row in rows
         )
         found: Counter[tuple[object, ...]] = Counter()
-        for rows in rows_of(cached.scan(request.of((*columns, ROWS)))):
+        paths = [] if "attempts" in columns else [AccessPath.STATE_COUNTERS]
+        for rows in rows_of(cached.scan(request.of((*columns, ROWS)).using(*paths))):
             for row in rows:
                 *kind, count = row.values()
                 found[tuple(kind)] += count
@@ -321,68 +323,4 @@ def test_clock_change_applies_atomically_to_cache_and_store(tmp_path: Path, engi
     former, latter = seen
     assert len(former) == len(latter) == 2
     assert former != latter
-    machine.close()
-
-
-RANGE = "namespace = 'a' AND deliver_at >= '2022-04-15' AND deliver_at < '2022-04-16'"
-QUERIES = (
-    f"SELECT COUNT(*) FROM tasks WHERE {RANGE}",
-    f"SELECT COUNT(*) FROM tasks WHERE {RANGE} AND JSON_EXTRACT(metadata, '$.user') = 'u3'",
-    f"SELECT COUNT(*) FROM tasks t WHERE {RANGE} AND t.metadata->>'$.user' = 'u3 '",
-    f"SELECT * FROM tasks WHERE {RANGE} AND JSON_EXTRACT(metadata, '$.user') = 'u3' ORDER BY id",
-    f"SELECT id FROM tasks WHERE {RANGE} AND JSON_EXTRACT(metadata, '$.user') = 'u3'"
-    " ORDER BY deliver_at DESC, id DESC LIMIT 7",
-    f"SELECT JSON_UNQUOTE(JSON_EXTRACT(metadata, '$.region')) AS r, COUNT(*) FROM tasks WHERE {RANGE}"
-    " GROUP BY r ORDER BY r",
-    f"SELECT JSON_EXTRACT(metadata, '$.odd') AS r, COUNT(*) FROM tasks WHERE {RANGE} GROUP BY r ORDER BY r",
-    f"SELECT metadata->>'$.odd' AS \"json_extract(x.metadata,'/odd')\" FROM tasks x WHERE {RANGE}"
-    " ORDER BY id",
-    f"SELECT metadata->>'$.missing', MAX(metadata->>'$.user') FROM tasks WHERE {RANGE} GROUP BY 1",
-    f"SELECT state, COUNT(*), MIN(deliver_at) FROM tasks WHERE {RANGE} GROUP BY state",
-    f"SELECT state, namespace, id FROM tasks WHERE {RANGE} AND state LIKE 's%' ORDER BY id LIMIT 5",
-    f"SELECT DATE_FORMAT(deliver_at, '%H:%i') AS h, COUNT(*) FROM tasks WHERE {RANGE} GROUP BY h ORDER BY h",
-    f"SELECT COUNT(*) FROM tasks WHERE {RANGE} AND metadata LIKE '%u1%'",
-    f"SELECT DATE_FORMAT(deliver_at, '%Y-%m-%d %H:00:00') h, state, COUNT(*) FROM tasks WHERE {RANGE}"
-    " GROUP BY h, state ORDER BY h",
-    f"SELECT DATE_FORMAT(deliver_at, '%Y-%m-%d %H:%i:00') h, MAX(id) FROM tasks WHERE {RANGE}"
-    " GROUP BY h ORDER BY h DESC LIMIT 3",
-    f"SELECT DATE_FORMAT(deliver_at, '%Y-%m-%d') h, COUNT(*) FROM tasks WHERE {RANGE} AND state = 'SCHEDULED'"
-    " GROUP BY h",
-    f'SELECT COUNT(*) FROM tasks WHERE {RANGE} AND state = \'my_ci("tasks"."state")\'',
-    f"SELECT id FROM tasks WHERE {RANGE} AND JSON_EXTRACT(metadata, '$.user') = 'u3'"
-    " AND JSON_EXTRACT(metadata, '$.region') = 'x' LIMIT 3 OFFSET 2",
-    f"SELECT id FROM tasks WHERE {RANGE} AND id IN (SELECT id FROM tasks WHERE {RANGE}"
-    " AND metadata->>'$.region' = 'x') ORDER BY id",
-)
-
-
-@pytest.mark.parametrize("seed", range(2))
-async def test_query_results_are_identical_with_and_without_the_cache(tmp_path: Path, seed: int) -> None:
-    choose = random.Random(seed)
-    cache = SegmentCache(SegmentSettings(max_rows=64, small_rows=8, min_cached_rows=1, max_selected_rows=4))
-    machine = observed(tmp_path / "state", cache)
-    odd = ("x ", "x", '"', "\\", "\n", "é", "😀", "</x>", "a/b", "\x01", "", " ", "null", "1", "ß")
-
-    def created() -> NewTask:
-        metadata = {"user": f"u{choose.randrange(9)}", "region": choose.choice("xyz")}
-        if choose.random() < 0.7:
-            metadata["odd"] = choose.choice(odd)
-        return NewTask(
-            "a", metadata, b"p" * choose.choice((3, 5000)), START_US + choose.randrange(3_600) * SECOND_US
-        )
-
-    add_tasks(machine, [created() for _ in range(400)])
-    cached, _ = create_service(machine)
-    for _ in range(3):
-        for sql in choose.sample(QUERIES, len(QUERIES)):
-            found = [await run_query(cached, sql), await run_query(cached, sql)]
-            machine.observer = None
-            expected = await run_query(cached, sql)
-            machine.observer = cache
-            if "ORDER BY" not in sql:
-                found, expected = [sorted(rows, key=repr) for rows in found], sorted(expected, key=repr)
-            assert found == [expected, expected], f"seed {seed}: {sql}"
-        add_tasks(machine, [created() for _ in range(5)])
-    assert cache.rows_found > 0
-    cached.close()
     machine.close()

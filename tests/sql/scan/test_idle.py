@@ -203,7 +203,6 @@ async def test_cached_statements_and_results_are_not_stale_after_waking(world: W
     assert known is not None and result.dependencies is not None
     await world.wait_idle()
     world.add(1)
-    assert world.service.try_run_sync(known, context) is None
     assert not await world.service.is_current(result.dependencies, context)
 
 

@@ -20,7 +20,7 @@ from tests.sql.scan.test_search_index import build_index, engine  # noqa: F401 -
 from tests.sql.service import create_service, run_query
 from tests.tasks.task_log import TaskLog
 from z4sql.sql.engine.engine import Engine
-from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, ScanRequest, TimeRange
+from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, AccessPath, ScanRequest, TimeRange
 from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import SegmentCache, SegmentSettings
 from z4sql.sql.scan.store_scan import TaskSource
@@ -136,6 +136,6 @@ def test_range_that_is_opened_late_reads_payloads_as_of_that_time(
     source = CachedSource(store, None, tasks.cache, engine) if is_cached else TaskSource(store)
     tasks.replace_payload(b"")
     needles = (b'"k": "ana"',)
-    batches = source.scan(ScanRequest(ranges, ("payload",), needles=needles))
+    batches = source.scan(ScanRequest(ranges, ("payload",), needles=needles).using(AccessPath.ROW_FETCH))
     tasks.replace_payload(PAYLOAD)
     assert [cell for batch in batches for cell in batch["payload"].to_pylist()] == [PAYLOAD]

@@ -24,6 +24,7 @@ from z4sql.sql.engine.engine import Engine
 from z4sql.sql.planner.requests import (
     MAX_TIMESTAMP_US,
     MIN_TIMESTAMP_US,
+    AccessPath,
     ScanRequest,
     TimeRange,
     member_column,
@@ -301,7 +302,7 @@ def test_cached_counts_are_exact_for_full_and_partial_ranges(
     add(machine, range(7), "other")
     from_us, to_us = (10**15 + number * HOUR_US // 60 for number in bounds)
     ranges = (TimeRange("nobody", MIN_TIMESTAMP_US, MAX_TIMESTAMP_US), TimeRange("other", from_us, to_us))
-    request = ScanRequest((*ranges, TimeRange("shop", from_us, to_us)), ())
+    request = ScanRequest((*ranges, TimeRange("shop", from_us, to_us)), ()).using(AccessPath.STATE_COUNTERS)
     assert isinstance(machine.observer, SegmentCache)
     source = CachedSource(machine.store, None, machine.observer, engine)
     expected = sum(max(0, min(bounds[1], rows) - min(bounds[0], rows)) for rows in (7, ROWS))

@@ -29,6 +29,7 @@ from z4sql.sql.parser.grammar import parse
 from z4sql.sql.planner.requests import (
     MAX_TIMESTAMP_US,
     MIN_TIMESTAMP_US,
+    AccessPath,
     ScanRequest,
     SearchClause,
     SearchTerm,
@@ -278,7 +279,9 @@ def search(
     machine: TaskMachine, cache: SegmentCache, engine: Engine, request: ScanRequest
 ) -> tuple[Iterator[pa.RecordBatch], QueryLimits]:
     limits = QueryLimits()
-    return CachedSource(machine.store, limits, cache, engine).scan(request), limits
+    return CachedSource(machine.store, limits, cache, engine).scan(
+        request.using(AccessPath.ROW_FETCH)
+    ), limits
 
 
 def to_rows(batches: Iterator[pa.RecordBatch]) -> list[dict[str, str]]:

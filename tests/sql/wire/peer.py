@@ -21,7 +21,7 @@ import pyarrow.compute as pc
 
 from z4sql.access.users import User, UserRole, password_hashes
 from z4sql.sql.errors import SqlError, SqlSyntaxError, TimedOut, UnknownDatabase, UnknownTable
-from z4sql.sql.executor.result import Ok, Result, ResultSet, SmallResult
+from z4sql.sql.executor.result import Ok, Result, ResultSet
 from z4sql.sql.statements.prepared import Parameter, Prepared
 from z4sql.sql.statements.session import SessionView
 from z4sql.sql.values.types import Kind, ResultColumn, SqlType
@@ -148,9 +148,6 @@ class FixedFront:
 
     def statistics(self, session: SessionView) -> str:
         return "Uptime: 1  Threads: 1  Questions: 1"
-
-    def try_execute_sync(self, session: SessionView, sql: str) -> SmallResult | None:
-        return None
 
     async def execute(self, session: SessionView, sql: str) -> Result:
         self.executed.append(sql)

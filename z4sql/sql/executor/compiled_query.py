@@ -7,35 +7,24 @@ query only for sessions in which it has the same meaning.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Sequence, Set
 from contextlib import suppress
-from dataclasses import dataclass, replace
-from datetime import datetime, tzinfo
+from dataclasses import dataclass
 from typing import Final, cast
 
 import pyarrow as pa
 from sqlglot import exp
 
-from z4sql.sql.binder.bind import bind, get_column
+from z4sql.sql.binder.bind import bind
 from z4sql.sql.context import Catalog, StatementContext
 from z4sql.sql.errors import SqlError, Unbounded, Unsupported
-from z4sql.sql.executor.projection import Projection, projection
-from z4sql.sql.lowering.rewriting import (
-    remove_redundant_folding,
-    rewrite_for_counted_rows,
-    with_member_columns,
-)
-from z4sql.sql.lowering.statement import Lowered, lower
-from z4sql.sql.lowering.tree import Node
+from z4sql.sql.executor.access_paths import RunnableQuery, choose_access, remove_paths
+from z4sql.sql.lowering.statement import lower
 from z4sql.sql.parser.nodes import IMPLIED
 from z4sql.sql.planner.fold import NO_ENGINE, EngineNeeded, Evaluator
 from z4sql.sql.planner.plan import Plan, Planner
-from z4sql.sql.planner.predicates import DELIVER_AT, NAMESPACE
-from z4sql.sql.planner.requests import ScanRequest, TimeRange
-from z4sql.sql.scan.cached_scan import CachedSource, is_selective
-from z4sql.sql.values.temporal import EPOCH, MICROSECOND, fixed_offset_us
+from z4sql.sql.planner.requests import AccessPath
 from z4sql.sql.values.types import TableDefinition
-from z4sql.tasks.model import MAX_NAMESPACE_BYTES
 
 _SHORT: Final = 2 << 10
 """The maximum length, in characters, of a statement that compiles in a few milliseconds."""
@@ -45,9 +34,7 @@ _MIN_TIME_DIGITS: Final = 8
 Such long numbers are typically timestamps. Shorter numbers are excluded because the parser itself may have
 added them to the syntax tree.
 """
-_BATCH_ROWS: Final = 16_384
 _DIGIT: Final = re.compile("[0-9]")
-_MOMENT: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}(?: [0-9]{2}:[0-9]{2}:[0-9]{2}(?:\.[0-9]{6})?)?")
 _SESSION: Final = frozenset({"database", "time_zone", "sql_mode", "collation"})
 """The `StatementContext` fields that are part of the statement cache key."""
 
@@ -75,28 +62,6 @@ class TrackedContext:
 
 
 @dataclass(slots=True, frozen=True)
-class RunnableQuery:
-    """A query that has been translated for the engine and needs only its key ranges to run.
-
-    Attributes:
-        picked: If set, the result comes directly from the scan and bypasses the engine.
-        sql: The SQL to run in the engine.
-        scans: The scan request for each table that is read by key range, keyed by relation name.
-    """
-
-    lowered: Lowered
-    picked: Projection | None
-    sql: str
-    scans: dict[str, ScanRequest]
-
-    def build_scans(self, planned: Plan) -> dict[str, ScanRequest]:
-        """Return the query's scan requests with their ranges taken from ``planned``."""
-        return {
-            name: replace(scan, ranges=planned.references[name].ranges) for name, scan in self.scans.items()
-        }
-
-
-@dataclass(slots=True, frozen=True)
 class PlannedRun:
     """The plan for one execution of a query.
 
@@ -121,6 +86,8 @@ class CompiledQuery:
         catalog: Catalog,
         context: StatementContext,
         engine: Evaluator = NO_ENGINE,
+        *,
+        disabled_paths: Set[AccessPath] = frozenset(),
     ) -> None:
         """Bind and plan ``query``, which was parsed from ``text``. This object takes ownership of the tree.
 
@@ -129,7 +96,9 @@ class CompiledQuery:
             EngineNeeded: If planning requires the engine and none was provided.
         """
         self._query = query
-        self._text = text
+        # Using the scan's order depends on the data and may require lowering twice, so skip it for long
+        # texts.
+        self._disabled = disabled_paths if len(text) <= _SHORT else disabled_paths | {AccessPath.KEY_ORDER}
         tracked = TrackedContext(context)
         self._bound = bind(query, catalog, tracked.as_context.database)
         self._planner = Planner(self._bound, text, tracked.as_context, engine)
@@ -155,15 +124,9 @@ class CompiledQuery:
         """The rows of the `namespaces` table that determined the plan, if any. See `pin_namespaces`."""
         self._parameter_nodes: dict[int, exp.Literal] = {}
         """The literal node of each parameter, keyed by its index among the literals in the statement text."""
-        self._plain: _PlainRange | None = None
         self._last: tuple[tuple[str, ...], PlannedRun] = (), self.first
         """The most recently cached parameter values and their plan."""
         self._mark_implied()
-
-    @property
-    def is_small(self) -> bool:
-        """Whether the query bypasses the engine and may read few enough rows to run on the event loop."""
-        return any(one.picked is not None and one.picked.can_read_directly for one in self._runnable.values())
 
     @property
     def tables(self) -> list[TableDefinition]:
@@ -194,10 +157,9 @@ class CompiledQuery:
         if known is not None or self._parameter_nodes:
             # Once parameterized, the tree holds values from an arbitrary run, so it cannot be lowered again.
             return known
-        tracked, query = TrackedContext(context), self._query
+        tracked = TrackedContext(context)
         lowered = lower(self._bound, tracked.as_context, in_order=planned.sorted)
-        zone = context.time_zone
-        built = _runnable(query, planned, lowered, projection(query, planned, lowered, context), zone)
+        built = choose_access(self._query, planned, lowered, context, self._disabled)
         self._runnable[planned.sorted] = built
         self.keeps = self.keeps and tracked.keyed
         return built
@@ -218,9 +180,6 @@ class CompiledQuery:
                 node.is_string or len(text) >= _MIN_TIME_DIGITS
             ):
                 self._parameter_nodes[literals.index(text)] = node
-        conditions = list(self._conditions())
-        if self._parameter_nodes and all(implied for implied, _ in conditions):
-            self._plain = _PlainRange.of([node for _, node in conditions])
         parameters = tuple(sorted(self._parameter_nodes))
         self._last = tuple(literals[at] for at in parameters), self.first
         return parameters
@@ -242,10 +201,6 @@ class CompiledQuery:
                 # The parser checked that a TIMESTAMP literal has a time part, so require the same form.
                 return None
             hole.set("this", new)
-        if self._plain is not None:
-            ranges = self._plain.ranges(context)
-            if ranges is not None:
-                return PlannedRun(_with_ranges(self.first.plan, ranges), keyed=True)
         tracked = TrackedContext(context)
         try:
             planned = self._planner.replan(tracked.as_context)
@@ -258,15 +213,13 @@ class CompiledQuery:
         return found
 
     def _planned(self, plan: Plan, tracked: TrackedContext) -> PlannedRun:
-        # Using the scan's order depends on the data and may require lowering twice, so skip it for long
-        # texts.
-        return PlannedRun(plan if len(self._text) <= _SHORT else without_scan_order(plan), tracked.keyed)
+        return PlannedRun(remove_paths(plan, self._disabled), tracked.keyed)
 
     def _conditions(self) -> Iterable[tuple[bool, exp.Expression]]:
         """Yield each condition of a single-table SELECT as a pair ``(is_implied, condition)``.
 
-        ``is_implied`` is True if every row in the scanned key ranges satisfies the condition. Nothing is
-        yielded if the query has joins or subqueries.
+        ``is_implied`` is True if every scanned row satisfies the condition. Nothing is yielded if
+        the query has joins or subqueries.
         """
         plan = self.first.plan
         if len(plan.references) != 1 or not isinstance(self._query, exp.Select):
@@ -293,82 +246,6 @@ class CompiledQuery:
         return [literal for node in nodes for literal in node.find_all(exp.Literal)]
 
 
-@dataclass(slots=True, frozen=True)
-class _PlainRange:
-    """A fast path that recomputes the scan range of a simple query at a tenth of the planner's cost.
-
-    It handles conditions of the form ``namespace = 'a' AND deliver_at >= '2030-01-01' AND ...``. ``lows`` and
-    ``highs`` hold the lower and upper time bounds. Each item is a literal and the number of microseconds (0
-    or 1) to add to it to get an inclusive lower or exclusive upper bound.
-    """
-
-    namespace: exp.Literal
-    lows: tuple[tuple[exp.Literal, int], ...]
-    highs: tuple[tuple[exp.Literal, int], ...]
-
-    @classmethod
-    def of(cls, conditions: Sequence[exp.Expression]) -> _PlainRange | None:
-        """Create an object that computes the scan range directly from the query's ``conditions``.
-
-        Return None if the conditions do not have the supported form. The caller must ensure that every row in
-        the scanned key ranges satisfies all of the conditions.
-        """
-        namespaces: list[exp.Literal] = []
-        lows: list[tuple[exp.Literal, int]] = []
-        highs: list[tuple[exp.Literal, int]] = []
-        for node in conditions:
-            column = get_column(node.this) if isinstance(node.this, exp.Expression) else None
-            name = "" if column is None else column.name
-            compared: list[tuple[type, object]] = [(type(node), node.args.get("expression"))]
-            if isinstance(node, exp.Between):
-                compared = [(exp.GTE, node.args["low"]), (exp.LTE, node.args["high"])]
-            for kind, value in compared:
-                if not isinstance(value, exp.Literal) or not value.is_string:
-                    return None
-                if name == DELIVER_AT and kind in (exp.GTE, exp.GT):
-                    lows.append((value, int(kind is exp.GT)))
-                elif name == DELIVER_AT and kind in (exp.LT, exp.LTE):
-                    highs.append((value, int(kind is exp.LTE)))
-                elif name == NAMESPACE and kind is exp.EQ:
-                    namespaces.append(value)
-                else:
-                    return None
-        if len(namespaces) != 1 or not lows or not highs:
-            return None
-        return cls(namespaces[0], tuple(lows), tuple(highs))
-
-    def ranges(self, context: StatementContext) -> tuple[TimeRange, ...] | None:
-        """Compute the key ranges to scan from the current values of the query's literals.
-
-        Return None if these values require the full planner.
-        """
-        offset_us = fixed_offset_us(context.time_zone)
-        if offset_us is None:
-            return None
-        lows = [_parse_timestamp(node.this, plus - offset_us) for node, plus in self.lows]
-        highs = [_parse_timestamp(node.this, plus - offset_us) for node, plus in self.highs]
-        if None in lows or None in highs:
-            return None
-        from_us, to_us = max(cast("list[int]", lows)), min(cast("list[int]", highs))
-        name = self.namespace.this
-        if from_us >= to_us or len(name.encode()) > MAX_NAMESPACE_BYTES:
-            return ()
-        return (TimeRange(name, from_us, to_us),)
-
-
-def _parse_timestamp(text: str, plus_us: int) -> int | None:
-    """Parse a timestamp in the standard format and return it in microseconds, plus ``plus_us``.
-
-    Return None if ``text`` is invalid or has any other format.
-    """
-    if _MOMENT.fullmatch(text) is None:
-        return None
-    try:
-        return (datetime.fromisoformat(text) - EPOCH) // MICROSECOND + plus_us
-    except ValueError:
-        return None
-
-
 def _literal_format(literal: str) -> str:
     """Return the format of a time literal by replacing every digit with 0."""
     return _DIGIT.sub("0", literal)
@@ -378,21 +255,6 @@ def _literal_text(literal: exp.Literal) -> str:
     return f"'{literal.this}'" if literal.is_string else str(literal.this)
 
 
-def without_scan_order(planned: Plan) -> Plan:
-    """Return a plan that reads the same rows but does not rely on the scan for their order."""
-    references = {
-        name: replace(table, descending=False, batch_rows=_BATCH_ROWS)
-        for name, table in planned.references.items()
-    }
-    return replace(planned, references=references, sorted=False)
-
-
-def _with_ranges(planned: Plan, ranges: tuple[TimeRange, ...]) -> Plan:
-    """Return a copy of a single-table plan with its ranges replaced by ``ranges``."""
-    ((name, table),) = planned.references.items()
-    return replace(planned, references={name: replace(table, ranges=ranges)})
-
-
 def _structure(plan: Plan) -> object:
     """Return the parts of ``plan`` that affect the SQL generated for DuckDB.
 
@@ -400,45 +262,3 @@ def _structure(plan: Plan) -> object:
     """
     tables = [(name, one.implied, one.exact, one.ids is None) for name, one in plan.references.items()]
     return tables, plan.shortcut, plan.sorted, plan.sorted_by_id
-
-
-def _runnable(
-    query: exp.Expression, planned: Plan, lowered: Lowered, picked: Projection | None, zone: tzinfo
-) -> RunnableQuery:
-    """Build a `RunnableQuery` with a scan request for each table that is read by key range.
-
-    If the column cache can serve the scan, the query is rewritten to use the cached values of metadata keys
-    and cached row counts.
-    """
-    scans = {
-        name: planned.references[name].request(use.columns or ("deliver_at",))
-        for name, use in lowered.sources.items()
-        if name in planned.references
-    }
-    node = lowered.node
-    if picked is None and len(scans) == len(lowered.sources) == 1:
-        ((name, scan),) = scans.items()
-        is_alone = len(list(query.find_all(exp.Query))) == 1
-        if planned.references[name].table.name == "tasks" and is_alone and CachedSource.can_serve(scan):
-            node, scan = _with_members(remove_redundant_folding(node), scan)
-            counted = rewrite_for_counted_rows(query, node, scan.columns, zone) if lowered.steady else None
-            if counted is not None:
-                node, scan = counted[0], scan.of(counted[1])
-            scans = {name: scan}
-    return RunnableQuery(lowered, picked, str(node), scans)
-
-
-def _with_members(query: Node, scan: ScanRequest) -> tuple[Node, ScanRequest]:
-    """Rewrite a query and its only table scan to read metadata values from cached columns.
-
-    This avoids parsing each task's metadata as JSON. If the column cache cannot provide the columns, the
-    query and the scan are returned unchanged.
-    """
-    if "metadata" not in scan.columns:
-        return query, scan
-    changed, members, metadata = with_member_columns(query)
-    retained = [name for name in scan.columns if metadata or name != "metadata"]
-    wanted = scan.of((*retained, *members))
-    if not members or is_selective(wanted) or not CachedSource.can_serve(wanted):
-        return query, scan
-    return changed, wanted

@@ -8,30 +8,29 @@ import time
 from collections.abc import Callable, Mapping, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final, ParamSpec, Protocol, TypeVar
 
 import pyarrow as pa
 from sqlglot import exp
 
-from raftcore import RaftError
 from z4sql.sql.binder.bind import bind
 from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, BATCHES, DATABASE, LANES, NAMESPACES, SCHEDULES, VIEWS
 from z4sql.sql.context import Catalog, Consistency, StatementContext
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import Interrupted, SqlError, TimedOut
+from z4sql.sql.executor.access_paths import RunnableQuery, remove_paths
 from z4sql.sql.executor.admission import Admission
-from z4sql.sql.executor.compiled_query import CompiledQuery, PlannedRun, RunnableQuery, without_scan_order
+from z4sql.sql.executor.compiled_query import CompiledQuery, PlannedRun
 from z4sql.sql.executor.constants import Evaluation, NamespacesNeeded
 from z4sql.sql.executor.grants import filter_granted_rows, require_granted, select_patterns
-from z4sql.sql.executor.projection import SMALL_RESULT_ROWS
 from z4sql.sql.executor.query_run import QueryRun, ScannedRelation
-from z4sql.sql.executor.result import ResultSet, SmallResult, build_batch
+from z4sql.sql.executor.result import ResultSet, build_batch
 from z4sql.sql.executor.statement_cache import CachedShape, StatementCache
 from z4sql.sql.lowering.statement import Lowered, lower
-from z4sql.sql.planner.fold import NO_ENGINE, EngineNeeded
+from z4sql.sql.planner.fold import NO_ENGINE, EngineNeeded, Evaluator
 from z4sql.sql.planner.plan import KeyAggregate, Plan, Shortcut, explain_plan
-from z4sql.sql.planner.requests import ScanRequest, TableSource
+from z4sql.sql.planner.requests import AccessPath, ScanRequest, TableSource
 from z4sql.sql.scan.archive_scan import ArchiveSource
 from z4sql.sql.scan.builder import QueryActivity, ReplicaSource, SegmentBuilder
 from z4sql.sql.scan.cached_scan import CachedSource
@@ -47,7 +46,7 @@ from z4sql.sql.scan.store_scan import (
     build_schedules_table,
     build_table,
 )
-from z4sql.sql.values.temporal import fixed_offset_us, from_utc_us
+from z4sql.sql.values.temporal import from_utc_us
 from z4sql.sql.values.types import ResultColumn, TableDefinition
 from z4sql.sql.values.warnings import TRUNCATED
 
@@ -57,8 +56,13 @@ if TYPE_CHECKING:
 _STALE_TIMEOUT_S: Final = 10.0
 _LIVE_TABLE_TIMEOUT_S: Final = 5.0
 _MAX_DEPENDENCIES: Final = 16
-_SMALL_RESULT_BYTES: Final = 64 << 20
-"""An upper bound on the size of a result of `SMALL_RESULT_ROWS` rows, in bytes."""
+_UNCONDITIONAL_PATHS: Final = frozenset(
+    {
+        *(AccessPath.ARCHIVE_SCAN, AccessPath.STATE_INDEX, AccessPath.KEY_AGGREGATE),
+        *(AccessPath.METADATA_FILTER, AccessPath.KEY_ORDER, AccessPath.PROJECTION),
+    }
+)
+"""The access paths that are used whenever they are chosen. The scans report their use of the others."""
 _TRUNCATED_MESSAGE: Final = (
     "The result may be incomplete, because the table '{}' has reached its row limit. Restrict the query to "
     "fewer namespaces"
@@ -104,11 +108,13 @@ class QuerySettings:
         max_concurrency: The maximum number of concurrent queries, each of which uses one thread.
         max_waiting: The maximum number of queries that can wait for a slot.
         cached_statements: The maximum number of compiled queries that are cached.
+        disabled_paths: The access paths that queries must avoid, so that tests can compare the paths.
     """
 
     max_concurrency: int = 8
     max_waiting: int = 64
     cached_statements: int = 512
+    disabled_paths: frozenset[AccessPath] = frozenset()
 
 
 @dataclass(slots=True, frozen=True)
@@ -188,46 +194,9 @@ class QueryService:
     def known(self, text: str, modes: Set[str]) -> CachedShape | None:
         """Look up ``text`` in the statement cache, ignoring the values of its literals.
 
-        Return the match to pass to `run_cached` or `try_run_sync`, or None if there is none.
+        Return the match to pass to `run_cached`, or None if there is none.
         """
         return self._statements.find(text, modes)
-
-    def try_run_sync(self, known: CachedShape, context: StatementContext) -> SmallResult | None:
-        """Run a cached query synchronously if it only selects columns from a few rows.
-
-        ``context`` may be the cheaper, cached one from `Session.settings`. Only the user's permissions, the
-        session's limits and consistency level, and the settings in the statement cache key are read from it.
-
-        Returns:
-            The result, or None if the query does not qualify, would have to wait or fails. The caller must
-            then run the query asynchronously, which also reports any error.
-        """
-        limits = context.limits
-        if limits.select_limit is not None or context.consistency is not Consistency.LOCAL:
-            return None
-        if (
-            0 < limits.max_scanned_rows < SMALL_RESULT_ROWS
-            or 0 < limits.max_result_bytes < _SMALL_RESULT_BYTES
-        ):
-            return None
-        compiled = self._statements.compiled(known, context)
-        planned = None if compiled is None or not compiled.is_small else compiled.plan(known.values, context)
-        if compiled is None or planned is None or not planned.keyed:
-            return None
-        plan, grant = planned.plan, context.grant
-        query = compiled.runnable(plan, context)
-        if query is None or query.picked is None or not query.picked.can_read_directly:
-            return None
-        if not grant.everything and not all(grant.allows(one.namespace) for one in plan.ranges):
-            return None
-        try:
-            with self._replica.activity.query(), self._replica.acquire() as view:
-                if plan.sorted_by_id and _has_rescheduled_tasks(TaskSource(view.store), plan):
-                    return None
-                cells = query.picked.cells(view.store, plan.ranges)
-        except (RaftError, SqlError):
-            return None
-        return None if cells is None else SmallResult(query.lowered.columns, cells)
 
     async def run_cached(self, known: CachedShape, context: StatementContext) -> ResultSet | None:
         """Run a query from the statement cache without parsing it again.
@@ -326,13 +295,20 @@ class QueryService:
     ) -> list[tuple[str, str]]:
         """Return the EXPLAIN output for a query, as (step, detail) rows that include each scanned range.
 
-        If ``analyze`` is true, also run the query and report its row counts and duration.
+        If ``analyze`` is true, also run the query, and report its actual paths, row counts and duration.
         """
         limits = QueryLimits(context.limits)
         copied = await run_off_loop_if_long(text, limits, query.copy)
-        planned = (await self._compile(copied, text, context, limits)).first.plan
+        compiled = await self._compile(copied, text, context, limits)
+        planned = compiled.first.plan
         require_granted(planned.ranges, context)
         steps = explain_plan(planned, context)
+        runnable = await run_off_loop_if_long(text, limits, compiled.runnable, planned, context)
+        assert runnable is not None, "a newly compiled query must be runnable"
+        for name, scan in runnable.scans.items():
+            table = planned.references.get(name)
+            alias = runnable.lowered.sources[name].table.name if table is None else table.alias
+            steps.append((f"access {alias}", _format_paths(scan.paths)))
         if analyze:
             started_s = time.perf_counter()
             run, _ = await self._begin(query, text, context)
@@ -340,8 +316,8 @@ class QueryService:
             async for batch in run:
                 rows += batch.num_rows
             elapsed_ms = (time.perf_counter() - started_s) * 1000
-            if planned.references:
-                steps.append(("scanned", f"{run.scanned_rows} rows"))
+            if runnable.scans:
+                steps += [("used", _format_paths(run.used_paths)), ("scanned", f"{run.scanned_rows} rows")]
             steps.append(("result", f"{rows} rows in {elapsed_ms:.1f} ms"))
         return steps
 
@@ -360,7 +336,7 @@ class QueryService:
         """
         if len(text) <= _SHORT:
             with suppress(EngineNeeded):
-                return CompiledQuery(query, text, self._catalog, context, NO_ENGINE)
+                return self._build_query(query, text, context, NO_ENGINE)
         with suppress(NamespacesNeeded):
             return await self._compile_in_thread(query, text, context, limits)
         with self._replica.activity.query():
@@ -373,6 +349,12 @@ class QueryService:
         compiled = await self._compile_in_thread(query, text, context, limits, candidates)
         compiled.pin_namespaces(rows)
         return compiled
+
+    def _build_query(
+        self, query: exp.Expression, text: str, context: StatementContext, evaluator: Evaluator
+    ) -> CompiledQuery:
+        disabled = self._settings.disabled_paths
+        return CompiledQuery(query, text, self._catalog, context, evaluator, disabled_paths=disabled)
 
     async def _add_archived_namespaces(
         self, rows: pa.Table, query: exp.Expression, context: StatementContext, limits: QueryLimits
@@ -412,9 +394,7 @@ class QueryService:
         evaluation = Evaluation(self._engine, limits, namespaces)
         await self._admission.take(context.user, limits.remaining_s)
         try:
-            return await _run_in_thread(
-                limits, CompiledQuery, query, text, self._catalog, context, evaluation
-            )
+            return await _run_in_thread(limits, self._build_query, query, text, context, evaluation)
         except TimedOut as error:
             evaluation.stop(error)
             raise
@@ -467,27 +447,28 @@ class QueryService:
             rows = {name: _system_table(use.table, request) for name, use in lowered.sources.items()}
             running = self._engine.run(lowered.sql, rows)
             return QueryRun(lowered.columns, limits, context, running.batches, running=running)
-        source = TaskSource(view.store, limits, view.segments)
-        if planned.sorted_by_id and _has_rescheduled_tasks(source, planned):
-            planned = without_scan_order(planned)
+        if planned.sorted_by_id and _has_rescheduled_tasks(TaskSource(view.store), planned):
+            planned = remove_paths(planned, {AccessPath.KEY_ORDER})
         query = request.compiled.runnable(planned, context)
         if query is None:
             return None
         lowered = query.lowered
-        # If the zone's offset changes, the earliest timestamp may not have the earliest local time.
-        if planned.shortcut is not None and fixed_offset_us(context.time_zone) is not None:
-            cached = self._cached(view, limits)
-            batch = _compute_from_keys(planned, planned.shortcut, cached, lowered, context)
+        paths = frozenset[AccessPath]().union(*[scan.paths for scan in query.scans.values()])
+        limits.used_paths |= paths & _UNCONDITIONAL_PATHS
+        if AccessPath.KEY_AGGREGATE in paths:
+            assert planned.shortcut is not None
+            scan = replace(query.scans[planned.shortcut.source], ranges=planned.ranges)
+            batch = _compute_from_keys(
+                scan, planned.shortcut, self._source(scan, view, limits), lowered, context
+            )
             run = QueryRun(lowered.columns, limits, context, lambda: iter([batch()]))
         elif query.picked is not None:
             picked = query.picked.over(*planned.references.values())
             if picked is None:
                 return None
-            # Without substring filters, a projection reads from the store as fast as from the cache.
-            through_cache = picked.needles and CachedSource.can_serve(picked.request)
-            read = self._cached(view, limits) if through_cache else source
+            source = self._source(picked.request, view, limits)
             run = QueryRun(
-                lowered.columns, limits, context, lambda: picked.batches(read), brief=picked.is_small
+                lowered.columns, limits, context, lambda: picked.batches(source), brief=picked.is_small
             )
         else:
             run = self._engine_run(request, planned, query, view, held)
@@ -504,35 +485,31 @@ class QueryService:
         held: ExitStack,
     ) -> QueryRun:
         context, limits = request.context, request.limits
-        source = TaskSource(view.store, limits, view.segments)
-        scans, cached = query.build_scans(planned), self._cached(view, limits)
         failures: list[SqlError] = []
         relations: dict[str, object] = {}
         truncated: list[str] = []
         for name, use in query.lowered.sources.items():
-            reads: TableSource = source
-            if use.table.database == DATABASE and use.table.name in VIEWS:
-                scan = ScanRequest((), use.columns or ("namespace",))
-                names = planned.views.get(name)
-                reads = NearestSource(VIEWS[use.table.name], view, limits, context, names)
-            elif name not in scans:
+            scan = query.scans.get(name)
+            if scan is None:
                 rows, is_truncated = _whole_table(name, use.table, view, request)
                 relations[name] = filter_granted_rows(use.table, rows, context)
                 if is_truncated:
                     truncated.append(use.table.name)
                 continue
+            if ranged := planned.references.get(name):
+                scan = replace(scan, ranges=ranged.ranges, ids=ranged.ids)
+            reads: TableSource
+            if AccessPath.STATE_INDEX in scan.paths:
+                reads = NearestSource(VIEWS[use.table.name], view, limits, context, planned.views.get(name))
+            elif AccessPath.ARCHIVE_SCAN in scan.paths:
+                assert self._archive is not None
+                reads = ArchiveSource(self._archive, limits)
             else:
-                scan = scans[name]
-                if use.table is ARCHIVED_TASKS:
-                    assert self._archive is not None
-                    reads = ArchiveSource(self._archive, limits)
-                elif use.table.name != "tasks":
-                    reads = EventSource(source)
-                elif cached.can_serve(scan):
-                    reads = cached
+                tasks = self._source(scan, view, limits)
+                reads = tasks if use.table.name == "tasks" else EventSource(tasks)
             relation = relations[name] = ScannedRelation(reads, scan, failures)
             held.callback(relation.close)
-        has_payloads = any("payload" in scan.columns for scan in scans.values())
+        has_payloads = any("payload" in scan.columns for scan in query.scans.values())
         running = self._engine.run(query.sql, relations, has_long_rows=has_payloads)
         columns = query.lowered.columns
         run = QueryRun(columns, limits, context, running.batches, running=running, failures=failures)
@@ -540,8 +517,14 @@ class QueryService:
             run.warnings.add_once(TRUNCATED, _TRUNCATED_MESSAGE.format(table))
         return run
 
-    def _cached(self, view: ReplicaView, limits: QueryLimits) -> CachedSource:
-        return CachedSource(view.store, limits, view.segments, self._engine)
+    def _source(self, scan: ScanRequest, view: ReplicaView, limits: QueryLimits) -> TaskSource:
+        if AccessPath.COLUMN_CACHE in scan.paths:
+            return CachedSource(view.store, limits, view.segments, self._engine)
+        return TaskSource(view.store, limits, view.segments)
+
+
+def _format_paths(paths: Set[AccessPath]) -> str:
+    return ", ".join(path for path in AccessPath if path in paths) or "none"
 
 
 def _dependencies(planned: Plan, lowered: Lowered, view: ReplicaView) -> Dependencies | None:
@@ -641,10 +624,8 @@ def _has_rescheduled_tasks(source: TaskSource, planned: Plan) -> bool:
 
 
 def _compute_from_keys(
-    planned: Plan, shortcut: Shortcut, source: TaskSource, lowered: Lowered, context: StatementContext
+    request: ScanRequest, shortcut: Shortcut, source: TaskSource, lowered: Lowered, context: StatementContext
 ) -> Callable[[], pa.RecordBatch]:
-    request = planned.references[shortcut.source].request(())
-
     def batch() -> pa.RecordBatch:
         arrays = []
         ends = source.first_and_last(request) if set(shortcut.facts) - {KeyAggregate.COUNT} else None

@@ -6,29 +6,24 @@ Single-task lookups have this form, and starting the engine would account for ha
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from itertools import islice
 from typing import Final
 
 import pyarrow as pa
 from sqlglot import exp
 
-from raftcore import Store
 from z4sql.sql.context import StatementContext
 from z4sql.sql.lowering.statement import Lowered
 from z4sql.sql.planner.plan import Plan, TablePlan
-from z4sql.sql.planner.requests import ScanRequest, TimeRange
-from z4sql.sql.scan.record_columns import SmallRowBatch
+from z4sql.sql.planner.requests import ScanRequest
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.sql.values.temporal import fixed_offset_us
 from z4sql.sql.values.types import Kind
-from z4sql.tasks.clock_steps import read_clock
-from z4sql.tasks.reader import task_bounds
 
 _CLOSED = re.compile(r'"\w(?:[^"\\]|\\.)*": "(?:[^"\\]|\\.)*"')
-SMALL_RESULT_ROWS: Final = 128
-"""The maximum number of rows to read directly on the event loop, which takes under half a millisecond."""
+_SMALL_RESULT_ROWS: Final = 128
+"""The maximum number of rows in a batch that is read on the event loop."""
 _SMALL_RESULT_RANGES: Final = 4
 _CLAUSES = frozenset({"expressions", "from_", "where", "limit", "offset", "kind", "hint"})
 
@@ -61,54 +56,16 @@ class Projection:
         needles = _exact_needles(table)
         if needles is None or bool(needles) != bool(self.needles):
             return None
-        request = replace(self.request, ranges=table.ranges, needles=table.needles, search=table.search)
+        request = replace(
+            self.request, ranges=table.ranges, ids=table.ids, needles=table.needles, search=table.search
+        )
         return replace(self, request=request, needles=needles)
 
     @property
     def is_small(self) -> bool:
         """Whether the query's first result batches are quick to produce, even if many more rows follow."""
-        return not self.needles and len(self.request.ranges) <= _SMALL_RESULT_RANGES
-
-    @property
-    def can_read_directly(self) -> bool:
-        """Whether the query is simple enough for `cells` to read its result synchronously.
-
-        `cells` can still return None if the key ranges turn out to contain too many rows.
-        """
-        few = self.stop is None or self.stop <= SMALL_RESULT_ROWS
-        return few and not self.needles and self.request.ids is None
-
-    def cells(self, store: Store, ranges: Sequence[TimeRange]) -> list[list[object]] | None:
-        """Read a small result synchronously, without using Arrow or a thread.
-
-        Returns:
-            One list of values per column, in the format of `SmallRowBatch.values`. The result is None if
-            there are more than `SMALL_RESULT_ROWS` rows or if the query selects large payloads.
-        """
-        found: list[list[object]] = [[] for _ in self.columns]
-        left, clock = SMALL_RESULT_ROWS if self.stop is None else self.stop, read_clock(store)
-        descending = self.request.descending
-        for one in reversed(ranges) if descending else ranges:
-            if not left and self.stop is not None:
-                break
-            scan = store.scan(*task_bounds(one.namespace, one.from_us, one.to_us), backwards=descending)
-            try:
-                items = list(islice(scan, left + 1))
-            finally:
-                scan.close()
-            if len(items) > left:
-                if self.stop is None:
-                    return None
-                items.pop()
-            if not items:
-                continue
-            left -= len(items)
-            rows = SmallRowBatch(one.namespace, items, clock)
-            if rows.has_external_payloads and "payload" in self.columns:
-                return None
-            for cells, name in zip(found, self.columns, strict=True):
-                cells.extend(rows.values(name))
-        return [cells[self.skip :] for cells in found] if self.skip else found
+        has_few_ids = len(self.request.ids or ()) <= _SMALL_RESULT_ROWS
+        return not self.needles and len(self.request.ranges) <= _SMALL_RESULT_RANGES and has_few_ids
 
     def batches(self, source: TaskSource) -> Iterator[pa.RecordBatch]:
         """Scan ``source`` and yield the result batches, applying the filters, offset and limit."""
@@ -148,8 +105,8 @@ def projection(
 ) -> Projection | None:
     """Return a `Projection` that serves ``query`` directly from the scan, or None if the engine is needed.
 
-    This is possible only if the key ranges and metadata substring filters fully implement the WHERE clause,
-    and any ORDER BY matches the scan's order.
+    This is possible only if the key ranges, IDs and metadata substring filters fully implement the WHERE
+    clause, and any ORDER BY matches the scan's order.
     """
     if not isinstance(query, exp.Select) or len(planned.references) != 1 or len(lowered.sources) != 1:
         return None
@@ -160,7 +117,7 @@ def projection(
     if any(value for clause, value in query.args.items() if clause not in clauses):
         return None
     (name, table), (use,) = next(iter(planned.references.items())), lowered.sources.values()
-    if not table.table.one_row_per_key or use.name != name or table.ids is not None:
+    if not table.table.one_row_per_key or use.name != name:
         return None
     needles = _exact_needles(table)
     if needles is None:
@@ -177,9 +134,8 @@ def projection(
     request = table.request(columns)
     if not needles:
         # Without a filter, no row is discarded, so the first batch need not exceed the limit.
-        request = replace(
-            request, batch_rows=max(1, min(SMALL_RESULT_ROWS, SMALL_RESULT_ROWS if stop is None else stop))
-        )
+        first_rows = _SMALL_RESULT_ROWS if stop is None else min(max(stop, 1), _SMALL_RESULT_ROWS)
+        request = replace(request, batch_rows=first_rows)
     return Projection(
         request,
         tuple(column.original_name for column in lowered.columns),

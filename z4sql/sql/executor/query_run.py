@@ -26,7 +26,7 @@ from z4sql.sql.engine.engine import RunningQuery
 from z4sql.sql.errors import Interrupted, LimitExceeded, SqlError, TimedOut, mysql_error
 from z4sql.sql.executor.result import size_bytes
 from z4sql.sql.memory import cancellation_scope, reserve
-from z4sql.sql.planner.requests import ScanRequest, TableSource
+from z4sql.sql.planner.requests import AccessPath, ScanRequest, TableSource
 from z4sql.sql.scan.column_cache import Dependencies
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.values.types import Kind, ResultColumn
@@ -66,6 +66,7 @@ class QueryRun:
         self.columns = columns
         self._doubles = [at for at, column in enumerate(columns) if column.type.kind is Kind.DOUBLE]
         self.warnings = _warnings(context)
+        self.used_paths: set[AccessPath] = limits.used_paths
         self.held = ExitStack()
         """The resources to release when the query's thread finishes: the query slot and the store view."""
         self.dependencies: Dependencies | None = None

@@ -65,22 +65,6 @@ class ResultSet:
 Result = Ok | ResultSet
 
 
-@dataclass(slots=True, frozen=True)
-class SmallResult:
-    """A small result that was produced synchronously and has no warnings.
-
-    ``cells`` holds one sequence of values per column. Each value is an integer, a string (as ``str`` or as
-    the bytes to send to the client), a timestamp in microseconds in the session's time zone, or None.
-    """
-
-    columns: tuple[ResultColumn, ...]
-    cells: Sequence[Sequence[object]]
-
-    @property
-    def row_count(self) -> int:
-        return len(self.cells[0])
-
-
 class ObservedBatches:
     """An asynchronous iterator that wraps a stream of batches to observe or transform them.
 

@@ -13,7 +13,7 @@ from enum import Enum, auto
 from functools import cached_property, reduce
 from json.encoder import encode_basestring as _quote
 from operator import and_
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from sqlglot import exp
 
@@ -79,8 +79,8 @@ class TablePlan:
     Attributes:
         needles: Byte strings that must occur in the stored metadata of a matching row.
         exact: Whether every row in the ranges satisfies the query's conditions.
-        exact_with_needles: Whether every row in the ranges satisfies the query's conditions, apart from the
-            metadata conditions from which `needles` was derived.
+        exact_with_needles: Whether every row in the ranges that has one of the `ids` satisfies the query's
+            conditions, apart from the metadata conditions from which `needles` was derived.
     """
 
     source: str
@@ -94,7 +94,7 @@ class TablePlan:
     exact: bool = False
     exact_with_needles: bool = False
     implied: tuple[int, ...] = ()
-    """The indexes of the conditions that are TRUE for every row in the ranges and need not be evaluated."""
+    """The indexes of the conditions that are TRUE for every scanned row and need not be evaluated."""
     first: TopN | None = None
     """The query's ORDER BY and LIMIT if the scan may omit rows beyond the limit, otherwise None."""
     finished_us: tuple[int, int] = ANY_TIME
@@ -154,6 +154,14 @@ class Plan:
         return tuple(time_range for table in self.references.values() for time_range in table.ranges)
 
 
+class _Analysis(NamedTuple):
+    """The restrictions that one condition places on a scan."""
+
+    bounds: Bounds
+    needle: bytes | None
+    search: tuple[SearchClause, ...]
+
+
 class Planner:
     """The planner for one query, which determines the rows that each table scan must read.
 
@@ -178,6 +186,10 @@ class Planner:
         """The table reference, namespace conditions and namespace columns of each table with a row limit."""
         self._read: dict[TableReference, tuple[TimeRange, ...]] = {}
         """The ranges of the tables that have been planned so far."""
+        self._literals: dict[int, list[exp.Literal]] = {}
+        """The literals of each condition whose analysis depends on nothing else, keyed by its index."""
+        self._analyses: dict[int, tuple[list[object], _Analysis]] = {}
+        """The last analysis of each condition in `_literals`, and the values that its literals had."""
 
     def plan(self) -> Plan:
         """Compute the ranges that the query must scan and return the plan.
@@ -198,6 +210,12 @@ class Planner:
                     table_conditions,
                     _find_key_roles(table, table_conditions, self._types),
                 )
+                if len(self._bound.tables) == 1:
+                    self._literals = {
+                        at: list(condition.find_all(exp.Literal))
+                        for at, condition in enumerate(table_conditions)
+                        if all(map(_is_self_contained, condition.walk()))
+                    }
             elif definition.database == DATABASE and definition.name in WITH_ROW_LIMIT:
                 self._views[table.relation] = _find_namespace_conditions(table, self._types)
         return self._build_plan()
@@ -294,28 +312,33 @@ class Planner:
         Return None if the conditions do not restrict both the namespace and `deliver_at`.
         """
         assert table.definition is not None
-        _, found = self._analyze(table, table_conditions, roles)
-        bounds = resolve_pending(reduce(and_, found, TRUE), self._folder)
+        values = {at: [literal.this for literal in literals] for at, literals in self._literals.items()}
+        known = {at: analysis for at, (old, analysis) in self._analyses.items() if old == values[at]}
+        _, found, whole = self._analyze(table, table_conditions, roles, known)
+        bounds = resolve_pending(whole, self._folder)
         if not bounds.has_namespace or not bounds.has_deliver_at:
             return None
         ranges = () if bounds.ids == frozenset() else bounds.region.ranges()
         if bounds.ids is None:
             self._read[table] = ranges
-        needles = [needle(condition, table) for condition in table_conditions]
-        is_searchable = table.definition.name in ("tasks", ARCHIVED_TASKS.name)
-        searched = table_conditions if is_searchable and bounds.ids is None else []
-        search = [clause for condition in searched for clause in find_search_clauses(condition, table)]
+        analyses = [
+            known.get(at)
+            or _Analysis(found[at], needle(condition, table), tuple(find_search_clauses(condition, table)))
+            for at, condition in enumerate(table_conditions)
+        ]
+        self._analyses = {at: (current, analyses[at]) for at, current in values.items()}
+        is_searchable = table.definition.name in ("tasks", ARCHIVED_TASKS.name) and bounds.ids is None
+        search = [clause for item in analyses for clause in item.search] if is_searchable else []
         return TablePlan(
             name,
             table.definition,
             table.alias.lower(),
             ranges,
-            tuple(dict.fromkeys(value for value in needles if value is not None)),
+            tuple(dict.fromkeys([item.needle for item in analyses if item.needle is not None])),
             bounds.ids,
             exact=bounds.exact and bounds.ids is None,
-            exact_with_needles=bounds.ids is None
-            and all(item.exact or pattern is not None for item, pattern in zip(found, needles, strict=True)),
-            implied=tuple(at for at, item in enumerate(found) if item.exact and item.ids is None),
+            exact_with_needles=all(item.bounds.exact or item.needle is not None for item in analyses),
+            implied=tuple([at for at, item in enumerate(found) if item.exact and item.ids != frozenset()]),
             finished_us=self._bound_finished_at(table, table_conditions),
             search=tuple(dict.fromkeys(search))[:MAX_SEARCH_CLAUSES],
         )
@@ -328,12 +351,11 @@ class Planner:
         The range is ``[start, end)``, in microseconds. It is unrestricted unless ``table`` refers to
         ``archived_tasks``.
         """
-        column = table.column("finished_at")
-        if column is None or table.definition is not ARCHIVED_TASKS:
+        if table.definition is not ARCHIVED_TASKS or (column := table.column("finished_at")) is None:
             return ANY_TIME
         # Reuse the analysis of deliver_at, which works for any timestamp column that is never NULL.
-        _, found = self._analyze(table, table_conditions, {column: DELIVER_AT})
-        intervals = resolve_pending(reduce(and_, found, TRUE), self._folder).region.others
+        _, _, whole = self._analyze(table, table_conditions, {column: DELIVER_AT})
+        intervals = resolve_pending(whole, self._folder).region.others
         return (intervals[0][0], intervals[-1][1]) if intervals else (MIN_TIMESTAMP_US, MIN_TIMESTAMP_US)
 
     def _namespaces(
@@ -343,7 +365,7 @@ class Planner:
         assert table.definition is not None
         # A consumer can subscribe to a pattern, or to a namespace that does not exist.
         may_list = table.definition.name != "consumers"
-        bounds = reduce(and_, self._analyze(table, table_conditions, roles, may_list=may_list)[1], TRUE)
+        _, _, bounds = self._analyze(table, table_conditions, roles, may_list=may_list)
         if not bounds.has_namespace:
             return None
         return frozenset(time_range.namespace for time_range in bounds.region.ranges())
@@ -353,16 +375,21 @@ class Planner:
         table: TableReference,
         table_conditions: list[exp.Expression],
         roles: _Roles,
+        known: Mapping[int, _Analysis] | None = None,
         *,
         may_list: bool = True,
-    ) -> tuple[Predicates, list[Bounds]]:
+    ) -> tuple[Predicates, list[Bounds], Bounds]:
         """Determine which namespaces, times and task IDs each condition on ``table`` can match.
 
         If the conditions alone do not identify the namespaces to read, the analysis is repeated with a lookup
         of the namespaces that currently exist, unless ``may_list`` is False.
 
+        Args:
+            known: The conditions that need no new analysis, keyed by their index.
+
         Returns:
-            The `Predicates` object that did the analysis, and one `Bounds` for each of ``table_conditions``.
+            The `Predicates` object that did the analysis, the `Bounds` of each of ``table_conditions``, and
+            the `Bounds` of all of them together.
         """
 
         def role(node: exp.Column) -> tuple[str, bool] | None:
@@ -372,16 +399,20 @@ class Planner:
 
         for can_list_namespaces in sorted({False, may_list}):
             predicates = Predicates(self._folder, role, Values(self._folder, self._read, can_list_namespaces))
-            found = [predicates.bounds(condition) for condition in table_conditions]
-            if reduce(and_, found, TRUE).has_namespace:
+            found = [
+                known[at].bounds if known and at in known else predicates.bounds(condition)
+                for at, condition in enumerate(table_conditions)
+            ]
+            whole = reduce(and_, found) if found else TRUE
+            if whole.has_namespace:
                 break
-        return predicates, found
+        return predicates, found, whole
 
     def _describe_unbounded(
         self, table: TableReference, table_conditions: list[exp.Expression], roles: _Roles
     ) -> UnboundedReference:
-        predicates, found = self._analyze(table, table_conditions, roles)
-        bounds = resolve_pending(reduce(and_, found, TRUE), self._folder)
+        predicates, found, bounds = self._analyze(table, table_conditions, roles)
+        bounds = resolve_pending(bounds, self._folder)
         branches: list[str] = []
         for number, condition in enumerate(table_conditions):
             arms = conjuncts(condition, exp.Or)
@@ -438,6 +469,12 @@ class Planner:
         definition = block.tables[0].definition
         is_bounded = definition is not None and definition.bounded and definition.one_row_per_key
         return _SingleTableQuery(block) if is_bounded else None
+
+
+def _is_self_contained(node: exp.Expr) -> bool:
+    """Return whether ``node`` is known not to read the current time, a variable or a subquery."""
+    plain = (exp.Column, exp.Identifier, exp.Literal, exp.Paren, exp.Predicate, exp.Connector, exp.Not)
+    return isinstance(node, plain) or function_name(node) in ("JSON_EXTRACT", "JSON_UNQUOTE")
 
 
 def _find_key_roles(table: TableReference, table_conditions: list[exp.Expression], types: Types) -> _Roles:
@@ -508,15 +545,10 @@ A bound after this time or before `_FIRST_US` is shown as unbounded.
 
 
 def explain_plan(planned: Plan, context: StatementContext) -> list[tuple[str, str]]:
-    """Describe a plan for EXPLAIN, as (step, detail) rows in execution order."""
+    """Describe the ranges and filters of a plan for EXPLAIN, as (step, detail) rows."""
     steps = [("consistency", context.consistency.value)]
     for table in planned.references.values():
         steps += _table(table, context)
-    if planned.sorted:
-        steps.append(("order", "key order (no sort needed; the scan stops at LIMIT)"))
-    if planned.shortcut is not None:
-        facts = ", ".join(fact.name.lower() for fact in planned.shortcut.facts)
-        steps.append(("shortcut", f"{facts} from a key-only scan"))
     return steps
 
 
@@ -587,6 +619,10 @@ class Shortcut:
 
     source: str
     facts: tuple[KeyAggregate, ...]
+
+    @property
+    def has_count(self) -> bool:
+        return KeyAggregate.COUNT in self.facts
 
 
 _MAX_TOP_N: Final = 1_000

@@ -173,7 +173,7 @@ class Bounds:
     Attributes:
         region: The namespaces and time intervals that contain all matching rows.
         ids: The task IDs that a matching row can have, or None for any ID.
-        exact: Whether the predicate is TRUE for every row in the region.
+        exact: Whether the predicate is TRUE for every row in the region that has one of the IDs.
         held: Further conditions on `deliver_at` that have not yet been converted to time intervals.
             `resolve_pending` converts them and narrows the region.
     """
@@ -194,7 +194,9 @@ class Bounds:
         dropped.
         """
         ids = None if self.ids is None or other.ids is None else self.ids | other.ids
-        return Bounds(self.region | other.region, ids, self.exact and other.exact)
+        # If both the IDs and the regions differ, the union also covers one side's IDs in the other's region.
+        is_tight = self.ids == other.ids or self.region == other.region
+        return Bounds(self.region | other.region, ids, self.exact and other.exact and is_tight)
 
     @property
     def has_namespace(self) -> bool:
@@ -568,7 +570,7 @@ class Predicates:
             if operator != "=" or not isinstance(text, Text):
                 return UNKNOWN
             if subject_name == ID:
-                return Bounds(ids=frozenset({text.value}))
+                return Bounds(ids=frozenset({text.value}), exact=True)
             return Bounds(Region({text.value: ALL_TIME}, NEVER), exact=True)
         if subject_name == "UNIX_TIMESTAMP":
             return self._seconds(operator, to_number(constant))

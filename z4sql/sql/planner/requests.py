@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from enum import StrEnum
 from typing import Final, NamedTuple, Protocol
 
 import pyarrow as pa
@@ -25,6 +26,29 @@ Its value may be any timestamp in the same quarter hour. `MINUTE` is the equival
 """
 UNITS_US: Final = {QUARTER_HOUR: 900_000_000, MINUTE: 60_000_000}
 """The granularity of each coarse deliver_at column in microseconds, largest first."""
+
+
+class AccessPath(StrEnum):
+    """A way to read a table, with the name that EXPLAIN shows. One scan can combine several paths.
+
+    `docs/reference/explain.md` describes each of them.
+    """
+
+    STORE_SCAN = "store scan"
+    ARCHIVE_SCAN = "archive scan"
+    STATE_INDEX = "state index"
+    ID_LOOKUP = "ID lookup"
+    KEY_AGGREGATE = "key aggregate"
+    TOP_N_BY_TIME = "top N by time"
+    STATE_COUNTERS = "state counters"
+    SEARCH_INDEX = "search index"
+    COLUMN_CACHE = "column cache"
+    COUNTED_ROWS = "counted rows"
+    TOP_N = "top N"
+    METADATA_FILTER = "metadata filter"
+    ROW_FETCH = "row fetch"
+    KEY_ORDER = "key order"
+    PROJECTION = "projection"
 
 
 @dataclass(slots=True, frozen=True, order=True)
@@ -95,6 +119,7 @@ class ScanRequest:
             scans use it, to skip the files of other days.
         search: Sets of terms to look up in the search index. The caller needs only the rows that contain at
             least one term from every set. The scan may return other rows as well.
+        paths: The access paths that were chosen for the scan.
     """
 
     ranges: tuple[TimeRange, ...]
@@ -106,6 +131,11 @@ class ScanRequest:
     first: TopN | None = None
     finished_us: tuple[int, int] = ANY_TIME
     search: tuple[SearchClause, ...] = ()
+    paths: frozenset[AccessPath] = frozenset()
+
+    def using(self, *paths: AccessPath) -> ScanRequest:
+        """Return a copy of this request with the access paths ``paths``."""
+        return replace(self, paths=frozenset(paths))
 
     def of(self, columns: tuple[str, ...]) -> ScanRequest:
         """Return a copy of this request that reads ``columns`` instead."""

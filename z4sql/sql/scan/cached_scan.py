@@ -29,6 +29,7 @@ from z4sql.sql.planner.requests import (
     MINUTE,
     QUARTER_HOUR,
     ROWS,
+    AccessPath,
     ScanRequest,
     TimeRange,
     is_member,
@@ -40,7 +41,6 @@ from z4sql.sql.scan.column_cache import (
     Segment,
     SegmentCache,
     SegmentSettings,
-    is_narrow,
 )
 from z4sql.sql.scan.counted_rows import GroupCounts, Grouping, add
 from z4sql.sql.scan.first_rows import Part, TopNSelector
@@ -81,7 +81,6 @@ _KEY_CHUNK_ROWS: Final = 2_048
 """The number of keys that a keys-only scan reads between two checks of the query limits."""
 _NO_LENGTHS: Final = np.empty(0, np.int64)
 _STATE: Final = "state"
-_UNCACHED: Final = frozenset({"payload", "events"})
 _UNITS: Final = frozenset({MINUTE, QUARTER_HOUR})
 
 _KEY: Final = itemgetter(0)
@@ -89,26 +88,6 @@ _RECORD: Final = itemgetter(1)
 
 Item = tuple[bytes, bytes]
 Items = Iterator[bytes] | Iterator[Item]
-
-
-def is_selective(request: ScanRequest) -> bool:
-    """Return True if `request` should be executed as a selective scan.
-
-    A selective scan finds the matching rows in a cached column, and then fetches only their records by key.
-    It cannot return the virtual columns for individual metadata keys.
-
-    A scan is selective if the request does any of the following:
-
-    - It asks for the first rows in some order, as in ORDER BY ... LIMIT.
-    - It filters on metadata and needs a column with large values.
-    - It filters on metadata and has a small first batch (`ScanRequest.batch_rows`).
-    - It has search terms and needs a column that is never cached, such as the payload.
-    """
-    if request.search and not _UNCACHED.isdisjoint(request.columns):
-        return True
-    narrow = all(map(is_narrow, request.columns))
-    prefers_lookup = not narrow or request.batch_rows < MAX_BATCH_ROWS
-    return request.first is not None or (bool(request.needles) and prefers_lookup)
 
 
 @dataclass(slots=True)
@@ -195,8 +174,8 @@ class ScanState:
         """The search index lookup for this scan, or None if the request has no search terms."""
         self.size = max(1, min(request.batch_rows, settings.max_rows))
         """The number of rows to read in the next batch."""
-        self.first = TopNSelector(request.first) if request.first is not None and not is_prefetch else None
-        self.is_selective = not is_prefetch and is_selective(request)
+        self.first = None if request.first is None else TopNSelector(request.first)
+        self.is_selective = AccessPath.ROW_FETCH in request.paths
         """Whether the scan picks rows by a filter or sort column and then fetches their records by key.
 
         Such a scan caches only the filter or sort columns.
@@ -205,7 +184,7 @@ class ScanState:
         self.filters = (
             list(dict.fromkeys(needle.column for needle in self.needles)) if self.is_selective else []
         )
-        if request.first is not None and self.first is not None:
+        if request.first is not None:
             self.filters = [request.first.column]
         stored = dict.fromkeys(map(stored_column, request.columns))
         self.cacheable = [name for name in stored if name not in KEY_COLUMNS]
@@ -438,9 +417,9 @@ _MAX_SPECULATIVE_MEMBERS: Final = 4
 """The maximum number of metadata keys to cache as columns before any query has requested them."""
 _MIN_ROWS_PER_VALUE: Final = 2
 """The average number of rows per distinct value needed to cache an unrequested metadata key."""
+_FETCH_PATHS: Final = frozenset({AccessPath.COLUMN_CACHE, AccessPath.TOP_N, AccessPath.ROW_FETCH})
 _PLAIN_KEY: Final = re.compile(r"\w+")
 _NAME_TYPE: Final = pa.dictionary(pa.int8(), pa.string())
-_BY_STATE: Final = Grouping((_STATE,))
 _ZEROS: Final = pa.array(np.zeros(MAX_BATCH_ROWS, np.int8))
 
 
@@ -460,19 +439,11 @@ class CachedSource(TaskSource):
     def schema(self, columns: tuple[str, ...]) -> pa.Schema:
         return pa.schema([(name, _type(name)) for name in columns])
 
-    @staticmethod
-    def can_serve(request: ScanRequest) -> bool:
-        """Return True if the column cache can speed up `request`."""
-        if request.ids is not None or (request.first is not None and request.first.is_by_time):
-            return False  # The store finds these rows directly by key.
-        has_filter_or_limit = bool(request.needles or request.search) or request.first is not None
-        return has_filter_or_limit or _UNCACHED.isdisjoint(request.columns)
-
     def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
         """Return the requested rows as Arrow batches, using and filling the column cache.
 
-        If the request needs only small columns (see `is_narrow`), the batches may include rows that do not
-        match the request's metadata filters.
+        Without `AccessPath.ROW_FETCH`, the batches may include rows that do not match the request's metadata
+        filters.
 
         Raises:
             SqlError: If a query limit is reached or the store cannot be read.
@@ -486,7 +457,7 @@ class CachedSource(TaskSource):
                     request.search, self._extractors, descending=request.descending
                 )
                 self._cache.search_index.searched_s = time.monotonic()
-            counts_states = scan_state.grouping == _BY_STATE and not request.needles
+            counts_states = AccessPath.STATE_COUNTERS in request.paths
             tallies = {entry: self._tally(entry) for entry in first} if counts_states else {}
             opened = [self._open_range(scan_state, entry) for entry in first if tallies.get(entry) is None]
             opened += [
@@ -510,7 +481,7 @@ class CachedSource(TaskSource):
         scanned_ranges = []
         with self.translate_errors(), self._cache.reading():
             for entry in request.ranges:
-                tally = self._tally(entry)
+                tally = self._tally(entry) if AccessPath.STATE_COUNTERS in request.paths else None
                 if tally is None:
                     scanned_ranges.append(entry)
                 else:
@@ -540,6 +511,7 @@ class CachedSource(TaskSource):
                 # Some tasks outside the range were not read, so the counters cannot be corrected.
                 return None
         self._limits.check(len(states))
+        self._limits.used_paths.add(AccessPath.STATE_COUNTERS)
         self._cache.accesses.note(space, ())
         counts = decoded_counts(self._store.get(COUNTER + space))
         found = {(STATE_NAMES[state],): count - states.count(state) for state, count in counts.items()}
@@ -556,6 +528,7 @@ class CachedSource(TaskSource):
     def _build_count_batch(self, scan_state: ScanState, namespace: str, tally: GroupCounts) -> pa.RecordBatch:
         """Return a batch with one row per group in `tally`, with the group's size in the `ROWS` column."""
         assert scan_state.grouping is not None
+        self._limits.used_paths.add(AccessPath.COUNTED_ROWS)
         names = (*filter(None, (scan_state.grouping.unit,)), *scan_state.grouping.columns)
         cells = dict(zip(names, zip(*tally, strict=True), strict=True))
         arrays = []
@@ -605,12 +578,14 @@ class CachedSource(TaskSource):
         if can_use_cache and (candidates is None or candidates.share > _PREFERRED_INDEX_SHARE):
             found = self._pieces(scan_state, space, lo, hi)
         if candidates is not None and any(isinstance(piece, UncachedPiece) for piece in found):
+            self._limits.used_paths.add(AccessPath.SEARCH_INDEX)
             searched = UncachedPiece(lo, hi, [], cacheable=False, walk=candidates.items)
             return OpenedRange(entry.namespace, [searched], self._store.snapshot())
         walk = self._store.keys if scan_state.keys_only else self._store.scan
         prefix = TASK + space
         for piece in found:
             if isinstance(piece, UncachedPiece):
+                self._limits.used_paths.add(AccessPath.STORE_SCAN)
                 bounds = (prefix + piece.lo, prefix + piece.hi)
                 piece.walk = walk(*bounds, backwards=scan_state.request.descending)
                 piece.cache_fill = self._cache.fill(space, piece.lo, piece.hi) if piece.cacheable else None
@@ -685,6 +660,7 @@ class CachedSource(TaskSource):
         self._cache.rows_found += count
         if not count:
             return
+        self._limits.used_paths.add(AccessPath.COLUMN_CACHE)
         segment = piece.segment
         if scan_state.grouping is not None and count == segment.rows:
             tally = segment.tally(scan_state.grouping)
@@ -703,6 +679,7 @@ class CachedSource(TaskSource):
         `rows` holds the tasks' row numbers in the cache entry `piece.segment`.
         """
         self._limits.check(piece.last - piece.first)
+        self._limits.used_paths |= scan_state.request.paths & _FETCH_PATHS
         self._cache.rows_found += piece.last - piece.first
         prefix = TASK + namespace_prefix(opened.namespace.encode())
         for row in (rows[::-1] if scan_state.request.descending else rows).tolist():
@@ -804,6 +781,7 @@ class CachedSource(TaskSource):
         columns = self._columns(scan_state, rows, part.columns, cacheable=part.cache_fill is not None)
         self._cache_rows(part, found, columns)
         if scan_state.is_selective:
+            self._limits.used_paths |= scan_state.request.paths & {AccessPath.TOP_N}
             selected = scan_state.selected(columns, 0, found.rows)
             order = selected[::-1] if scan_state.request.descending else selected
             items = found.selected(TASK + namespace_prefix(opened.namespace.encode()), order.tolist())

@@ -6,6 +6,7 @@ import time
 
 from z4sql.sql.context import ResourceLimits
 from z4sql.sql.errors import Interrupted, LimitExceeded, SqlError, TimedOut
+from z4sql.sql.planner.requests import AccessPath
 
 
 class QueryLimits:
@@ -22,6 +23,8 @@ class QueryLimits:
         )
         self._stopped: SqlError | None = None
         self.scanned_rows = 0
+        self.used_paths: set[AccessPath] = set()
+        """The access paths that have produced rows or counts so far, for EXPLAIN ANALYZE."""
 
     def stop(self, reason: SqlError | None = None) -> None:
         """Make the scans fail at their next batch with `reason`, or with `Interrupted` by default.

@@ -18,7 +18,7 @@ import pyarrow as pa
 from raftcore import Keys, RaftError, Scan, Store, StoreCursor, StoreSnapshot, require
 from z4sql.sql.catalog.z4_tables import MAX_LANES
 from z4sql.sql.errors import mysql_error
-from z4sql.sql.planner.requests import ScanRequest, TimeRange, TopN
+from z4sql.sql.planner.requests import AccessPath, ScanRequest, TimeRange, TopN
 from z4sql.sql.scan.column_cache import SegmentCache
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.record_columns import (
@@ -124,11 +124,14 @@ class TaskSource:
         with self.translate_errors(), self._block_writes():
             clock = read_clock(self._store)
             if request.ids is not None:
+                self._limits.used_paths.add(AccessPath.ID_LOOKUP)
                 batches = self._scan_ids(request, request.ids, clock, self._store.snapshot())
             elif request.first is not None and request.first.is_by_time:
+                self._limits.used_paths.add(AccessPath.TOP_N_BY_TIME)
                 cursor = self._store.cursor()
                 batches = self._scan_first(request, request.first, cursor, clock, self._store.snapshot())
             else:
+                self._limits.used_paths.add(AccessPath.STORE_SCAN)
                 ranges = request.ranges[::-1] if request.descending else request.ranges
                 opened = [self._open(time_range, request) for time_range in ranges[:MAX_OPEN_RANGES]]
                 later = (self._open(time_range, request) for time_range in ranges[MAX_OPEN_RANGES:])

@@ -46,7 +46,7 @@ class Meter:
 
         def ended(error: BaseException | None) -> None:
             scanned_rows = result.scanned_rows() if isinstance(result, ResultSet) else 0
-            self.ended(sql, error, time.perf_counter() - started_s, rows, scanned_rows)
+            self._record(sql, error, time.perf_counter() - started_s, rows, scanned_rows)
 
         try:
             result = await work
@@ -59,7 +59,7 @@ class Meter:
             ended(None)
         return result
 
-    def ended(self, sql: str, error: BaseException | None, took_s: float, rows: int, scanned: int) -> None:
+    def _record(self, sql: str, error: BaseException | None, took_s: float, rows: int, scanned: int) -> None:
         """Record a finished statement.
 
         Args:

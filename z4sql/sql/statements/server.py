@@ -21,12 +21,10 @@ from z4sql.sql.context import NO_REPLICA, ReplicaPosition, ResourceLimits, State
 from z4sql.sql.errors import SqlError, SqlSyntaxError, UnknownDatabase, UnknownTable, mysql_error
 from z4sql.sql.executor.executor import QueryService, run_off_loop_if_long
 from z4sql.sql.executor.result import (
-    ENCODINGS,
     ObservedBatches,
     Ok,
     Result,
     ResultSet,
-    SmallResult,
     encode_for_client,
 )
 from z4sql.sql.lowering.user_variables import assigned_columns, split_initial
@@ -137,28 +135,6 @@ class Front:
             UnknownDatabase: If the database does not exist (1049).
         """
         _as_session(session).database = self._known_database(name)
-
-    def try_execute_sync(self, session: SessionView, sql: str) -> SmallResult | None:
-        """Run a small query synchronously if the same query, possibly with other values, has run before.
-
-        Returns:
-            The result, or None if this fast path does not apply and the caller must use `execute`.
-        """
-        own = _as_session(session)
-        known = self._runner.known(sql, own.reading_modes)
-        if known is None or own.variable("character_set_results") in ENCODINGS:
-            return None
-        user = self._users.by_name(own.user)
-        if user is None or not user.has(UserRole.READ):
-            return None
-        started_s = time.perf_counter()
-        result = self._runner.try_run_sync(known, own.settings(self._grant(own)))
-        if result is not None:
-            rows = result.row_count
-            self.meter.ended(sql, None, time.perf_counter() - started_s, rows, rows)
-            self._statements += 1
-            own.diagnostics, own.found_rows, own.row_count = NO_DIAGNOSTICS, result.row_count, -1
-        return result
 
     async def execute(self, session: SessionView, sql: str) -> Result:
         """Execute one SQL statement and return its result.

@@ -215,7 +215,6 @@ class Session:
         self._collation = find_collation(str(self.variable("collation_connection"))) or Collation.AI_CI
         self.reading_modes = MODES.intersection(str(self.variable("sql_mode")).split(","))
         """The enabled `sql_mode` flags that affect how SQL text is parsed."""
-        self._settings: StatementContext | None = None
 
     def reset(self) -> None:
         """Reset the session to the state of a new connection, but keep its default database.
@@ -329,17 +328,6 @@ class Session:
             consistency=Consistency(self.variable("z4_consistency")),
             grant=grant,
         )
-
-    def settings(self, grant: Grant) -> StatementContext:
-        """Return a cached statement context, as a cheaper alternative to `context`.
-
-        Its current time, user variables and row counts are stale. It is rebuilt only when a system variable,
-        the default database or `grant` changes.
-        """
-        known = self._settings
-        if known is None or known.database != self.database or known.grant != grant:
-            known = self._settings = self.context(0, grant=grant)
-        return known
 
     @property
     def remaining_s(self) -> float | None:

@@ -647,8 +647,8 @@ def _classic(steps: Sequence[tuple[str, str]]) -> list[tuple[object, ...]]:
     others: list[str] = []
     for step, detail in steps:
         kind, _, table = step.partition(" ")
-        if kind in ("scan", "filter") and table:
-            tables.setdefault(table, []).append(detail if kind == "scan" else f"filter: {detail}")
+        if kind in ("scan", "filter", "access") and table:
+            tables.setdefault(table, []).append(detail if kind == "scan" else f"{kind}: {detail}")
         else:
             others.append(f"{step}: {detail}")
     read: list[tuple[object, ...]] = [

@@ -50,16 +50,16 @@ def encode_short_column(column: pa.Array, type: SqlType) -> list[bytes | None]:
         return [None] * len(column)
     match type.kind:
         case Kind.STRING | Kind.JSON | Kind.BINARY:
-            return encode_values(column.to_pylist(), type)
+            return _encode_values(column.to_pylist(), type)
         case Kind.INT | Kind.UINT if pa.types.is_integer(column.type):
-            return encode_values(column.to_pylist(), type)
+            return _encode_values(column.to_pylist(), type)
         case Kind.DATETIME | Kind.TIMESTAMP if column.type == _MICROSECONDS:
-            return encode_values(column.view(pa.int64()).to_pylist(), type)
+            return _encode_values(column.view(pa.int64()).to_pylist(), type)
     cells: list[bytes | None] = render_text(column, type).to_pylist()
     return cells
 
 
-def encode_values(values: Sequence[Any], type: SqlType) -> list[bytes | None]:
+def _encode_values(values: Sequence[Any], type: SqlType) -> list[bytes | None]:
     """Encode integers, strings, bytes or timestamps (in microseconds) for MySQL's text protocol."""
     if values.count(None) == len(values):
         return [None] * len(values)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-from z4sql.sql.errors import SqlError, mysql_error
+from z4sql.sql.errors import mysql_error
 from z4sql.sql.executor.result import Ok
 from z4sql.sql.statements.session import SessionView
 from z4sql.sql.wire.front_end import FrontEnd
@@ -26,7 +26,6 @@ from z4sql.sql.wire.resultset import (
 )
 from z4sql.sql.wire.stream import PacketStream
 
-_QUERY: Final = bytes([Command.COM_QUERY])
 _SET_OPTIONS: Final = (0, 1)  # MYSQL_OPTION_MULTI_STATEMENTS_ON and _OFF
 
 
@@ -63,25 +62,6 @@ class Commands:
         """Close all prepared statements and their cursors."""
         await self._statements.close_all()
 
-    def try_run_sync(self, payload: bytes) -> bool:
-        """Try to execute the command `payload` synchronously, which is possible for some small queries.
-
-        Returns:
-            True if the response was written. False if nothing was executed and the caller must use `run`.
-        """
-        self.text = None
-        if payload[:1] != _QUERY:
-            return False
-        try:
-            sql = read_query(payload[1:], self.capabilities, self.codec)
-        except SqlError:
-            return False
-        result = self._front.try_execute_sync(self.session, sql)
-        if result is None:
-            return False
-        self.replies.write_small_result(result)
-        return True
-
     async def run(self, payload: bytes) -> None:
         """Execute the command in `payload` and write its response to the stream.
 
@@ -89,6 +69,7 @@ class Commands:
             SqlError: If the command fails. The caller must send the error, which may terminate a partial
                 response.
         """
+        self.text = None
         command, body = payload[:1], payload[1:]
         match command[0] if command else None:
             case Command.COM_QUERY:

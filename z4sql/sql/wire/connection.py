@@ -296,10 +296,6 @@ class Connection:
             command = payload[0] if payload else None
             if command == Command.COM_QUIT:
                 return
-            if self._commands.try_run_sync(payload):
-                self._record_command(_IDLE)
-                await stream.flush()
-                continue
             self._record_command(_COMMAND_NAMES.get(command or 0, "Processing"))
             if command == Command.COM_CHANGE_USER:
                 await self._change_user(stream, payload[1:])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from z4sql.sql.executor.result import Result, SmallResult
+from z4sql.sql.executor.result import Result
 from z4sql.sql.statements.prepared import Parameter, Prepared
 from z4sql.sql.statements.session import SessionView
 from z4sql.sql.values.types import ResultColumn
@@ -32,10 +32,6 @@ class FrontEnd(Protocol):
     def close_session(self, session: SessionView) -> None: ...
 
     def use_database(self, session: SessionView, name: str) -> None: ...
-
-    def try_execute_sync(self, session: SessionView, sql: str) -> SmallResult | None:
-        """Run a query synchronously if it is known to be small. Return None if it requires `execute`."""
-        ...
 
     async def execute(self, session: SessionView, sql: str) -> Result: ...
 

@@ -18,9 +18,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from z4sql.sql.errors import SqlError, mysql_error
-from z4sql.sql.executor.result import Ok, Packets, Result, ResultSet, SmallResult, size_bytes
+from z4sql.sql.executor.result import Ok, Packets, Result, ResultSet, size_bytes
 from z4sql.sql.statements.session import SessionView
-from z4sql.sql.values.text_encoding import encode_short_column, encode_values, render_text
+from z4sql.sql.values.text_encoding import encode_short_column, render_text
 from z4sql.sql.values.types import Collation, Kind, ResultColumn, SqlType
 from z4sql.sql.wire.packets import (
     MAX_PAYLOAD,
@@ -594,20 +594,6 @@ class ResponseWriter:
         for definition in self._describe(columns):
             self._stream.put(definition)
         self.end(status=CURSOR_EXISTS)
-
-    def write_small_result(self, result: SmallResult) -> None:
-        """Write a small, fully computed result set in the text protocol."""
-        columns = result.columns
-        head = self._framed_definitions(columns)
-        texts = [
-            encode_values(cells, column.type) for cells, column in zip(result.cells, columns, strict=True)
-        ]
-        rows = _text_rows(texts)
-        frames = frame_one_by_one(rows, self._stream.sequence + head.packets & 0xFF)
-        self._stream.put_frames(head)
-        for framed in frames:
-            self._stream.put_frames(framed)
-        self.end()
 
     async def result(self, result: Result, encode: RowEncoder) -> None:
         """Write a complete result. The last packets stay in the stream's buffer until the caller flushes it.

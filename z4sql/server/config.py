@@ -424,7 +424,7 @@ class Settings:
     sql_preview_rows: int = _setting(
         _parse_preview_rows,
         "0",
-        f"maximum number of rows (0 to {_MAX_PREVIEW_ROWS}) that a query without a WHERE clause may request "
+        f"maximum number of rows (0 to {_MAX_PREVIEW_ROWS}) that a query without a time range may request "
         "from the `tasks` table with LIMIT",
         details="Many SQL tools preview a table with `SELECT * FROM tasks LIMIT n`. By default, z4 rejects "
         "this query. See [Previewing a table](../how-to/connect-sql-clients.md#previewing-a-table).",

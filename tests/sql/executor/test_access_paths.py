@@ -50,6 +50,11 @@ QUERIES = {
         "SELECT task_id, kind FROM task_events WHERE namespace = 'a' AND {times}",
     ),
     AccessPath.STATE_INDEX: ("SELECT id, state FROM dead", "SELECT id FROM due_next WHERE namespace = 'a'"),
+    AccessPath.NAMESPACE_LIST: (
+        "SELECT DISTINCT namespace FROM tasks WHERE {times}",
+        "SELECT UPPER(namespace) n FROM task_events WHERE namespace <> 'a' GROUP BY n HAVING n <> 'AA'",
+        "SELECT COUNT(DISTINCT namespace), MAX(namespace) FROM tasks WHERE namespace LIKE 'a%'",
+    ),
     AccessPath.ID_LOOKUP: (
         "SELECT * FROM tasks WHERE namespace = 'a' AND id = '{id}'",
         f"SELECT LOWER(id), attempts {MIXED} AND id IN ('{{id}}', '{{other}}', 'x')",

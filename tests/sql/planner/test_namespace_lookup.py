@@ -15,12 +15,12 @@ import pytest
 
 from tests.sql.front_driver import rows_of
 from tests.sql.planner_tables import NOW_US
-from tests.sql.service import create_service
+from tests.sql.service import create_service, run_query
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.access.users import Grant, User, UserRole
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import ResourceLimits
-from z4sql.sql.errors import Unbounded
+from z4sql.sql.errors import SqlError, Unbounded
 from z4sql.sql.executor.result import ResultSet
 from z4sql.sql.scan import nearest
 from z4sql.sql.statements.server import Front
@@ -144,6 +144,60 @@ async def test_preview_returns_the_first_granted_rows(server: Server, table: str
     assert set(await server.rows(sql, user="ann")) == {("mail",), ("shop.eu",)}
 
 
+DATASET = "SELECT metadata->>'$.task' AS task, namespace, state FROM tasks WHERE namespace {}"
+
+
+@pytest.mark.parametrize("form", ["{} LIMIT 20", "SELECT * FROM ({}) AS virtual_table LIMIT 20"])
+async def test_preview_can_select_namespaces(server: Server, form: str) -> None:
+    for condition, names in (("= 'mail'", ["mail"]), ("= 'shop_x'", ["shop_x"]), ("LIKE 'shop.%'", SHOPS)):
+        rows = await server.rows(form.format(DATASET.format(condition)))
+        assert sorted(str(row[1]) for row in rows) == sorted(names * 3)
+    assert len(await server.rows(form.format(DATASET.format("LIKE 'shop.%'")), user="ann")) == 3
+    with pytest.raises(SqlError) as denied:
+        await server.rows(form.format(DATASET.format("= 'shop_x'")), user="ann")
+    assert denied.value.code == 1142
+
+
+async def test_default_settings_allow_one_row_of_selected_namespaces(server: Server) -> None:
+    service, _ = create_service(server.machine)
+    dataset = DATASET.format("= 'mail'")
+    assert await run_query(service, f"{dataset} LIMIT 1") == [(None, "mail", "scheduled")]
+    for sql in (f"{dataset} LIMIT 2", f"{dataset} LIMIT 1, 1", "SELECT * FROM tasks LIMIT 1"):
+        with pytest.raises(Unbounded, match="Z4_SQL_PREVIEW_ROWS"):
+            await run_query(service, sql)
+    service.close()
+
+
+@pytest.mark.parametrize(
+    ("sql", "names"),
+    [
+        ("SELECT DISTINCT namespace AS column_values FROM z4.tasks LIMIT 10000", NAMES),
+        (
+            "SELECT namespace AS namespace FROM z4.tasks GROUP BY namespace ORDER BY namespace LIMIT 1000",
+            NAMES,
+        ),
+        ("SELECT * FROM (SELECT DISTINCT queue FROM tasks WHERE namespace IS NOT NULL) t", NAMES),
+        ("SELECT DISTINCT namespace FROM (" + DATASET.format("LIKE 'shop.%'") + ") AS virtual_table", SHOPS),
+        ("SELECT DISTINCT namespace FROM tasks WHERE deliver_at BETWEEN '1980-01-01' AND '1981-01-01'", ()),
+    ],
+)
+async def test_namespace_list_needs_no_bounds(server: Server, sql: str, names: list[str]) -> None:
+    for user in USERS.values():
+        result = await server.run(sql, user=user.name)
+        granted = [(name,) for name in names if user.grant.allows(name)]
+        assert sorted(await rows_of(result)) == granted
+        assert result.scanned_rows() == len(granted)
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/quickstart.md"])
+async def test_documented_query_finds_a_task_of_the_current_second(server: Server, page: str) -> None:
+    text = (Path(__file__).parents[3] / page).read_text()
+    sql = text.split("```sql")[1].split(";")[0]
+    assert NOW_US % 10**6
+    add_tasks(server.machine, [NewTask("demo.greet", {}, b'{"name": "Ada"}', NOW_US)])
+    assert len(await server.rows(sql)) == 1
+
+
 @pytest.mark.parametrize(
     "sql",
     [
@@ -155,6 +209,25 @@ async def test_preview_returns_the_first_granted_rows(server: Server, table: str
         "SELECT COUNT(*) FROM tasks LIMIT 1",
         "SELECT DISTINCT state FROM tasks LIMIT 1",
         "SELECT ROW_NUMBER() OVER () FROM tasks LIMIT 1",
+        "SELECT * FROM tasks WHERE namespace = 'mail'",
+        "SELECT * FROM tasks WHERE namespace = 'mail' LIMIT 21",
+        "SELECT * FROM tasks WHERE namespace = 'mail' AND attempts = 9 LIMIT 1",
+        "SELECT * FROM (SELECT * FROM tasks WHERE namespace = 'mail') t WHERE attempts = 9 LIMIT 1",
+        "SELECT * FROM (SELECT * FROM tasks WHERE namespace = 'mail' ORDER BY attempts) t LIMIT 1",
+        "SELECT COUNT(*) FROM (SELECT * FROM tasks WHERE namespace = 'mail') t LIMIT 1",
+        "SELECT * FROM tasks WHERE id = 'x' LIMIT 1",
+        "SELECT namespace FROM tasks",
+        "SELECT namespace, COUNT(*) FROM tasks GROUP BY namespace",
+        "SELECT namespace FROM tasks GROUP BY namespace HAVING COUNT(namespace) > 1",
+        "SELECT namespace FROM tasks GROUP BY namespace ORDER BY MAX(deliver_at)",
+        "SELECT DISTINCT * FROM tasks",
+        "SELECT DISTINCT namespace, RAND() FROM tasks",
+        "SELECT DISTINCT namespace, ROW_NUMBER() OVER () FROM tasks",
+        "SELECT DISTINCT namespace FROM tasks WHERE state = 'dead'",
+        "SELECT DISTINCT namespace FROM tasks WHERE id = 'x'",
+        "SELECT DISTINCT namespace FROM tasks WHERE HOUR(deliver_at) = 3",
+        "SELECT DISTINCT namespace FROM (SELECT state AS namespace FROM tasks) t",
+        "SELECT DISTINCT namespace FROM (SELECT namespace FROM tasks LIMIT 4) t",
         "SELECT 1 FROM tasks, namespaces LIMIT 1",
         "SELECT 1 FROM tasks WHERE namespace NOT LIKE 'a%' AND deliver_at > NOW()",
         "SELECT 1 FROM tasks WHERE namespace LIKE last_error AND deliver_at > NOW()",

@@ -74,6 +74,8 @@ def choose_access(
         }
         if table.table is ARCHIVED_TASKS:
             paths = {AccessPath.ARCHIVE_SCAN: True}
+        elif table.lists_namespaces and AccessPath.NAMESPACE_LIST not in disabled:
+            paths[AccessPath.NAMESPACE_LIST] = True
         elif scan.ids is not None:
             paths[AccessPath.ID_LOOKUP] = True
         elif scan.first is not None and scan.first.is_by_time:

@@ -11,7 +11,7 @@ import re
 from calendar import monthrange
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
-from datetime import UTC, date, datetime, time, timedelta, tzinfo
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal, InvalidOperation
 from functools import partial
 from typing import Final, Protocol, assert_never
@@ -166,6 +166,9 @@ def get_utc_bounds(naive_us: int, zone: tzinfo) -> tuple[int, int]:
     The two differ if the local time occurs twice because the clock was set back. For a local time that was
     skipped when the clock was set forward, they enclose the transition.
     """
+    if isinstance(zone, timezone):
+        utc_us = naive_us - zone.utcoffset(None) // MICROSECOND
+        return utc_us, utc_us
     # Near the limits of datetime, look up the offset a day inside the range and apply it to the original
     # time.
     near_us = min(max(naive_us, _FIRST_US + DAY_US), _LAST_US - DAY_US)

@@ -31,6 +31,7 @@ from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, DATABASE, WITH_ROW_LIMIT
 from z4sql.sql.context import StatementContext
 from z4sql.sql.parser.nodes import conjuncts, function_name, strip_parentheses
 from z4sql.sql.planner.enclosure import Values
+from z4sql.sql.planner.exemptions import is_preview, lists_namespaces
 from z4sql.sql.planner.fold import NO_ENGINE, ConstantFolder, Evaluator
 from z4sql.sql.planner.predicates import (
     ALL_TIME,
@@ -101,6 +102,8 @@ class TablePlan:
     """For archived tasks, a half-open range that contains the ``finished_at`` of every matching row."""
     search: tuple[SearchClause, ...] = ()
     """The clauses to look up in the search index. A row that the query selects matches all of them."""
+    lists_namespaces: bool = False
+    """Whether one task from each range is enough to compute the query's result."""
 
     @property
     def has_both_ends(self) -> bool:
@@ -246,15 +249,14 @@ class Planner:
                     found[name] = self._table_plan(name, *self._conditions[name])
             if found == before:
                 break
+        found = {name: table_plan or self._plan_exemption(name) for name, table_plan in found.items()}
         references = [
             self._describe_unbounded(*self._conditions[name])
             for name, table_plan in found.items()
             if table_plan is None
         ]
         if references:
-            if self._preview_rows is None:
-                raise unbounded(references, self._text)
-            found = self._plan_preview(self._preview_rows, references)
+            raise unbounded(references, self._text)
         plans = {name: table_plan for name, table_plan in found.items() if table_plan is not None}
         tables = [table.definition for table in self._bound.tables if table.definition is not None]
         return replace(
@@ -272,37 +274,41 @@ class Planner:
             stored=any(table.database == DATABASE for table in tables),
         )
 
-    @cached_property
-    def _preview_rows(self) -> int | None:
-        """The row count (LIMIT plus OFFSET) if the query is a table preview, or None if it is not.
+    def _plan_exemption(self, name: str) -> TablePlan | None:
+        """Plan a table that lacks a bound, if the query only previews it or lists its namespaces.
 
-        A preview lists the first rows of one table, without filtering or sorting them. SQL tools send such
-        queries to show a sample of a table.
-        """
-        block, *others = self._bound.blocks
-        if others or len(block.tables) != 1 or block.select is not self._bound.query:
-            return None
-        return _SingleTableQuery(block).preview_rows
-
-    def _plan_preview(self, rows: int, references: list[UnboundedReference]) -> dict[str, TablePlan | None]:
-        """Plan a table preview, which returns the first ``rows`` rows of a table without filtering them.
-
-        The plan covers all times in every namespace that the user may read.
+        Return None for any other query. Unless the conditions select namespaces, the plan covers every
+        namespace that the user may read.
 
         Raises:
-            Unbounded: If ``rows`` exceeds the server's limit for previews (MySQL error 1104).
+            Unbounded: If a preview has more rows than the server allows (MySQL error 1104).
         """
-        allowed_rows = self._context.limits.preview_rows
-        if rows > allowed_rows:
-            raise unbounded(references, self._text, allowed_preview_rows=allowed_rows)
-        table = references[0].table
+        table, table_conditions, roles = self._conditions[name]
         assert table.definition is not None
-        names = self._folder.find_namespaces(exp.true()) or ()
-        ranges = Region(dict.fromkeys(names, ALL_TIME), NEVER).ranges()
-        plan = TablePlan(
-            table.relation, table.definition, table.alias.lower(), ranges, batch_rows=rows, exact=True
-        )
-        return {table.relation: plan}
+        _, found, bounds = self._analyze(table, table_conditions, roles)
+        if bounds.ids is not None:
+            return None
+        plan = TablePlan(name, table.definition, table.alias.lower(), ())
+        limit, offset = (_clause_value(self._bound.query.args.get(part)) for part in ("limit", "offset"))
+        # A preview stops at its limit only if every row that it reads is part of the result.
+        reads_only_matches = bounds.exact and (bounds.has_namespace or not table_conditions)
+        remaining = [node for node, item in zip(table_conditions, found, strict=True) if not item.exact]
+        if limit is not None and reads_only_matches and is_preview(self._bound, table):
+            # Tools such as Superset request one row to discover the columns of a user's query.
+            allowed_rows = max(self._context.limits.preview_rows, int(bounds.has_namespace))
+            if limit + (offset or 0) > allowed_rows:
+                reference = self._describe_unbounded(table, table_conditions, roles)
+                raise unbounded([reference], self._text, allowed_preview_rows=allowed_rows)
+            plan = replace(plan, batch_rows=limit + (offset or 0), exact=True)
+        elif table.definition is not ARCHIVED_TASKS and lists_namespaces(table, remaining):
+            plan = replace(plan, lists_namespaces=True)
+        else:
+            return None
+        region = bounds.region
+        if not bounds.has_namespace:
+            names = self._folder.find_namespaces(exp.true()) or ()
+            region &= Region(dict.fromkeys(names, ALL_TIME), NEVER)
+        return replace(plan, ranges=region.ranges())
 
     def _table_plan(
         self, name: str, table: TableReference, table_conditions: list[exp.Expression], roles: _Roles
@@ -699,16 +705,6 @@ class _SingleTableQuery:
             isinstance(node, (exp.AggFunc, exp.Window, exp.Query)) and node is not self._block.select
             for node in self._block.select.walk()
         )
-
-    @property
-    def preview_rows(self) -> int | None:
-        """The sum of LIMIT and OFFSET, if the query only lists rows without filtering or sorting them.
-
-        The value is None for any other query, and for a query without LIMIT.
-        """
-        if self._limit is None or not self.streams or self.is_ordered or self._arguments.get("where"):
-            return None
-        return self._limit + (self._offset or 0)
 
     @cached_property
     def first_rows(self) -> int:

@@ -37,6 +37,7 @@ class AccessPath(StrEnum):
     STORE_SCAN = "store scan"
     ARCHIVE_SCAN = "archive scan"
     STATE_INDEX = "state index"
+    NAMESPACE_LIST = "namespace list"
     ID_LOOKUP = "ID lookup"
     KEY_AGGREGATE = "key aggregate"
     TOP_N_BY_TIME = "top N by time"

@@ -126,6 +126,11 @@ class TaskSource:
             if request.ids is not None:
                 self._limits.used_paths.add(AccessPath.ID_LOOKUP)
                 batches = self._scan_ids(request, request.ids, clock, self._store.snapshot())
+            elif AccessPath.NAMESPACE_LIST in request.paths:
+                self._limits.used_paths.add(AccessPath.NAMESPACE_LIST)
+                batches = self._scan_one_per_range(
+                    request, self._store.cursor(), clock, self._store.snapshot()
+                )
             elif request.first is not None and request.first.is_by_time:
                 self._limits.used_paths.add(AccessPath.TOP_N_BY_TIME)
                 cursor = self._store.cursor()
@@ -238,6 +243,19 @@ class TaskSource:
             )
             if found:
                 yield found
+
+    def _scan_one_per_range(
+        self, request: ScanRequest, cursor: StoreCursor, clock: ClockSteps, snapshot: StoreSnapshot
+    ) -> Generator[pa.RecordBatch, None, None]:
+        """Yield the first task of each range that has any."""
+        for start in range(0, len(request.ranges), _READ_CHUNK_ROWS):
+            found: list[_Item] = []
+            for time_range in request.ranges[start : start + _READ_CHUNK_ROWS]:
+                lo, hi = task_bounds(time_range.namespace, time_range.from_us, time_range.to_us)
+                item = cursor.seek(lo)
+                if item is not None and item[0] < hi:
+                    found.append(item)
+            yield from self.to_batches(request, found, clock, snapshot)
 
     def _scan_first(
         self,

@@ -14,7 +14,7 @@ const exampleQueries = (name) => [
   ],
   [
     "List overdue tasks",
-    `SELECT id, deliver_at, TIMESTAMPDIFF(SECOND, deliver_at, NOW()) AS overdue_s\nFROM tasks\nWHERE namespace = '${name}' AND deliver_at BETWEEN NOW() - INTERVAL 1 DAY AND NOW() AND state = 'scheduled'\nORDER BY deliver_at LIMIT 50`,
+    `SELECT id, deliver_at, TIMESTAMPDIFF(SECOND, deliver_at, NOW()) AS overdue_s\nFROM tasks\nWHERE namespace = '${name}' AND deliver_at BETWEEN NOW() - INTERVAL 1 DAY AND NOW(6) AND state = 'scheduled'\nORDER BY deliver_at LIMIT 50`,
   ],
   [
     "Count failures by error",

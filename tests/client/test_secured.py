@@ -52,7 +52,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
     lines.append('namespaces = ["shop.*"]')
     users.write_text("\n".join(lines))
     ca = certificates / "ca.crt"
-    with LocalCluster(directory, free_ports(1)) as cluster:
+    with LocalCluster(directory, free_ports(1), sql=False) as cluster:
         peer = cluster.peers[0]
         peer.environment = {
             "Z4_ACCESS_FILE": str(users),

@@ -267,22 +267,8 @@ def test_pause_stops_delivery_until_resumed_or_expired(channel: grpc.Channel, na
         create(channel, namespace)
         consumer.wait(2)
         assert consumer.arrivals_s[1] >= until_s
-
-
-def test_pause_takes_effect_after_earlier_timed_pause_expired(channel: grpc.Channel, namespace: str) -> None:
-    until = pb.UpdateNamespaceRequest(namespace=namespace)
-    until.paused_until.FromNanoseconds(int((time.time() + 0.3) * 1e9))
-    call(channel, "Admin/UpdateNamespace", until)
-    with ConsumeCall(channel, namespace, credit=10) as consumer:
-        create(channel, namespace)
-        consumer.wait(1)
         paused = configure(channel, namespace, paused=True)
         assert paused.paused and not paused.HasField("paused_until")
-        create(channel, namespace)
-        time.sleep(0.5)
-        assert len(consumer.deliveries) == 1
-        configure(channel, namespace, paused=False)
-        consumer.wait(2)
 
 
 def test_f07_immediate_tasks_are_all_delivered_in_order(channel: grpc.Channel, namespace: str) -> None:

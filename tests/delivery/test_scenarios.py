@@ -91,19 +91,6 @@ def test_f11_edge_times_are_the_same_in_the_api_and_in_sql(peer: PeerProcess, na
         ]
 
 
-def test_f14_backlog_older_than_ack_deadline_is_delivered_once(peer: PeerProcess, namespace: str) -> None:
-    with grpc.insecure_channel(peer.service_address) as channel:
-        settings = pb.UpdateNamespaceRequest(namespace=namespace, ack_deadline_seconds=4)
-        call(channel, "Admin/UpdateNamespace", settings)
-        ids = create_many(channel, [pb.CreateTaskRequest(namespace=namespace) for _ in range(50)])
-        time.sleep(4.2)
-        with ConsumeCall(channel, namespace, credit=100, auto_ack=True) as consumer:
-            consumer.wait(50)
-            time.sleep(4.2)
-            assert [item.task.id for item in consumer.deliveries] == ids
-            assert {item.task.attempts for item in consumer.deliveries} == {1}
-
-
 def test_f16_task_acked_just_before_clean_stop_stays_done(peer: PeerProcess, namespace: str) -> None:
     with grpc.insecure_channel(peer.service_address) as channel:
         create_many(channel, [pb.CreateTaskRequest(namespace=namespace) for _ in range(20)])

@@ -380,7 +380,7 @@ async def test_recover_without_certificates_does_not_treat_a_tls_peer_as_dead(tm
 
 @pytest.mark.long
 def test_peer_removal_is_rejected_when_it_would_lose_quorum(tmp_path: Path) -> None:
-    with LocalCluster(tmp_path, free_ports(3)) as cluster:
+    with LocalCluster(tmp_path, free_ports(3), sql=False) as cluster:
         cluster.form()
         leader, dead, alive = cluster.peers
         dead.kill()

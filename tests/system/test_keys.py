@@ -62,7 +62,7 @@ def balancers(cluster: LocalCluster, directory: Path) -> Iterator[list[Balancer]
 
 @pytest.mark.long
 def test_balancers_share_flows_without_loss_when_a_peer_or_balancer_is_killed(tmp_path: Path) -> None:
-    with LocalCluster(tmp_path, free_ports(3)) as cluster:
+    with LocalCluster(tmp_path, free_ports(3), sql=False) as cluster:
         cluster.form()
         with Client([peer.service_address for peer in cluster.peers], timeout_s=30) as client:
             client.keys.set("ready", "1")

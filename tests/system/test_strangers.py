@@ -134,7 +134,7 @@ def test_no_election_happens_while_many_connections_flood_the_leader(tmp_path: P
             response: bytes = channel.unary_unary(path)(data, metadata=metadata, timeout=60)
             return response
 
-    with LocalCluster(tmp_path, free_ports(3)) as cluster:
+    with LocalCluster(tmp_path, free_ports(3), sql=False) as cluster:
         for peer in cluster.peers:
             peer.environment["Z4_ACCESS_FILE"] = str(access)
         cluster.start_joining()

@@ -1,0 +1,75 @@
+"""Tests the timing rules of leases, retries and pauses with realistic durations, under a virtual clock.
+
+`tests.delivery.test_leases` checks the same options through the API of a real peer, with short durations.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from tests.delivery.test_attempts import LEASE_S, Stream, play, read
+from tests.delivery.world import World
+from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
+from z4sql.tasks.model import NewTask
+from z4sql.tasks.namespaces import SettingsChange
+
+pytestmark = pytest.mark.fast
+
+
+@pytest.mark.parametrize("lease_s", [0, 3 * LEASE_S])
+def test_extended_lease_expires_at_its_new_deadline(tmp_path: Path, lease_s: int) -> None:
+    """An extension without a duration renews the lease for its original duration."""
+
+    async def scenario(world: World) -> None:
+        await world.create([NewTask("n")])
+        worker = Stream(world, credit=1)
+        await asyncio.sleep(LEASE_S - 1)
+        (delivery,) = worker.deliveries
+        rival = Stream(world)
+        assert await worker.settle(delivery, SettleKind.EXTEND, lease_ms=lease_s * 1000) is SettleOutcome.DONE
+        await asyncio.sleep((lease_s or LEASE_S) - 1)
+        assert not rival.deliveries and read(world, delivery).attempts == 1
+        await asyncio.sleep(5)
+        assert len(rival.deliveries) == 1
+
+    play(tmp_path, scenario)
+
+
+def test_f14_backlog_older_than_ack_deadline_is_delivered_once(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        await world.configure("n", SettingsChange(ack_deadline_seconds=LEASE_S))
+        ids = await world.create([NewTask("n") for _ in range(50)])
+        await asyncio.sleep(2 * LEASE_S)
+        worker = Stream(world, credit=100)
+        await asyncio.sleep(1)
+        await asyncio.gather(*(worker.settle(delivery, SettleKind.ACK) for delivery in worker.deliveries))
+        await asyncio.sleep(2 * LEASE_S)
+        assert [delivery.task_id for delivery in worker.deliveries] == ids
+        assert {read(world, delivery).attempts for delivery in worker.deliveries} == {1}
+
+    play(tmp_path, scenario)
+
+
+def test_pause_takes_effect_after_earlier_timed_pause_expired(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        await world.configure("n", SettingsChange(paused_until_us=world.clock_us() + 30_000_000))
+        await world.create([NewTask("n")])
+        worker = Stream(world)
+        await asyncio.sleep(29)
+        assert not worker.deliveries
+        await asyncio.sleep(2)
+        (delivery,) = worker.deliveries
+        await worker.settle(delivery, SettleKind.ACK)
+
+        await world.configure("n", SettingsChange(paused=True))
+        await world.create([NewTask("n")])
+        await asyncio.sleep(120)
+        assert len(worker.deliveries) == 1
+        await world.configure("n", SettingsChange(paused=False))
+        await asyncio.sleep(1)
+        assert len(worker.deliveries) == 2
+
+    play(tmp_path, scenario)

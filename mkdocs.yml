@@ -76,6 +76,7 @@ nav:
       - Use a framework:
           - how-to/write-typed-tasks.md
           - how-to/run-django-tasks-on-z4.md
+          - how-to/deploy-task-code.md
       - Create tasks:
           - how-to/run-a-development-server.md
           - how-to/connect-from-python.md

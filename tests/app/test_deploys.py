@@ -2,14 +2,18 @@
 
 import asyncio
 import json
+import re
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
+from pathlib import Path
 from typing import Any, Literal
+from urllib.request import urlopen
 
+import pymysql
 import pytest
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, model_validator
 from typing_extensions import TypedDict
@@ -280,3 +284,45 @@ def test_prepared_task_is_validated_at_once_and_unaffected_by_later_changes() ->
         metadata.clear()
         assert not tasks
         assert prepared.enqueue().get().metadata == {"a": "1"} and tasks[0].arguments == {"items": [1]}
+
+
+@pytest.mark.system
+async def test_incompatible_and_unserved_tasks_are_visible_in_sql_and_alerts() -> None:
+    guide = (Path(__file__).parents[2] / "docs/how-to/deploy-task-code.md").read_text()
+    incompatible, unserved = re.findall(r"```sql\n(.*?)```", guide, re.DOTALL)
+    with TestCluster(timeout_s=60) as cluster:
+        app, client = App("shop", cluster.address), cluster.client
+
+        @app.task
+        def greet() -> None: ...
+
+        def query(text: str) -> object:
+            with (
+                suppress(pymysql.OperationalError),  # The SQL process may still be starting.
+                pymysql.connect(host="127.0.0.1", port=cluster.sql_port, user="root", database="z4") as sql,
+            ):
+                cursor = sql.cursor()
+                cursor.execute(text)
+                return cursor.fetchall()
+            return None
+
+        def list_alerts() -> dict[str, str]:
+            with urlopen(f"http://{cluster.address}/v1/overview", timeout=60) as response:  # noqa: S310
+                return {item["about"]: item["text"] + item["error"] for item in json.load(response)["alerts"]}
+
+        client.create("shop.greet", payload=b'{"language": "de"}')
+        client.create("shop.removed", delay=timedelta(days=30))
+        client.create("polled.job", delay=timedelta(days=30))
+        client.schedule("shop.scheduled", cron="0 3 1 1 *")
+        client.namespaces.set("shop.drained", max_attempts=1)
+        async with working(app):
+            await until(lambda: "unknown argument 'language'" in list_alerts().get("shop.greet", ""))
+            alerts = list_alerts()
+            assert alerts.keys() == {"shop.greet", "shop.removed", "shop.scheduled"}
+            assert "1 waiting task" in alerts["shop.removed"] and "a schedule" in alerts["shop.scheduled"]
+            await until(lambda: "'language'" in str(query(incompatible)))
+            assert "'language'" in str(query("SELECT incompatibility FROM consumers"))
+            assert re.findall(r"shop\.\w+", str(query(unserved))) == [
+                "shop.removed",
+                "shop.scheduled",
+            ]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import runpy
 import shutil
 import subprocess
 import tempfile
@@ -19,6 +20,7 @@ import psycopg
 import pytest
 
 from tests.client.killed_relay import RELAY, STEPS, load, run
+from z4sql.app import App
 from z4sql.client import AccessDenied, NewTask, Unavailable, Z4Error
 from z4sql.testing import TestCluster
 
@@ -231,3 +233,24 @@ def test_relay_records_permission_errors_in_the_rows(address: str, cluster: Test
         errors = database.execute("SELECT error FROM z4_outbox").fetchall()
         assert errors == [("user 'relay' lacks the role 'produce' in namespace 'foreign'",)] * 2
         database.execute("DELETE FROM z4_outbox")
+
+
+def test_typed_task_is_created_with_its_options_only_if_its_transaction_commits(
+    address: str, cluster: TestCluster
+) -> None:
+    insert_task = runpy.run_path(str(RELAY.with_name("producer.py")))["insert_task"]
+    app = App("typed", cluster.address)
+
+    @app.task
+    def ship(address: str) -> None: ...
+
+    configured = ship.using(delay=timedelta(hours=1), priority=3, group="order 7", metadata={"a": "1"})
+    with psycopg.connect(address) as database:
+        for text, end in (("rolled back", database.rollback), ("Straße\\1", database.commit)):
+            insert_task(database.cursor(), configured.prepare(text).task)
+            end()
+    finish(address, cluster)
+    (task,) = cluster.client.list(ship.namespace, with_payload=True)
+    assert ship.serializer.decode_arguments(task.payload).args == ("Straße\\1",)
+    assert (task.priority, task.group, task.metadata) == (3, "order 7", {"a": "1"})
+    assert task.deliver_at - task.created_at > timedelta(minutes=59)

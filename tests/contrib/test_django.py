@@ -21,7 +21,7 @@ PYTHON = os.environ.get("Z4_DJANGO_PYTHON", sys.executable)
 @pytest.mark.long_after(1)
 @pytest.mark.parametrize("flags", [(), ("--processes",)], ids=["threads", "processes"])
 def test_project_runs_tasks_with_results_signals_and_transactions(
-    tmp_path: Path, flags: tuple[str, ...]
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], flags: tuple[str, ...]
 ) -> None:
     with TestCluster(timeout_s=60, sql=False) as cluster:
         environment = os.environ | {
@@ -30,6 +30,8 @@ def test_project_runs_tasks_with_results_signals_and_transactions(
             "PYTHONPATH": str(PROJECT),
         }
         subprocess.run([PYTHON, PROJECT / "scenario.py", *flags], cwd=tmp_path, env=environment, check=True)
+    log = capfd.readouterr().err
+    assert "task_incompatible" in log and "namespace_not_served namespace=django.removed" in log
 
 
 @pytest.mark.long

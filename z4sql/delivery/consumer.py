@@ -22,6 +22,7 @@ from z4sql.delivery.leases import (
     choose_timeout_ms,
 )
 from z4sql.delivery.processes import WorkerProcess
+from z4sql.proto.fields import INCOMPATIBLE_PREFIX
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
 from z4sql.tasks.namespaces import ANY
@@ -56,6 +57,10 @@ _LONG_US: Final = 900_000_000
 
 A task is reported earlier if it has run for `_LONG_LEASES` times its lease duration.
 """
+_INCOMPATIBLE_S: Final = 300.0
+"""How long the reason is reported for which a consumer left a task for another version, in seconds."""
+_MAX_INCOMPATIBLE: Final = 100
+"""The maximum number of namespaces for which a consumer retains such a reason."""
 _MAX_SKIPPED: Final = 256
 """The maximum number of ended and withheld leases that one call of `Consumer.take` skips."""
 _UNREAD_S: Final = 1.0
@@ -256,6 +261,8 @@ class Consumer:
         """The tokens of revoked leases that are waiting to be reported to the client."""
         self.has_new_revocation = False
         """True if a revocation has been queued that the client may not know about yet."""
+        self._incompatible: dict[str, tuple[float, str]] = {}
+        """The event loop time and reason of the last snooze of an incompatible task, by namespace."""
         self._has_unary_leases = False
         """True if this consumer still holds leases although the unary RPC that obtained them has returned."""
 
@@ -309,6 +316,18 @@ class Consumer:
                 namespace = decode_namespace(lease.task_key)
                 ages_s[namespace] = max(ages_s.get(namespace, 0.0), age_us / 1e6)
         return ages_s
+
+    def find_incompatibility(self, namespace: str) -> str | None:
+        """Return why the consumer recently left a task of `namespace` for a compatible worker, or None."""
+        at_s, reason = self._incompatible.get(namespace, (0.0, None))
+        return reason if self._loop.time() - at_s < _INCOMPATIBLE_S else None
+
+    def _record_incompatibility(self, token: int, error: str) -> None:
+        if (lease := self.held.get(token)) is not None:
+            reason = error.removeprefix(INCOMPATIBLE_PREFIX)[:255]
+            self._incompatible[decode_namespace(lease.task_key)] = (self._loop.time(), reason)
+            if len(self._incompatible) > _MAX_INCOMPATIBLE:
+                del self._incompatible[next(iter(self._incompatible))]
 
     def notify_revoked(self, tokens: Iterable[int]) -> None:
         """Queue a notification to the client for each lease in ``tokens`` that has been revoked.
@@ -488,6 +507,8 @@ class Consumer:
         self._record_contact()
         if kind is SettleKind.EXTEND and (lease := self.held.get(token)) is not None:
             lease.last_contact_s = self._last_contact_s
+        elif kind is SettleKind.SNOOZE and error.startswith(INCOMPATIBLE_PREFIX):
+            self._record_incompatibility(token, error)
         self._leases.settle(
             self.namespaces,
             token,

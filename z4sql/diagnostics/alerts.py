@@ -206,6 +206,27 @@ def create_long_attempt_alert(namespace: str, consumer: str, age: timedelta) -> 
     return Alert("late", namespace, text, 1, [namespace], search=search)
 
 
+def create_incompatibility_alert(namespace: str, consumer: str, reason: str) -> Alert:
+    """Return the alert for tasks that a worker's version of the code cannot run."""
+    text = (
+        f"has had tasks that wait for a compatible worker in the last 5 minutes: {consumer} cannot run them"
+    )
+    search = {"ns": _join_namespaces([namespace]), "from": "-30d", "to": "+0s", "state": "scheduled"}
+    return Alert("late", namespace, text, 1, [namespace], reason, search)
+
+
+def create_unserved_alert(namespace: str, tasks: int, *, has_schedule: bool) -> Alert:
+    """Return the alert for a namespace without a consumer in an application whose workers are running."""
+    work = [f"{tasks:,} waiting {'task' if tasks == 1 else 'tasks'}"] * bool(tasks) + [
+        "a schedule"
+    ] * has_schedule
+    text = (
+        f"has {' and '.join(work)}, but no consumer: its function or queue may have been renamed or removed"
+    )
+    search = {"ns": _join_namespaces([namespace]), "from": "-1d", "to": "+365d", "state": "scheduled"}
+    return Alert("late", namespace, text, tasks, [namespace], search=search)
+
+
 def create_late_schedule_alert(namespace: str, name: str, lateness: timedelta, error: str) -> Alert:
     """Return the alert for a schedule that is behind in creating its tasks.
 

@@ -42,7 +42,7 @@ _APPLIED_TIMEOUT_S: Final = 0.5
 The timeout is short so that an unreachable member does not delay queries of the ``members`` table.
 """
 _TABLES: Final = ("members", "consumers", "leases")
-_MAX_CONSUMER_ROWS: Final = 20_000
+MAX_CONSUMER_ROWS: Final = 20_000
 _MAX_RESPONSE_BYTES: Final = 4_000_000
 """Maximum size of the rows in one response, in bytes. It is below gRPC's default message limit of 4 MiB."""
 _MAX_LEASES: Final = 5_000
@@ -127,7 +127,7 @@ class LiveTables:
         response = await self._forwarding.run_on_leader(Rpc.GET_ROWS, self.get_rows, request, call)
         rows = json.loads(response.rows)
         # A leader that runs 0.3.0 does not report that it has reached a row limit.
-        may_be_cut = self._state.cluster_version() < 5 and len(rows) in (_MAX_LEASES, _MAX_CONSUMER_ROWS)
+        may_be_cut = self._state.cluster_version() < 5 and len(rows) in (_MAX_LEASES, MAX_CONSUMER_ROWS)
         return LiveRows(rows, response.is_truncated or may_be_cut)
 
     async def _backlog_rows(self, is_wanted: Callable[[str], bool]) -> list[Row]:
@@ -217,7 +217,7 @@ class LiveTables:
                 namespaces = by_scope[scope] = list(filter(is_wanted, consumer.namespaces.list_names()))
             long_attempts_s = consumer.find_long_attempts() if namespaces else {}
             for namespace in namespaces:
-                if len(rows) == _MAX_CONSUMER_ROWS:
+                if len(rows) == MAX_CONSUMER_ROWS:
                     return LiveRows(rows, is_truncated=True)
                 rows.append(
                     {
@@ -227,6 +227,7 @@ class LiveTables:
                         "leases": len(consumer.held),
                         "draining": consumer.draining,
                         "long_attempt_seconds": long_attempts_s.get(namespace),
+                        "incompatibility": consumer.find_incompatibility(namespace),
                     }
                 )
         return LiveRows(rows)

@@ -12,6 +12,7 @@ import json
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from itertools import islice
@@ -34,15 +35,17 @@ from z4sql.diagnostics.alerts import (
     check_blocked_lanes,
     check_errors,
     check_overdue,
+    create_incompatibility_alert,
     create_late_schedule_alert,
     create_long_attempt_alert,
     create_skipping_schedule_alert,
+    create_unserved_alert,
 )
 from z4sql.rpc.auth import OVERVIEW, Guard
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.methods import require_open
 from z4sql.services.context import ServiceContext
-from z4sql.services.live_tables import LiveTables
+from z4sql.services.live_tables import MAX_CONSUMER_ROWS, LiveTables
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import State
 from z4sql.tasks.schedules import SKIP_CAUSES, find_error
@@ -309,8 +312,12 @@ class Overview:
             check_overdue(waiting, now)
             + check_blocked_lanes(blocked)
             + _check_long_attempts(consumers or {})
+            + _check_incompatibilities(consumers or {})
             + check_errors(charts.errors, charts.attempted)
         )
+        reported = {alert.about for alert in alerts}
+        unreported = [entry for entry in namespaces if entry.name not in reported]
+        alerts += await asyncio.to_thread(_check_unserved, reader, unreported, consumers or {})
         alerts += await asyncio.to_thread(_check_schedules, reader, grant, self._clock.now_us(), notes)
         if len(largest) > _MAX_QUERIED:
             notes.append(
@@ -479,6 +486,43 @@ def _check_long_attempts(consumers: Mapping[str, Sequence[Row]]) -> list[Alert]:
         if age_s:
             alerts.append(create_long_attempt_alert(namespace, name, timedelta(seconds=age_s)))
     return alerts
+
+
+def _check_incompatibilities(consumers: Mapping[str, Sequence[Row]]) -> list[Alert]:
+    """Return an alert for each namespace in which a worker has left tasks for another version of the code."""
+    found = {
+        namespace: create_incompatibility_alert(namespace, row["name"], row["incompatibility"])
+        for namespace, rows in consumers.items()
+        for row in rows
+        if row.get("incompatibility")
+    }
+    return list(found.values())
+
+
+def _check_unserved(
+    reader: TaskReader, namespaces: Sequence[_Namespace], consumers: Mapping[str, Sequence[Row]]
+) -> list[Alert]:
+    """Return alerts for the namespaces ``APP.NAME`` that have work but that no worker of ``APP`` serves.
+
+    If an application has no consumers at all, it may poll or be scaled to zero, so only its overdue tasks are
+    reported. This function blocks, so run it in a thread.
+    """
+    if sum(map(len, consumers.values())) >= MAX_CONSUMER_ROWS:
+        return []  # The missing consumers may have been omitted.
+    applications = {name.partition(".")[0] for name in consumers if "." in name}
+    unserved = (
+        entry
+        for entry in namespaces
+        if entry.name not in consumers and not entry.paused and entry.name.partition(".")[0] in applications
+        if "." in entry.name
+    )
+    alerts = []
+    with suppress(StorageError):  # A snapshot is replacing the state.
+        for entry in islice(unserved, _MAX_QUERIED):
+            has_schedule = any(not schedule.plan.paused for schedule in reader.schedules(entry.name))
+            if (tasks := entry.tasks[State.SCHEDULED]) or has_schedule:
+                alerts.append(create_unserved_alert(entry.name, tasks, has_schedule=has_schedule))
+    return alerts[:_MAX_LISTED]
 
 
 class _FirstDue(NamedTuple):

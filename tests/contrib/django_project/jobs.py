@@ -1,5 +1,7 @@
 """The tasks and signal receivers of the test project."""
 
+from functools import wraps
+
 from django.contrib.contenttypes.models import ContentType
 
 from z4sql.contrib.django.framework import signals
@@ -35,6 +37,20 @@ def count_rows(label):
 @task
 def return_too_much():
     return "x" * 100_000
+
+
+def supply_session(function):
+    @wraps(function)
+    def wrapper(*args, **kwargs):
+        return function(*args, session="session", **kwargs)
+
+    return wrapper
+
+
+@task
+@supply_session
+def decorated(value, session):
+    return session + value
 
 
 def record(signal, task_result, **_):

@@ -1,11 +1,14 @@
 """Uses Django's public task API against a z4 peer and a real ``z4_worker`` process."""
 
+import json
 import subprocess
 import sys
 import time
+import unittest
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
+from unittest.mock import patch
 
 import django
 
@@ -15,8 +18,10 @@ import jobs  # noqa: E402
 from django.contrib.contenttypes.models import ContentType  # noqa: E402
 from django.core.management import call_command  # noqa: E402
 from django.db import transaction  # noqa: E402
+from django.test import TestCase  # noqa: E402
 from django.utils import timezone  # noqa: E402
 
+from z4sql.client import Client, Z4Error  # noqa: E402
 from z4sql.contrib.django.framework import TaskResultDoesNotExist, task_backends  # noqa: E402
 
 
@@ -83,8 +88,94 @@ def check_transactions():
     assert not exists(rolled_back.id) and not read_signals(rolled_back)
 
 
+def check_several_databases():
+    for outer, inner in (("default", "other"), ("other", "default")):
+        items = [1]
+        with transaction.atomic(outer):
+            with transaction.atomic(inner):
+                committed = jobs.echo.enqueue(items)
+            items.append(2)
+            assert not exists(committed.id)
+        assert finish(committed).return_value == [1]
+        with suppress(ZeroDivisionError), transaction.atomic(outer):
+            with transaction.atomic(inner):
+                outer_failed = jobs.add.enqueue(1)
+            raise ZeroDivisionError
+        with transaction.atomic(outer), suppress(ZeroDivisionError), transaction.atomic(inner):
+            inner_failed = jobs.add.enqueue(1)
+            raise ZeroDivisionError
+        assert not exists(outer_failed.id) and not exists(inner_failed.id)
+
+
+def check_commit_callbacks():
+    expect = TestCase()
+    with expect.assertRaises(ZeroDivisionError), transaction.atomic():
+        transaction.on_commit(lambda: 1 / 0)
+        with suppress(KeyError), transaction.atomic():
+            rolled_back = jobs.add.enqueue(1)
+            raise KeyError
+        committed = jobs.add.enqueue(1)
+    assert exists(committed.id) and not exists(rolled_back.id)
+    with transaction.atomic():
+        expect.assertRaises(TypeError, jobs.add.enqueue, misspelled=1)
+        expect.assertRaises(ValueError, jobs.add.enqueue, "x" * (1 << 20))
+        expect.assertRaises(
+            ValueError, jobs.add.using(run_after=timezone.now().replace(1960, 1, 1)).enqueue, 1
+        )
+        expect.assertWarns(RuntimeWarning, jobs.echo.enqueue, {1: "integer key"})
+
+    class ApplicationTest(TestCase):
+        databases = "__all__"
+
+        def runTest(self):  # noqa: N802
+            with self.captureOnCommitCallbacks(execute=True):
+                result = jobs.add.enqueue(1)
+            assert exists(result.id)
+
+    assert unittest.TextTestRunner().run(unittest.TestSuite([ApplicationTest()])).wasSuccessful()
+
+
+def check_other_versions():
+    client = task_backends["default"].client
+
+    def create(path, **call):
+        return client.create("django.default", metadata={"task": path}, payload=json.dumps(call).encode())
+
+    for cause, task_id in {
+        "added": create("jobs.added"),
+        "No module named": create("moved.add"),
+        "third": create("jobs.add", args=[1], kwargs={"third": 3}),
+        "first": create("jobs.add"),
+        "payload format": create("jobs.add", args=[1], encrypted="..."),
+        "language": create("jobs.decorated", args=["!"], kwargs={"language": "de"}),
+    }.items():
+        deadline_s = time.monotonic() + 120
+        while (task := client.get("django.default", task_id)).events[-1].kind != "snoozed":
+            assert time.monotonic() < deadline_s, task
+            time.sleep(0.05)
+        assert cause in task.events[-1].detail and task.attempts == 0, task
+        client.cancel("django.default", task_id)
+    assert client.wait("django.default", create("former.plus", args=[1, 2]), timeout_s=120) == b"3"
+    assert finish(jobs.decorated.enqueue("!")).return_value == "session!"
+    assert finish(jobs.decorated.enqueue(1)).status == "FAILED"
+
+
+def check_outage():
+    backend, expect = task_backends["default"], TestCase()
+    with (
+        Client("127.0.0.1:1", timeout_s=0.2) as unreachable,
+        patch.object(type(backend), "client", unreachable),
+        expect.assertLogs("z4.django") as log,
+        expect.assertRaises(Z4Error),
+        transaction.atomic(),
+    ):
+        lost = [jobs.add.enqueue(number) for number in range(3)]
+    assert all(result.id in line for result, line in zip(lost, log.output, strict=True))
+
+
 call_command("migrate", verbosity=0)
 task_backends["default"].client.namespaces.set("django.default", min_backoff=timedelta(0))
+task_backends["default"].client.create("django.removed")
 waiting = jobs.add.using(priority=-5).enqueue(0), jobs.add.using(priority=50).enqueue(0)
 with subprocess.Popen(
     [sys.executable, "-m", "django", "z4_worker", "--concurrency=1", *sys.argv[1:]]
@@ -94,6 +185,10 @@ with subprocess.Popen(
         check_results()
         check_failures()
         check_transactions()
+        check_several_databases()
+        check_commit_callbacks()
+        check_other_versions()
+        check_outage()
     finally:
         worker.terminate()
 assert worker.returncode == 0

@@ -52,7 +52,10 @@ async def test_show_tables_lists_the_tables_of_the_database() -> None:
         ("SHOW STATUS LIKE 'upt%'", ["Uptime", "Uptime_since_flush_status"]),
         ("DESC tasks deliver_at", ["deliver_at"]),
         ("DESCRIBE tasks '%attempt%'", ["attempts", "next_attempt_at", "last_attempt_at"]),
-        ("EXPLAIN consumers", ["name", "namespace", "credit", "leases", "draining", "long_attempt_seconds"]),
+        (
+            "EXPLAIN consumers",
+            ["name", "namespace", "credit", "leases", "draining", "long_attempt_seconds", "incompatibility"],
+        ),
     ],
 )
 async def test_filters_apply_to_the_output(sql: str, first: list[str]) -> None:

@@ -110,7 +110,7 @@ class Z4Backend(BaseTaskBackend):
 
         Raises:
             TypeError: The arguments do not match the function's signature, or cannot be stored as JSON.
-            InvalidArgument: The arguments are too large, or ``run_after`` is out of range.
+            ValueError: The arguments are too large, or ``run_after`` is out of range.
             Z4Error: The cluster did not create the task.
         """
         self.validate_task(task)
@@ -132,7 +132,10 @@ class Z4Backend(BaseTaskBackend):
             unique_key=result.id,
         )
         # An error after the commit could not roll the transaction back.
-        new_task.validate()
+        try:
+            new_task.validate()
+        except InvalidArgument as error:
+            raise ValueError(f"cannot enqueue {task.module_path}: {error}") from error
         create = partial(self._create, result, new_task)
         if self._waits_for_commit:
             create_on_commit(create, f"id={result.id} path={task.module_path}")

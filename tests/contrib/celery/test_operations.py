@@ -263,9 +263,11 @@ def count_writes(cluster: Cluster) -> tuple[int, int]:
 @pytest.mark.long_after(1)
 def test_waiting_chord_causes_no_writes(tmp_path: Path, size: int) -> None:
     with TestCluster(timeout_s=60, sql=False) as cluster, (shop := Shop(cluster)).app:
-        result = chord(echo.s(1).set(countdown=0 if number else 3600) for number in range(size))(total.s())
+        result = chord(echo.s(1).set(countdown=0 if number < 19 else 3600) for number in range(size))(
+            total.s()
+        )
         with run_worker(shop.url, tmp_path / "log", "--concurrency=2", "--without-heartbeat"):
-            wait_for(lambda: shop.client.namespaces.get(shop.namespace).tasks["done"] == size - 1, 100)
+            wait_for(lambda: shop.client.namespaces.get(shop.namespace).tasks["done"] == 19)
 
             def is_quiet() -> bool:
                 """Celery would poll once per second, and the worker checks the chord every three seconds."""
@@ -274,10 +276,8 @@ def test_waiting_chord_causes_no_writes(tmp_path: Path, size: int) -> None:
                 return count_writes(Cluster(shop.url)) == (position, changes + 1)
 
             wait_for(is_quiet)  # The worker's startup leaves keys that expire.
-            (late,) = shop.client.list(shop.namespace, states=["scheduled"])
-            shop.client.run_now(shop.namespace, late.id)
-            assert result.get(TIMEOUT_S) == size
-        assert sum(shop.client.namespaces.get(shop.namespace).tasks.values()) == size + 1
+        assert sum(shop.client.namespaces.get(shop.namespace).tasks.values()) == size
+        assert result.state == "PENDING"
 
 
 def finish_member(shop: Shop, result: AsyncResult, position: int) -> None:

@@ -45,6 +45,7 @@ from z4sql.sql.values.types import Collation, ColumnDefinition, Kind, SqlType, T
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.server import WireServer
 from z4sql.sql.wire.stream import WireSettings
+from z4sql.tasks.effects import Effects
 from z4sql.tasks.keys import build_store_key, namespace_prefix
 from z4sql.tasks.record import NONE, RECORD_VERSION, Header, metadata_json
 from z4sql.tasks.table import CounterTable
@@ -223,7 +224,7 @@ def recorded_tasks(directory: Path, rows: Iterable[Row]) -> Iterator[Store]:
     As in a real store, tasks with the same delivery time are ordered by ID.
     """
     found: dict[tuple[str, str], list[tuple[bytes, bytes]]] = defaultdict(list)
-    batch, counters = Batch(), CounterTable()
+    batch, counters = Batch(), CounterTable(Effects())
     ordered = sorted(rows, key=lambda row: (row["deliver_at"], row["id"]))
     for sequence, row in enumerate(ordered):
         key = build_store_key(row["namespace"].encode(), row["deliver_at"], sequence)

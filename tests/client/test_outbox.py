@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 import json
-import os
 import runpy
-import shutil
-import subprocess
-import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
 from multiprocessing import get_context
 from multiprocessing.context import ForkServerProcess
-from pathlib import Path
 
 import psycopg
 import pytest
 
 from tests.client.killed_relay import RELAY, STEPS, load, run
+from tests.servers import run_postgresql
 from z4sql.app import App
 from z4sql.client import AccessDenied, NewTask, Unavailable, Z4Error
 from z4sql.testing import TestCluster
@@ -30,51 +26,14 @@ _FORK_CONTEXT = get_context("forkserver")
 _FORK_CONTEXT.set_forkserver_preload(["tests.client.killed_relay"])
 
 
-def find_program(name: str) -> str | None:
-    directories = sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
-    return shutil.which(name, path=os.pathsep.join([*map(str, directories), os.environ["PATH"]]))
-
-
 @pytest.fixture(scope="module")
 def address() -> Iterator[str]:
     """Start PostgreSQL with the outbox table, and yield its connection string."""
-    initdb, postgres = find_program("initdb"), find_program("postgres")
-    if initdb is None or postgres is None:
-        pytest.skip("PostgreSQL is not installed")
-    # PostgreSQL refuses to run as root.
-    user = "postgres" if os.geteuid() == 0 else None
-    with tempfile.TemporaryDirectory(prefix="z4-outbox-") as directory:
-        data = Path(directory) / "data"
-        data.mkdir(0o700)
-        if user is not None:
-            shutil.chown(directory, user)
-            shutil.chown(data, user)
-        make = [initdb, "-D", str(data), "-U", "z4", "-A", "trust", "-E", "UTF8", "--no-sync"]
-        subprocess.run(make, user=user, check=True, capture_output=True, cwd=directory)
-        log = Path(directory) / "log"
-        with log.open("w") as output:
-            server = subprocess.Popen(
-                [postgres, "-D", str(data), "-k", directory, "-h", "", "-F"],
-                user=user,
-                stdout=output,
-                stderr=output,
-                cwd=directory,
-            )
-        try:
-            found = f"host={directory} user=z4 dbname=postgres"
-            deadline = time.monotonic() + 60
-            while True:
-                try:
-                    with psycopg.connect(found, autocommit=True) as database:
-                        database.execute(RELAY.with_name("outbox.sql").read_bytes())
-                    break
-                except psycopg.OperationalError:
-                    assert time.monotonic() < deadline and server.poll() is None, log.read_text()
-                    time.sleep(0.05)
-            yield found
-        finally:
-            server.terminate()
-            server.wait(20)
+    with run_postgresql() as directory:
+        found = f"host={directory} user=z4 dbname=postgres"
+        with psycopg.connect(found, autocommit=True) as database:
+            database.execute(RELAY.with_name("outbox.sql").read_bytes())
+        yield found
 
 
 @pytest.fixture(scope="module")

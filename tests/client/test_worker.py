@@ -472,7 +472,7 @@ def test_process_handler_is_rejected_when_fork_is_unavailable(monkeypatch: pytes
 def test_worker_error_lists_the_endpoints_when_the_cluster_is_unreachable() -> None:
     worker = Worker(["127.0.0.1:1", "127.0.0.1:2"], timeout_s=2)
     worker.handler("n")(print)
-    with pytest.raises(Unavailable, match=r"127\.0\.0\.1:1, 127\.0\.0\.1:2 .*refused.*: check the endpoints"):
+    with pytest.raises(Unavailable, match=r"127\.0\.0\.1:1, 127\.0\.0\.1:2 .*refused.*: start a local peer"):
         worker.run()
 
 

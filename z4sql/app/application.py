@@ -23,6 +23,7 @@ from z4sql.client import AccessDenied, AsyncClient, Client, NewTask, Task, Tls, 
 if TYPE_CHECKING:
     from z4sql.client import Worker
     from z4sql.client.workers.attempts import Middleware
+    from z4sql.client.workers.options import WorkerOptions
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -217,6 +218,10 @@ class App:
         only: Sequence[str] = (),
         apply_policies: bool = True,
         signals: bool = False,
+        dedicated_loop: bool = False,
+        timeout: timedelta | None = None,  # noqa: ASYNC109
+        lease: timedelta | None = None,
+        **options: Unpack[WorkerOptions],
     ) -> None:
         """Apply the declared policies and schedules, and then run tasks until this coroutine is canceled.
 
@@ -229,28 +234,36 @@ class App:
             apply_policies: Whether to apply the policies and schedules, which requires the ``operate`` role
                 (default: True).
             signals: Whether SIGTERM and SIGINT stop the worker gracefully (default: False).
+            dedicated_loop: Whether async functions run on a loop in another thread, where a hung function
+                cannot block the caller's loop or delay its exit (default: False).
+            timeout: The time limit of each attempt, unless its function has a shorter one (default: none).
+            lease: The lease duration (default: the namespace's ack deadline).
+            **options: The arguments of `Worker` that `WorkerOptions` lists. ``grace_s`` is how many seconds
+                running tasks may continue after the worker is stopped (default: 30), and ``health_port`` is
+                the port of the liveness check (default: none).
 
         Raises:
-            ValueError: The application has no functions, or a name in `only` is unknown.
+            ValueError: The application has no functions, or an option or a name in `only` is invalid.
+            RuntimeError: The worker must be restarted, for example because of hung functions.
             Z4Error: The cluster is unreachable at startup, or rejects the worker or a policy.
         """
         from z4sql.client.workers.deploys import watch_unserved
 
-        worker = self._build_worker(concurrency, only)
+        worker = self._build_worker(only, options, concurrency=concurrency, timeout=timeout, lease=lease)
         reconciler = await asyncio.to_thread(self._apply_policies) if apply_policies else None
         reconciling = None if reconciler is None else asyncio.create_task(_keep_reconciling(reconciler))
         served = {f"{self.name}.{name}" for name in only} or {*self.functions}
         served |= {alias for alias, namespace in self._aliases.items() if namespace in served}
         try:
             with watch_unserved(self.client, f"{self.name}.", served):
-                await worker.run_async(signals=signals)
+                await worker.run_async(signals=signals, dedicated_loop=dedicated_loop)
         finally:
             if reconciling is not None:
                 reconciling.cancel()
             if reconciler is not None:
                 await asyncio.to_thread(reconciler.stop)
 
-    def _build_worker(self, concurrency: int, only: Sequence[str]) -> Worker:
+    def _build_worker(self, only: Sequence[str], options: WorkerOptions, **handler_options: Any) -> Worker:
         selected = {f"{self.name}.{name}" for name in only} or self.functions.keys()
         if unknown := selected - self.functions.keys():
             raise ValueError(f"unknown task {min(unknown)}; the tasks are {', '.join(self.functions)}")
@@ -263,11 +276,11 @@ class App:
             pools[function.is_async, function.runs_in_process].extend((namespace, *function.aliases))
         from z4sql.client import Worker
 
-        worker = Worker(**self._cluster.connection, middleware=self._middleware)
+        worker = Worker(**self._cluster.connection, middleware=self._middleware, **options)
         for (is_async, process), namespaces in pools.items():
             for start in range(0, len(namespaces), _MAX_NAMESPACES_PER_STREAM):
                 served = namespaces[start : start + _MAX_NAMESPACES_PER_STREAM]
-                register = worker.handler(served, concurrency=concurrency, process=process)
+                register = worker.handler(served, process=process, declared=served, **handler_options)
                 register(self._handle_async if is_async else self._handle)
         return worker
 

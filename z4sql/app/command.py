@@ -12,6 +12,15 @@ from importlib import import_module
 
 from z4sql.app.application import App
 from z4sql.client import Z4Error
+from z4sql.client.workers.options import (
+    LOG_FORMAT,
+    add_worker_arguments,
+    check_reload,
+    ensure_exit,
+    read_handler_options,
+    read_worker_options,
+    show_worker_log,
+)
 
 _log = logging.getLogger("z4.worker")
 
@@ -21,7 +30,8 @@ def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="z4-worker",
         description="Run the tasks of an application. The worker connects to Z4_ENDPOINT unless the App "
-        "names its endpoints. SIGTERM and Ctrl-C let running tasks finish, and a second signal cancels them.",
+        "names its endpoints. SIGTERM and Ctrl-C let running tasks finish within the grace period, and a "
+        "second signal cancels them.",
         epilog="example: z4-worker shop.tasks:app --reload",
     )
     add = parser.add_argument
@@ -30,16 +40,21 @@ def build_parser() -> argparse.ArgumentParser:
     add("--only", nargs="+", default=(), metavar="TASK", help="names of the tasks to run (default: all)")
     add("--reload", action="store_true", help="restart when a Python file in the current directory changes")
     add("--no-apply-policies", action="store_true", help="leave retry policies and schedules unchanged")
-    levels = ("debug", "info", "warning", "error")
-    add("--log-level", choices=levels, default="info", help="minimum level to log (default: info)")
+    add_worker_arguments(parser)
     return parser
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command with `arguments`, which default to those of the process."""
-    options = build_parser().parse_args(arguments)
+    parser = build_parser()
+    options = parser.parse_args(arguments)
+    try:
+        check_reload(vars(options))
+    except ValueError as error:
+        parser.error(str(error))
     if not options.reload:
-        _run(options)
+        with ensure_exit():
+            _run(options)
         return
     try:
         import watchfiles
@@ -53,19 +68,21 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def _run(options: argparse.Namespace) -> None:
     app = _import_app(options.target)
     # This has no effect if the application has configured logging itself.
-    logging.basicConfig(
-        level=options.log_level.upper(), format="%(asctime)s %(levelname)s %(name)s %(message)s"
-    )
+    logging.basicConfig(level=(options.log_level or "info").upper(), format=LOG_FORMAT)
+    show_worker_log(options.log_level)
     _log.info("worker_starting app=%s tasks=%s", app.name, ",".join(options.only or app.functions))
     running = app.run_worker(
         concurrency=options.concurrency,
         only=options.only,
         apply_policies=not options.no_apply_policies,
         signals=True,
+        dedicated_loop=True,
+        **read_handler_options(vars(options)),
+        **read_worker_options(vars(options)),
     )
     try:
         asyncio.run(running)
-    except (Z4Error, ValueError) as error:
+    except (Z4Error, ValueError, RuntimeError) as error:
         sys.exit("\n".join([f"z4-worker: {error}", *getattr(error, "__notes__", ())]))
     except KeyboardInterrupt:
         sys.exit(130)

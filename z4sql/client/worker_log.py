@@ -17,8 +17,11 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, Final
 
-_MAX_QUEUED_RECORDS: Final = 1_000
-"""The maximum number of queued log records. Further records are dropped."""
+_MAX_QUEUED_RECORDS: Final = 20_000
+"""The maximum number of queued log records. It exceeds the number of tasks that can finish together.
+
+Further records are dropped.
+"""
 _FLUSH_TIMEOUT_S: Final = 1.0
 
 

@@ -7,10 +7,9 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -20,12 +19,11 @@ import pytest
 from celery import Celery, chain, chord, group
 from celery.result import AsyncResult, GroupResult
 
-from benchmarks.processes import connect_when_listening
 from tests.contrib.celery import application as tasks
 from tests.contrib.celery.application import add, echo, fail, read_lines, total
+from tests.servers import run_redis
 from tests.waiting import wait_for
 from z4sql.testing import TestCluster
-from z4sql.testing.ports import free_ports
 
 pytestmark = pytest.mark.system
 
@@ -307,18 +305,6 @@ def queue_order(app: Celery, path: Path) -> Any:
 @expect(["a0", "a3", "a9"])
 def priorities(app: Celery, path: Path) -> Any:
     return consume_in_order(app, {"zero_is_highest": True}, [("a", 9), ("a", 0), ("a", 3)])
-
-
-@contextmanager
-def run_redis() -> Iterator[str]:
-    (port,) = free_ports(1)
-    command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
-        try:
-            connect_when_listening(port).close()
-            yield f"redis://127.0.0.1:{port}"
-        finally:
-            server.kill()
 
 
 @pytest.fixture(scope="module")

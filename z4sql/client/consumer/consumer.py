@@ -126,6 +126,11 @@ class Consumer:
             self._leases.changed.clear()
             await self._leases.changed.wait()
 
+    def resize(self, change: int) -> None:
+        """Change the prefetch limit by `change` tasks. A reduction takes effect as tasks are settled."""
+        self._outbox.credit.resize(change)
+        self._outbox.wake.set()
+
     async def drain(self) -> None:
         """Stop receiving new tasks. Tasks that were already received can still be acked or nacked.
 

@@ -23,7 +23,10 @@ class Credit:
         self.remaining = float("inf") if limit is None else limit
         """The number of tasks that may still be received."""
         self.freed = 0
-        """The number of prefetch slots that have become free since the last call of `grant`."""
+        """The number of prefetch slots that have become free since the last call of `grant`.
+
+        It is negative while more leases are open or requested than the size allows.
+        """
         self._size = size
         self._unused = 0
         """The number of tasks that were requested from the leader but not yet delivered."""
@@ -32,10 +35,15 @@ class Credit:
         """Reset the counters for a new stream, on which the consumer has not yet requested any tasks."""
         self.freed, self._unused = self._size - open_leases, 0
 
+    def resize(self, change: int) -> None:
+        """Allow `change` more open leases. A reduction takes effect as leases end."""
+        self._size += change
+        self.freed += change
+
     def grant(self) -> int:
         """Return the number of additional tasks to request from the leader, and record them as requested."""
         granted = int(max(0, min(self.freed, self.remaining - self._unused)))
-        self.freed, self._unused = 0, self._unused + granted
+        self.freed, self._unused = min(self.freed, 0), self._unused + granted
         return granted
 
     def use(self, count: int) -> None:

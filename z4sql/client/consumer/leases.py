@@ -19,6 +19,8 @@ from z4sql.proto.fields import MAX_PROGRESS_BYTES, MAX_TRACEBACK_BYTES
 
 INTERRUPTED: Final = "the handler was stopped because its lease could not be confirmed"
 """The reason that a worker reports when it snoozes a task because the task's lease could not be confirmed."""
+TIMED_OUT: Final = "the attempt timed out"
+"""The start of the error of an attempt that exceeded its timeout."""
 _ENDED: Final = "the lease has ended"
 _FIRST_SAFE_FRACTION: Final = 0.8
 """The fraction of a lease's duration that the consumer relies on before the first extension.
@@ -256,7 +258,7 @@ class Delivery:
 
 def format_timeout(timeout: timedelta) -> str:
     """Return the error message for an attempt that exceeded `timeout`. The leader uses the same text."""
-    return f"the attempt timed out after {timeout.total_seconds():g} s"
+    return f"{TIMED_OUT} after {timeout.total_seconds():g} s"
 
 
 def encode_progress(progress: object) -> str:

@@ -136,7 +136,7 @@ class Outbox:
         await call.write(request.SerializeToString())
         while True:
             self.wake.clear()
-            while self._unsent or self.credit.freed or self._unsent_starts or drain != self.is_draining:
+            while self._unsent or self.credit.freed > 0 or self._unsent_starts or drain != self.is_draining:
                 request = pb.ConsumeRequest(credit=self.credit.grant(), started_tokens=self._unsent_starts)
                 if drain != self.is_draining:
                     request.drain = drain = True

@@ -23,7 +23,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Final, ParamSpec, Protocol, TypeVar
 
-from z4sql.client.consumer.leases import format_timeout
+from z4sql.client.consumer.leases import INTERRUPTED, format_timeout
 from z4sql.client.errors import Dead, Retry, Snooze, validate_delay_s
 from z4sql.client.model import Task, encode_result
 from z4sql.client.tracing import HandlerSpan
@@ -75,6 +75,8 @@ class HandlerRun:
 
         It never resolves if the handler hangs.
         """
+        self.superseded: asyncio.Future[BaseException | None] = self.ended.get_loop().create_future()
+        """A future that resolves when the attempt has timed out or its lease has definitely ended."""
         self.returned: object = None
         """The handler's return value, which is valid once `ended` is done."""
         self.attempt = attempt
@@ -116,10 +118,22 @@ class HandlerRun:
 
     def on_lease_lost(self, reason: str) -> None:
         """Cancel the handler, unless it is already cleaning up after a cancellation."""
+        if reason != INTERRUPTED:
+            self._supersede()
         if not self.attempt.cancel_reason:
             self.cancel(reason)
 
+    def _supersede(self) -> None:
+        if not self.superseded.done():
+            self.superseded.set_result(None)
+
+    @property
+    def is_on_loop(self) -> bool:
+        """True if the handler has started on the event loop and has not ended."""
+        return self._running is not None and not self.ended.done()
+
     def _on_timeout(self) -> None:
+        self._supersede()
         if not self.attempt.cancel_reason and not self.ended.done():
             assert self.attempt.timeout is not None
             self.has_timed_out = True
@@ -217,7 +231,8 @@ async def capture_outcome(call: Callable[[], Awaitable[Any]]) -> tuple[Any, Base
 class DaemonThreads(ThreadPoolExecutor):
     """A pool of at most `size` daemon threads, which start on demand and exit when they are idle.
 
-    The process does not wait for these threads when it exits.
+    The process does not wait for these threads when it exits. A call whose future is canceled while it runs
+    may never return, so it no longer counts toward `size`.
     """
 
     def __init__(self, name: str, size: int) -> None:
@@ -229,6 +244,19 @@ class DaemonThreads(ThreadPoolExecutor):
         self._thread_count = 0
         self._pending_jobs = 0
         """The number of jobs that are queued or running."""
+        self._abandoned: set[Future[Any]] = set()
+
+    @property
+    def abandoned_count(self) -> int:
+        """The number of calls that are still running although their futures were canceled."""
+        return len(self._abandoned)
+
+    def abandon(self, future: Future[Any]) -> None:
+        """Allow an additional thread until the running call of `future` returns."""
+        with self._changed, suppress(RuntimeError):  # A later call tries again to start a thread.
+            self._abandoned.add(future)
+            future.add_done_callback(self._abandoned.discard)
+            self._add_thread(self._pending_jobs)
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule a call of `function`.
@@ -239,7 +267,7 @@ class DaemonThreads(ThreadPoolExecutor):
         Raises:
             RuntimeError: The pool has no thread, and the system cannot start one.
         """
-        future: Future[T] = Future()
+        future: Future[T] = _Call(self)
 
         def job() -> None:
             if not future.set_running_or_notify_cancel():
@@ -252,19 +280,22 @@ class DaemonThreads(ThreadPoolExecutor):
                 future.set_result(result)
 
         with self._changed:
-            if self._thread_count < min(self._size, self._pending_jobs + 1):
-                try:
-                    threading.Thread(target=self._work, name=self._name, daemon=True).start()
-                except RuntimeError:
-                    # An existing thread will run the job eventually.
-                    if not self._thread_count:
-                        raise
-                else:
-                    self._thread_count += 1
+            self._add_thread(self._pending_jobs + 1)
             self._pending_jobs += 1
             self._jobs.append(job)
             self._changed.notify()
         return future
+
+    def _add_thread(self, job_count: int) -> None:
+        if self._thread_count < min(self._size + len(self._abandoned), job_count):
+            try:
+                threading.Thread(target=self._work, name=self._name, daemon=True).start()
+            except RuntimeError:
+                # An existing thread will run the job eventually.
+                if not self._thread_count:
+                    raise
+            else:
+                self._thread_count += 1
 
     def _work(self) -> None:
         while True:
@@ -279,20 +310,34 @@ class DaemonThreads(ThreadPoolExecutor):
                 self._pending_jobs -= 1
 
 
+class _Call(Future[T]):
+    """The future of a call in `DaemonThreads`, which tells the pool if it is canceled too late."""
+
+    def __init__(self, pool: DaemonThreads) -> None:
+        super().__init__()
+        self._pool = pool
+
+    def cancel(self) -> bool:
+        is_canceled = super().cancel()
+        if not is_canceled:
+            self._pool.abandon(self)
+        return is_canceled
+
+
 @contextmanager
-def handler_loop() -> Iterator[asyncio.AbstractEventLoop]:
-    """Yield an event loop for async handlers, which runs in a dedicated thread.
+def handler_loop() -> Iterator[tuple[asyncio.AbstractEventLoop, DaemonThreads]]:
+    """Yield an event loop for async handlers, which runs in a dedicated thread, and its default executor.
 
     On exit, the tasks that remain on the loop are canceled. Tasks that ignore the cancellation are abandoned
     after a short wait.
     """
-    loop = asyncio.new_event_loop()
-    loop.set_default_executor(DaemonThreads("z4 executor", _MAX_EXECUTOR_THREADS))
+    loop, executor = asyncio.new_event_loop(), DaemonThreads("z4 executor", _MAX_EXECUTOR_THREADS)
+    loop.set_default_executor(executor)
     finished = threading.Event()
     thread = threading.Thread(target=run_handlers, args=(loop, finished), name="z4 handlers", daemon=True)
     thread.start()
     try:
-        yield loop
+        yield loop, executor
     finally:
         cancellation = asyncio.run_coroutine_threadsafe(_cancel_others(), loop)
         with suppress(Exception):  # The wait timed out, or a handler broke the loop.

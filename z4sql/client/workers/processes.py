@@ -29,6 +29,7 @@ from z4sql.client.model import Task
 from z4sql.client.tracing import continue_trace, export_trace_context, flush_spans
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Attempt, current_attempt, running_attempt
+from z4sql.client.workers.django_connections import close_pools, drop_inherited_connections
 from z4sql.client.workers.handlers import (
     capture_outcome,
     format_traceback,
@@ -93,6 +94,7 @@ class HandlerProcesses:
         self._idle: dict[int, list[_Process]] = {id(function): [] for function in functions}
         """The idle processes, keyed by the `id` of their handler function. A fork preserves these IDs."""
         self._numbers = count(1)
+        close_pools()
         self._control, child_end = socket.socketpair()
         _controls.add(self._control)
         for stream in (sys.stdout, sys.stderr):
@@ -302,6 +304,7 @@ class _Template:
         handler processes have exited.
         """
         os.setsid()
+        drop_inherited_connections()
         _adopt_orphans()
         wakeup_reader, wakeup_writer = os.pipe()
         os.set_blocking(wakeup_writer, False)

@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import os
 import signal
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, nullcontext
 from contextvars import Context, copy_context
-from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from typing import Final, Literal, TypeVar
@@ -25,39 +25,24 @@ from z4sql.client.access import Tls, TokenFile
 from z4sql.client.async_client import AsyncClient
 from z4sql.client.consumer.consumer import Consumer
 from z4sql.client.consumer.credit import MAX_PREFETCH
-from z4sql.client.consumer.leases import Delivery, LeaseRenewer
-from z4sql.client.consumer.outbox import Outcome
-from z4sql.client.consumer.progress import ProgressReporter
-from z4sql.client.errors import Dead, NotFound, Retry, Snooze, Z4Error, format_error
+from z4sql.client.errors import NotFound, Z4Error
 from z4sql.client.forks import check_threads
 from z4sql.client.model import MAX_UINT32, Task, to_ms
 from z4sql.client.worker_log import log
-from z4sql.client.workers.attempts import Attempt, Middleware, WrappedHandler, flatten_errors
+from z4sql.client.workers.attempts import Middleware, WrappedHandler
+from z4sql.client.workers.django_connections import manage_connections
 from z4sql.client.workers.handlers import (
-    DaemonThreads,
-    HandlerRun,
-    get_verdict_delay,
     handled_signals,
     handler_loop,
-    to_task_result,
 )
-from z4sql.client.workers.processes import HandlerProcesses, ProcessCall, check_fork_support
+from z4sql.client.workers.health import HealthMonitor, LoopProbe
+from z4sql.client.workers.processes import HandlerProcesses, check_fork_support
+from z4sql.client.workers.runner import HandlerRunner, Registration
 
 Handler = TypeVar("Handler", bound=Callable[[Task], object])
 
-_DRAIN_POLL_S: Final = 0.1
-_STOPPED: Final = "the worker stopped before the handler finished"
-_CANCELLED: Final = "the handler was canceled"
-
-
-@dataclass(slots=True, frozen=True)
-class _Registration:
-    namespaces: tuple[str, ...]
-    function: WrappedHandler
-    concurrency: int
-    lease: timedelta | None
-    process: bool
-    limit: int | None
+_RETURN_TIMEOUT_S: Final = 5.0
+"""How long a stopped worker waits for a handler to unblock the main thread's event loop, in seconds."""
 
 
 class Worker:
@@ -86,6 +71,9 @@ class Worker:
         token: str | TokenFile | None = None,
         tls: Tls | Literal[False] | None = None,
         middleware: Sequence[Middleware] = (),
+        health_port: int | None = None,
+        max_abandoned: int = 32,
+        stall_s: float = 30.0,
     ) -> None:
         """Create a worker. It validates the connection settings and connects when it is run.
 
@@ -95,8 +83,8 @@ class Worker:
             name: The name that is recorded as the lease owner of each task (default: assigned by the leader).
             grace_s: How long running handlers may continue after the worker is stopped, in seconds (default:
                 30).
-            cleanup_s: How long a handler that is canceled after the grace period may take to exit before its
-                task is returned to the cluster, in seconds (default: 1).
+            cleanup_s: How long a handler that is canceled may take to exit before the worker abandons it, in
+                seconds (default: 1).
             timeout_s: The timeout of each call in seconds, including its retries (default: 10).
             token: The access token (default: ``Z4_TOKEN``, or else the file ``Z4_TOKEN_FILE``, or else none).
                 It requires `tls` unless the endpoints are loopback addresses.
@@ -105,7 +93,30 @@ class Worker:
             middleware: Functions that take the `Attempt` and return a context manager (default: none). The
                 managers are entered in order around every attempt, in the handler's thread or process. They
                 can see, replace or suppress its exception. Async context managers require async handlers.
+            health_port: The port of an HTTP liveness check on all interfaces (default: none). It responds
+                with the status 200 unless the worker has failed, even if the cluster is unreachable.
+            max_abandoned: The number of abandoned runs of each handler whose slots are replaced (default:
+                32). A run is abandoned if it continues after its timeout or the loss of its lease.
+            stall_s: How long a handler may have more than `max_abandoned` abandoned runs, or block the event
+                loop, before the worker fails, in seconds (default: 30).
+
+        Raises:
+            ValueError: A duration, `health_port` or `max_abandoned` is not a number or is out of range.
         """
+        for field, value in (
+            ("grace_s", grace_s),
+            ("cleanup_s", cleanup_s),
+            ("max_abandoned", max_abandoned),
+        ):
+            if not (isinstance(value, int | float) and value >= 0):
+                raise ValueError(f"{field}: must be a number that is not negative, got {value!r}")
+        if not (isinstance(stall_s, int | float) and stall_s > 0):
+            raise ValueError(f"stall_s: must be a positive number of seconds, got {stall_s!r}")
+        if health_port is not None and health_port not in range(1 << 16):
+            raise ValueError(f"health_port: must be between 0 and 65535, got {health_port!r}")
+        self._health_port = health_port
+        self._max_abandoned = max_abandoned
+        self._stall_s = stall_s
         self._endpoints = endpoints
         self._name = name
         self._grace_s = grace_s
@@ -113,9 +124,10 @@ class Worker:
         self._timeout_s = timeout_s
         self._token = token
         self._tls: Tls | Literal[False] | None = tls
-        self._middleware = tuple(middleware)
-        self._registrations: list[_Registration] = []
-        self._lock = threading.Lock()
+        self._middleware = (manage_connections, *middleware)
+        self._registrations: list[Registration] = []
+        self._lock = threading.RLock()
+        """Reentrant, because a signal handler acquires it."""
         self._running: _Shutdown | None = None
         self._is_stop_pending = False
         """Whether `stop` was called before the worker started running."""
@@ -130,6 +142,7 @@ class Worker:
         process: bool = False,
         limit: int | None = None,
         middleware: Sequence[Middleware] = (),
+        declared: Collection[str] = (),
     ) -> Callable[[Handler], Handler]:
         """Return a decorator that registers a function as the handler of a namespace.
 
@@ -151,6 +164,8 @@ class Worker:
                 finished all of them.
             middleware: Middleware for this handler only, which runs inside the worker-wide middleware
                 (default: none).
+            declared: The namespaces whose names are known to be correct (default: none). The worker warns
+                about any other namespace that does not exist yet.
 
         Returns:
             A decorator that returns the function unchanged.
@@ -178,7 +193,9 @@ class Worker:
                     "a handler must not be a generator function, because its body would never run"
                 )
             wrapped = WrappedHandler(function, (*self._middleware, *middleware), timeout)
-            self._registrations.append(_Registration(namespaces, wrapped, concurrency, lease, process, limit))
+            self._registrations.append(
+                Registration(namespaces, wrapped, concurrency, lease, process, limit, frozenset(declared))
+            )
             return function
 
         return register
@@ -193,8 +210,8 @@ class Worker:
             Z4Error: The cluster is unreachable at startup, or rejects the worker permanently.
             ValueError: No handler is registered, or the connection settings are invalid.
             RuntimeError: The worker is already running, this thread has a running event loop (use
-                `run_async`), threads are monkey-patched, or the process that forks handler processes was
-                killed.
+                `run_async`), threads are monkey-patched, hung handlers have disabled the worker, or the
+                process that forks handler processes was killed.
         """
         check_threads()
         if _has_loop():
@@ -204,8 +221,10 @@ class Worker:
             )
         signals = threading.current_thread() is threading.main_thread()
         try:
-            with self._processes() as processes, handler_loop() as handlers:
-                asyncio.run(self._serve(handlers, copy_context(), processes, signals=signals))
+            with self._processes() as processes, handler_loop() as (loop, executor):
+                asyncio.run(
+                    self._serve(LoopProbe(loop, executor), copy_context(), processes, signals=signals)
+                )
         finally:
             log.flush()
 
@@ -220,38 +239,50 @@ class Worker:
             else:
                 self._running.stop()
 
-    async def run_async(self, *, signals: bool = False) -> None:
+    async def run_async(self, *, signals: bool = False, dedicated_loop: bool = False) -> None:
         """Run the worker like `run`, but run async handlers on the caller's event loop.
 
         Canceling this coroutine starts a graceful shutdown. Canceling it again cancels the running handlers
         immediately.
 
+        This coroutine cannot return while a handler blocks the caller's loop. If that loop is in the main
+        thread and remains blocked after the worker has stopped, the process exits with the status 1.
+
         Args:
             signals: Whether SIGTERM and SIGINT stop the worker (default: False).
+            dedicated_loop: Whether async handlers run on a loop in another thread, as with `run` (default:
+                False).
 
         Raises:
             Z4Error: The cluster is unreachable at startup, or rejects the worker permanently.
             ValueError: No handler is registered, or the connection settings are invalid.
-            RuntimeError: The worker is already running, threads are monkey-patched, or the process that forks
-                handler processes was killed.
+            RuntimeError: The worker is already running, threads are monkey-patched, hung handlers have
+                disabled the worker, or the process that forks handler processes was killed.
         """
         check_threads()
-        handlers, context = asyncio.get_running_loop(), copy_context()
+        loop, context = asyncio.get_running_loop(), copy_context()
+        is_main_thread = threading.current_thread() is threading.main_thread()
         finished: Future[None] = Future()
         process_pool = self._processes()
+        probe, returned = LoopProbe(loop), threading.Event()
 
         def serve() -> None:
             try:
-                with process_pool as processes:
-                    asyncio.run(self._serve(handlers, context, processes))
+                with process_pool as processes, handler_loop() if dedicated_loop else nullcontext() as own:
+                    asyncio.run(self._serve(LoopProbe(*own) if own else probe, context, processes))
             except BaseException as error:
                 log.flush()
                 finished.set_exception(error)
             else:
                 log.flush()
                 finished.set_result(None)
+            if is_main_thread and not returned.wait(_RETURN_TIMEOUT_S) and (blocker := probe.find_blocker()):
+                log.error("exit_forced task=%s: its handler still blocks the event loop", blocker.task.id)
+                log.flush()
+                os._exit(1)
 
         waiting = asyncio.wrap_future(finished)
+        waiting.add_done_callback(lambda _: returned.set())
         with _handle_signals(self._interrupt) if signals else nullcontext():
             # Use a separate thread, so that handlers that block the caller's loop cannot delay lease renewals
             # and keepalives.
@@ -284,16 +315,16 @@ class Worker:
 
     async def _serve(
         self,
-        handlers: asyncio.AbstractEventLoop,
+        probe: LoopProbe,
         context: Context,
         processes: HandlerProcesses | None,
         *,
         signals: bool = False,
     ) -> None:
-        """Receive and settle tasks on the current loop, while async handlers run on the loop `handlers`."""
+        """Receive and settle tasks on the current loop, while async handlers run on the probed loop."""
         if not self._registrations:
             raise ValueError("the worker has no handlers; register one with @worker.handler(NAMESPACE)")
-        shutdown = _Shutdown()
+        shutdown, health = _Shutdown(), HealthMonitor(probe, self._max_abandoned, self._stall_s)
         with self._lock:
             if self._running is not None:
                 raise RuntimeError("the worker is already running")
@@ -303,6 +334,8 @@ class Worker:
         try:
             with _handle_signals(shutdown.interrupt) if signals else nullcontext():
                 async with AsyncExitStack() as stack:
+                    if self._health_port is not None:
+                        await stack.enter_async_context(health.serve(self._health_port))
                     client = await stack.enter_async_context(
                         AsyncClient(
                             self._endpoints, timeout_s=self._timeout_s, token=self._token, tls=self._tls
@@ -311,14 +344,16 @@ class Worker:
                     if processes is not None:
                         processes.watch(shutdown.stop)
                     create_runner = partial(
-                        _HandlerRunner,
-                        handlers=handlers,
+                        HandlerRunner,
+                        health=health,
                         context=context,
                         processes=processes,
                         cleanup_s=self._cleanup_s,
                     )
-                    await self._work(client, stack, create_runner, shutdown)
+                    await self._work(client, stack, create_runner, shutdown, health)
                     log.info("worker_stopped")
+            if health.failure:
+                raise RuntimeError(f"the worker must be restarted because {health.failure}")
             if processes is not None and processes.is_lost:
                 raise RuntimeError("the process that forks handler processes was killed; restart the worker")
         finally:
@@ -330,11 +365,14 @@ class Worker:
         self,
         client: AsyncClient,
         stack: AsyncExitStack,
-        create_runner: Callable[[_Registration, Consumer], _HandlerRunner],
+        create_runner: Callable[[Registration, Consumer], HandlerRunner],
         shutdown: _Shutdown,
+        health: HealthMonitor,
     ) -> None:
         """Process tasks until the worker is stopped or rejected. `stack` closes the consumers."""
-        runners, consume_tasks = [], []
+        runners: list[HandlerRunner] = []
+        consume_tasks = []
+        watching = asyncio.create_task(health.watch(runners, shutdown.stop))
         stopped = asyncio.create_task(shutdown.requested.wait())
         try:
             for registration in self._registrations:
@@ -353,13 +391,19 @@ class Worker:
                 # Start immediately, so that its leases do not run down while other consumers connect.
                 consume_tasks.append(asyncio.create_task(runners[-1].serve()))
             log.info("worker_started handlers=%d", len(runners))
-            names = [name for item in self._registrations[: len(runners)] for name in item.namespaces]
+            names = [
+                name
+                for item in self._registrations[: len(runners)]
+                for name in item.namespaces
+                if name not in item.declared
+            ]
             await asyncio.gather(*(_warn_if_unknown(client, name) for name in names))
             await asyncio.wait([*consume_tasks, stopped], return_when=asyncio.FIRST_COMPLETED)
         finally:
             stopped.cancel()
             await asyncio.gather(*(runner.finish(self._grace_s, shutdown.forced) for runner in runners))
             results = await asyncio.gather(*consume_tasks, return_exceptions=True)
+            watching.cancel()
         for result in results:
             if isinstance(result, BaseException):
                 raise result
@@ -410,10 +454,12 @@ class _Shutdown:
 
 @contextmanager
 def _handle_signals(on_signal: Callable[[], None]) -> Iterator[None]:
-    """Call `on_signal` on the running loop for each SIGTERM and SIGINT while the context is open."""
+    """Call `on_signal` for each SIGTERM and SIGINT while the context is open, even if the loop is blocked."""
     loop, numbers = asyncio.get_running_loop(), (signal.SIGTERM, signal.SIGINT)
     for number in numbers:
-        loop.add_signal_handler(number, on_signal)
+        # This makes the loop wake up the main thread if another thread receives the signal.
+        loop.add_signal_handler(number, lambda: None)
+        signal.signal(number, lambda *_: on_signal())
     handled_signals.update(numbers)
     try:
         yield
@@ -421,113 +467,6 @@ def _handle_signals(on_signal: Callable[[], None]) -> Iterator[None]:
         for number in numbers:
             loop.remove_signal_handler(number)
         handled_signals.difference_update(numbers)
-
-
-class _HandlerRunner:
-    """Receives the tasks for one registered handler, and runs the handler for each of them."""
-
-    def __init__(
-        self,
-        registration: _Registration,
-        consumer: Consumer,
-        *,
-        handlers: asyncio.AbstractEventLoop,
-        context: Context,
-        processes: HandlerProcesses | None,
-        cleanup_s: float,
-    ) -> None:
-        self._consumer = consumer
-        self._cleanup_s = cleanup_s
-        self._running: set[asyncio.Task[None]] = set()
-        self._function = function = registration.function
-        self._handlers = handlers
-        self._context = context
-        self._processes = processes if registration.process else None
-        self._threads = (
-            DaemonThreads(f"z4 {registration.namespaces[0]}", registration.concurrency)
-            if registration.process or not function.is_async
-            else None
-        )
-
-    async def serve(self) -> None:
-        """Handle tasks until the consumer delivers no more and all handlers have ended."""
-        await self.consume()
-        if self._running:
-            await asyncio.wait(self._running)
-
-    async def consume(self) -> None:
-        """Start the handler for each received task. The prefetch limit bounds the concurrency.
-
-        During a shutdown, this method returns as soon as no task is buffered. It may then be called again.
-        """
-        async for delivery in self._consumer:
-            running = asyncio.create_task(self._run(delivery))
-            self._running.add(running)
-            running.add_done_callback(self._running.discard)
-
-    async def finish(self, grace_s: float, forced: asyncio.Event) -> None:
-        """Stop receiving tasks, and wait for the running handlers.
-
-        Handlers that are still running after `grace_s` seconds, or when `forced` is set, are canceled.
-        """
-        await self._consumer.drain()
-        forced_wait = asyncio.create_task(forced.wait())
-        deadline = asyncio.get_running_loop().time() + grace_s
-        while self._running and not forced.is_set():
-            remaining_s = deadline - asyncio.get_running_loop().time()
-            if remaining_s <= 0:
-                break
-            await asyncio.wait(
-                [*self._running, forced_wait],
-                timeout=min(remaining_s, _DRAIN_POLL_S),
-                return_when=asyncio.FIRST_COMPLETED,
-            )
-            with suppress(Z4Error):
-                # Start the deliveries that were in flight when the consumer started draining.
-                await self.consume()
-        forced_wait.cancel()
-        for running in self._running:
-            running.cancel()
-        if self._running:
-            await asyncio.wait(self._running)
-
-    async def _run(self, delivery: Delivery) -> None:
-        try:
-            if not await delivery.report_start():
-                return
-        except asyncio.CancelledError:
-            # The worker is stopping and the handler has not started, so the attempt must not count.
-            await delivery.release()
-            return
-        process = None if self._processes is None else ProcessCall(self._processes, self._function)
-        progress = ProgressReporter(delivery)
-        run = HandlerRun(
-            process or self._function,
-            Attempt(delivery.task, self._function.timeout, delivery, progress),
-            loop=self._handlers,
-            threads=self._threads,
-            context=self._context.copy(),
-            process=process,
-        )
-        renewer = LeaseRenewer(delivery, run)
-        try:
-            await asyncio.wait([run.ended])
-            renewer.stop()
-            await progress.flush()
-            await _settle(delivery, run)
-        except Z4Error as error:
-            log.error("settlement_failed task=%s", delivery.task.id, exc_info=error)
-        except asyncio.CancelledError:
-            # The worker is stopping.
-            run.cancel(_STOPPED)
-            await asyncio.wait([run.ended], timeout=self._cleanup_s)
-            renewer.stop()
-            if delivery.is_settled:
-                return
-            if not run.ended.done():
-                log.warning("handler_abandoned task=%s: it did not exit after cancellation", delivery.task.id)
-            await progress.flush()
-            await _settle(delivery, run)
 
 
 async def _warn_if_unknown(client: AsyncClient, namespace: str) -> None:
@@ -541,41 +480,3 @@ async def _warn_if_unknown(client: AsyncClient, namespace: str) -> None:
     except Z4Error:
         # A token with the consume role may lack the read role.
         return
-
-
-async def _settle(delivery: Delivery, run: HandlerRun) -> None:
-    """Ack, nack or snooze `delivery` according to what its handler returned or raised."""
-    if run.has_timed_out:
-        await delivery.nack(run.attempt.cancel_reason, traceback=run.traceback)
-        return
-    if not run.ended.done() or run.is_interrupted:
-        # If the lease is still valid, the interruption must not cost the task an attempt.
-        await delivery.snooze(timedelta(0), run.attempt.cancel_reason)
-        return
-    error = run.ended.result()
-    if error is None:
-        try:
-            outcome = await delivery.ack(to_task_result(delivery.task, run.returned))
-        except Dead as unstorable:
-            outcome = await delivery.dead(format_error(unstorable))
-        if outcome is not Outcome.DONE:
-            log.warning("ack_%s task=%s", outcome.value, delivery.task.id)
-        return
-    errors = flatten_errors(error)
-    verdict = next(
-        (item for kind in (Dead, Retry, Snooze) for item in errors if isinstance(item, kind)), None
-    )
-    match verdict:
-        case Dead():
-            await delivery.dead(format_error(verdict), traceback=run.traceback)
-        case Retry():
-            await delivery.nack(
-                format_error(verdict), delay=get_verdict_delay(verdict), traceback=run.traceback
-            )
-        case Snooze():
-            await delivery.snooze(get_verdict_delay(verdict), format_error(verdict))
-        case _ if isinstance(error, asyncio.CancelledError):
-            await delivery.nack(_CANCELLED)
-        case _:
-            text = "; ".join(f"{type(item).__name__}: {format_error(item)}" for item in errors)
-            await delivery.nack(text, traceback=run.traceback)

@@ -23,7 +23,6 @@ from typing import Any, Final
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.db import close_old_connections
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
@@ -173,23 +172,25 @@ class Z4Backend(BaseTaskBackend):
 
         Raises:
             Snooze: This version of the code cannot run the task, so it is left for another worker.
+            Dead: The task's last allowed attempt has failed or timed out.
         """
+        from z4sql.client.consumer.leases import TIMED_OUT
         from z4sql.client.workers.deploys import postpone_incompatible
 
-        close_old_connections()
         try:
-            try:
-                result = self._load_result(stored)
-                _check_arguments(result, result.task.func)
-            except Exception as error:  # Importing the task's module may raise anything.
-                path = stored.metadata.get("task", "")
-                raise postpone_incompatible(stored, f"{path}: {type(error).__name__}: {error}") from error
-            try:
-                return self._run(result)
-            except _SignatureMismatch as error:
-                raise postpone_incompatible(stored, error) from error
-        finally:
-            close_old_connections()
+            result = self._load_result(stored)
+            _check_arguments(result, result.task.func)
+        except Exception as error:  # Importing the task's module may raise anything.
+            path = stored.metadata.get("task", "")
+            raise postpone_incompatible(stored, f"{path}: {type(error).__name__}: {error}") from error
+        # The leader retries an attempt that timed out, because it does not know MAX_ATTEMPTS.
+        if stored.attempts > self._max_attempts and stored.last_error.startswith(TIMED_OUT):
+            self._finish(result, TaskResultStatus.FAILED)
+            raise Dead(stored.last_error)
+        try:
+            return self._run(result)
+        except _SignatureMismatch as error:
+            raise postpone_incompatible(stored, error) from error
 
     def _run(self, result: TaskResult) -> bytes:
         signals.task_started.send_robust(type(self), task_result=result)

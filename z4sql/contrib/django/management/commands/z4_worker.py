@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser
-from datetime import timedelta
 from typing import Any
 
 from django.core.management import BaseCommand, CommandError
@@ -12,6 +11,14 @@ from django.utils.autoreload import run_with_reloader
 
 from z4sql.client import Worker, Z4Error
 from z4sql.client.workers.deploys import watch_unserved
+from z4sql.client.workers.options import (
+    add_worker_arguments,
+    check_reload,
+    ensure_exit,
+    read_handler_options,
+    read_worker_options,
+    show_worker_log,
+)
 from z4sql.contrib.django.backend import Z4Backend
 from z4sql.contrib.django.framework import task_backends
 
@@ -27,12 +34,21 @@ class Command(BaseCommand):
         add("queues", nargs="*", help="queues to run (default: all queues of the backend)")
         add("--backend", default="default", help="alias of the backend in TASKS (default: default)")
         add("--concurrency", type=int, default=4, help="tasks that run concurrently (default: 4)")
-        add("--timeout", type=float, metavar="SECONDS", help="time limit of each attempt (default: none)")
         add("--processes", action="store_true", help="run tasks in child processes instead of threads")
         add("--reload", action="store_true", help="restart when the code changes")
+        add_worker_arguments(parser)
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        """Run the command, and make sure that the process then exits."""
+        with ensure_exit():
+            super().run_from_argv(argv)
 
     def execute(self, *args: Any, **options: Any) -> None:
         """Run the system checks and then `handle`, under Django's reloader if it was requested."""
+        try:
+            check_reload(options)
+        except ValueError as error:
+            raise CommandError(error) from error
         # The checks import the project. Outside the reloader, a syntax error would end the command.
         if options["reload"]:
             run_with_reloader(super().execute, *args, **options)
@@ -48,16 +64,20 @@ class Command(BaseCommand):
         if backend.queues and (unknown := set(options["queues"]) - backend.queues):
             raise CommandError(f"unknown queue {min(unknown)!r}; the queues are {', '.join(backend.queues)}")
         namespaces = [backend.prefix + queue for queue in sorted(options["queues"] or backend.queues or "*")]
-        timeout = None if options["timeout"] is None else timedelta(seconds=options["timeout"])
-        # Child processes must not inherit the connections that the system checks opened.
+        show_worker_log(options["log_level"] or ("warning" if options["verbosity"] == 0 else None))
+        # This thread no longer needs the connections that were opened at startup.
         connections.close_all()
         try:
-            worker = Worker(**backend.connection)
+            worker = Worker(**backend.connection, **read_worker_options(options))
             worker.handler(
-                namespaces, concurrency=options["concurrency"], timeout=timeout, process=options["processes"]
+                namespaces,
+                concurrency=options["concurrency"],
+                process=options["processes"],
+                declared=[backend.prefix + queue for queue in backend.queues or ["default"]],
+                **read_handler_options(options),
             )(backend.run_attempt)
             self.stdout.write(f"Running the tasks of {', '.join(namespaces)}. Press Ctrl-C to stop.")
             with watch_unserved(backend.client, backend.prefix, namespaces):
                 worker.run()
-        except (Z4Error, ValueError) as error:
+        except (Z4Error, ValueError, RuntimeError) as error:
             raise CommandError(error) from error

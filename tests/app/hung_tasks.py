@@ -1,0 +1,84 @@
+"""Typed tasks that hang in every way. Each function records its starts in a file with its name."""
+
+import asyncio
+import os
+import signal
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
+
+from z4sql.app import App, TaskPolicy
+
+app = App(os.environ["APP_NAME"])
+LIMITED: TaskPolicy = {"timeout": timedelta(seconds=2), "max_attempts": 2, "min_backoff": timedelta(0)}
+
+
+def record(name: str) -> None:
+    with open(name, "a") as starts:
+        starts.write(".")
+
+
+@app.task(**LIMITED)
+def thread() -> None:
+    record("thread")
+    # Python waits for this executor's thread when it exits.
+    ThreadPoolExecutor().submit(threading.Event().wait).result()
+
+
+@app.task(**LIMITED)
+async def heedless() -> None:
+    record("heedless")
+    while True:
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+
+
+@app.task(process=True, **LIMITED)
+def process() -> None:
+    record("process")
+    os.kill(os.getpid(), signal.SIGSTOP)
+
+
+@app.task(**LIMITED)
+async def executor() -> None:
+    record("executor")
+    await asyncio.gather(*(asyncio.to_thread(threading.Event().wait) for _ in range(16)))
+
+
+@app.task(max_attempts=1)
+async def blocker() -> None:
+    async def block() -> None:
+        record("blocker")
+        time.sleep(10_000)
+
+    await asyncio.gather(block())
+
+
+@app.task(max_attempts=1)
+async def bystander() -> None:
+    record("bystander")
+    await asyncio.Event().wait()
+
+
+@app.task(max_attempts=1)
+def slow() -> None:
+    record("slow")
+    while not Path("release").exists():
+        time.sleep(0.02)
+
+
+@app.task
+def quick(secret: str = "") -> None: ...
+
+
+@app.task
+async def quick_async() -> None:
+    await asyncio.to_thread(time.time)
+
+
+if __name__ == "__main__":
+    asyncio.run(app.run_worker(signals=True, grace_s=0.5, stall_s=float(sys.argv[1])))

@@ -1,0 +1,225 @@
+"""Manages Django's database and cache connections for the handlers of a worker.
+
+This module never imports Django first. In a program that does not use Django, its functions do nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import socket
+import stat
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
+from typing import Any, Final
+
+from z4sql.client.worker_log import log
+from z4sql.client.workers.attempts import Attempt
+
+_inherited: Final[list[object]] = []
+"""The objects that a child process must neither use nor finalize."""
+
+
+def manage_connections(attempt: Attempt) -> AbstractContextManager[None] | AbstractAsyncContextManager[None]:
+    """Return the middleware that gives each attempt usable connections, as Django does for a request."""
+    if not _is_configured():
+        return nullcontext()
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return _manage_in_thread(attempt)
+    return _manage_on_loop(attempt)
+
+
+def _is_configured() -> bool:
+    return bool(getattr(getattr(sys.modules.get("django.conf"), "settings", None), "configured", False))
+
+
+@contextmanager
+def _manage_in_thread(attempt: Attempt) -> Iterator[None]:
+    from django.db import connections
+
+    for database in connections.all(initialized_only=True):
+        with suppress(Exception):  # The handler's own query will report the problem.
+            database.close_if_unusable_or_obsolete()
+            # The server may have closed a persistent connection, which must not cost the task an attempt.
+            if database.connection is not None and not database.is_usable():
+                database.close()
+    try:
+        yield
+    finally:
+        _clean_up(attempt, keeps_persistent=True)
+
+
+@asynccontextmanager
+async def _manage_on_loop(attempt: Attempt) -> AsyncIterator[None]:
+    from asgiref.sync import ThreadSensitiveContext, sync_to_async
+
+    # Without this context, all attempts would run their queries in one thread, which one of them could block.
+    async with ThreadSensitiveContext():
+        try:
+            yield
+        finally:
+            await sync_to_async(_clean_up)(attempt, keeps_persistent=False)
+
+
+def _clean_up(attempt: Attempt, *, keeps_persistent: bool) -> None:
+    """Close this thread's connections that the next attempt must not use. Errors do not fail the attempt."""
+    from django.core.cache import caches
+    from django.db import connections
+
+    for database in connections.all(initialized_only=True):
+        database.queries_log.clear()
+        try:
+            if _is_in_transaction(database):
+                log.warning(
+                    "transaction_rolled_back task=%s database=%s: the handler left a transaction open",
+                    *(attempt.task.id, database.alias),
+                )
+                _forget_transaction(database)
+                database.rollback()
+                database.close()
+            elif keeps_persistent:
+                database.close_if_unusable_or_obsolete()
+            else:
+                database.close()
+        except Exception as error:
+            log.warning("connection_discarded database=%s: %s", database.alias, error)
+            with suppress(Exception):
+                database.close()
+    with suppress(Exception):
+        caches.close_all()
+
+
+def _is_in_transaction(database: Any) -> bool:
+    """Return True if a transaction is open, including one that the handler started with SQL."""
+    driver = database.connection
+    return bool(
+        database.in_atomic_block
+        or getattr(driver, "in_transaction", False)
+        # libpq reports 1 to 3 for an active, open or failed transaction.
+        or getattr(getattr(driver, "info", None), "transaction_status", 0) in (1, 2, 3)
+    )
+
+
+def _forget_transaction(database: Any) -> None:
+    """Reset Django's transaction state. After a close inside an atomic block, it would never reconnect."""
+    database.in_atomic_block = database.needs_rollback = database.closed_in_transaction = False
+    database.savepoint_ids, database.atomic_blocks, database.run_on_commit = [], [], []
+
+
+def _list_pool_tables() -> list[dict[object, Any]]:
+    """Return the tables in which the loaded database backends store their connection pools."""
+    base = sys.modules.get("django.db.backends.base.base")
+    classes, tables = [] if base is None else [base.BaseDatabaseWrapper], []
+    while classes:
+        backend = classes.pop()
+        classes += backend.__subclasses__()
+        if table := vars(backend).get("_connection_pools"):
+            tables.append(table)
+    return tables
+
+
+@contextmanager
+def enlarge_pools() -> Iterator[None]:
+    """Allow one more connection in each PostgreSQL pool, in place of one that an abandoned handler holds."""
+    pools = [pool for table in _list_pool_tables() for pool in list(table.values())]
+    pools = [pool for pool in pools if hasattr(pool, "resize")]
+    for pool in pools:
+        pool.resize(pool.min_size, pool.max_size + 1)
+    try:
+        yield
+    finally:
+        for pool in pools:
+            pool.resize(pool.min_size, max(pool.max_size - 1, pool.min_size))
+
+
+def close_pools() -> None:
+    """Close the connection pools and stop their threads before a fork. Django creates new ones on demand."""
+    for table in _list_pool_tables():
+        while table:
+            pool = table.popitem()[1]
+            with suppress(Exception):  # Oracle's pool cannot be closed while a connection is in use.
+                pool.close()
+            _inherited.append(pool)
+
+
+def drop_inherited_connections() -> None:
+    """Discard the connections of all of the parent's threads in a forked child. They stay open in the parent.
+
+    The caller must be the only thread of its process.
+    """
+    if not _is_configured():
+        return
+    with _shield_sockets():
+        for table in _list_pool_tables():
+            _inherited.extend(table.values())
+            table.clear()
+        # Django lists only the connections of the current thread or asyncio task.
+        gc.unfreeze()
+        for database in _find_instances("django.db.backends.base.base", "BaseDatabaseWrapper"):
+            _drop_database(database)
+        for cache in _find_instances("django.core.cache.backends.base", "BaseCache"):
+            with suppress(Exception):
+                cache.close()
+            if hasattr(type(cache), "_cache"):
+                # This is a cached property, which creates a new client on demand.
+                vars(cache).pop("_cache", None)
+        # django-redis stores its pools outside of the cache objects.
+        for connection in _find_instances("redis.connection", "AbstractConnection"):
+            with suppress(Exception):
+                connection.disconnect()
+        gc.collect()
+
+
+def _drop_database(database: Any) -> None:
+    driver, is_sqlite = database.connection, database.vendor == "sqlite"
+    if driver is not None and is_sqlite and database.is_in_memory_db():
+        return  # The child has its own copy, which closing would destroy.
+    _inherited.append(driver)
+    with suppress(Exception):
+        # SQLite would roll back the parent's transaction in the database file.
+        if not (is_sqlite and driver.in_transaction):
+            driver.close()
+    database.connection = None
+    _forget_transaction(database)
+
+
+def _find_instances(module: str, name: str) -> list[Any]:
+    kind = getattr(sys.modules.get(module), name, None)
+    # `isinstance` would evaluate lazy objects.
+    return [] if kind is None else [item for item in gc.get_objects() if issubclass(type(item), kind)]
+
+
+@contextmanager
+def _shield_sockets() -> Iterator[None]:
+    """Replace every socket of this process with a disconnected one, and restore those that remain open.
+
+    A driver that closes a connection first sends a message, which would end the parent's session too.
+    """
+    descriptors = []
+    for descriptor in map(int, os.listdir("/dev/fd")):
+        with suppress(OSError):  # This was the descriptor of the listing.
+            if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
+                descriptors.append(descriptor)
+    with socket.socket(socket.AF_UNIX) as placeholder:
+        originals = [(item, os.dup(item), os.get_inheritable(item)) for item in descriptors]
+        for descriptor in descriptors:
+            os.dup2(placeholder.fileno(), descriptor)
+        try:
+            yield
+        finally:
+            for descriptor, original, is_inheritable in originals:
+                with suppress(OSError):  # A driver has closed it.
+                    if os.path.sameopenfile(descriptor, placeholder.fileno()):
+                        os.dup2(original, descriptor, is_inheritable)
+                os.close(original)

@@ -1,0 +1,170 @@
+"""Detects that hung handlers have disabled a worker, and serves the liveness check."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from contextvars import Context
+from typing import Final, Protocol, cast
+
+from z4sql.client.worker_log import log
+from z4sql.client.workers.attempts import Attempt, running_attempt
+from z4sql.client.workers.handlers import DaemonThreads
+
+CHECK_INTERVAL_S: Final = 0.25
+_BLOCKED_WARNING_S: Final = 5.0
+_REQUEST_TIMEOUT_S: Final = 5.0
+
+
+class LoopProbe:
+    """Measures how long the event loop of the async handlers has been blocked. Another thread polls it."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, executor: DaemonThreads | None = None) -> None:
+        """Start probing `loop`. `executor` is its default executor, if the loop belongs to the worker."""
+        self.loop = loop
+        self.executor = executor
+        self._responded = threading.Event()
+        self._blocked_s = 0.0
+        self._thread_id = 0
+        self._task: asyncio.Task[object] | None = None
+        self._send()
+
+    @property
+    def blocked_s(self) -> float:
+        """How long one asyncio task or callback has blocked the loop, excluding pauses of the process."""
+        return 0.0 if self._responded.is_set() else self._blocked_s
+
+    def poll(self) -> None:
+        """Update `blocked_s`. Call this every `CHECK_INTERVAL_S` seconds."""
+        previous, self._task = self._task, asyncio.current_task(self.loop)
+        if self._responded.is_set():
+            self._send()
+        else:
+            self._blocked_s = CHECK_INTERVAL_S + (self._blocked_s if self._task is previous else 0.0)
+
+    def _send(self) -> None:
+        self._blocked_s = 0.0
+        self._responded.clear()
+        with suppress(RuntimeError):  # The loop is closed.
+            self.loop.call_soon_threadsafe(self._respond)
+
+    def _respond(self) -> None:
+        self._thread_id = threading.get_ident()
+        self._responded.set()
+
+    def find_blocker(self) -> Attempt | None:
+        """Return the attempt whose code, or whose subtask, the loop is running, if that can be determined."""
+        task = asyncio.current_task(self.loop)
+        if task is not None and hasattr(task, "get_context"):
+            return cast(Context, task.get_context()).get(running_attempt)
+        # A plain callback has no task, and Python 3.11 does not expose the context of a task.
+        frame = sys._current_frames().get(self._thread_id)
+        while frame is not None:
+            if frame.f_code is asyncio.Handle._run.__code__:
+                return cast(Context, frame.f_locals["self"]._context).get(running_attempt)
+            frame = frame.f_back
+        return None
+
+
+class Slots(Protocol):
+    """The slots in which one handler runs its tasks."""
+
+    @property
+    def abandoned_count(self) -> int:
+        """The number of runs that continue although their attempts have ended."""
+
+    @property
+    def is_using_loop(self) -> bool:
+        """True if a run has started on the event loop and has not ended."""
+
+
+class HealthMonitor:
+    """Decides whether a worker must be restarted. The state of the cluster plays no part in this.
+
+    Attributes:
+        probe: The probe of the handlers' event loop.
+        max_abandoned: The number of abandoned runs that a handler may have.
+        failure: Why the worker must be restarted, or an empty string.
+        blocker: The attempt that blocked the event loop until the worker failed, if it is known.
+        has_loop_failed: Whether the event loop was blocked for too long.
+    """
+
+    def __init__(self, probe: LoopProbe, max_abandoned: int, stall_s: float) -> None:
+        self.probe = probe
+        self.max_abandoned = max_abandoned
+        self.failure = ""
+        self.blocker: Attempt | None = None
+        self.has_loop_failed = False
+        self._stall_s = stall_s
+
+    async def watch(self, slots: Sequence[Slots], on_failure: Callable[[], object]) -> None:
+        """Check the worker until this is canceled, and call `on_failure` if a problem lasts too long."""
+        excess_s = 0.0
+        while True:
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            self.probe.poll()
+            if self.probe.blocked_s == _BLOCKED_WARNING_S and (blocker := self.probe.find_blocker()):
+                log.warning("event_loop_blocked task=%s: other async handlers cannot run", blocker.task.id)
+            if self.probe.blocked_s >= self._stall_s and not self.has_loop_failed:
+                self._check_loop(slots)
+            count = max((item.abandoned_count for item in slots), default=0)
+            if self.probe.executor is not None:
+                count = max(count, self.probe.executor.abandoned_count)
+            excess_s = excess_s + CHECK_INTERVAL_S if count > self.max_abandoned else 0.0
+            if excess_s >= self._stall_s:
+                self._fail(
+                    f"{count} abandoned handlers are still running, and the limit is {self.max_abandoned}; "
+                    "run code that can hang in child processes"
+                )
+            if self.failure:
+                on_failure()
+
+    def _check_loop(self, slots: Sequence[Slots]) -> None:
+        self.blocker = self.probe.find_blocker()
+        # The program's own code may block a loop that it shares with the worker.
+        if self.blocker is not None or any(item.is_using_loop for item in slots):
+            self.has_loop_failed = True
+            cause = "" if self.blocker is None else f" by task {self.blocker.task.id}"
+            self._fail(
+                f"the event loop has been blocked{cause} for {self._stall_s:g} s; "
+                "move blocking calls to a synchronous handler"
+            )
+
+    def _fail(self, failure: str) -> None:
+        if not self.failure:
+            self.failure = failure
+            log.error("worker_failed: %s", failure)
+
+    @asynccontextmanager
+    async def serve(self, port: int) -> AsyncIterator[None]:
+        """Respond to HTTP requests on all interfaces with the status 200, or 503 after a failure.
+
+        The server runs on the loop that renews the leases, so a response shows that this loop is running.
+
+        Raises:
+            ValueError: The port cannot be opened.
+        """
+        try:
+            server = await asyncio.start_server(self._respond, port=port)
+        except OSError as error:
+            raise ValueError(f"health_port: cannot listen on port {port}: {error.strerror}") from error
+        for listener in server.sockets:
+            log.info("health_check_listening host=%s port=%d", *listener.getsockname()[:2])
+        try:
+            yield
+        finally:
+            server.close()
+
+    async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            # Python 3.11 logs an error if this task is canceled when the worker stops.
+            with suppress(OSError, EOFError, asyncio.LimitOverrunError, asyncio.CancelledError):
+                async with asyncio.timeout(_REQUEST_TIMEOUT_S):
+                    await reader.readuntil(b"\r\n\r\n")
+                status = b"503 Service Unavailable" if self.failure else b"200 OK"
+                writer.write(b"HTTP/1.1 %b\r\nContent-Length: 0\r\nConnection: close\r\n\r\n" % status)
+        finally:
+            writer.close()

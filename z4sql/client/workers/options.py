@@ -1,0 +1,138 @@
+"""The options, logging and exit behavior that ``z4-worker`` and ``manage.py z4_worker`` share."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import math
+import os
+import sys
+import threading
+import time
+from argparse import ArgumentParser, ArgumentTypeError
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any, Final, TypedDict, cast
+
+from z4sql.client.worker_log import log
+from z4sql.client.workers.worker import Worker
+
+LOG_FORMAT: Final = "%(asctime)s %(levelname)s %(name)s %(message)s"
+_EXIT_TIMEOUT_S: Final = 10.0
+_UNITS_S: Final = {"s": 1, "m": 60, "h": 3_600}
+
+
+class WorkerOptions(TypedDict, total=False):
+    """The arguments of `Worker` that do not concern the connection or the middleware."""
+
+    name: str
+    grace_s: float
+    cleanup_s: float
+    timeout_s: float
+    health_port: int | None
+    max_abandoned: int
+    stall_s: float
+
+
+def _parse_seconds(text: str) -> float:
+    try:
+        seconds = float(text[:-1]) * _UNITS_S[text[-1]] if text[-1:] in _UNITS_S else float(text)
+    except ValueError:
+        seconds = math.nan
+    if not 0 <= seconds < timedelta.max.total_seconds():
+        raise ArgumentTypeError(f"invalid duration {text!r}; use seconds, or a unit as in 90s, 5m or 1h")
+    return seconds
+
+
+def add_worker_arguments(parser: ArgumentParser) -> None:
+    """Declare the options that `read_worker_options` and `read_handler_options` return, and the log level."""
+    defaults = inspect.signature(Worker).parameters
+
+    def add(flag: str, name: str, text: str, default: str = "") -> None:
+        kinds: dict[str, Any] = {
+            "name": (str, "NAME"),
+            "health_port": (int, "PORT"),
+            "max_abandoned": (int, "N"),
+        }
+        kind, metavar = kinds.get(name, (_parse_seconds, "SECONDS"))
+        default = default or f"{defaults[name].default:g}"
+        parser.add_argument(flag, dest=name, type=kind, metavar=metavar, help=f"{text} (default: {default})")
+
+    add("--grace", "grace_s", "time that running tasks get to finish after SIGTERM or Ctrl-C")
+    add("--timeout", "timeout", "time limit of each attempt, unless its namespace has a shorter one", "none")
+    add("--health-port", "health_port", "port of the HTTP liveness check, on all interfaces", "none")
+    add("--name", "name", "name of this worker in SQL and the console", "assigned by the leader")
+    add("--lease", "lease", "duration of each lease, which the worker renews", "the namespace's ack deadline")
+    add("--cleanup", "cleanup_s", "time that a canceled task gets to exit before it is abandoned")
+    add("--max-abandoned", "max_abandoned", "number of abandoned tasks whose slots are replaced")
+    add("--stall", "stall_s", "time for which hung tasks may impair the worker before it exits")
+    add("--rpc-timeout", "timeout_s", "time limit of the worker's calls to the cluster")
+    levels = ("debug", "info", "warning", "error")
+    parser.add_argument("--log-level", choices=levels, help="minimum level to log (default: info)")
+
+
+def read_worker_options(arguments: Mapping[str, Any]) -> WorkerOptions:
+    """Return the arguments of `Worker` that were given on the command line."""
+    names = WorkerOptions.__optional_keys__
+    return cast(WorkerOptions, {name: arguments[name] for name in names if arguments[name] is not None})
+
+
+def read_handler_options(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of `Worker.handler` that were given on the command line."""
+    names = [name for name in ("timeout", "lease") if arguments[name] is not None]
+    return {name: timedelta(seconds=arguments[name]) for name in names}
+
+
+def check_reload(arguments: Mapping[str, Any]) -> None:
+    """Raise `ValueError` if a grace period is combined with a reloader, which would ignore it."""
+    if arguments["reload"] and arguments["grace_s"]:
+        raise ValueError("cannot use --grace with --reload, which interrupts running tasks; omit one of them")
+
+
+def show_worker_log(level: str | None) -> None:
+    """Make the worker's log visible, through the application's log handlers if it has any.
+
+    Args:
+        level: The minimum level. If it is None, the level is ``info`` unless the application has set one for
+            the logger ``z4`` or ``z4.worker``.
+    """
+    parent, logger = logging.getLogger("z4"), log.logger
+    # By default, `logging.config` disables every logger that already exists.
+    logger.disabled = False
+    if level is not None or not (logger.level or parent.level):
+        logger.setLevel((level or "info").upper())
+    if not logger.hasHandlers():
+        handler = logging.StreamHandler()
+        handler.setFormatter(logging.Formatter(LOG_FORMAT))
+        (parent if logger.propagate else logger).addHandler(handler)
+
+
+@contextmanager
+def ensure_exit() -> Iterator[None]:
+    """End the process `_EXIT_TIMEOUT_S` seconds after the context, if it is then waiting to exit.
+
+    Python waits for non-daemon threads before it exits, and a hung handler may have started some.
+    """
+    status = 1
+    try:
+        yield
+        status = 0
+    except SystemExit as request:
+        status = request.code if isinstance(request.code, int) else int(request.code is not None)
+        raise
+    finally:
+        threading.Thread(target=_force_exit, args=(status,), name="z4 exit", daemon=True).start()
+
+
+def _force_exit(status: int) -> None:
+    time.sleep(_EXIT_TIMEOUT_S)
+    # A program that called the command as a function must continue.
+    if threading.main_thread().is_alive() and not getattr(threading, "_SHUTTING_DOWN", False):
+        return
+    try:
+        log.warning("exit_forced: threads were still running %g s after the worker stopped", _EXIT_TIMEOUT_S)
+        log.flush()
+        sys.stdout.flush()
+    finally:
+        os._exit(status)

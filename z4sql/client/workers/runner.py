@@ -1,0 +1,287 @@
+"""Runs one registered handler for each task that its consumer receives, and settles the tasks.
+
+A run is *abandoned* if it continues after its attempt has timed out or lost its lease. Its slot is replaced,
+but its lease is not settled, so that the next task of its group does not start while it may still be running.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from contextlib import suppress
+from contextvars import Context
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Final
+
+from z4sql.client.consumer.consumer import Consumer
+from z4sql.client.consumer.leases import TIMED_OUT, Delivery, LeaseRenewer
+from z4sql.client.consumer.outbox import Outcome
+from z4sql.client.consumer.progress import ProgressReporter
+from z4sql.client.errors import Dead, Retry, Snooze, Z4Error, format_error
+from z4sql.client.worker_log import log
+from z4sql.client.workers.attempts import Attempt, WrappedHandler, flatten_errors
+from z4sql.client.workers.django_connections import enlarge_pools
+from z4sql.client.workers.handlers import DaemonThreads, HandlerRun, get_verdict_delay, to_task_result
+from z4sql.client.workers.health import CHECK_INTERVAL_S, HealthMonitor
+from z4sql.client.workers.processes import HandlerProcesses, ProcessCall
+
+_DRAIN_POLL_S: Final = 0.1
+_STOPPED: Final = "the worker stopped before the handler finished"
+_CANCELLED: Final = "the handler was canceled"
+
+
+@dataclass(slots=True, frozen=True)
+class Registration:
+    """A handler and the options with which `Worker.handler` registered it."""
+
+    namespaces: tuple[str, ...]
+    function: WrappedHandler
+    concurrency: int
+    lease: timedelta | None
+    process: bool
+    limit: int | None
+    declared: frozenset[str]
+
+
+class HandlerRunner:
+    """Receives the tasks for one registered handler, and runs the handler for each of them."""
+
+    def __init__(
+        self,
+        registration: Registration,
+        consumer: Consumer,
+        *,
+        health: HealthMonitor,
+        context: Context,
+        processes: HandlerProcesses | None,
+        cleanup_s: float,
+    ) -> None:
+        self._consumer = consumer
+        self._cleanup_s = cleanup_s
+        self._running: set[asyncio.Task[None]] = set()
+        self._function = function = registration.function
+        self._registration = registration
+        self._health = health
+        self._runs: set[HandlerRun] = set()
+        self._abandoned: dict[HandlerRun, asyncio.Task[None]] = {}
+        """The abandoned runs, each with the asyncio task that waits for its end."""
+        self._context = context
+        self._processes = processes if registration.process else None
+        self._threads = (
+            DaemonThreads(f"z4 {registration.namespaces[0]}", registration.concurrency + health.max_abandoned)
+            if registration.process or not function.is_async
+            else None
+        )
+
+    @property
+    def abandoned_count(self) -> int:
+        """The number of runs that continue although their attempts have ended."""
+        return len(self._abandoned)
+
+    @property
+    def is_using_loop(self) -> bool:
+        """True if a run has started on the event loop and has not ended."""
+        return any(run.is_on_loop for run in (*self._runs, *self._abandoned))
+
+    async def serve(self) -> None:
+        """Handle tasks until the consumer delivers no more and all handlers have ended."""
+        await self.consume()
+        if self._running:
+            await asyncio.wait(self._running)
+
+    async def consume(self) -> None:
+        """Start the handler for each received task. The prefetch limit bounds the concurrency.
+
+        During a shutdown, this method returns as soon as no task is buffered. It may then be called again.
+        """
+        async for delivery in self._consumer:
+            running = asyncio.create_task(self._run(delivery))
+            self._running.add(running)
+            running.add_done_callback(self._running.discard)
+
+    async def finish(self, grace_s: float, forced: asyncio.Event) -> None:
+        """Stop receiving tasks, and wait for the running handlers.
+
+        Handlers that are still running after `grace_s` seconds, or when `forced` is set, are canceled.
+        """
+        await self._consumer.drain()
+        forced_wait = asyncio.create_task(forced.wait())
+        deadline = asyncio.get_running_loop().time() + grace_s
+        while self._running and not forced.is_set():
+            remaining_s = deadline - asyncio.get_running_loop().time()
+            if remaining_s <= 0:
+                break
+            await asyncio.wait(
+                [*self._running, forced_wait],
+                timeout=min(remaining_s, _DRAIN_POLL_S),
+                return_when=asyncio.FIRST_COMPLETED,
+            )
+            with suppress(Z4Error):
+                # Start the deliveries that were in flight when the consumer started draining.
+                await self.consume()
+        forced_wait.cancel()
+        for running in self._running:
+            running.cancel()
+        if self._running:
+            await asyncio.wait(self._running)
+        for waiting in self._abandoned.values():
+            waiting.cancel()
+        if self._abandoned:
+            await asyncio.wait(self._abandoned.values())
+
+    async def _run(self, delivery: Delivery) -> None:
+        try:
+            await self._wait_for_loop(delivery)
+            if not await delivery.report_start():
+                return
+        except asyncio.CancelledError:
+            # The worker is stopping and the handler has not started, so the attempt must not count.
+            await delivery.release()
+            return
+        process = None if self._processes is None else ProcessCall(self._processes, self._function)
+        progress, started_s = ProgressReporter(delivery), time.monotonic()
+        run = HandlerRun(
+            process or self._function,
+            Attempt(delivery.task, self._function.timeout, delivery, progress),
+            loop=self._health.probe.loop,
+            threads=self._threads,
+            context=self._context.copy(),
+            process=process,
+        )
+        renewer, outcome = LeaseRenewer(delivery, run), "unknown"
+        self._runs.add(run)
+        try:
+            await asyncio.wait([run.ended, run.superseded], return_when=asyncio.FIRST_COMPLETED)
+            if not run.ended.done():
+                await asyncio.wait([run.ended], timeout=self._cleanup_s)
+            if not run.ended.done():
+                self._abandon(delivery, run, renewer)
+                outcome = "abandoned"
+                return
+            renewer.stop()
+            await progress.flush()
+            outcome = await _settle(delivery, run)
+        except Z4Error as error:
+            log.error("settlement_failed task=%s", delivery.task.id, exc_info=error)
+        except asyncio.CancelledError:
+            # The worker is stopping.
+            run.cancel(_STOPPED)
+            await asyncio.wait([run.ended], timeout=self._cleanup_s)
+            renewer.stop()
+            if delivery.is_settled:
+                return
+            if not run.ended.done():
+                log.warning("handler_abandoned task=%s: it did not exit after cancellation", delivery.task.id)
+            await progress.flush()
+            outcome = await _settle(delivery, run, self._find_fault(run))
+        finally:
+            self._runs.discard(run)
+            _log_outcome(delivery, outcome, started_s)
+
+    async def _wait_for_loop(self, delivery: Delivery) -> None:
+        """Hold the task of an async handler while the loop is blocked, so that its timeout does not start."""
+        clock = asyncio.get_running_loop().time
+        while self._threads is None and self._health.probe.blocked_s and not delivery.revocation:
+            if clock() - delivery.received_s > delivery.lease_s / 3:
+                await delivery.extend()
+            await asyncio.sleep(CHECK_INTERVAL_S)
+
+    def _find_fault(self, run: HandlerRun) -> str:
+        """Return the worker's failure if `run` may have caused it, and otherwise an empty string."""
+        health = self._health
+        is_at_fault = health.has_loop_failed and run.is_on_loop and health.blocker in (None, run.attempt)
+        return health.failure if is_at_fault else ""
+
+    def _abandon(self, delivery: Delivery, run: HandlerRun, renewer: LeaseRenewer) -> None:
+        """Stop waiting for `run`, and replace its slot unless too many runs are abandoned."""
+        waiting = asyncio.create_task(self._settle_abandoned(delivery, run, renewer))
+        self._abandoned[run] = waiting
+        lost_count = self.abandoned_count - self._health.max_abandoned
+        if lost_count <= 0:
+            self._consumer.resize(1)
+        log.warning(
+            "handler_abandoned task=%s abandoned=%d limit=%d: it did not exit after cancellation",
+            *(delivery.task.id, self.abandoned_count, self._health.max_abandoned),
+        )
+        if lost_count >= self._registration.concurrency:
+            log.error(
+                "no_free_slot namespaces=%s: abandoned handlers occupy every slot",
+                ",".join(self._registration.namespaces),
+            )
+
+    async def _settle_abandoned(self, delivery: Delivery, run: HandlerRun, renewer: LeaseRenewer) -> None:
+        """Settle the task when `run` ends, or when this is canceled because the worker is stopping."""
+        with enlarge_pools(), suppress(asyncio.CancelledError):
+            await asyncio.wait([run.ended])
+        renewer.stop()
+        if self.abandoned_count <= self._health.max_abandoned:
+            self._consumer.resize(-1)
+        del self._abandoned[run]
+        with suppress(Z4Error):
+            await delivery.nack(run.attempt.cancel_reason, traceback=run.traceback)
+
+
+def _log_outcome(delivery: Delivery, outcome: str, started_s: float) -> None:
+    """Log the end of an attempt. The error is omitted, because its text may contain the task's arguments."""
+    if log.isEnabledFor(logging.INFO):
+        task = delivery.task
+        function = task.metadata.get("task", "")
+        log.info(
+            "task_finished namespace=%s%s task=%s attempt=%d outcome=%s duration_ms=%.0f",
+            task.namespace,
+            f" function={function}" if function.replace(".", "_").isidentifier() else "",
+            *(task.id, task.attempts, outcome, (time.monotonic() - started_s) * 1_000),
+        )
+
+
+async def _settle(delivery: Delivery, run: HandlerRun, fault: str = "") -> str:
+    """Ack, nack or snooze `delivery` according to what its handler returned or raised.
+
+    Args:
+        delivery: The task's lease.
+        run: The run of the handler, which may not have ended.
+        fault: The failure of the worker that this run caused, which costs the task an attempt.
+
+    Returns:
+        The outcome to log.
+    """
+    if run.has_timed_out or fault:
+        await delivery.nack(fault or run.attempt.cancel_reason, traceback=run.traceback)
+        return "failed" if fault else "timed_out"
+    if not run.ended.done() or run.is_interrupted:
+        # If the lease is still valid, the interruption must not cost the task an attempt.
+        await delivery.snooze(timedelta(0), run.attempt.cancel_reason)
+        return "timed_out" if delivery.revocation.startswith(TIMED_OUT) else "interrupted"
+    error = run.ended.result()
+    if error is None:
+        try:
+            outcome = await delivery.ack(to_task_result(delivery.task, run.returned))
+        except Dead as unstorable:
+            await delivery.dead(format_error(unstorable))
+            return "dead"
+        if outcome is not Outcome.DONE:
+            log.warning("ack_%s task=%s", outcome.value, delivery.task.id)
+        return outcome.value
+    errors = flatten_errors(error)
+    verdict = next(
+        (item for kind in (Dead, Retry, Snooze) for item in errors if isinstance(item, kind)), None
+    )
+    match verdict:
+        case Dead():
+            await delivery.dead(format_error(verdict), traceback=run.traceback)
+            return "dead"
+        case Retry():
+            await delivery.nack(
+                format_error(verdict), delay=get_verdict_delay(verdict), traceback=run.traceback
+            )
+        case Snooze():
+            await delivery.snooze(get_verdict_delay(verdict), format_error(verdict))
+            return "snoozed"
+        case _ if isinstance(error, asyncio.CancelledError):
+            await delivery.nack(_CANCELLED)
+        case _:
+            text = "; ".join(f"{type(item).__name__}: {format_error(item)}" for item in errors)
+            await delivery.nack(text, traceback=run.traceback)
+    return "failed"

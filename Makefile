@@ -9,6 +9,7 @@ DEMO_STAMP := $(VENV)/.demo-installed
 STAMP := $(VENV)/.installed
 SYSTEM_STAMP := $(VENV)/.system-installed
 ARGS ?=
+APPS ?= wagtail airflow
 SEEDS ?= 2000
 FILE ?= tests/corpus/mysql_queries.jsonl
 # The MySQL server that tests and benchmarks compare with, unless Z4_REFERENCE_SERVER names one.
@@ -20,7 +21,7 @@ SYSTEM_TOOLS := $(SYSTEM_STAMP) $(MYSQL) .tools $(TYPESCRIPT)
 
 .PHONY: help setup accelerator fuzz-accelerator upgrade-deps demo test test-system test-compose test-fast test-long coverage lint sim sql-corpus test-clients \
 	test-console fuzz bench bench-reads bench-queues bench-single bench-consensus bench-backups bench-stalls screenshots proto \
-	soak bench-archive test-celery test-engines bench-celery docs settings-doc compose_up compose_down clean
+	soak bench-archive test-celery test-apps test-engines bench-celery docs settings-doc compose_up compose_down clean
 
 ## List the targets.
 help:
@@ -60,11 +61,18 @@ $(SYSTEM_STAMP): $(STAMP)
 accelerator: | $(BIN)/python
 	$(BIN)/python z4sql/tasks/accelerator/build.py
 
-## Pin the newest allowed version of every dependency in constraints.txt.
-upgrade-deps: | $(BIN)/python
-	$(BIN)/pip install --quiet --disable-pip-version-check uv
-	$(BIN)/uv pip compile --quiet --upgrade --all-extras --universal --python-version 3.11 --no-annotate \
-		--custom-compile-command 'make upgrade-deps' --output-file constraints.txt pyproject.toml
+$(BIN)/uv: | $(BIN)/python
+	$(PIP_INSTALL) uv
+
+PIN := $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --no-annotate \
+	--custom-compile-command 'make upgrade-deps'
+
+## Pin the newest allowed version of every dependency, in constraints.txt and tests/apps/.
+upgrade-deps: $(BIN)/uv
+	$(PIN) --all-extras --output-file constraints.txt pyproject.toml
+	set -e; for app in $(APPS); do \
+		$(PIN) --output-file tests/apps/$$app.txt tests/apps/$$app.in clients/python/pyproject.toml; \
+	done
 
 ## Start three peers, load a year of flights and run example queries. ARGS=--once exits afterwards.
 demo: $(DEMO_STAMP)
@@ -119,6 +127,16 @@ test-clients: $(STAMP)
 ## Run the integration suites of Celery and kombu on z4. Downloads them into .celery/, and needs redis-server.
 test-celery: $(STAMP)
 	$(BIN)/python -m tests.contrib.celery.upstream $(ARGS)
+
+# The client is reinstalled every time, which takes about a second.
+## Run Airflow and Wagtail on three peers while the leader is killed. Installs them into .apps/.
+test-apps: $(STAMP) $(BIN)/uv
+	set -e; for app in $(APPS); do \
+		$(BIN)/uv venv --quiet --allow-existing --python $(BIN)/python .apps/$$app; \
+		$(BIN)/uv pip install --quiet --python .apps/$$app --exact -r tests/apps/$$app.txt \
+			--reinstall-package z4sql-client ./clients/python; \
+	done
+	$(BIN)/pytest -q $(APPS:%=tests/apps/test_%.py) $(ARGS)
 
 ## Test the recipes for ClickHouse, Spark and Trino. Downloads 1.5 GB, and needs micromamba.
 test-engines: .engines/.installed $(VENV)/.engines-installed

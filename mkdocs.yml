@@ -92,6 +92,7 @@ nav:
           - how-to/report-progress-and-results.md
           - how-to/autoscale-workers.md
           - how-to/run-celery-on-z4.md
+          - how-to/run-airflow-on-z4.md
           - how-to/consume-tasks.md
           - how-to/handle-a-lost-lease.md
           - how-to/stop-hung-and-poison-tasks.md

@@ -23,3 +23,15 @@ jobs:
           cache: pip
           cache-dependency-path: constraints.txt
       - run: make test-long
+
+  test-apps:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - run: make test-apps

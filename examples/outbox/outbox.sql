@@ -19,6 +19,7 @@ CREATE TABLE z4_outbox (
     limit_key text,
     batch text,
     after_batch text,
+    scope text,
     -- A row with its own unique key is protected from duplicates only by that key and by its request ID.
     unique_key text,
     unique_for interval

@@ -42,7 +42,7 @@ from z4sql.tasks.keys import (
     split_index_key,
     time_bytes,
 )
-from z4sql.tasks.lanes import EXPIRING, Lane, all_lanes, batch_lane
+from z4sql.tasks.lanes import EXPIRING, Lane, all_lanes, locate_batch
 from z4sql.tasks.leases.grants import grants_in
 from z4sql.tasks.quotas import quotas_in, task_size
 from z4sql.tasks.record import FINISHED, FLAG_BY_CLOCK, NONE, Record, State, due_value
@@ -78,8 +78,8 @@ def _differences(store: Store, indexed: bool) -> Iterator[str]:
             leased[record.lease_token] = task_key
         if record.lane and record.state not in FINISHED:
             in_lanes[task_key[:-SUFFIX_BYTES] + record.lane, record.state] += 1
-        if (batch := record.extras.get(Extra.BATCH)) is not None:
-            members[task_key[:-SUFFIX_BYTES] + batch_lane(batch), record.state in FINISHED] += 1
+        if Extra.BATCH in record.extras:
+            members[b"".join(locate_batch(task_key[:-SUFFIX_BYTES], record)), record.state in FINISHED] += 1
         for difference in _audit_task(store, task_key, data, record, indexed=indexed):
             yield f"{_describe_task(task_key)}: {difference}"
     for key, value in _all(store, REVOKED):
@@ -94,6 +94,7 @@ def _differences(store: Store, indexed: bool) -> Iterator[str]:
     yield from _audit_schedules(store)
     yield from _audit_lanes(store, in_lanes, indexed=indexed)
     yield from _audit_batches(store, members)
+    yield from _audit_scopes(store)
     yield from _audit_counters(store, counts)
     yield from _check_quotas(store, counts)
 
@@ -228,6 +229,26 @@ def _audit_batches(store: Store, members: Counter[tuple[bytes, bool]]) -> Iterat
             yield f"batch {lane.text!r}: its callbacks must be indexed exactly if all members have finished"
     for (key, _), count in members.items():
         yield f"{key!r}: {count} tasks are in a batch that does not exist"
+
+
+def _audit_scopes(store: Store) -> Iterator[str]:
+    """Yield a message for each group or batch with a scope whose gates are unlisted or wrongly open."""
+    for lane in all_lanes(store):
+        if lane.is_gate:
+            home = Lane(lane.scope, lane.name, store.get(LANE + lane.scope + lane.name))
+            if lane.ns_prefix not in home.gates:
+                yield f"{lane.key!r}: the gate is not listed in its home"
+        gates = lane.read_gates(store)
+        if not all(gate.waiting or gate.running for gate in gates):
+            yield f"{lane.key!r}: the home lists an empty gate"
+        heads = sorted(head for gate in gates for head in gate.heads.values())
+        running = sum(gate.running for gate in gates)
+        if lane.progress is not None:
+            expected = [] if lane.progress.unfinished else heads
+        else:
+            expected = [] if running else heads[:1]
+        if [head for head in heads if head.index_kind] != expected:
+            yield f"{lane.key!r}: the indexed heads are not the tasks that may start"
 
 
 def _audit_record(data: bytes, record: Record) -> Iterator[str]:

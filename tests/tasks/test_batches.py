@@ -26,22 +26,25 @@ from z4sql.tasks.record import FINISHED, State
 
 
 class Driver:
-    """Applies commands for the namespace ``n`` to a state machine."""
+    """Applies commands to a state machine. Tasks are in the namespace ``n`` by default."""
 
     def __init__(self, path: Path) -> None:
         self.machine, self.log = opened(path), TaskLog()
         self.commands = LifecycleCommands(self.log.builder)
+        self.namespaces: dict[str, str] = {}
 
     def apply(self, command: bytes) -> bytes:
         self.log.now_us += 1_000
         return self.log.execute_command(self.machine, command)
 
-    def create(self, **fields: Any) -> str:
+    def create(self, namespace: str = "n", **fields: Any) -> str:
         self.log.now_us += 1_000
-        return self.log.create(self.machine, [NewTask("n", **fields)]).ids[0]
+        task_id = self.log.create(self.machine, [NewTask(namespace, **fields)]).ids[0]
+        self.namespaces[task_id] = namespace
+        return task_id
 
     def find(self, task_id: str) -> Task | None:
-        return TaskReader(self.machine.store).get("n", task_id)
+        return TaskReader(self.machine.store).get(self.namespaces[task_id], task_id)
 
     def get(self, task_id: str) -> Task:
         task = self.find(task_id)
@@ -62,7 +65,8 @@ class Driver:
         return task_id
 
     def change(self, task_id: str, kind: ChangeKind) -> None:
-        self.apply(self.commands.change_task(TaskChange(id_key("n", task_id), kind, deliver_at_us=1)))
+        change = TaskChange(id_key(self.namespaces[task_id], task_id), kind, deliver_at_us=1)
+        self.apply(self.commands.change_task(change))
 
     def retire(self, task_id: str) -> None:
         task_keys = [self.get(task_id).task_key]
@@ -154,9 +158,85 @@ def test_limits_and_bursts_hold_after_a_restart(driver: Driver) -> None:
     assert started == [True, True, False, True, True, False]
 
 
+@pytest.mark.parametrize(
+    ("version", "fields", "error"),
+    [
+        (4, {"batch": "b", "scope": "n*"}, UpgradeRequired),
+        (5, {"scope": "n*"}, InvalidTask),
+        (5, {"batch": "b", "scope": "n"}, InvalidTask),
+        (5, {"group": "g", "scope": "other.*"}, InvalidTask),
+    ],
+)
+def test_invalid_scope_is_rejected(version: int, fields: dict[str, Any], error: type) -> None:
+    (problem,) = TaskLog(version).builder.create_tasks([NewTask("n", **fields)]).invalid.values()
+    assert (type(problem), problem.field) == (error, "scope")
+
+
+def test_only_tasks_with_the_same_scope_wait_for_each_other(driver: Driver) -> None:
+    assert driver.lease(driver.create("n.a.b", batch="b", group="g", scope="n.*"))
+    for scope in ("", "n*", "n.a.*"):
+        callback = driver.run(driver.create("n.a.b", after_batch="b", scope=scope))
+        assert driver.get(callback).batch_result == (0, 0, 0, 0)
+        driver.run(driver.create("n.a.b", group="g", scope=scope))
+    assert not driver.lease(driver.create("n.c", after_batch="b", scope="n.*"))
+    assert not driver.lease(driver.create("n.c", group="g", scope="n.*"))
+
+
+def test_scoped_batch_survives_the_deletion_of_a_namespace_or_its_pattern(driver: Driver) -> None:
+    driver.apply(driver.log.builder.set_namespace("n*", SettingsChange(max_attempts=3)))
+    member, callback = driver.create("n1", batch="b", scope="n*"), driver.create(after_batch="b", scope="n*")
+    assert driver.apply(driver.log.builder.delete_namespace("n*")) == b"\1"
+    assert not driver.lease(callback)
+    driver.change(member, ChangeKind.REMOVE)
+    assert driver.apply(driver.log.builder.delete_namespace("n1")) == b"\1"
+    assert driver.get(driver.run(callback)).batch_result == (0, 0, 1, 0)
+    assert list(all_lanes(driver.machine.store)) == []
+
+
+def test_scoped_batch_counts_toward_the_quota_of_its_scope(driver: Driver) -> None:
+    while driver.apply(driver.log.builder.set_quota("n*", max_records=2)) == b"\1":
+        pass
+    for scope, batch in (("n*", "a"), ("n*", "a"), ("n*", "b")):
+        command = driver.log.builder.create_tasks([NewTask("n", batch=batch, scope=scope)])
+        driver.apply(command.data or b"")
+    assert [(lane.text, lane.progress and lane.progress.stored) for lane in driver.batches()] == [("a", 2)]
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=pytest.mark.long) for n in range(2, 12))])
+def test_scoped_group_starts_exactly_its_first_task_in_random_histories(
+    driver: Driver, tmp_path: Path, seed: int
+) -> None:
+    chance, ids = random.Random(seed), list[str]()
+    for step in range(300):
+        unfinished = [task for task in map(driver.find, ids) if task and task.state not in FINISHED]
+        ids = [task.id for task in unfinished]
+        if len(unfinished) < 4:
+            ids.append(driver.create(chance.choice(["n", "n1", "n2"]), group="g", scope="n*"))
+        elif (task := chance.choice(unfinished)).state is State.LEASED:
+            driver.settle(task.id, chance.choice([SettleKind.ACK, SettleKind.DEAD, SettleKind.NACK]))
+        elif chance.random() < 0.2:
+            driver.change(
+                task.id, chance.choice([ChangeKind.CANCEL, ChangeKind.REMOVE, ChangeKind.RESCHEDULE])
+            )
+        else:
+            is_idle = all(item.state is State.SCHEDULED for item in unfinished)
+            first = min(unfinished, key=lambda item: item.task_key[-16:])
+            assert driver.lease(task.id) == (is_idle and task is first)
+        if step % 10 == 0:
+            assert audit(driver.machine.store) == []
+        if step % 70 == 0:
+            driver.machine.close()
+            driver.machine.open()
+    replica = opened(tmp_path / "replica")
+    replica.apply(driver.log.entries)
+    assert list(replica.store.scan(b"", b"\xff")) == list(driver.machine.store.scan(b"", b"\xff"))
+    replica.close()
+
+
+@pytest.mark.parametrize("scope", ["", "n*"])
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=pytest.mark.long) for n in range(2, 12))])
 def test_callbacks_see_exact_counts_in_random_histories(
-    driver: Driver, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+    driver: Driver, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, scope: str
 ) -> None:
     """A task that waits for a batch gets exact counts of how the batch's tasks ended, in random histories.
 
@@ -166,14 +246,15 @@ def test_callbacks_see_exact_counts_in_random_histories(
     monkeypatch.setattr(lanes, "_MAX_CACHED_LANES", 0)
     driver.apply(driver.log.builder.set_namespace("n", SettingsChange(max_concurrency=3)))
     for name in "ab":  # A callback that never starts prevents the counts from restarting.
-        driver.create(after_batch=name, tts_seconds=10**6)
+        driver.create(after_batch=name, tts_seconds=10**6, scope=scope)
     released = 0
     for _ in range(400):
         unfinished = [task for task in tasks.values() if task.state not in FINISHED]
         if len(unfinished) < 3:
             batch, after = chance.choice([("a", ""), ("b", ""), ("b", "a"), ("", "a"), ("", "b")])
             lane = chance.choice([{}, {"group": "g"}, {"limit_key": "k"}, {"priority": 2}])
-            task = driver.get(driver.create(batch=batch, after_batch=after, **lane))
+            namespace = chance.choice(["n", "n1", "n2"]) if scope else "n"
+            task = driver.get(driver.create(namespace, batch=batch, after_batch=after, scope=scope, **lane))
         elif chance.random() < 0.2:
             task = chance.choice([*tasks.values()])
             driver.change(task.id, chance.choice([kind for kind in ChangeKind if kind != ChangeKind.UPDATE]))

@@ -226,6 +226,13 @@ def apply_worker_features(history: History, witness: TaskMachine, number: int) -
         assert settle(Settlement(*canceled, SettleKind.ACK)) == [SettleOutcome.STALE]
     lease(NewTask(namespace, after_batch="b"))
     log.create(witness, [NewTask(namespace, batch="open"), NewTask(namespace, after_batch="open")])
+    if log.cluster_version >= 5:
+        other, scope = f"{namespace}.other", f"{namespace}*"
+        (member,) = lease(NewTask(namespace, batch="b", group="g", scope=scope))
+        waiting = [NewTask(other, after_batch="b", scope=scope), NewTask(other, group="g", scope=scope)]
+        log.create(witness, waiting)
+        if number % 2:
+            assert settle(Settlement(*member, SettleKind.ACK)) == [SettleOutcome.DONE]
 
 
 def apply_schedule_skips(history: History, witness: TaskMachine, number: int) -> None:

@@ -38,6 +38,7 @@ class EnqueueOptions(TypedDict, total=False):
     on_existing: str
     batch: str
     after_batch: str
+    scope: str
 
 
 class TaskStore(Protocol):

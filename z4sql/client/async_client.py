@@ -151,6 +151,7 @@ class AsyncClient:
         on_existing: str = "skip",
         batch: str = "",
         after_batch: str = "",
+        scope: str = "",
     ) -> str:
         """Create a task. Concurrent calls are sent in one batch.
 
@@ -174,8 +175,10 @@ class AsyncClient:
             on_existing: The behavior if another task holds `unique_key`: ``skip`` (the default), ``replace``
                 or ``refuse``. See `NewTask`.
             batch: The batch that the task is a member of (default: none).
-            after_batch: Makes the task a callback, which starts only when this batch of the same namespace
-                has no unfinished members (default: none). Create the callback after the members.
+            after_batch: Makes the task a callback, which starts only when this batch has no unfinished
+                members (default: none). Create the callback after the members.
+            scope: A pattern such as ``shop.*``, whose namespaces share `group`, `batch` and `after_batch`
+                (default: they are local to the namespace). See `NewTask`.
 
         Returns:
             The ID of the task, once the task is durable on a majority of the voters.
@@ -198,6 +201,7 @@ class AsyncClient:
             on_existing=on_existing,
             batch=batch,
             after_batch=after_batch,
+            scope=scope,
         )
         request = task.to_request()
         return await self._add_to_batch(request)
@@ -623,6 +627,34 @@ class AsyncClient:
             if not response.next_page_token:
                 return bulk.count
             request.page_token = response.next_page_token
+
+    async def cancel_batch(
+        self, namespace: str, batch: str, *, cancel_callbacks: bool = False, timeout_s: float = 600.0
+    ) -> int:
+        """Cancel all scheduled and running members of a batch. The call is safe to repeat.
+
+        Args:
+            namespace: The namespace of the batch, or its scope if its tasks have one.
+            batch: The name of the batch.
+            cancel_callbacks: Whether to cancel the waiting callbacks too. By default, they start, and their
+                `Task.batch_result` counts the canceled members.
+            timeout_s: The total timeout in seconds (default: 600).
+
+        Returns:
+            The number of canceled tasks, which is 0 if the batch has finished or does not exist. If the call
+            was retried after a leader change, the number omits the tasks that the earlier attempt canceled.
+
+        Raises:
+            InvalidArgument: An argument is invalid.
+            PreconditionFailed: The cluster has not been upgraded to release 0.4.0.
+        """
+        request = build_message(
+            pb.CancelBatchRequest, namespace=namespace, batch=batch, cancel_callbacks=cancel_callbacks
+        )
+        response = await self._connection.call(
+            Rpc.CANCEL_BATCH, request, pb.CancelBatchResponse, timeout_s, is_long_running=True
+        )
+        return response.canceled
 
     def consume(
         self,

@@ -141,7 +141,7 @@ class BatchSender:
     async def _send_by_namespace(
         self, requests: Sequence[pb.CreateTaskRequest], denied: AccessDenied
     ) -> Created:
-        """Resend a batch separately for each namespace, after the cluster denied access to one of them.
+        """Resend a batch separately for each namespace and scope, after access to one of them was denied.
 
         Returns:
             The ID or the error of each task.
@@ -150,9 +150,10 @@ class BatchSender:
             AccessDenied: Access to all namespaces was denied.
         """
         created: Created = [denied] * len(requests)
-        namespaces = dict.fromkeys(request.namespace for request in requests)
-        for namespace in namespaces if len(namespaces) > 1 else ():
-            positions = [index for index, request in enumerate(requests) if request.namespace == namespace]
+        parts: dict[tuple[str, str], list[int]] = {}
+        for index, request in enumerate(requests):
+            parts.setdefault((request.namespace, request.scope), []).append(index)
+        for positions in parts.values() if len(parts) > 1 else ():
             try:
                 outcomes = await self.send([requests[index] for index in positions])
             except Z4Error as error:

@@ -161,6 +161,7 @@ class Client(Blocking[AsyncClient]):
     redrive = blocking_call(AsyncClient.redrive)
     delete = blocking_call(AsyncClient.delete)
     change_tasks = blocking_call(AsyncClient.change_tasks)
+    cancel_batch = blocking_call(AsyncClient.cancel_batch)
     cluster_info = blocking_call(AsyncClient.cluster_info)
 
     def consume(

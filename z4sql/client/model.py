@@ -73,9 +73,12 @@ class NewTask:
         on_existing: The behavior if another task holds `unique_key`. ``skip`` (the default) returns that
             task's ID. ``replace`` overwrites that task if it is waiting, and creates a second task if it is
             running. ``refuse`` fails with `UniqueKeyHeld`.
-        batch: The batch that the task is a member of (default: none). Batch names are local to the namespace.
+        batch: The batch that the task is a member of (default: none).
         after_batch: Makes the task a callback, which starts only when this batch has no unfinished members
             (default: none). Create the callback after the members.
+        scope: A pattern such as ``shop.*`` that matches `namespace`. Tasks with the same scope share their
+            groups and batches across namespaces (default: both are local to the namespace). The caller needs
+            the ``produce`` role for the whole pattern.
     """
 
     namespace: str
@@ -93,6 +96,7 @@ class NewTask:
     on_existing: str = "skip"
     batch: str = ""
     after_batch: str = ""
+    scope: str = ""
 
     def to_request(self) -> pb.CreateTaskRequest:
         """Return the task as a protobuf request. Each error names the offending field.
@@ -259,6 +263,7 @@ class Task:
         batch: The batch that the task is a member of, or an empty string.
         after_batch: The batch that the task is a callback of, or an empty string.
         batch_result: How the members of `after_batch` ended, or None until the batch releases the callback.
+        scope: The pattern of the namespaces that share the task's group and batches, or an empty string.
     """
 
     id: str
@@ -290,6 +295,7 @@ class Task:
     after_batch: str = ""
     batch_result: BatchResult | None = None
     traceback: str = ""
+    scope: str = ""
 
     @property
     def is_redacted(self) -> bool:

@@ -24,7 +24,7 @@ from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.due import Due, cursor_before
 from z4sql.tasks.effects import Insertion
 from z4sql.tasks.keys import NAMESPACE, SUFFIX_BYTES, level_prefix, namespace_of_level, namespace_prefix
-from z4sql.tasks.lanes import EXPIRING, LEVELS, lanes_in
+from z4sql.tasks.lanes import EXPIRING, LEVELS, find_next_lane_owner, lanes_in
 from z4sql.tasks.lifecycle import MAX_RETIRED, retire_outcome
 from z4sql.tasks.namespaces import NamespaceSettings, decode_settings
 from z4sql.tasks.record import STATE_NAMES, State
@@ -176,6 +176,8 @@ class Retention:
                     self._survey(name, settings)
             if len(namespaces) < _NAMESPACES_PER_STEP:
                 break
+        if checking:
+            await self._check_scopes()
         for ns_prefix in self._key_limits.keys() - existing:
             self._positions.pop(ns_prefix[1:].decode(), None)
             for saved in (self._floors, self._expiring, self._key_limits):
@@ -274,6 +276,14 @@ class Retention:
                 # Dropping the remembered limits makes the next pass retry.
                 self._key_limits[ns_prefix] = ()
                 return
+            await asyncio.sleep(0)
+
+    async def _check_scopes(self) -> None:
+        """Delete the obsolete batches that are stored under a scope instead of a namespace."""
+        owner = b""
+        while owner := find_next_lane_owner(self._context.store, owner):
+            if owner.endswith(b"*"):
+                await self._check_lanes(owner, NamespaceSettings())
             await asyncio.sleep(0)
 
     async def _execute(self, command: bytes) -> bytes | None:

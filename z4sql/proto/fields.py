@@ -84,6 +84,7 @@ class Extra(IntEnum):
     BATCH = 20
     AFTER_BATCH = 21
     BATCH_RESULT = 22
+    SCOPE = 23
     TRACEBACK = 30
     INTERRUPTIONS = 31
     """How often the task was snoozed or lost its worker. Clients do not see it, so it has no `TaskField`."""
@@ -153,6 +154,8 @@ TASK_FIELDS: Final = (
               Extra.TRACEBACK, FieldType.TEXT, MAX_TRACEBACK_BYTES, is_option=False),
     TaskField("batch_result", "Number of members of after_batch in each final state, once all have finished",
               Extra.BATCH_RESULT, FieldType.BATCH_RESULT, is_option=False),
+    TaskField("scope", "Pattern of the namespaces that share the task's group and batches",
+              Extra.SCOPE, FieldType.NAME, since=5),
 )  # fmt: skip
 """The optional fields of a task, in the order of their columns. Add new fields at the end."""
 TASK_OPTIONS: Final = tuple(row for row in TASK_FIELDS if row.is_option)

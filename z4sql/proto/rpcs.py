@@ -219,6 +219,16 @@ class Rpc(StrEnum):
         leader_only=True,
         timeout_s=_BULK_TIMEOUT_S,
     )
+    CANCEL_BATCH = Declaration(
+        "/z4.Collection/CancelBatch",
+        _IDEMPOTENT,
+        "produce",
+        namespaces="namespace",
+        audit="cancel_batch",
+        leader_only=True,
+        timeout_s=_BULK_TIMEOUT_S,
+        since=5,
+    )
 
     # Delivery
     CONSUME = Declaration(

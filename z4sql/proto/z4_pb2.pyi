@@ -391,7 +391,7 @@ class GetRowsResponse(_message.Message):
     def __init__(self, rows: _Optional[str] = ..., is_truncated: _Optional[bool] = ...) -> None: ...
 
 class CreateTaskRequest(_message.Message):
-    __slots__ = ("request_id", "namespace", "metadata", "payload", "deliver_at", "tts_seconds", "expire_at", "tts_ms", "priority", "group", "limit_key", "unique_key", "unique_for_ms", "on_existing", "batch", "after_batch")
+    __slots__ = ("request_id", "namespace", "metadata", "payload", "deliver_at", "tts_seconds", "expire_at", "tts_ms", "priority", "group", "limit_key", "unique_key", "unique_for_ms", "on_existing", "batch", "after_batch", "scope")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -415,6 +415,7 @@ class CreateTaskRequest(_message.Message):
     ON_EXISTING_FIELD_NUMBER: _ClassVar[int]
     BATCH_FIELD_NUMBER: _ClassVar[int]
     AFTER_BATCH_FIELD_NUMBER: _ClassVar[int]
+    SCOPE_FIELD_NUMBER: _ClassVar[int]
     request_id: str
     namespace: str
     metadata: _containers.ScalarMap[str, str]
@@ -431,7 +432,8 @@ class CreateTaskRequest(_message.Message):
     on_existing: str
     batch: str
     after_batch: str
-    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., tts_seconds: _Optional[int] = ..., expire_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., tts_ms: _Optional[int] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., unique_key: _Optional[str] = ..., unique_for_ms: _Optional[int] = ..., on_existing: _Optional[str] = ..., batch: _Optional[str] = ..., after_batch: _Optional[str] = ...) -> None: ...
+    scope: str
+    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., tts_seconds: _Optional[int] = ..., expire_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., tts_ms: _Optional[int] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., unique_key: _Optional[str] = ..., unique_for_ms: _Optional[int] = ..., on_existing: _Optional[str] = ..., batch: _Optional[str] = ..., after_batch: _Optional[str] = ..., scope: _Optional[str] = ...) -> None: ...
 
 class CreateTaskResponse(_message.Message):
     __slots__ = ("task", "forwarded_to")
@@ -520,7 +522,7 @@ class WaitTaskRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., task_id: _Optional[str] = ..., wait_ms: _Optional[int] = ..., unique_key: _Optional[str] = ...) -> None: ...
 
 class Task(_message.Message):
-    __slots__ = ("id", "namespace", "metadata", "payload", "deliver_at", "last_retry", "created_at", "state", "attempts", "next_attempt_at", "lease_owner", "lease_until", "last_error", "finished_at", "expire_at", "etag", "request_id", "events", "priority", "group", "limit_key", "unique_key", "blocked_by", "result", "progress", "batch", "after_batch", "batch_result", "traceback")
+    __slots__ = ("id", "namespace", "metadata", "payload", "deliver_at", "last_retry", "created_at", "state", "attempts", "next_attempt_at", "lease_owner", "lease_until", "last_error", "finished_at", "expire_at", "etag", "request_id", "events", "priority", "group", "limit_key", "unique_key", "blocked_by", "result", "progress", "batch", "after_batch", "batch_result", "scope", "traceback")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -556,6 +558,7 @@ class Task(_message.Message):
     BATCH_FIELD_NUMBER: _ClassVar[int]
     AFTER_BATCH_FIELD_NUMBER: _ClassVar[int]
     BATCH_RESULT_FIELD_NUMBER: _ClassVar[int]
+    SCOPE_FIELD_NUMBER: _ClassVar[int]
     TRACEBACK_FIELD_NUMBER: _ClassVar[int]
     id: str
     namespace: str
@@ -585,8 +588,9 @@ class Task(_message.Message):
     batch: str
     after_batch: str
     batch_result: BatchResult
+    scope: str
     traceback: str
-    def __init__(self, id: _Optional[str] = ..., namespace: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_retry: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., state: _Optional[str] = ..., attempts: _Optional[int] = ..., next_attempt_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lease_owner: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_error: _Optional[str] = ..., finished_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expire_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., etag: _Optional[str] = ..., request_id: _Optional[str] = ..., events: _Optional[_Iterable[_Union[TaskEvent, _Mapping]]] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., unique_key: _Optional[str] = ..., blocked_by: _Optional[str] = ..., result: _Optional[bytes] = ..., progress: _Optional[str] = ..., batch: _Optional[str] = ..., after_batch: _Optional[str] = ..., batch_result: _Optional[_Union[BatchResult, _Mapping]] = ..., traceback: _Optional[str] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., namespace: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_retry: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., state: _Optional[str] = ..., attempts: _Optional[int] = ..., next_attempt_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lease_owner: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_error: _Optional[str] = ..., finished_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expire_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., etag: _Optional[str] = ..., request_id: _Optional[str] = ..., events: _Optional[_Iterable[_Union[TaskEvent, _Mapping]]] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., unique_key: _Optional[str] = ..., blocked_by: _Optional[str] = ..., result: _Optional[bytes] = ..., progress: _Optional[str] = ..., batch: _Optional[str] = ..., after_batch: _Optional[str] = ..., batch_result: _Optional[_Union[BatchResult, _Mapping]] = ..., scope: _Optional[str] = ..., traceback: _Optional[str] = ...) -> None: ...
 
 class BatchResult(_message.Message):
     __slots__ = ("done", "dead", "canceled", "expired")
@@ -746,6 +750,22 @@ class ChangeTasksResponse(_message.Message):
     forwarded_to: str
     next_page_token: str
     def __init__(self, changed: _Optional[int] = ..., forwarded_to: _Optional[str] = ..., next_page_token: _Optional[str] = ...) -> None: ...
+
+class CancelBatchRequest(_message.Message):
+    __slots__ = ("namespace", "batch", "cancel_callbacks")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    BATCH_FIELD_NUMBER: _ClassVar[int]
+    CANCEL_CALLBACKS_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    batch: str
+    cancel_callbacks: bool
+    def __init__(self, namespace: _Optional[str] = ..., batch: _Optional[str] = ..., cancel_callbacks: _Optional[bool] = ...) -> None: ...
+
+class CancelBatchResponse(_message.Message):
+    __slots__ = ("canceled",)
+    CANCELED_FIELD_NUMBER: _ClassVar[int]
+    canceled: int
+    def __init__(self, canceled: _Optional[int] = ...) -> None: ...
 
 class GetNamespaceRequest(_message.Message):
     __slots__ = ("request_id", "namespace")

@@ -76,6 +76,12 @@ def _refine_change_tasks(request: pb.ChangeTasksRequest, response: bytes | None,
 
 
 @_refine.register
+def _refine_cancel_batch(request: pb.CancelBatchRequest, response: bytes | None, event: AuditEvent) -> None:
+    event.count = pb.CancelBatchResponse.FromString(response or b"").canceled
+    event.details = {"batch": request.batch}
+
+
+@_refine.register
 def _refine_update_namespace(
     request: pb.UpdateNamespaceRequest, _response: bytes | None, event: AuditEvent
 ) -> None:

@@ -50,6 +50,8 @@ _ALL: Final = "\0"
 By itself, it stands for all namespaces. Appended to a key prefix, it stands for all keys with that prefix.
 """
 
+_SCOPE_FIELDS: Final = {"CreateTaskRequest": "scope", "CreateTasksRequest": "tasks.scope"}
+
 Metadata = Iterable[tuple[str, str | bytes]]
 
 METRICS: Final = "/metrics"
@@ -93,7 +95,11 @@ def _compile_scope(declaration: Declaration) -> Callable[[bytes], Sequence[str]]
     if declaration.path == Rpc.GET_TASK_STREAM:  # The first message has one of two types.
         return lambda data: [parse_subscription(data)[0]]
     kind = get_request_type(declaration.path)
-    if declaration.keys:
+    # A task with a scope can affect the tasks of every namespace that matches it. A grant allows the scope as
+    # a name only if it covers the whole pattern.
+    if scope_field := _SCOPE_FIELDS.get(kind.DESCRIPTOR.name):
+        fields.append(scope_field)
+    if declaration.keys or scope_field:
         readers = [_compile_field(kind, field) for field in fields]
         return lambda data: _read_all(parse(kind, data), readers)
     read = _compile_field(kind, fields[0])

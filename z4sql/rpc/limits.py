@@ -90,7 +90,7 @@ _LIMITS_BY_NAME: Final = {
         (_NAMESPACE, "namespace queue"),
         (Limit(MAX_NAMESPACE_BYTES, MAX_NAMESPACES), "namespaces"),
         (_REQUEST_ID, "request_id"),
-        (_NAME, "name member_id other_id cluster_id shard spread version limit_key unique_key"),
+        (_NAME, "name member_id other_id cluster_id shard spread version limit_key unique_key batch"),
         (_TOKEN, "task_id etag session process_id page_token after table change kind state task_state"),
         (_TOKEN, "rate_limit_text rate_limit_per_key_text time_zone first_day last_day overlap catch_up"),
         (Limit(64, 64), "states"),

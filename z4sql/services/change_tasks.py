@@ -1,10 +1,11 @@
-"""The RPCs that change or delete tasks: ChangeTask, ChangeTasks and DeleteNamespace."""
+"""The RPCs that change or delete tasks: ChangeTask, ChangeTasks, CancelBatch and DeleteNamespace."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator
+from collections import deque
+from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from typing import Final, NamedTuple, assert_never
 
@@ -29,6 +30,7 @@ from z4sql.services.read_tasks import RESPONSE_MARGIN_S, lookup_task, parse_stat
 from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
 from z4sql.tasks.keys import SUFFIX_BYTES, decode_suffix, format_id, parse_id
+from z4sql.tasks.lanes import batch_lane
 from z4sql.tasks.lifecycle import (
     ALLOWED_STATES,
     CHANGE_OF_RANGE,
@@ -47,9 +49,12 @@ from z4sql.tasks.model import (
     Task,
     id_key,
     task_key_range,
+    validate_name,
+    validate_namespace,
 )
+from z4sql.tasks.namespaces import ANY
 from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import STATE_NAMES, State
+from z4sql.tasks.record import FLAG_AWAITS_BATCH, FLAG_IN_BATCH, STATE_NAMES, State
 
 _IDS_PER_STEP: Final = 250
 _NO_TASK_ID: Final = format_id(0, 0)
@@ -130,7 +135,7 @@ class _BulkRun:
 
 
 class TaskChanges:
-    """The handlers of ChangeTask, ChangeTasks and DeleteNamespace."""
+    """The handlers of ChangeTask, ChangeTasks, CancelBatch and DeleteNamespace."""
 
     def __init__(self, context: ServiceContext) -> None:
         self._state = context.state
@@ -143,6 +148,7 @@ class TaskChanges:
     def register(self, methods: Methods) -> None:
         methods.add(Rpc.CHANGE_TASK, self.change_task)
         methods.add(Rpc.CHANGE_TASKS, self.change_tasks)
+        methods.add(Rpc.CANCEL_BATCH, self.cancel_batch)
         methods.add(Rpc.DELETE_NAMESPACE, self.delete_namespace)
 
     async def change_task(self, request: pb.ChangeTaskRequest, context: Context) -> pb.ChangeTaskResponse:
@@ -209,6 +215,72 @@ class TaskChanges:
                 self._metrics.record_removed("ChangeTasks", request.namespace, run.count)
         return pb.ChangeTasksResponse(changed=run.count, next_page_token=next_page_token)
 
+    async def cancel_batch(self, request: pb.CancelBatchRequest, context: Context) -> pb.CancelBatchResponse:
+        """Cancel the unfinished members of a batch, including those that are added during the call."""
+        scope = request.namespace if request.namespace.endswith(ANY) else ""
+        validate_namespace(request.namespace)
+        name = batch_lane(validate_name("batch", request.batch), scope.encode())
+        # After an empty command, the local state contains every member that was confirmed before the call.
+        await self._forwarding.execute(partial(self._commands.refresh_lanes, ()), time_left_s(context))
+
+        def is_complete(flag: int) -> bool:
+            lane = self._open_reader().lane(request.namespace, name)
+            assert lane.progress is not None
+            return not (lane.progress.unfinished if flag == FLAG_IN_BATCH else lane.waiting or lane.gates)
+
+        async def cancel_all(flag: int) -> AsyncIterator[_Step]:
+            while not is_complete(flag):
+                for tasks in self._search_flagged(request.namespace, flag):
+                    selected = [
+                        task
+                        for task in tasks
+                        if task.scope == scope
+                        and request.batch == (task.batch if flag == FLAG_IN_BATCH else task.after_batch)
+                    ]
+                    changes = (self._change_unmodified(task, ChangeKind.CANCEL, context) for task in selected)
+                    outcomes = await asyncio.gather(*changes, return_exceptions=True)
+                    yield _Step(outcomes.count(True), _FROM_START)
+                    if error := next((item for item in outcomes if isinstance(item, BaseException)), None):
+                        raise error
+                    if is_complete(flag):
+                        return
+
+        run = _BulkRun(context, allow_partial=False)
+        if request.cancel_callbacks:
+            # The callbacks come first, because canceling the last member would start them.
+            await run.take_steps(cancel_all(FLAG_AWAITS_BATCH))
+        await run.take_steps(cancel_all(FLAG_IN_BATCH))
+        return pb.CancelBatchResponse(canceled=run.count)
+
+    def _search_flagged(self, pattern: str, flag: int) -> Iterator[list[Task]]:
+        """Yield the unfinished tasks with a record flag in a namespace or pattern, in steps of bounded cost.
+
+        The namespaces take turns and start with their latest tasks, so a recent batch is found early.
+        """
+        searches, after = deque[tuple[str, bytes]](), ""
+        if not pattern.endswith(ANY):
+            searches.append((pattern, b""))
+        while pattern.endswith(ANY) and (names := self._open_reader().namespace_names(after, _IDS_PER_STEP)):
+            searches.extend((name, b"") for name in names if name.startswith(pattern[:-1]))
+            after = names[-1]
+            yield []
+        while searches:
+            (name, position), reader = searches.popleft(), self._open_reader()
+            counts, tasks = reader.counts(name), list[Task]()
+            if counts[State.SCHEDULED] or counts[State.LEASED]:
+                tasks, position = reader.find_flagged(name, flag, position, _IDS_PER_STEP)
+                if position:
+                    searches.append((name, position))
+            yield tasks
+
+    async def _change_unmodified(self, task: Task, kind: ChangeKind, context: Context) -> bool:
+        """Change a task unless it was modified since it was read. Return True if it was changed."""
+        change = TaskChange(id_key(task.namespace, task.id), kind, task.etag)
+        result = await self._forwarding.execute(
+            partial(self._commands.change_task, change), time_left_s(context)
+        )
+        return change_outcome(result).problem is None
+
     async def delete_namespace(
         self, request: pb.DeleteNamespaceRequest, context: Context
     ) -> pb.DeleteNamespaceResponse:
@@ -266,13 +338,7 @@ class TaskChanges:
         """
 
         async def changed(task: Task) -> bool:
-            if request.dry_run:
-                return True
-            change = TaskChange(id_key(task.namespace, task.id), CHANGE_OF_RANGE[kind], task.etag)
-            result = await self._forwarding.execute(
-                lambda: self._commands.change_task(change), time_left_s(context)
-            )
-            return change_outcome(result).problem is None
+            return request.dry_run or await self._change_unmodified(task, CHANGE_OF_RANGE[kind], context)
 
         ids = sorted(
             task_id for task_id in set(map(str.upper, request.task_ids)) if task_id > request.page_token

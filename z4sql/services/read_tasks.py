@@ -20,7 +20,7 @@ from z4sql.rpc.methods import CallHeaders, Context, Methods, reject_pattern, req
 from z4sql.rpc.paging import page_limit
 from z4sql.services.context import ServiceContext
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.keys import SUFFIX_BYTES
+from z4sql.tasks.lanes import Lane
 from z4sql.tasks.model import (
     MAX_DELIVER_AT_US,
     MIN_DELIVER_AT_US,
@@ -189,17 +189,16 @@ def _describe_blocker(reader: TaskReader, task: Task, now_us: int) -> str:
     """
     settings = reader.settings(task.namespace) or NamespaceSettings()
     if (lane := reader.read_lane(task)) is not None:
-        if (progress := lane.progress) is not None and progress.unfinished:
+        home = reader.lane(task.scope, lane.name) if lane.is_gate else lane
+        name = f"{lane.text!r} of {task.scope}" if lane.is_gate else repr(lane.text)
+        if (progress := home.progress) is not None and progress.unfinished:
             members = progress.unfinished + sum(progress.result)
-            return f"batch {lane.text!r} has unfinished members ({progress.unfinished} of {members})"
-        label = f"{'group' if lane.is_group else 'limit key'} {lane.text!r}"
-        if lane.is_group and lane.running:
-            return f"another task in {label} is running, and a group runs one task at a time"
-        if lane.is_group and not lane.is_head(task.task_key):
-            first = reader.task_at(task.task_key[:-SUFFIX_BYTES] + lane.heads[0].suffix, with_payload=False)
-            if first is not None and first.next_attempt_at_us is not None:
-                at = format_timestamp(datetime.fromtimestamp(first.next_attempt_at_us / 1e6, UTC))
-                return f"task {first.id}, which is due at {at}, comes first in {label}"
+            return f"batch {name} has unfinished members ({progress.unfinished} of {members})"
+        label = f"{'group' if lane.is_group else 'limit key'} {name}"
+        if lane.is_group and (
+            blocker := _describe_group(reader, task, reader.read_gates(home) or [lane], label)
+        ):
+            return blocker
         limits = lane.limits(settings)
         if not limits.max_concurrency:
             return f"{label} is paused because its concurrency limit is 0"
@@ -224,6 +223,19 @@ def _describe_blocker(reader: TaskReader, task: Task, now_us: int) -> str:
     if namespace_lane.starts_from_us(now_us, limits, now_us) > now_us:
         return f"the namespace has reached its rate limit of {format_rate(settings.rate_limit)}"
     return ""
+
+
+def _describe_group(reader: TaskReader, task: Task, lanes: list[Lane], label: str) -> str:
+    """Describe the task that delays `task` in its group, which has one of `lanes` in each namespace."""
+    if any(lane.running for lane in lanes):
+        return f"another task in {label} is running, and a group runs one task at a time"
+    suffix, ns_prefix = min((lane.heads[0].suffix, lane.ns_prefix) for lane in lanes)
+    first = reader.task_at(ns_prefix + suffix, with_payload=False)
+    if first is None or first.task_key == task.task_key or first.next_attempt_at_us is None:
+        return ""
+    at = format_timestamp(datetime.fromtimestamp(first.next_attempt_at_us / 1e6, UTC))
+    namespace = "" if first.namespace == task.namespace else f" of {first.namespace}"
+    return f"task {first.id}{namespace}, which is due at {at}, comes first in {label}"
 
 
 def parse_states(names: object) -> frozenset[State]:

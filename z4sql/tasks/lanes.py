@@ -14,6 +14,11 @@ A batch also has a lane, which counts the batch's tasks (`BatchProgress`) but do
 hold the *callbacks*, which are the tasks that wait for the batch to finish. When the batch has no unfinished
 tasks, a lease command moves each callback out of this lane, and the callback becomes an ordinary task.
 
+A task with a *scope*, such as ``shop.*``, shares its group and its batches with other namespaces. Such a
+group or batch has several lanes of the same name. Its *home* is stored under the scope instead of a
+namespace. It holds no tasks, but has the batch's counters and lists the *gates*. A gate is the lane that
+holds the tasks of one namespace. After each command, the home opens or closes its gates.
+
 The due-time index is divided into sections called *levels* (`z4sql.tasks.keys.level_prefix`). Heads are at
 level ``2 * priority + 1``, and tasks that have a priority but no lane are at level ``2 * priority``. All
 leased tasks are at level 0. A waiting task with an expire_at is also indexed at level `EXPIRING`, so that it
@@ -46,6 +51,7 @@ from z4sql.tasks.keys import (
     TIME_BYTES,
     WAITING,
     level_prefix,
+    namespace_prefix,
     time_bytes,
 )
 from z4sql.tasks.model import BatchResult
@@ -62,6 +68,7 @@ from z4sql.tasks.record import (
     Record,
     State,
     encode_extra,
+    encode_lane,
     read_wait_times,
 )
 
@@ -429,14 +436,20 @@ class Lane:
         max_concurrency: The limit key's own concurrency limit, or None to use the namespace's default.
         rate_limit: The limit key's own rate limit, or None to use the namespace's default.
         burst: The limit key's own burst size, or None to use the namespace's default.
-        progress: The counters of a batch, or None if this is not a batch.
+        progress: The counters of a batch, or None if this is not a batch or is a gate.
+        scope: The key prefix of the scope if this is a home or a gate, otherwise empty.
+        is_gate: True if the lane holds one namespace's tasks of a group or batch that has a scope. Its
+            ``max_concurrency`` is 0 while it is closed.
+        gates: In a home, the key prefixes of the namespaces whose gates have waiting or running tasks.
     """
 
     __slots__ = (
         "_prefix",
         "arrival_count",
         "burst",
+        "gates",
         "is_counted",
+        "is_gate",
         "is_group",
         "key",
         "latest",
@@ -448,6 +461,7 @@ class Lane:
         "queues",
         "rate_limit",
         "running",
+        "scope",
         "waiting",
     )
 
@@ -459,7 +473,11 @@ class Lane:
         self.max_concurrency: int | None = None
         self.rate_limit: float | None = None
         self.burst: int | None = None
-        self.progress = BatchProgress() if name.startswith(_BATCH) else None
+        has_scope = name.startswith(b"\0", EXTRA.size)
+        self.scope = _read_prefix(name, EXTRA.size + 1) if has_scope else b""
+        self.is_gate = has_scope and self.scope != ns_prefix
+        self.gates: tuple[bytes, ...] = ()
+        self.progress = BatchProgress() if name.startswith(_BATCH) and not self.is_gate else None
         self.queues: dict[int, _Queue] = {}
         """The queues by number, in ascending order."""
         if value is not None:
@@ -470,6 +488,8 @@ class Lane:
             heads = value[_LANE.size :]
             if self.progress is not None:
                 self.progress, heads = BatchProgress.decode(heads[: _PROGRESS.size]), heads[_PROGRESS.size :]
+            if self.is_home:
+                self.gates, heads = tuple(_split_prefixes(heads)), b""
             elif len(heads) % _HEAD.size:
                 (self.burst,), heads = _BURST.unpack_from(heads), heads[_BURST.size :]
             for number, index, time, sort_key, waits in _HEAD.iter_unpack(heads):
@@ -480,11 +500,16 @@ class Lane:
         """The value of `is_record` that the usage of the quotas reflects."""
 
     @property
+    def is_home(self) -> bool:
+        """True if the lane coordinates the gates of a group or batch that has a scope."""
+        return self.scope == self.ns_prefix
+
+    @property
     def is_record(self) -> bool:
         """True if this is a batch or a limit key with state that can outlive its tasks."""
         if self.progress is not None:
             return self.progress.changed_at_us != 0
-        return bool(self.name) and (self.next_start_us != 0 or self.has_own_limits)
+        return self.is_limit_key and (self.next_start_us != 0 or self.has_own_limits)
 
     def read_latest(self, store: Store) -> None:
         """Bring the count of waiting tasks up to date after this object was loaded from the store.
@@ -523,7 +548,7 @@ class Lane:
     @property
     def text(self) -> str:
         """The name of the group, limit key or batch, as the client specified it."""
-        return self.name[EXTRA.size :].decode()
+        return self.name[EXTRA.size + bool(self.scope) + len(self.scope) :].decode()
 
     @property
     def heads(self) -> Mapping[int, Head]:
@@ -543,8 +568,12 @@ class Lane:
 
         A limit key uses the namespace's ``settings`` for any limit that it does not set itself.
         """
+        if self.is_gate and self.max_concurrency == 0:
+            return _BLOCKED_LIMITS
         if self.is_group:
             return _SERIAL_LIMITS
+        if self.is_gate:
+            return _NO_LIMITS
         if self.progress is not None:
             return _BLOCKED_LIMITS if self.progress.unfinished else _NO_LIMITS
         if settings is None:
@@ -565,16 +594,9 @@ class Lane:
         change.
         """
         progress = self.progress
-        if progress is None or progress.stored or self.waiting:
+        if progress is None or progress.stored or self.waiting or self.gates:
             return False
         return progress.is_reported or now_us - progress.changed_at_us >= UNREPORTED_BATCH_US
-
-    def is_head(self, task_key: bytes) -> bool:
-        """Return True if the task with the key ``task_key`` is the first waiting task of this group."""
-        queue = self.queues.get(0)
-        return (
-            queue is not None and queue.head is not None and queue.head[0].endswith(task_key[-SUFFIX_BYTES:])
-        )
 
     def starts_from_us(self, due_us: int, limits: Limits, now_us: int) -> int:
         """Return the earliest monotonic time at which a task may start under the rate limit.
@@ -643,7 +665,7 @@ class Lane:
         progress = self.progress
         if own_concurrency is None:
             is_used = self.running or self.waiting or self.next_start_us or per_second or self.burst
-            if not (is_used or (progress and progress.changed_at_us)):
+            if not (is_used or self.gates or (progress and progress.changed_at_us)):
                 return b""
             own_concurrency = -1
         value = _LANE.pack(
@@ -655,7 +677,26 @@ class Lane:
             value += _BURST.pack(self.burst)
         for queue in self.queues.values():
             value += queue.encode() if queue.encoded is None else queue.encoded
-        return value
+        return value + b"".join(self.gates) if self.gates else value
+
+    def read_gates(self, store: Store) -> list[Lane]:
+        """Return the stored state of this home's gates."""
+        gates = [Lane(prefix, self.name, store.get(LANE + prefix + self.name)) for prefix in self.gates]
+        for gate in gates:
+            gate.read_latest(store)
+        return gates
+
+
+def _read_prefix(data: bytes, at: int) -> bytes:
+    """Return the length-prefixed namespace or scope that starts at the offset ``at``."""
+    return data[at : at + 1 + data[at]]
+
+
+def _split_prefixes(data: bytes) -> Iterator[bytes]:
+    at = 0
+    while at < len(data):
+        yield (prefix := _read_prefix(data, at))
+        at += len(prefix)
 
 
 _INDEX_TIME: Final = slice(-SUFFIX_BYTES - TIME_BYTES, -SUFFIX_BYTES)
@@ -676,9 +717,15 @@ def group_lane(group: str) -> bytes:
     return encode_extra(Extra.GROUP, group.encode())
 
 
-def batch_lane(batch: bytes) -> bytes:
+def batch_lane(batch: bytes, scope: bytes) -> bytes:
     """Encode the name of a batch in the form that storage keys use."""
-    return encode_extra(Extra.AFTER_BATCH, batch)
+    return encode_lane(Extra.AFTER_BATCH, batch, scope)
+
+
+def locate_batch(ns_prefix: bytes, member: Record) -> tuple[bytes, bytes]:
+    """Return the key prefix and the name of the lane that counts ``member``, a task of ``ns_prefix``."""
+    scope = member.scope
+    return namespace_prefix(scope) if scope else ns_prefix, batch_lane(member.extras[Extra.BATCH], scope)
 
 
 def uses_wall_clock(key: bytes, ns_prefix: bytes) -> bool:
@@ -706,6 +753,16 @@ def lanes_in(store: Store, ns_prefix: bytes, after: bytes = b"") -> Iterator[Lan
     lo, hi = LANE + ns_prefix + after, LANE + ns_prefix + b"\xff"
     for key, value in store.scan(lo + b"\0" if after else lo, hi):
         yield Lane(ns_prefix, key[1 + len(ns_prefix) :], value)
+
+
+def find_next_lane_owner(store: Store, after: bytes) -> bytes:
+    """Return the key prefix of the next namespace or scope that has lanes, or empty bytes."""
+    keys = store.keys(LANE + after + b"\xff" if after else LANE, bytes([LANE[0] + 1]))
+    try:
+        key = next(keys, None)
+    finally:
+        keys.close()
+    return b"" if key is None else _read_prefix(key, 1)
 
 
 def all_lanes(store: Store) -> Iterator[Lane]:
@@ -874,7 +931,10 @@ class LaneTable:
         Call `ended` to undo this.
         """
         if name := order[1:]:
-            self._mark_changed(task_key[:-SUFFIX_BYTES], name).running += 1
+            lane = self._mark_changed(task_key[:-SUFFIX_BYTES], name)
+            lane.running += 1
+            if lane.is_gate:
+                self._touched[lane] = None
 
     def ended(self, task_key: bytes, order: Order) -> None:
         """Free the concurrency slot that a task held in its group or limit key, because its lease has
@@ -886,7 +946,9 @@ class LaneTable:
             if lane.running <= 0:
                 require(False, "a lane's running count must not become negative")
             lane.running -= 1
-            if not lane.is_group:
+            if lane.is_gate:
+                self._touched[lane] = None
+            elif not lane.is_group:
                 if ns_prefix in self.limited or lane.has_own_limits or lane.next_start_us:
                     self._touched[lane] = None
             elif not lane.running and (queue := lane.queues.get(0)) is not None and queue.head is not None:
@@ -936,7 +998,8 @@ class LaneTable:
         """
         lane = self._mark_changed(ns_prefix, name)
         queue = lane.queue(0, by_clock=False)
-        if lane.running or queue.head is None or not queue.head[0].endswith(suffix):
+        is_blocked = lane.running or (lane.is_gate and lane.max_concurrency == 0)
+        if is_blocked or queue.head is None or not queue.head[0].endswith(suffix):
             self._touched[lane] = None
             return False
         key = queue.head[0]
@@ -967,7 +1030,7 @@ class LaneTable:
 
         The batch is marked as modified, so any changes that the caller makes to the counters are saved.
         """
-        progress = self._touch(task_key[:-SUFFIX_BYTES], batch_lane(member.extras[Extra.BATCH])).progress
+        progress = self._touch(*locate_batch(task_key[:-SUFFIX_BYTES], member)).progress
         assert progress is not None
         return progress
 
@@ -985,12 +1048,15 @@ class LaneTable:
         capacity = limits.capacity(
             self._leased(ns_prefix), namespace_lane.next_start_us, self.now.monotonic_us
         )
-        assert lane.progress is not None
-        if lane.progress.unfinished or capacity <= 0:
+        home = self._touch(lane.scope, lane.name) if lane.is_gate else lane
+        assert home.progress is not None
+        if home.progress.unfinished or capacity <= 0:
             return None
         self._dequeue_previous(task_key, callback, callback.order)
-        lane.progress.is_reported |= not lane.waiting
-        return lane.progress.result
+        if lane.is_gate:
+            self._register_gate(lane)
+        home.progress.is_reported |= not lane.waiting and not home.gates
+        return home.progress.result
 
     def mark_for_reindex(self, task_key: bytes, order: Order) -> None:
         """Schedule an index update for a task's group or limit key, because the task could not be leased."""
@@ -1039,9 +1105,12 @@ class LaneTable:
         Returns:
             True if all of them have been deleted.
         """
-        names = {lane.name for lane in islice(lanes_in(self._store, ns_prefix), max_count)}
+        # Deleting a pattern deletes its settings, but not the groups and batches that have it as their scope.
+        names = {
+            lane.name for lane in islice(lanes_in(self._store, ns_prefix), max_count) if not lane.is_home
+        }
         is_complete = max_count is None or len(names) < max_count
-        names |= {lane.name for lane in self._changed if lane.ns_prefix == ns_prefix}
+        names |= {lane.name for lane in self._changed if lane.ns_prefix == ns_prefix and not lane.is_home}
         for name in sorted(names):
             lane = self._touch(ns_prefix, name)
             lane.max_concurrency = lane.rate_limit = lane.burst = None
@@ -1063,6 +1132,9 @@ class LaneTable:
         The first task of each queue is indexed only if the concurrency limit allows it to start. Call this
         method after each command.
         """
+        if scoped := [lane for lane in self._touched if lane.scope]:
+            for home in dict.fromkeys([self._register_gate(one) if one.is_gate else one for one in scoped]):
+                self._switch_gates(home)
         wanted: list[tuple[Lane, _Queue, _Item, Limits]] = []
         for lane in self._touched:
             if lane.progress is not None and lane.is_obsolete_batch(self.now.monotonic_us):
@@ -1088,6 +1160,33 @@ class LaneTable:
         # Insert after all deletions, because a task that moved to another queue may reuse its index key.
         for arguments in wanted:
             self._index_head(*arguments)
+
+    def _register_gate(self, gate: Lane) -> Lane:
+        """Add a gate to its home, or remove it if it has no unfinished tasks. Return the home."""
+        home = self._touch(gate.scope, gate.name)
+        if not gate.waiting and not gate.running:
+            home.gates = tuple(prefix for prefix in home.gates if prefix != gate.ns_prefix)
+            gate.max_concurrency = None
+        elif gate.ns_prefix not in home.gates:
+            home.gates = tuple(sorted((*home.gates, gate.ns_prefix)))
+        return home
+
+    def _switch_gates(self, home: Lane) -> None:
+        """Open all gates of a finished batch, or the gate with the first task of an idle group."""
+        gates = [self._touch(prefix, home.name) for prefix in home.gates]
+        if home.progress is not None:
+            opened = set() if home.progress.unfinished else set(gates)
+        elif not gates or any(gate.running for gate in gates):
+            opened = set()
+        else:
+            opened = {min(gates, key=self._read_first_suffix)}
+        for gate in gates:
+            gate.max_concurrency = None if gate in opened else 0
+
+    def _read_first_suffix(self, group: Lane) -> bytes:
+        first = group.queues[0].first(self._store)
+        assert first is not None
+        return first[0][-SUFFIX_BYTES:]
 
     @property
     def needs_reindex(self) -> bool:

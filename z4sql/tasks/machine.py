@@ -70,7 +70,7 @@ from z4sql.tasks.keys import (
     make_sequence,
     namespace_prefix,
 )
-from z4sql.tasks.lanes import LaneTable, batch_lane, limit_key_lane
+from z4sql.tasks.lanes import LaneTable, limit_key_lane, locate_batch
 from z4sql.tasks.leases.grants import GrantTable
 from z4sql.tasks.leases.revoked import RevokedLeases
 from z4sql.tasks.lifecycle import (
@@ -968,18 +968,22 @@ class _ApplyBatch:
         ns_prefix = create.task_keys[position][:-8]
         if not self._quotas.limits_records(ns_prefix) or create.HasField("occurrence"):
             return
-        extras = Record(create.records[position]).extras
-        batches = [batch_lane(extras[Extra.BATCH])] if Extra.BATCH in extras else []
+        record = Record(create.records[position])
+        extras = record.extras
         # A limit key becomes a record when a task starts under a rate limit, which a quota must not prevent.
         limit_keys = [limit_key_lane(extras[Extra.LIMIT_KEY].decode())] if Extra.LIMIT_KEY in extras else []
-        records = sum(not self._lanes.is_counted(ns_prefix, name) for name in (*batches, *limit_keys))
+        records = sum(not self._lanes.is_counted(ns_prefix, name) for name in limit_keys)
         if Extra.UNIQUE_KEY in extras:
             records += self._tasks.unique_keys.find_latest(ns_prefix, extras[Extra.UNIQUE_KEY]) is None
         if violation := self._find_excess_records(ns_prefix, records):
             raise violation
+        if Extra.BATCH in extras:
+            owner, name = locate_batch(ns_prefix, record)
+            records += (ns_prefix not in self._namespaces) + (not self._lanes.is_counted(owner, name))
+            if violation := find_violation(self._quotas.covering(owner), 0, 0, records):
+                raise violation
+            self._lanes.count_early(owner, name)
         self._namespaces.ensure_exist(self._batch, {ns_prefix}, self._clock_us)
-        for name in batches:
-            self._lanes.count_early(ns_prefix, name)
 
     def _take_unique_key(
         self, create: pb.CreateTasks, position: int, result_id: bytes

@@ -88,6 +88,8 @@ class NewTask:
     """The name of the batch that the task belongs to. Other tasks can wait for a batch to finish."""
     after_batch: str = ""
     """The name of a batch whose tasks must all finish before this task starts."""
+    scope: str = ""
+    """The pattern of the namespaces that share the task's group and batches (`z4sql.tasks.lanes`)."""
 
     @property
     def is_delayed(self) -> bool:
@@ -217,6 +219,10 @@ def validate_extras(task: NewTask, options: Sequence[object], cluster_version: i
         extras[extra] = encode(name, getattr(task, name), limit)
     if task.after_batch and task.after_batch == task.batch:
         raise InvalidTask("after_batch", "must differ from batch, because a task cannot wait for itself")
+    if task.scope and not (task.group or task.batch or task.after_batch):
+        raise InvalidTask("scope", "requires group, batch or after_batch")
+    if task.scope and not (task.scope.endswith("*") and task.namespace.startswith(task.scope[:-1])):
+        raise InvalidTask("scope", f"must be a pattern that ends in * and matches {task.namespace!r}")
     return extras
 
 
@@ -382,6 +388,7 @@ class Task:
     after_batch: str = ""
     batch_result: BatchResult | None = None
     """The outcome of the batch ``after_batch``, or None while this task is still waiting for that batch."""
+    scope: str = ""
 
     @classmethod
     def from_record(cls, task_key: bytes, data: bytes, payload: bytes, clock: ClockSteps = NEVER_SET) -> Task:

@@ -42,7 +42,16 @@ from z4sql.tasks.lanes import Lane, lanes_in, limit_key_lane
 from z4sql.tasks.model import MemberAddresses, Task, encode_field, id_key, validate_name, validate_namespace
 from z4sql.tasks.namespaces import NamespaceSettings, decode_settings
 from z4sql.tasks.quotas import Quota, quotas_covering, quotas_in
-from z4sql.tasks.record import Record, State, decode_order, inline_payload, read_header
+from z4sql.tasks.record import (
+    FINISHED,
+    FLAGS_AT,
+    STATE_AT,
+    Record,
+    State,
+    decode_order,
+    inline_payload,
+    read_header,
+)
 from z4sql.tasks.schedules import (
     Schedule,
     load_schedule,
@@ -386,6 +395,36 @@ class TaskReader:
         lane = Lane(ns_prefix, name, self._store.get(LANE + ns_prefix + name))
         lane.read_latest(self._store)
         return lane
+
+    def read_gates(self, home: Lane) -> list[Lane]:
+        """Return the lanes in which the namespaces of a scope hold the tasks of a group or batch."""
+        return home.read_gates(self._store)
+
+    def find_flagged(self, namespace: str, flag: int, before: bytes, limit: int) -> tuple[list[Task], bytes]:
+        """Search a namespace for unfinished tasks that have a record flag, from the latest to the earliest.
+
+        Args:
+            namespace: The namespace to search.
+            flag: The flag, such as `FLAG_IN_BATCH`.
+            before: The position that the previous call returned, or empty bytes to start.
+            limit: The maximum number of tasks to examine.
+
+        Returns:
+            The tasks without their payloads, and the next position, which is empty at the end.
+        """
+        start = TASK + namespace_prefix(validate_namespace(namespace))
+        scan = self._store.scan(start, before or start + b"\xff" * (SUFFIX_BYTES + 1), backwards=True)
+        try:
+            examined = list(islice(scan, limit))
+        finally:
+            scan.close()
+        clock = self.clock()
+        tasks = [
+            Task.from_record(key[1:], data, b"", clock)
+            for key, data in examined
+            if data[FLAGS_AT] & flag and data[STATE_AT] not in FINISHED
+        ]
+        return tasks, examined[-1][0] if len(examined) == limit else b""
 
     def has_lanes(self, namespace: str) -> bool:
         """Return True if any group, limit key or batch in a namespace has stored state."""

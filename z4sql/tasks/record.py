@@ -284,13 +284,20 @@ class Record(Header):
         return self.extras.get(Extra.PRIORITY, b"\0")[0]
 
     @property
+    def scope(self) -> bytes:
+        """The pattern of the namespaces that share the task's group and batches, or empty bytes."""
+        return self.extras.get(Extra.SCOPE, b"")
+
+    @property
     def lane(self) -> bytes:
         """The encoded name of the batch, group or limit key that controls when the task may start.
 
         A batch that the task still waits for takes precedence. The name is empty if none of these applies.
         """
         if self.flags & FLAG_AWAITS_BATCH:
-            return encode_extra(Extra.AFTER_BATCH, self.extras[Extra.AFTER_BATCH])
+            return encode_lane(Extra.AFTER_BATCH, self.extras[Extra.AFTER_BATCH], self.scope)
+        if Extra.SCOPE in self.extras and Extra.GROUP in self.extras:
+            return encode_lane(Extra.GROUP, self.extras[Extra.GROUP], self.scope)
         return next((encode_extra(kind, self.extras[kind]) for kind in _LANES if kind in self.extras), b"")
 
     @property
@@ -363,6 +370,14 @@ _LANES: Final = (Extra.GROUP.value, Extra.LIMIT_KEY.value)
 """The optional fields that name a task's group or limit key."""
 
 
+def encode_lane(kind: Extra, name: bytes, scope: bytes) -> bytes:
+    """Encode the name of a group or a batch in the form that storage keys use.
+
+    With a scope, the name is preceded by a zero byte, which no name contains, and the length-prefixed scope.
+    """
+    return encode_extra(kind, b"\0%c%b%b" % (len(scope), scope, name) if scope else name)
+
+
 def decode_order(record: bytes) -> Order:
     """Extract a task's priority and its group, limit key or awaited batch from its encoded record.
 
@@ -386,7 +401,11 @@ def decode_order(record: bytes) -> Order:
             return priority
     if record[at] in _LANES:
         # Names have at most 255 bytes, so the low byte of the length is enough.
-        return priority + record[at : at + EXTRA.size + record[at + 1]]
+        end = at + EXTRA.size + record[at + 1]
+        # A scope ends in an asterisk. Searching for one is much faster than parsing the other extras.
+        if record.find(b"*", end, start + EXTRAS_LENGTH_BYTES + extras_length(record, start)) >= 0:
+            return Record(record).order
+        return priority + record[at:end]
     return b"" if priority == b"\0" else priority
 
 

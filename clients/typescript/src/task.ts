@@ -20,6 +20,8 @@ export interface Task {
   uniqueKey: string;
   batch: string;
   afterBatch: string;
+  /** The pattern of the namespaces that share the task's group and batches, or an empty string. */
+  scope: string;
   /** How the members of `afterBatch` ended, if the task is a callback. */
   batchResult: Record<BatchState, number> | undefined;
   /** The progress that an earlier attempt reported last, or an empty string. */
@@ -54,6 +56,7 @@ export interface TaskMessage {
   uniqueKey: string;
   batch?: string;
   afterBatch?: string;
+  scope?: string;
   batchResult?: Record<BatchState, string>;
   lastRetry: string;
   leaseUntil: string;
@@ -82,6 +85,7 @@ export function decodeTask(message: TaskMessage, reportProgress: Task["reportPro
     uniqueKey,
     batch,
     afterBatch,
+    scope: message.scope ?? "",
     batchResult: batchResult && {
       done: Number(batchResult.done),
       dead: Number(batchResult.dead),

@@ -148,6 +148,22 @@ def _add_task_commands(commands: Commands) -> None:
     ):
         parser = add_command(commands, name, change, explanation, example=f"z4t task {name} {_EXAMPLE_TASK}")
         _add_references(parser)
+    cancel_batch = add_command(
+        commands,
+        "cancel-batch",
+        _cancel_batch,
+        "cancel the unfinished members of a batch",
+        example="z4t task cancel-batch 'shop.*' import-42",
+    )
+    cancel_batch.add_argument(
+        "name", nargs="?", metavar="NAMESPACE", help="namespace or scope of the batch (default: -ns)"
+    )
+    cancel_batch.add_argument("batch", metavar="BATCH", help="name of the batch")
+    cancel_batch.add_argument(
+        "--cancel-callbacks",
+        action="store_true",
+        help="cancel the waiting callbacks instead of starting them",
+    )
     reschedule = add_command(
         commands,
         "reschedule",
@@ -483,6 +499,20 @@ def _format_state(task: Task) -> str:
     if task.state == "scheduled" and not task.is_redacted:
         return f"scheduled, due {describe_time(task.next_attempt_at, now)}"
     return task.state
+
+
+def _cancel_batch(options: argparse.Namespace) -> None:
+    with connect(options, needs_leader=True) as client:
+        count = client.cancel_batch(
+            read_namespace(options, options.name),
+            options.batch,
+            cancel_callbacks=options.cancel_callbacks,
+            timeout_s=options.timeout_s or _DAY.total_seconds(),
+        )
+    if options.output == "json":
+        print_json({"canceled": count})
+    else:
+        print(f"{format_count(count, 'task')} {'was' if count == 1 else 'were'} canceled")
 
 
 def _redrive(options: argparse.Namespace) -> int:

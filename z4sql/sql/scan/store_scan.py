@@ -46,8 +46,8 @@ from z4sql.tasks.keys import (
     namespace_prefix,
     parse_id,
 )
-from z4sql.tasks.lanes import UNLIMITED, Lane, all_lanes, lanes_in
-from z4sql.tasks.namespaces import ANY, NamespaceSettings, compile_patterns, namespaces_in
+from z4sql.tasks.lanes import UNLIMITED, Lane, all_lanes, find_next_lane_owner, lanes_in
+from z4sql.tasks.namespaces import ANY, NamespaceSettings, compile_patterns
 from z4sql.tasks.reader import TaskReader, task_bounds
 from z4sql.tasks.record import State
 from z4sql.tasks.schedules import format_next_times
@@ -533,10 +533,12 @@ def build_namespaces_table(definition: TableDefinition, store: Store) -> pa.Tabl
 def _scan_lanes(store: Store, patterns: Sequence[str]) -> Iterator[Lane]:
     """Yield the groups, limit keys and batches of the namespaces that match `patterns`."""
     if ANY in patterns:
-        return all_lanes(store)
-    matches = compile_patterns(patterns)
-    selected = [name for name in namespaces_in(store) if matches(name[1:].decode())]
-    return chain.from_iterable(lanes_in(store, name) for name in selected)
+        yield from all_lanes(store)
+        return
+    matches, owner = compile_patterns(patterns), b""
+    while owner := find_next_lane_owner(store, owner):
+        if matches(owner[1:].decode()):
+            yield from lanes_in(store, owner)
 
 
 def build_lanes_table(
@@ -550,7 +552,7 @@ def build_lanes_table(
     for lane in islice(lanes, MAX_LANES):
         name = lane.ns_prefix[1:].decode()
         namespace_settings = settings.get(name)
-        if namespace_settings is None:
+        if namespace_settings is None or lane.is_home:
             continue
         lane.read_latest(store)
         rate = None if lane.is_group else lane.rate_limit or namespace_settings.rate_limit_per_key
@@ -590,7 +592,7 @@ def build_batches_table(
                 "total": progress.unfinished + sum(progress.result),
                 "unfinished": progress.unfinished,
                 **progress.result._asdict(),
-                "waiting_callbacks": lane.waiting,
+                "waiting_callbacks": lane.waiting + sum(gate.waiting for gate in lane.read_gates(store)),
                 **{name: clock.to_wall_clock(at_us) if at_us else None for name, at_us in times.items()},
             }
         )

@@ -110,10 +110,11 @@ function toProduceInput({ deliver_at, expire_at, metadata, payload, group_name, 
 
 // Put each callback after the members of its batch. A callback that is created first would not wait for them.
 function orderCallbacksLast(tasks) {
-  const rounds = [];
+  const rounds = [],
+    qualify = ({ scope, namespace }, batch) => `${scope ?? namespace}\0${batch}`;
   for (let left = tasks; left.length; ) {
-    const batches = new Set(left.filter(({ batch }) => batch).map(({ namespace, batch }) => `${namespace}\0${batch}`)),
-      isWaiting = ({ namespace, after_batch = "" }) => batches.has(`${namespace}\0${after_batch}`),
+    const batches = new Set(left.filter(({ batch }) => batch).map((task) => qualify(task, task.batch))),
+      isWaiting = (task) => batches.has(qualify(task, task.after_batch ?? "")),
       isCycle = left.every(isWaiting);
     rounds.push(left.filter((task) => isCycle || !isWaiting(task)));
     left = isCycle ? [] : left.filter(isWaiting);

@@ -1,4 +1,4 @@
-"""Runs the management commands of the example project. See docs/how-to/run-django-tasks-on-z4.md."""
+"""Runs the management commands of the example project. See README.md."""
 
 import os
 import sys

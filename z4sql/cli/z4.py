@@ -82,6 +82,18 @@ def make_parser() -> argparse.ArgumentParser:
     dev.add_argument(
         "--data-dir", type=Path, metavar="DIR", help="directory for the data (default: a temporary directory)"
     )
+    dev.add_argument(
+        "--port",
+        type=_parse_port,
+        metavar="PORT",
+        help="port for clients and the console (default: 6355, or a free port if that is in use)",
+    )
+    dev.add_argument(
+        "--sql-port",
+        type=_parse_port,
+        metavar="PORT",
+        help="port for MySQL clients (default: 3306, or a free port if that is in use)",
+    )
     _add_demo(_add_command(commands, "demo", "run a local three-peer cluster with sample data", "--once"))
     up = _add_command(commands, "up", "run a local cluster defined in a YAML file", "examples/cluster.yaml")
     up.add_argument("file", type=Path, metavar="FILE", help="cluster definition; see examples/cluster.yaml")
@@ -191,6 +203,12 @@ def _run(arguments: Sequence[str] | None) -> int:
             return _certs(options)
 
 
+def _parse_port(text: str) -> int:
+    if not text.isdecimal() or not 0 < int(text) < 1 << 16:
+        raise argparse.ArgumentTypeError(f"invalid port {text!r}: must be a number from 1 to 65535")
+    return int(text)
+
+
 def _add_server(parser: argparse.ArgumentParser) -> None:
     from z4sql.server.config import add_flags
 
@@ -240,7 +258,7 @@ def _dev(options: argparse.Namespace) -> int:
     _open_closed_streams()
     with pause_garbage_collection():
         from z4sql.cli.dev.single_peer import run
-    return run(options.data_dir)
+    return run(options.data_dir, options.port, options.sql_port)
 
 
 def _demo(options: argparse.Namespace) -> int:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import time
 import uuid
+import warnings
 from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequence
 from datetime import date, datetime, timedelta
 from numbers import Real
@@ -95,6 +96,8 @@ class AsyncClient:
         self._connection = self._create_connection(resolve_endpoints(endpoints), Access.resolve(token, tls))
         self._sender = BatchSender(self._connection, timeout_s)
         self._batcher = Batcher(self._sender)
+        self._unnamed_schedules: dict[str, tuple[pb.Schedule, datetime]] = {}
+        """The definition and creation time of each unnamed schedule that this client has set."""
         self.namespaces = AsyncNamespaces(self._connection, timeout_s)
         """The methods that manage namespace settings and limits."""
         self.quotas = AsyncQuotas(self._connection, timeout_s)
@@ -138,7 +141,7 @@ class AsyncClient:
         namespace: str,
         *,
         deliver_at: datetime | None = None,
-        delay: timedelta | None = None,
+        delay: timedelta | float | None = None,
         metadata: Mapping[str, str] | None = None,
         payload: bytes = b"",
         request_id: str = "",
@@ -147,7 +150,7 @@ class AsyncClient:
         group: str = "",
         limit_key: str = "",
         unique_key: str = "",
-        unique_for: timedelta | None = None,
+        unique_for: timedelta | float | None = None,
         on_existing: str = "skip",
         batch: str = "",
         after_batch: str = "",
@@ -212,20 +215,20 @@ class AsyncClient:
         *,
         name: str = "",
         cron: str = "",
-        every: timedelta | None = None,
+        every: timedelta | float | None = None,
         time_zone: str = "",
         first_day: date | None = None,
         last_day: date | None = None,
-        jitter: timedelta = timedelta(0),
+        jitter: timedelta | float = timedelta(0),
         overlap: str = "",
         catch_up: str = "",
-        catch_up_within: timedelta | None = None,
+        catch_up_within: timedelta | float | None = None,
         metadata: Mapping[str, str] | None = None,
         payload: bytes = b"",
         priority: int = 0,
         group: str = "",
         limit_key: str = "",
-        expire_after: timedelta | None = None,
+        expire_after: timedelta | float | None = None,
     ) -> Schedule:
         """Create or update a recurring schedule. Pass either `cron` or `every`.
 
@@ -233,7 +236,8 @@ class AsyncClient:
 
         Args:
             namespace: The namespace of the created tasks.
-            name: The name of the schedule within the namespace (default: the name of the namespace).
+            name: The name of the schedule within the namespace (default: the name of the namespace). If
+                one client gives an unnamed schedule two different definitions, it issues a `UserWarning`.
             cron: A cron expression: minute, hour, day of the month, month and day of the week.
             every: The interval between two tasks, from one second to one year.
             time_zone: The zone of `cron`, `first_day` and `last_day`, such as ``Europe/Berlin`` (default:
@@ -284,9 +288,20 @@ class AsyncClient:
             expire_after_ms=None if expire_after is None else to_ms(expire_after, "expire_after"),
         )
         request = pb.SetScheduleRequest(schedule=schedule)
-        return Schedule.from_message(
+        stored = Schedule.from_message(
             await self._connection.call(Rpc.SET_SCHEDULE, request, pb.Schedule, self._timeout_s)
         )
+        if not name:
+            previous, created_at = self._unnamed_schedules.get(namespace, (schedule, None))
+            self._unnamed_schedules[namespace] = (schedule, stored.created_at)
+            # The creation time differs if the previous schedule was deleted.
+            if previous != schedule and created_at == stored.created_at:
+                warnings.warn(
+                    f"a second unnamed schedule of {namespace!r} has replaced the first. Give each one its "
+                    f"own name=, or pass name={namespace!r} to change this schedule deliberately",
+                    stacklevel=2,
+                )
+        return stored
 
     async def create_many(self, tasks: Iterable[NewTask]) -> Created:
         """Create a batch of tasks. Batches of a few hundred tasks are the most efficient.
@@ -661,11 +676,11 @@ class AsyncClient:
         namespaces: str | Sequence[str],
         *,
         prefetch: int = 100,
-        lease: timedelta | None = None,
+        lease: timedelta | float | None = None,
         limit: int | None = None,
         name: str = "",
         report_start: bool = False,
-        timeout: timedelta | None = None,
+        timeout: timedelta | float | None = None,
     ) -> Consumer:
         """Create a consumer that receives due tasks.
 

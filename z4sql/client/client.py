@@ -169,11 +169,11 @@ class Client(Blocking[AsyncClient]):
         namespaces: str | Sequence[str],
         *,
         prefetch: int = 100,
-        lease: timedelta | None = None,
+        lease: timedelta | float | None = None,
         limit: int | None = None,
         name: str = "",
         report_start: bool = False,
-        timeout: timedelta | None = None,
+        timeout: timedelta | float | None = None,
     ) -> BlockingConsumer:
         """Create a consumer that receives due tasks.
 
@@ -285,7 +285,7 @@ class BlockingKeys(Blocking[AsyncKeys]):
         return AsyncKeys(connection, self._inner._timeout_s).in_shard(self._inner._shard), thread
 
     def lease(
-        self, name: str = "", *, ttl: timedelta = timedelta(seconds=10)
+        self, name: str = "", *, ttl: timedelta | float = timedelta(seconds=10)
     ) -> AbstractContextManager[KeyLease]:
         """Return a context manager that holds a lease and renews it automatically.
 

@@ -33,7 +33,7 @@ from z4sql.client.errors import (
     invalid,
 )
 from z4sql.client.lease_loss import SAFE_FRACTION, LeaseLoss, lease_clock_s
-from z4sql.client.model import KeyChange, build_message, to_ms
+from z4sql.client.model import KeyChange, build_message, to_ms, to_timedelta
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
@@ -109,7 +109,7 @@ class AsyncKeys:
         key: str,
         value: bytes | str,
         *,
-        ttl: timedelta | None = None,
+        ttl: timedelta | float | None = None,
         lease: str = "",
         expected_version: int | None = None,
         request_id: str = "",
@@ -222,7 +222,7 @@ class AsyncKeys:
                 return
             request.after = page.keys[-1].key
 
-    async def renew_lease(self, name: str, ttl: timedelta) -> int:
+    async def renew_lease(self, name: str, ttl: timedelta | float) -> int:
         """Start or renew a lease.
 
         This call does not watch the lease. The holder may rely on it only for `ttl` from the time at which it
@@ -258,7 +258,7 @@ class AsyncKeys:
             await self._connection.call(Rpc.END_LEASE, request, pb.EndLeaseResponse, self._timeout_s)
         ).ended
 
-    def lease(self, name: str = "", *, ttl: timedelta = timedelta(seconds=10)) -> KeyLease:
+    def lease(self, name: str = "", *, ttl: timedelta | float = timedelta(seconds=10)) -> KeyLease:
         """Return an async context manager that holds a lease and renews it automatically.
 
         Args:
@@ -366,7 +366,9 @@ class AsyncKeys:
 class KeyLease:
     """A key lease that is renewed three times per TTL while its context is open. See `AsyncKeys.lease`."""
 
-    def __init__(self, keys: AsyncKeys, connection: ClusterConnection, name: str, ttl: timedelta) -> None:
+    def __init__(
+        self, keys: AsyncKeys, connection: ClusterConnection, name: str, ttl: timedelta | float
+    ) -> None:
         self.name = name or f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(4)}"
         self.lost = LeaseLoss(math.inf)
         """Set when the lease has ended or may have ended, before another client can acquire its keys.
@@ -376,7 +378,7 @@ class KeyLease:
         """
         self._connection = connection
         self._keys = keys
-        self._ttl = ttl
+        self._ttl = to_timedelta(ttl, "ttl")
         self._identity = "", 0
         """The cluster ID and the number that the cluster assigned to the lease.
 
@@ -602,7 +604,7 @@ def _encode_value(value: bytes | str) -> bytes:
     return value.encode() if isinstance(value, str) else value
 
 
-def _to_ttl_ms(ttl: timedelta) -> int:
+def _to_ttl_ms(ttl: timedelta | float) -> int:
     """Return `ttl` in milliseconds. Raise `InvalidArgument` unless it is positive and at most 366 days."""
     ttl_ms = to_ms(ttl, "ttl", _MAX_TTL_S * 1_000)
     if not ttl_ms:

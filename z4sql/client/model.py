@@ -1,6 +1,7 @@
 """The client's data classes and their conversion to and from protobuf messages.
 
-All times that the client returns are timezone-aware and in UTC.
+All times that the client returns are timezone-aware and in UTC. Every duration that it accepts may be a
+timedelta or a number of seconds.
 """
 
 from __future__ import annotations
@@ -83,7 +84,7 @@ class NewTask:
 
     namespace: str
     deliver_at: datetime | None = None
-    delay: timedelta | None = None
+    delay: timedelta | float | None = None
     metadata: Mapping[str, str] = field(default_factory=dict)
     payload: bytes = b""
     request_id: str = ""
@@ -92,7 +93,7 @@ class NewTask:
     group: str = ""
     limit_key: str = ""
     unique_key: str = ""
-    unique_for: timedelta | None = None
+    unique_for: timedelta | float | None = None
     on_existing: str = "skip"
     batch: str = ""
     after_batch: str = ""
@@ -492,7 +493,27 @@ def to_datetime(timestamp: Timestamp) -> datetime:
     return _EPOCH + timedelta(seconds=timestamp.seconds, microseconds=timestamp.nanos // 1000)
 
 
-def to_lease_ms(duration: timedelta) -> int:
+def to_timedelta(duration: timedelta | float, field_name: str) -> timedelta:
+    """Return a timedelta or a number of seconds as a timedelta. Error messages name `field_name`.
+
+    Raises:
+        InvalidArgument: The number is not finite, or is too large for a timedelta.
+        TypeError: `duration` is neither a timedelta nor a number.
+    """
+    value: object = duration
+    if isinstance(value, timedelta):
+        return value
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        raise TypeError(
+            f"{field_name}: must be a timedelta or a number of seconds, got {type(value).__name__}"
+        )
+    try:
+        return timedelta(seconds=value)
+    except (OverflowError, ValueError):
+        raise invalid(field_name, f"{value} is not a valid number of seconds") from None
+
+
+def to_lease_ms(duration: timedelta | float) -> int:
     """Return a lease duration in milliseconds, rounded up to at least 1 because 0 selects the default.
 
     Raises:
@@ -501,16 +522,14 @@ def to_lease_ms(duration: timedelta) -> int:
     return max(1, to_ms(duration, "lease", MAX_UINT32))
 
 
-def to_ms(duration: timedelta, field_name: str, limit_ms: int = _MAX_MS) -> int:
+def to_ms(duration: timedelta | float, field_name: str, limit_ms: int = _MAX_MS) -> int:
     """Return `duration` in whole milliseconds, rounded up. Error messages name `field_name`.
 
     Raises:
         InvalidArgument: `duration` is negative or exceeds `limit_ms`.
-        TypeError: `duration` is not a timedelta.
+        TypeError: `duration` is neither a timedelta nor a number of seconds.
     """
-    value: object = duration
-    if not isinstance(value, timedelta):
-        raise TypeError(f"{field_name}: must be a timedelta, got {type(duration).__name__}")
+    duration = to_timedelta(duration, field_name)
     duration_ms = -(-duration // timedelta(milliseconds=1))
     if duration < timedelta(0):
         raise invalid(field_name, f"must not be negative, got {duration.total_seconds():g} s")
@@ -519,14 +538,15 @@ def to_ms(duration: timedelta, field_name: str, limit_ms: int = _MAX_MS) -> int:
     return duration_ms
 
 
-def encode_duration(row: Field, duration: timedelta) -> int:
+def encode_duration(row: Field, duration: timedelta | float) -> int:
     """Return `duration` in the unit of the field `row`. A fraction of a millisecond is rounded up.
 
     Raises:
         InvalidArgument: `duration` is negative, or the unit is seconds and `duration` has a fraction.
-        TypeError: `duration` is not a timedelta.
+        TypeError: `duration` is neither a timedelta nor a number of seconds.
     """
     assert row.unit is not None
+    duration = to_timedelta(duration, row.attribute)
     units, fraction = divmod(timedelta(milliseconds=to_ms(duration, row.attribute)), row.unit)
     if fraction:
         raise invalid(row.attribute, f"must be a whole number of seconds, got {duration.total_seconds()} s")

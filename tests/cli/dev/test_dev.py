@@ -44,7 +44,12 @@ def _run_dev(*arguments: str, stop: signal.Signals = signal.SIGINT) -> Iterator[
 
 
 def test_dev_serves_the_printed_addresses_and_deletes_its_data(monkeypatch: pytest.MonkeyPatch) -> None:
-    with _run_dev(stop=signal.SIGHUP) as banner:
+    with socket.create_server(("127.0.0.1", 0)) as busy:
+        number = str(busy.getsockname()[1])
+        failed = subprocess.run([*COMMAND, "--port", number], capture_output=True, text=True, check=False)
+    assert (failed.returncode, number in failed.stderr) == (1, True)
+    with _run_dev("--port", number, stop=signal.SIGHUP) as banner:
+        assert banner["Endpoint"].endswith(f":{number}")
         monkeypatch.setenv("Z4_ENDPOINT", banner["Endpoint"].partition("=")[2])
         with Client(timeout_s=60) as client:
             client.create("mail", payload=b'{"user": {"email": "a@b.c"}}')

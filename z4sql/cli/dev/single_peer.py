@@ -9,11 +9,18 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import astuple
+from dataclasses import astuple, replace
 from pathlib import Path
 from typing import Final
 
-from z4sql.cli.dev.local_cluster import PeerPorts, default_ports, free_ports, is_serving_sql, reserve_ports
+from z4sql.cli.dev.local_cluster import (
+    PeerPorts,
+    default_ports,
+    find_busy_ports,
+    free_ports,
+    is_serving_sql,
+    reserve_ports,
+)
 from z4sql.client import Client, Z4Error
 from z4sql.server import main
 from z4sql.server.config import load
@@ -21,17 +28,19 @@ from z4sql.server.config import load
 _POLL_S: Final = 0.02
 
 
-def run(data_dir: Path | None) -> int:
+def run(data_dir: Path | None, port: int | None, sql_port: int | None) -> int:
     """Run a peer until a signal stops it, and return the exit code.
 
-    ``Z4_*`` variables are ignored, because they probably describe another cluster.
+    ``Z4_*`` variables are ignored, because they probably describe another cluster. If `port` or `sql_port`
+    is given and in use, the command fails instead of choosing another port.
     """
     with ExitStack() as stack:
         try:
+            ports = _choose_ports(port, sql_port)
             directory = data_dir or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="z4-dev-")))
             directory.mkdir(parents=True, exist_ok=True)
             with _redirect_stderr(log := directory / "log"):
-                code = _serve(directory, is_temporary=data_dir is None)
+                code = _serve(directory, ports, is_temporary=data_dir is None)
         except OSError as problem:
             print(f"z4 dev: {problem}", file=sys.stderr)
             return 1
@@ -41,8 +50,7 @@ def run(data_dir: Path | None) -> int:
         return code
 
 
-def _serve(directory: Path, *, is_temporary: bool) -> int:
-    ports = _choose_ports()
+def _serve(directory: Path, ports: PeerPorts, *, is_temporary: bool) -> int:
     flags = {
         "peer_id": "peer1",
         "peer_advertise_addr": f"127.0.0.1:{ports.peer}",
@@ -66,13 +74,22 @@ def _serve(directory: Path, *, is_temporary: bool) -> int:
     return main.run(load(flags, {"Z4_DISK_RESERVE": "32MB"}), formation_wait_s=0)
 
 
-def _choose_ports() -> PeerPorts:
-    """Return the default ports, replacing any that is in use with a free port."""
+def _choose_ports(port: int | None, sql_port: int | None) -> PeerPorts:
+    """Return the requested ports, and for the others the defaults, or free ports if those are in use.
+
+    Raises:
+        OSError: A requested port is in use.
+    """
     (usual,) = default_ports(1)
-    if not (taken := reserve_ports([usual])):
-        return usual
-    pairs = zip(astuple(usual), astuple(free_ports(1)[0]), strict=True)
-    return PeerPorts(*(free if port in taken else port for port, free in pairs))
+    wanted = replace(usual, service=port or usual.service, sql=sql_port or usual.sql)
+    if port and port == sql_port:
+        raise OSError("--port and --sql-port must differ")
+    if busy := {port, sql_port}.intersection(find_busy_ports([wanted])):
+        raise OSError(f"port {busy.pop()} is in use; choose another one")
+    taken = {*reserve_ports([wanted]), port, sql_port}
+    pairs = zip(astuple(wanted), astuple(free_ports(1)[0]), strict=True)
+    chosen = PeerPorts(*(free if number in taken else number for number, free in pairs))
+    return replace(chosen, service=port or chosen.service, sql=sql_port or chosen.sql)
 
 
 def _print_when_ready(ports: PeerPorts, banner: str) -> None:

@@ -119,7 +119,9 @@ class Delivery:
         """
         return await self._settle(pb.Ack(lease_token=self.token, result=encode_result(result)))
 
-    async def nack(self, error: str = "", *, delay: timedelta | None = None, traceback: str = "") -> Outcome:
+    async def nack(
+        self, error: str = "", *, delay: timedelta | float | None = None, traceback: str = ""
+    ) -> Outcome:
         """Fail this attempt. The task is retried unless it has used all of its attempts.
 
         Args:
@@ -162,7 +164,7 @@ class Delivery:
         """
         return await self._settle(pb.Nack(lease_token=self.token, release=True))
 
-    async def snooze(self, delay: timedelta | None = None, reason: str = "") -> Outcome:
+    async def snooze(self, delay: timedelta | float | None = None, reason: str = "") -> Outcome:
         """Postpone the task. The attempt does not count.
 
         Args:
@@ -178,7 +180,7 @@ class Delivery:
         """
         return await self._settle(self._build_nack(reason, delay, snooze=True))
 
-    async def extend(self, lease: timedelta | None = None) -> Outcome:
+    async def extend(self, lease: timedelta | float | None = None) -> Outcome:
         """Renew the lease.
 
         Args:
@@ -234,7 +236,7 @@ class Delivery:
     def _build_nack(
         self,
         error: str,
-        delay: timedelta | None,
+        delay: timedelta | float | None,
         traceback: str = "",
         *,
         dead: bool = False,

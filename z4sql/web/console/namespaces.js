@@ -287,16 +287,16 @@ function lanesPanel(namespace, lanes, { hasRole, runAction }) {
 }
 
 const BATCHES_QUERY =
-  "SELECT *, COUNT(*) OVER () AS row_count FROM batches WHERE namespace = ? ORDER BY unfinished > 0 DESC, changed_at DESC, name LIMIT 10";
+  "SELECT *, COUNT(*) OVER () AS row_count FROM batches WHERE namespace IN (?, ?) ORDER BY unfinished > 0 DESC, changed_at DESC, name LIMIT 10";
 
-// Render the progress of a namespace's batches.
-function batchesPanel(namespace, batches) {
+// Render the progress of the batches of a namespace and of its application.
+function batchesPanel(batches) {
   const section = panel(
     "Batches",
     describeShown(batches, "unfinished batches first"),
     table(
       ["Name", "Finished", ["Dead", "num"], ["Canceled or expired", "num optional"], ["Waiting callbacks", "num"]],
-      batches.map(({ name, total, unfinished, dead, canceled, expired, waiting_callbacks: callbacks }) => [
+      batches.map(({ namespace, name, total, unfinished, dead, canceled, expired, waiting_callbacks: callbacks }) => [
         h("a", { href: toTasks({ ns: encodeListItem(namespace), from: "-7d", to: "+7d", q: exactTerm(name) }) }, name),
         `${formatCount(total - unfinished)} of ${formatCount(total)}`,
         countCell(dead),
@@ -363,7 +363,7 @@ export async function namespaceView({ names: [name] }, context) {
     ),
     call("Schedules/ListSchedules", { namespace: name }),
     nullOnTimeout(queryRows(LANES_QUERY, [name])),
-    nullOnTimeout(queryRows(BATCHES_QUERY, [name])),
+    nullOnTimeout(queryRows(BATCHES_QUERY, [name, `${name.split(".")[0]}.*`])),
     call("Admin/ListQuotas", { namespace: name }),
   ]);
   const isPaused = settings.paused && !(settings.pausedUntil && parseTimestamp(settings.pausedUntil) <= now);
@@ -476,7 +476,7 @@ export async function namespaceView({ names: [name] }, context) {
           ),
           schedulePage.schedules.length > 0 && schedulesPanel(schedulePage, context),
           lanes?.length > 0 && lanesPanel(name, lanes, context),
-          batches?.length > 0 && batchesPanel(name, batches),
+          batches?.length > 0 && batchesPanel(batches),
           quotaPage.quotas.length > 0 && quotasPanel(quotaPage.quotas),
           h(
             "section",

@@ -17,8 +17,9 @@ import httpx
 import pytest
 from pydantic import BaseModel
 
-from z4sql.app import App
-from z4sql.client import Client, TaskFailed
+from tests.waiting import until
+from z4sql.app import App, cluster_store
+from z4sql.client import Client, TaskFailed, WaitTimeout
 from z4sql.testing import TestCluster
 
 PATIENCE = timedelta(seconds=60)
@@ -31,6 +32,48 @@ class Receipt(BaseModel):
 @pytest.fixture
 def client(cluster: TestCluster) -> Client:
     return cluster.client
+
+
+async def test_waiting_reports_that_no_worker_serves_the_function(
+    cluster: TestCluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster_store, "_FIRST_CHECK_S", 0.01)
+    app = App("unserved", cluster.address)
+    handle = app.task(name="run")(lambda: None).using(delay=0.5, unique_key="k", unique_for=5).enqueue()
+    assert (
+        abs((task := handle.get()).deliver_at - task.created_at - timedelta(seconds=0.5)).total_seconds()
+        < 0.1
+    )
+    with pytest.raises(WaitTimeout, match="No worker serves unserved.run"):
+        handle.wait(0.1)
+    waiting = asyncio.create_task(handle.wait_async())
+    await until(lambda: "No worker serves unserved.run" in caplog.text)
+    waiting.cancel()
+
+
+def test_every_declared_option_reaches_the_cluster(cluster: TestCluster, client: Client) -> None:
+    settings = {"burst": 2, "max_concurrency_per_key": 3, "rate_limit_per_key": 4, "burst_per_key": 5}
+    durations = {"every": 3600, "jitter": 7, "catch_up_within": 7200, "expire_after": 90.5}
+    app = App("options", cluster.address)
+    choices = {"overlap": "queue", "catch_up": "all"}
+    app.task(name="run", rate_limit=1, dead_retention=60, **settings, **durations, **choices)(lambda: None)
+    app._apply_policies().stop()
+    namespace, schedule = client.namespaces.get("options.run"), client.schedules.get("options.run")
+    assert {name: getattr(namespace, name) for name in settings} == settings
+    assert namespace.dead_retention == timedelta(minutes=1)
+    assert {name: getattr(schedule, name).total_seconds() for name in durations} == durations
+    assert {name: getattr(schedule, name) for name in choices} == choices
+
+
+@pytest.mark.filterwarnings("error::UserWarning")
+def test_client_warns_if_it_replaces_its_unnamed_schedule(client: Client) -> None:
+    for _ in range(2):
+        client.schedule("reports", cron="0 9 * * MON")
+    with pytest.warns(UserWarning, match="name="):
+        client.schedule("reports", cron="0 18 L * *")
+    client.schedules.delete("reports")
+    client.schedule("reports", every=3600)
+    client.schedule("reports", name="reports", every=7200)
 
 
 async def test_worker_runs_every_kind_of_function_under_its_declared_policy(cluster: TestCluster) -> None:

@@ -177,7 +177,9 @@ def test_mistakes_with_the_decorator_are_rejected_at_import_time() -> None:
             app.task(function)
     for option in ("timeout", "min_backoff", "max_backoff", "retention", "every"):
         with pytest.raises(TypeError, match=option):
-            app.task(**{option: 30})(typed)
+            app.task(**{option: "30s"})(typed)
+    with pytest.raises(TypeError, match="time_zone"):
+        app.task(time_zone="Europe/Berlin")(typed)
     assert not app.functions
     app.task(Mailer().send)
     app.task(name="partial", timeout=None)(partial(typed))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from base64 import b64encode
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -188,6 +189,36 @@ def test_operate_role_allows_granted_namespaces_but_not_cluster_administration(t
     for method in ("AddClusterMember", "RemoveClusterMember", "RegisterMember", "Backup"):
         with pytest.raises(CallError):
             _call(guard, f"/z4.Admin/{method}")
+
+
+@pytest.mark.parametrize(
+    ("granted", "scope", "is_allowed"),
+    [
+        ("shop.*", "shop.*", True),
+        ("shop.*", "shop.eu.*", True),
+        ("shop.*", "shop*", False),
+        ("shop.*", "*", False),
+        ("shop.eu.*", "shop.*", False),
+        ("shop.eu.send", "shop.*", False),
+        ("shop.eu.send", "shop.eu.send*", False),
+    ],
+)
+def test_scope_of_a_task_needs_a_grant_for_the_whole_pattern(
+    tmp_path: Path, granted: str, scope: str, is_allowed: bool
+) -> None:
+    path = tmp_path / "access.toml"
+    hashed = token_hash(TOKEN).hex()
+    path.write_text(f'[users.some]\nroles = ["produce"]\nnamespaces = ["{granted}"]\ntokens = ["{hashed}"]\n')
+    guard = Guard(UserStore(path))
+    task = pb.CreateTaskRequest(namespace="shop.eu.send", batch="b", scope=scope)
+    calls = {
+        **{f"CreateTask{kind}": task for kind in ("", "Async", "Stream", "StreamAsync")},
+        **{f"CreateTasks{kind}": pb.CreateTasksRequest(tasks=[task]) for kind in ("", "Stream")},
+        "CancelBatch": pb.CancelBatchRequest(namespace=scope, batch="b"),
+    }
+    for method, request in calls.items():
+        with nullcontext() if is_allowed else pytest.raises(CallError, match="lacks the role"):
+            _call(guard, f"/z4.Collection/{method}", request.SerializeToString())
 
 
 def test_scoped_reader_lists_consumers_only_in_granted_namespaces(tmp_path: Path) -> None:

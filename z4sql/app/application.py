@@ -9,16 +9,15 @@ import re
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import fields
-from datetime import timedelta
-from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
 from z4sql.app import policies
 from z4sql.app.capture import CapturedTasks, MemoryStore
+from z4sql.app.cluster_store import ClusterStore
 from z4sql.app.functions import TaskFunction, TaskStore
-from z4sql.app.policies import SCHEDULE_OPTIONS, PolicyReconciler, TaskPolicy
-from z4sql.client import AccessDenied, AsyncClient, Client, NewTask, Task, Tls, TokenFile, Z4Error
+from z4sql.app.policies import DURATION_OPTIONS, SCHEDULE_OPTIONS, PolicyReconciler, TaskPolicy
+from z4sql.client import AccessDenied, Client, Task, Tls, TokenFile, Z4Error
+from z4sql.client.model import to_timedelta
 
 if TYPE_CHECKING:
     from z4sql.client import Worker
@@ -44,34 +43,6 @@ class _Decorator(Protocol):
     def __call__(self, function: Callable[P, T], /) -> TaskFunction[P, T, T]: ...
 
 
-class _ClusterStore:
-    """A `TaskStore` that connects to the cluster on first use."""
-
-    def __init__(self, connection: dict[str, Any]) -> None:
-        self.connection = connection
-
-    @cached_property
-    def client(self) -> Client:
-        return Client(**self.connection)
-
-    def create(self, function: TaskFunction[..., Any, Any], task: NewTask) -> str:
-        return self.client.create(**{field.name: getattr(task, field.name) for field in fields(task)})
-
-    def get(self, namespace: str, task_id: str) -> Task:
-        return self.client.get(namespace, task_id)
-
-    def cancel(self, namespace: str, task_id: str) -> None:
-        self.client.cancel(namespace, task_id)
-
-    def wait(self, namespace: str, task_id: str, timeout_s: float | None) -> bytes:
-        return self.client.wait(namespace, task_id, timeout_s=timeout_s)
-
-    async def wait_async(self, namespace: str, task_id: str, timeout_s: float | None) -> bytes:
-        # A blocking wait would occupy a thread of the loop's executor, and could not be canceled.
-        async with AsyncClient(**self.connection) as client:
-            return await client.wait(namespace, task_id, timeout_s=timeout_s)
-
-
 class App:
     """A set of task functions that are deployed together.
 
@@ -88,6 +59,7 @@ class App:
 
     Attributes:
         name: The name of the application.
+        scope: The pattern of its namespaces, within which its tasks share groups and batches.
         functions: The registered functions, by namespace.
     """
 
@@ -116,10 +88,11 @@ class App:
         if not re.fullmatch(r"[\w-]+", name):
             raise ValueError(f"name: must consist of letters, digits, hyphens and underscores, got {name!r}")
         self.name = name
+        self.scope = f"{name}.*"
         self.functions: dict[str, TaskFunction[..., Any, Any]] = {}
         self._aliases: dict[str, str] = {}
         self._middleware = tuple(middleware)
-        self._cluster = _ClusterStore({"endpoints": endpoints, "token": token, "tls": tls})
+        self._cluster = ClusterStore({"endpoints": endpoints, "token": token, "tls": tls})
         self.store: TaskStore = self._cluster
 
     @property
@@ -169,10 +142,13 @@ class App:
             The `TaskFunction`, or a decorator that returns it.
 
         Raises:
-            TypeError: An option is unknown, a duration is not a `timedelta`, the function is a generator or
+            TypeError: An option is unknown, a duration has the wrong type, the function is a generator or
                 an unbound method, or it has both a schedule and required parameters.
             ValueError: Another function has the same name.
         """
+        for option in DURATION_OPTIONS.intersection(options):
+            if options[option] is not None:
+                options[option] = to_timedelta(options[option], option)
         policy = cast(TaskPolicy, options)
         if unknown := policy.keys() - TaskPolicy.__optional_keys__:
             known = ", ".join(sorted({"name", "aliases", "process", *TaskPolicy.__optional_keys__}))
@@ -196,6 +172,26 @@ class App:
             return registered
 
         return register if function is None else register(function)
+
+    def cancel_batch(self, batch: str, *, cancel_callbacks: bool = False) -> int:
+        """Cancel all waiting and running members of a batch, in every function. The call is safe to repeat.
+
+        Args:
+            batch: The name that was passed to ``using(batch=...)``.
+            cancel_callbacks: Whether to cancel the waiting callbacks too. By default, they run, and their
+                ``batch_result`` counts the canceled members.
+
+        Returns:
+            The number of canceled tasks.
+
+        Raises:
+            Z4Error: The cluster did not cancel the batch. See `AsyncClient.cancel_batch`.
+        """
+        return self.store.cancel_batch(self.scope, batch, cancel_callbacks)
+
+    async def cancel_batch_async(self, batch: str, *, cancel_callbacks: bool = False) -> int:
+        """Return the number of tasks that were canceled. This is the async form of `cancel_batch`."""
+        return await asyncio.to_thread(self.cancel_batch, batch, cancel_callbacks=cancel_callbacks)
 
     @contextmanager
     def capture(self) -> Iterator[CapturedTasks]:
@@ -333,9 +329,8 @@ def _check_function(function: Callable[..., Any], namespace: str, policy: TaskPo
         raise TypeError(
             f"{namespace} must not be a method, because a worker has no instance; use a function instead"
         )
-    for option in ("min_backoff", "max_backoff", "timeout", "retention", "every"):
-        if not isinstance(value := policy.get(option), timedelta | None):
-            raise TypeError(f"{option} of {namespace}: must be a timedelta, got {type(value).__name__}")
+    if (options := SCHEDULE_OPTIONS.intersection(policy)) and options.isdisjoint(("cron", "every")):
+        raise TypeError(f"{min(options)} of {namespace}: requires cron or every")
     if SCHEDULE_OPTIONS.intersection(policy):
         try:
             inspect.signature(function).bind()

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import copy_context
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from z4sql.app.functions import TaskFunction
@@ -28,6 +28,8 @@ from z4sql.client import (
     UniqueKeyHeld,
     WaitTimeout,
 )
+from z4sql.client.errors import invalid
+from z4sql.client.model import to_timedelta
 from z4sql.proto import z4_pb2 as pb
 
 if TYPE_CHECKING:
@@ -111,7 +113,11 @@ class CapturedTask:
 
     @property
     def _due_at(self) -> datetime:
-        return self.options.deliver_at or self._created_at + (self.options.delay or timedelta(0))
+        return self.options.deliver_at or self._created_at + to_timedelta(self.options.delay or 0, "delay")
+
+    @property
+    def _scope(self) -> str:
+        return self.options.scope or self.options.namespace
 
     @property
     def _is_unfinished(self) -> bool:
@@ -119,7 +125,9 @@ class CapturedTask:
 
     @property
     def _holds_unique_key(self) -> bool:
-        is_reserved = datetime.now(UTC) < self._created_at + (self.options.unique_for or timedelta(0))
+        is_reserved = datetime.now(UTC) < self._created_at + to_timedelta(
+            self.options.unique_for or 0, "unique_for"
+        )
         return self._is_unfinished or (self.state in ("done", "dead") and is_reserved)
 
     @contextmanager
@@ -191,16 +199,17 @@ class CapturedTasks(list[CapturedTask]):
                 return
 
     def _list_members(self, callback: CapturedTask) -> list[CapturedTask]:
-        batch = callback.options.after_batch
-        return [task for task in self if task.options.batch == batch] if batch else []
+        if not (batch := callback.options.after_batch):
+            return []
+        return [task for task in self if (task._scope, task.options.batch) == (callback._scope, batch)]
 
     def _list_blockers(self, task: CapturedTask) -> list[CapturedTask]:
         """Return the unfinished tasks that `task` waits for, because of its batch or its group."""
-        group = (task.options.namespace, task.options.group)
+        group = (task._scope, task.options.group)
         earlier = [
             other
             for other in (self if task.options.group else ())
-            if (other.options.namespace, other.options.group) == group and other._due_at < task._due_at
+            if (other._scope, other.options.group) == group and other._due_at < task._due_at
         ]
         return [other for other in (*self._list_members(task), *earlier) if other._is_unfinished]
 
@@ -263,6 +272,21 @@ class MemoryStore:
         if task.state != "scheduled":
             raise PreconditionFailed(f"cannot cancel task {task_id}, because it is {task.state}")
         task.state = "canceled"
+
+    def cancel_batch(self, scope: str, batch: str, cancel_callbacks: bool) -> int:
+        """Cancel the members of a batch that have not run yet, and return the number of canceled tasks."""
+        if not batch:
+            raise invalid("batch", "is required")
+        waiting = [task for task in self.tasks if task.state == "scheduled" and task._scope == scope]
+        canceled = [
+            task
+            for task in waiting
+            if task.options.batch == batch
+            or (cancel_callbacks and task.options.after_batch == batch and task._batch_result is None)
+        ]
+        for task in canceled:
+            task.state = "canceled"
+        return len(canceled)
 
     def wait(self, namespace: str, task_id: str, timeout_s: float | None) -> bytes:
         """Run a scheduled task after the tasks that it waits for, and return its encoded result."""

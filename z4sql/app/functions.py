@@ -15,6 +15,7 @@ from typing import Any, Generic, ParamSpec, Protocol, Self, TypedDict, TypeVar, 
 from z4sql.app.policies import TaskPolicy
 from z4sql.app.serialization import Serializer
 from z4sql.client import Dead, NewTask, NotFound, Task
+from z4sql.client.model import to_timedelta
 
 P = ParamSpec("P")
 CallT = TypeVar("CallT")
@@ -23,9 +24,13 @@ ResultT = TypeVar("ResultT")
 
 
 class EnqueueOptions(TypedDict, total=False):
-    """The options of `TaskFunction.using`. `NewTask` describes each of them."""
+    """The options of `TaskFunction.using`. `NewTask` describes each of them.
 
-    delay: timedelta
+    Groups and batches are shared by all functions of the application, unless ``scope=""`` makes them local to
+    one function. Unique keys, request IDs, limit keys and priorities are always local to one function.
+    """
+
+    delay: timedelta | float
     deliver_at: datetime
     expire_at: datetime
     metadata: Mapping[str, str]
@@ -34,7 +39,7 @@ class EnqueueOptions(TypedDict, total=False):
     group: str
     limit_key: str
     unique_key: str
-    unique_for: timedelta
+    unique_for: timedelta | float
     on_existing: str
     batch: str
     after_batch: str
@@ -47,7 +52,7 @@ class TaskStore(Protocol):
     It is backed by a cluster, or by memory during a test.
     """
 
-    def create(self, function: TaskFunction[..., Any, Any], task: NewTask) -> str:
+    def create(self, function: TaskFunction[..., Any, Any], task: NewTask, /) -> str:
         """Create a task that calls `function`, and return the task's ID."""
 
     def get(self, namespace: str, task_id: str) -> Task:
@@ -55,6 +60,9 @@ class TaskStore(Protocol):
 
     def cancel(self, namespace: str, task_id: str) -> None:
         """Cancel a task."""
+
+    def cancel_batch(self, scope: str, batch: str, cancel_callbacks: bool) -> int:
+        """Cancel the unfinished members of a batch, and return the number of canceled tasks."""
 
     def wait(self, namespace: str, task_id: str, timeout_s: float | None) -> bytes:
         """Wait until a task is done, and return its encoded result."""
@@ -67,6 +75,7 @@ class StoreOwner(Protocol):
     """The interface through which a `TaskFunction` accesses its `App`."""
 
     store: TaskStore
+    scope: str
 
 
 @dataclass(frozen=True)
@@ -86,11 +95,11 @@ class TaskHandle(Generic[ResultT]):
     def __repr__(self) -> str:
         return f"<TaskHandle {self.namespace} {self.id}>"
 
-    def wait(self, timeout: timedelta | None = None) -> ResultT:
-        """Wait until the task is done.
+    def wait(self, timeout: timedelta | float | None = None) -> ResultT:
+        """Wait until the task is done. If no worker serves its function, log a warning and keep waiting.
 
         Args:
-            timeout: The maximum time to wait (default: no limit).
+            timeout: The maximum time to wait, as a timedelta or in seconds (default: no limit).
 
         Returns:
             The function's return value.
@@ -105,7 +114,7 @@ class TaskHandle(Generic[ResultT]):
         result: ResultT = self._serializer.decode_result(data)
         return result
 
-    async def wait_async(self, timeout: timedelta | None = None) -> ResultT:  # noqa: ASYNC109
+    async def wait_async(self, timeout: timedelta | float | None = None) -> ResultT:  # noqa: ASYNC109
         """Return the function's return value once the task is done. This is the async form of `wait`."""
         data = await self._store.wait_async(self.namespace, self.id, _to_seconds(timeout))
         result: ResultT = self._serializer.decode_result(data)
@@ -209,7 +218,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
             **options: The options of the task, such as ``delay`` or ``unique_key``. See `EnqueueOptions`.
 
         Raises:
-            TypeError: An option is unknown.
+            TypeError: An option is unknown, or a duration is neither a timedelta nor a number of seconds.
         """
         if unknown := options.keys() - EnqueueOptions.__optional_keys__:
             known = ", ".join(sorted(EnqueueOptions.__optional_keys__))
@@ -217,6 +226,10 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         configured = copy(self)
         configured.serializer = self.serializer
         configured._options = self._options | options
+        if (delay := options.get("delay")) is not None:
+            configured._options["delay"] = to_timedelta(delay, "delay")
+        if (period := options.get("unique_for")) is not None:
+            configured._options["unique_for"] = to_timedelta(period, "unique_for")
         return configured
 
     def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> TaskHandle[ResultT]:
@@ -261,6 +274,8 @@ class TaskFunction(Generic[P, CallT, ResultT]):
     def _prepare(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> PreparedTask[ResultT]:
         payload = self.serializer.encode_arguments(args, kwargs)
         task = NewTask(self.namespace, payload=payload, **self._options)
+        if (task.group or task.batch or task.after_batch) and "scope" not in self._options:
+            task = replace(task, scope=self._app.scope)
         if isinstance(task.metadata, Mapping):
             task = replace(task, metadata=dict(task.metadata))
         return PreparedTask(self, task, self._app.store)
@@ -320,7 +335,5 @@ def _failing_permanently() -> Iterator[None]:
         raise Dead(f"the function finished, but its result is invalid: {error}") from error
 
 
-def _to_seconds(timeout: timedelta | None) -> float | None:
-    if timeout is not None and not isinstance(timeout, timedelta):
-        raise TypeError(f"timeout: must be a timedelta, got {type(timeout).__name__}")
-    return None if timeout is None else timeout.total_seconds()
+def _to_seconds(timeout: timedelta | float | None) -> float | None:
+    return None if timeout is None else to_timedelta(timeout, "timeout").total_seconds()

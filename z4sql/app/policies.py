@@ -27,7 +27,7 @@ from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, fields
 from datetime import timedelta
-from typing import Any, Final, TypedDict
+from typing import Any, Final, TypedDict, get_args, get_type_hints
 
 from z4sql.client import Client, Namespace, NotFound, PreconditionFailed, Schedule, Z4Error
 
@@ -64,25 +64,50 @@ class TaskPolicy(TypedDict, total=False):
         retention: How long finished tasks and their results are retained (default: 1 day).
         max_concurrency: The maximum number of these tasks that run on all workers together (default: none).
         rate_limit: The maximum rate of starts, per second or as in ``"100 per minute"`` (default: none).
+        burst: The number of tasks that `rate_limit` lets start together (default: 1).
+        max_concurrency_per_key: The concurrency limit of each ``limit_key`` of the function (default: none).
+        rate_limit_per_key: The rate limit of each ``limit_key`` of the function (default: none).
+        burst_per_key: The burst size of each ``limit_key`` of the function (default: 1).
+        dead_retention: How long dead tasks are retained (default: 14 days).
         cron: A cron expression at whose times the function runs without arguments (default: none).
         every: An interval at which the function runs, instead of `cron` (default: none).
         time_zone: The time zone of `cron` (default: UTC).
+        jitter: The maximum random delay of each scheduled run (default: none).
+        overlap: The behavior of the schedule while an earlier run is unfinished. See `AsyncClient.schedule`.
+        catch_up: The missed runs that the schedule creates after an outage. See `AsyncClient.schedule`.
+        catch_up_within: The maximum age of the missed runs that ``catch_up="all"`` creates (default: 7 days).
+        expire_after: The time after which a scheduled run expires if it is still waiting (default: never).
     """
 
     max_attempts: int
-    min_backoff: timedelta
-    max_backoff: timedelta
+    min_backoff: timedelta | float
+    max_backoff: timedelta | float
     backoff_multiplier: float
-    timeout: timedelta
-    retention: timedelta
+    timeout: timedelta | float
+    retention: timedelta | float
     max_concurrency: int
     rate_limit: float | str
+    burst: int
+    max_concurrency_per_key: int
+    rate_limit_per_key: float | str
+    burst_per_key: int
+    dead_retention: timedelta | float
     cron: str
-    every: timedelta
+    every: timedelta | float
     time_zone: str
+    jitter: timedelta | float
+    overlap: str
+    catch_up: str
+    catch_up_within: timedelta | float
+    expire_after: timedelta | float
 
 
-SCHEDULE_OPTIONS: Final = frozenset({"cron", "every", "time_zone"})
+SCHEDULE_OPTIONS: Final = frozenset(
+    {"cron", "every", "time_zone", "jitter", "overlap", "catch_up", "catch_up_within", "expire_after"}
+)
+DURATION_OPTIONS: Final = frozenset(
+    name for name, kind in get_type_hints(TaskPolicy).items() if timedelta in get_args(kind)
+)
 _DEFAULT_SETTINGS: Final[Mapping[str, Any]] = {
     "max_attempts": 20,
     "min_backoff": timedelta(seconds=1),
@@ -92,6 +117,11 @@ _DEFAULT_SETTINGS: Final[Mapping[str, Any]] = {
     "retention": timedelta(days=1),
     "max_concurrency": None,
     "rate_limit": None,
+    "burst": None,
+    "max_concurrency_per_key": None,
+    "rate_limit_per_key": None,
+    "burst_per_key": None,
+    "dead_retention": timedelta(days=14),
 }
 
 
@@ -390,7 +420,9 @@ class PolicyReconciler:
                     self._client.schedules.delete(namespace)
                     _log.warning("schedule_deleted namespace=%s old=%s", namespace, old)
             return
-        after = self._client.schedule(namespace, metadata={_OWNER_KEY: self._app_name}, **options)
+        after = self._client.schedule(
+            namespace, name=namespace, metadata={_OWNER_KEY: self._app_name}, **options
+        )
         new = _describe_schedule(after)
         if before is None:
             _log.info("schedule_created namespace=%s new=%s", namespace, new)

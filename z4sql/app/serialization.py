@@ -4,15 +4,23 @@ from __future__ import annotations
 
 import inspect
 import json
+import logging
+import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property
 from types import GenericAlias
-from typing import Any, get_type_hints
+from typing import Any, get_origin, get_type_hints
+
+from z4sql.app.round_trip import find_change, resolve_hints
+
+_log = logging.getLogger(__name__)
 
 
 class _PlainConverter:
     """Passes JSON values through unchanged. It is used if pydantic is not installed."""
+
+    remedy = "Pass plain JSON values, or install pydantic and annotate the parameter with its type."
 
     def validate(self, value: Any) -> Any:
         return value
@@ -30,6 +38,8 @@ class _PlainConverter:
 class _PydanticConverter(_PlainConverter):
     """Validates values against a type annotation, and converts them to and from JSON values."""
 
+    remedy = "Annotate the parameter with the exact type of the argument, or pass plain JSON values."
+
     def __init__(self, annotation: Any) -> None:
         from pydantic import TypeAdapter
 
@@ -39,7 +49,10 @@ class _PydanticConverter(_PlainConverter):
         return self._adapter.validate_python(value)
 
     def dump(self, value: Any) -> Any:
-        return self._adapter.dump_python(value, mode="json", by_alias=True, round_trip=True, warnings="error")
+        dumped = self._adapter.dump_python(
+            value, mode="json", by_alias=True, round_trip=True, warnings="error"
+        )
+        return _spell_nonfinite(dumped)
 
     def load(self, value: Any) -> Any:
         # Strict models accept a timestamp or a UUID as a string only in JSON mode.
@@ -58,6 +71,7 @@ class _PydanticConverter(_PlainConverter):
             loaded = self._adapter.dump_python(
                 self.load(value), mode="json", by_alias=True, round_trip=True, warnings=False
             )
+            loaded = _spell_nonfinite(loaded)
             if json.dumps(loaded) != json.dumps(value):
                 self._check_differences(value, loaded)
             return self.load(value)
@@ -101,6 +115,15 @@ class _PydanticConverter(_PlainConverter):
         return []
 
 
+def _spell_nonfinite(value: Any) -> Any:
+    """Replace NaN and infinity, which JSON lacks, with the strings that pydantic accepts for a float."""
+    if isinstance(value, dict):
+        return {key: _spell_nonfinite(member) for key, member in value.items()}
+    if isinstance(value, list):
+        return [_spell_nonfinite(member) for member in value]
+    return json.dumps(value) if isinstance(value, float) and not math.isfinite(value) else value
+
+
 def _list_members(value: Any, path: tuple[str | None, ...] = ()) -> Iterator[tuple[tuple[Any, ...], type]]:
     """Yield the path and type of a JSON value and of its members. None stands for any index of an array."""
     yield path, float if type(value) is int else type(value)
@@ -131,6 +154,9 @@ class Serializer:
             TypeError: pydantic cannot convert an annotated type.
         """
         self._signature = inspect.signature(function)
+        self._hints = resolve_hints(function)
+        self._name = getattr(function, "__qualname__", repr(function))
+        self._has_warned = False
         try:
             self._converters = _build_pydantic_converters(function, self._signature)
         except ModuleNotFoundError as error:
@@ -147,20 +173,39 @@ class Serializer:
         """
         encoded = {}
         for name, value in self._signature.bind(*args, **kwargs).arguments.items():
-            converter = self._converters[name]
-            is_variadic = self._signature.parameters[name].kind is inspect.Parameter.VAR_POSITIONAL
+            converter, kind = self._converters[name], self._signature.parameters[name].kind
+            # An iterator can be read only once, but the check reads the argument again.
+            is_listed = kind is inspect.Parameter.VAR_POSITIONAL or (
+                isinstance(value, Iterator) and get_origin(self._hints.get(name)) is Iterable
+            )
+            argument = list(value) if is_listed else value
             try:
-                valid = converter.validate(list(value) if is_variadic else value)
+                valid = converter.validate(argument)
+            except (TypeError, ValueError) as error:
+                raise TypeError(f"invalid argument {name!r}: {error}") from error
+            try:
                 encoded[name] = converter.dump(valid)
-                # Serialization can silently lose data, such as a secret or the fields of a subclass.
-                if converter.load(json.loads(_to_json(encoded[name]))) != valid:
-                    raise ValueError("converting it to JSON and back changes its value")
+                if change := self._find_change(name, argument, valid, encoded[name]):
+                    raise ValueError(change)
             except (TypeError, ValueError) as error:
                 raise TypeError(
-                    f"invalid argument {name!r}: {error}\nPass plain JSON values, or install pydantic and "
-                    "annotate the parameter with the exact type of the argument."
+                    f"invalid argument {name!r}: it cannot be stored as JSON: {error}\n{converter.remedy}"
                 ) from error
         return _to_json(encoded)
+
+    def _find_change(self, name: str, value: object, valid: object, dumped: object) -> str:
+        """Return a description of what is lost if `value`, validated as `valid`, is stored as `dumped`.
+
+        Serialization can silently lose data, such as a secret or the fields of a subclass.
+        """
+        converter, hint, stored = self._converters[name], self._hints.get(name), json.loads(_to_json(dumped))
+        parameter = self._signature.parameters.get(name)
+        if parameter is not None and parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+            hint = GenericAlias(list, hint)
+        if not find_change(valid, converter.load(stored), [hint], name):
+            return ""
+        # Dumping has consumed the lazy iterables of `valid`.
+        return find_change(converter.validate(value), converter.load(stored), [hint], name)
 
     def decode_arguments(self, payload: bytes) -> inspect.BoundArguments:
         """Return the arguments in `payload`. An empty payload has no arguments.
@@ -191,7 +236,16 @@ class Serializer:
             ValueError: The result does not match the return annotation.
         """
         converter = self._converters["return"]
-        value = converter.dump(converter.validate(result))
+        valid = converter.validate(result)
+        value = converter.dump(valid)
+        # The function has already run, so a result that loses data is reported but does not fail the task.
+        try:
+            change = "" if self._has_warned else self._find_change("return", result, valid, value)
+        except Exception as error:  # A validator may raise anything.
+            change = f"it cannot be loaded again ({type(error).__name__})"
+        if change:
+            self._has_warned = True
+            _log.warning("result_changed function=%s: %s", self._name, change)
         return b"" if value is None else _to_json(value)
 
     def decode_result(self, data: bytes) -> Any:

@@ -171,6 +171,16 @@ class NewTask:
             ("metadata", len(self.metadata) > MAX_METADATA_PAIRS, f"exceeds {MAX_METADATA_PAIRS} pairs"),
             ("limit_key", self.limit_key and self.group, "cannot be combined with group"),
             ("after_batch", self.batch and self.after_batch == self.batch, "must differ from batch"),
+            (
+                "scope",
+                self.scope and not (self.group or self.batch or self.after_batch),
+                "requires group, batch or after_batch",
+            ),
+            (
+                "scope",
+                self.scope and not (self.scope.endswith("*") and self.namespace.startswith(self.scope[:-1])),
+                f"must be a pattern that ends in * and matches {self.namespace!r}",
+            ),
             ("unique_for", self.unique_for and not self.unique_key, "requires unique_key"),
             ("unique_for", request.unique_for_ms > MAX_UNIQUE_FOR_MS, "must not exceed 10 years"),
             ("on_existing", request.on_existing and not self.unique_key, "requires unique_key"),

@@ -9,7 +9,7 @@ import json
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from difflib import get_close_matches
 from typing import IO, TYPE_CHECKING, Any, Final, TypeVar
 
@@ -371,7 +371,9 @@ def _is_too_late(task: NewTask, now: datetime) -> bool:
     """
     if task.expire_at is None or (task.deliver_at is not None and task.deliver_at >= task.expire_at):
         return False
-    return task.expire_at <= now + (task.delay or timedelta())
+    from z4sql.client.model import to_timedelta
+
+    return task.expire_at <= now + to_timedelta(task.delay or 0, "delay")
 
 
 def _report_line(number: int, problem: str) -> None:

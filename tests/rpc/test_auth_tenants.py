@@ -202,6 +202,7 @@ def plant_secrets(peer: PeerProcess, namespace: str) -> Mapping[str, list[Json]]
             *({"namespace": namespace, "task_id": ids[1], **change} for change in changes),
             {"namespace": namespace, "task_id": ids[2], "remove": {}},
         ],
+        "/z4.Collection/CancelBatch": [{"namespace": namespace, "batch": "b"}],
         "/z4.Queue/Delete": [{"reference": {"queue": namespace, "task_id": ids[3]}}],
         "/z4.Schedules/ChangeSchedule": [
             {"namespace": namespace, "name": "nightly", change: {}}

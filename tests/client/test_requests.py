@@ -59,7 +59,7 @@ def test_lease_duration_is_rounded_up(lease: timedelta) -> None:
         ({"metadata": ["a"]}, TypeError, "metadata"),
         ({"metadata": {"a": "\ud800"}}, InvalidArgument, "metadata"),
         ({"delay": timedelta(seconds=-1)}, InvalidArgument, "delay"),
-        ({"delay": 5}, TypeError, "delay"),
+        ({"delay": "5s"}, TypeError, "delay"),
         ({"delay": timedelta(1), "deliver_at": datetime.now(UTC)}, ValueError, "cannot set both"),
         ({"deliver_at": datetime(2030, 1, 1)}, ValueError, "deliver_at"),  # noqa: DTZ001 - deliberately naive
         ({"deliver_at": "tomorrow"}, TypeError, "deliver_at"),

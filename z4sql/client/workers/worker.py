@@ -27,7 +27,7 @@ from z4sql.client.consumer.consumer import Consumer
 from z4sql.client.consumer.credit import MAX_PREFETCH
 from z4sql.client.errors import NotFound, Z4Error
 from z4sql.client.forks import check_threads
-from z4sql.client.model import MAX_UINT32, Task, to_ms
+from z4sql.client.model import MAX_UINT32, Task, to_ms, to_timedelta
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Middleware, WrappedHandler
 from z4sql.client.workers.django_connections import manage_connections
@@ -137,8 +137,8 @@ class Worker:
         namespace: str | Sequence[str],
         *,
         concurrency: int = 10,
-        timeout: timedelta | None = None,
-        lease: timedelta | None = None,
+        timeout: timedelta | float | None = None,
+        lease: timedelta | float | None = None,
         process: bool = False,
         limit: int | None = None,
         middleware: Sequence[Middleware] = (),
@@ -182,6 +182,8 @@ class Worker:
             raise TypeError('missing namespace; use the decorator as @worker.handler("NAMESPACE")')
         if not 1 <= concurrency <= MAX_PREFETCH:
             raise ValueError(f"concurrency: must be between 1 and {MAX_PREFETCH}, got {concurrency}")
+        timeout = None if timeout is None else to_timedelta(timeout, "timeout")
+        lease = None if lease is None else to_timedelta(lease, "lease")
         if timeout is not None and not to_ms(timeout, "timeout", MAX_UINT32):
             raise ValueError("timeout: must be positive; use None for no timeout")
         if process:

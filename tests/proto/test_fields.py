@@ -56,11 +56,18 @@ def is_serving_sql(cluster: TestCluster) -> bool:
 
 def choose_value(row: TaskField) -> Any:
     """Return the largest value of an option, in the unit of its protobuf field."""
+    if row.name == "scope":
+        return "*"
     return row.limit if row.type is FieldType.INTEGER else f"{row.name} ü".ljust(row.limit - 1, "x")
 
 
+def choose_companions(row: TaskField) -> dict[str, str]:
+    """Return the other options that an option requires."""
+    return {"batch": "scoped"} if row.name == "scope" else {}
+
+
 def choose_arguments(row: TaskField) -> dict[str, Any]:
-    return {row.attribute: row.to_attribute(choose_value(row))}
+    return choose_companions(row) | {row.attribute: row.to_attribute(choose_value(row))}
 
 
 def list_options(task: Task) -> dict[str, Any]:
@@ -108,18 +115,20 @@ def test_option_reaches_every_output_from_every_input(
     @app.task
     def work() -> None: ...
 
-    name = work.namespace
+    name, expected = work.namespace, choose_companions(row) | {row.name: value}
+    work = work.using(scope="")
     with app.capture():
-        assert list_options(work.using(**arguments).enqueue().get()) == {row.name: value}
+        assert list_options(work.using(**arguments).enqueue().get()) == expected
     # A unique key is free again once its task is canceled.
     work.using(**arguments).enqueue().cancel()
     flag = f"{value}ms" if row.unit else value
-    run_z4t(cluster, "task", "create", name, f"--{row.attribute.replace('_', '-')}", flag)
+    companions = (f"--{option}={text}" for option, text in choose_companions(row).items())
+    run_z4t(cluster, "task", "create", name, f"--{row.attribute.replace('_', '-')}", flag, *companions)
     client.cancel(name, next(iter(client.list(name, states=["scheduled"]))).id)
     client.create(name, **arguments)
     with client.consume(name) as deliveries:
-        assert list_options(next(iter(deliveries)).task) == {row.name: value}
-    assert [list_options(task) for task in client.list(name, states="all")] == [{row.name: value}] * 3
+        assert list_options(next(iter(deliveries)).task) == expected
+    assert [list_options(task) for task in client.list(name, states="all")] == [expected] * 3
     stored = query(cluster, f"SELECT * FROM tasks WHERE namespace = %s AND {BOUNDS}", name)
     assert [task[row.column] for task in stored] == [value] * 3
     for kind in ("parquet", "csv", "jsonl"):
@@ -132,7 +141,7 @@ def test_option_reaches_every_output_from_every_input(
     assert {cell for file in archived for cell in file[row.column].to_pylist()} == {value}
     client.namespaces.delete(name)
     run_z4t(cluster, "produce", "--allow-finished", tmp_path / "tasks.jsonl")
-    assert list_options(next(iter(client.list(name)))) == {row.name: value}
+    assert list_options(next(iter(client.list(name)))) == expected
 
 
 @pytest.mark.parametrize("row", TASK_OPTIONS, ids=lambda row: row.name)
@@ -246,7 +255,7 @@ def test_console_lists_every_option_and_no_other_field(cluster: TestCluster, tmp
             module.listOptions(await api.call("Collection/GetTask", {{ namespace: "shown", taskId }}))))""",
     )
     assert [[value for _, value, _ in options] for options in listed] == [
-        [choose_value(row)] for row in TASK_OPTIONS
+        [*choose_companions(row).values(), choose_value(row)] for row in TASK_OPTIONS
     ]
 
 

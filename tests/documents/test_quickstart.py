@@ -95,8 +95,8 @@ def test_readme_shows_the_quickstart_code() -> None:
 
 def test_typed_tasks_guide_runs_as_written(peer: Peer) -> None:
     guide = (ROOT / "docs" / "how-to" / "write-typed-tasks.md").read_text()
-    module, enqueue, schedule, capture = find_blocks("python", guide)
-    (peer.directory / "shop.py").write_text(module + schedule)
+    module, enqueue, batch, schedule, capture = find_blocks("python", guide)
+    (peer.directory / "shop.py").write_text(module + batch + schedule)
     options = {"cwd": peer.directory, "env": os.environ | {"Z4_ENDPOINT": peer.address}}
     with run_python("-m", "z4sql.app", "shop:app", **options):
         subprocess.run([sys.executable, "-c", enqueue + capture], check=True, timeout=120, **options)

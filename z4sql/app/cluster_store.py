@@ -12,7 +12,16 @@ from functools import cached_property
 from typing import Any, Final
 
 from z4sql.app.functions import TaskFunction
-from z4sql.client import AccessDenied, AsyncClient, Client, NewTask, Task, WaitTimeout, Z4Error
+from z4sql.client import (
+    AccessDenied,
+    AsyncClient,
+    Client,
+    NewTask,
+    PreconditionFailed,
+    Task,
+    WaitTimeout,
+    Z4Error,
+)
 
 _FIRST_CHECK_S: Final = 3.0
 """How long a caller waits for a task before the first check for a worker. Later checks are less frequent."""
@@ -36,11 +45,11 @@ class ClusterStore:
         """Create a task, and return its ID."""
         try:
             return self.client.create(**{field.name: getattr(task, field.name) for field in fields(task)})
-        except AccessDenied as error:
+        except (AccessDenied, PreconditionFailed) as error:
             if task.scope:
                 error.add_note(
-                    f"Sharing a group or batch between functions requires the produce role for {task.scope}. "
-                    'Grant that role, or keep the name local to this function with using(scope="").'
+                    "Sharing a group or batch between functions requires an upgraded cluster and the produce "
+                    f'role for {task.scope}. To keep it local to this function, pass using(scope="").'
                 )
             raise
 

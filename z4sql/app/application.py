@@ -216,8 +216,8 @@ class App:
         apply_policies: bool = True,
         signals: bool = False,
         dedicated_loop: bool = False,
-        timeout: timedelta | None = None,  # noqa: ASYNC109
-        lease: timedelta | None = None,
+        timeout: timedelta | float | None = None,  # noqa: ASYNC109
+        lease: timedelta | float | None = None,
         **options: Unpack[WorkerOptions],
     ) -> None:
         """Apply the declared policies and schedules, and then run tasks until this coroutine is canceled.

@@ -30,6 +30,7 @@ from z4sql.services.creation.responses import rejection_error
 from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.commands import UniqueKeyHeld
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
+from z4sql.tasks.quotas import check_quota_result
 from z4sql.tasks.schedules import (
     MAX_CRON_LENGTH,
     Calendar,
@@ -162,10 +163,11 @@ class Schedules:
         """
         previous = self._read(namespace, name)
         keep_next = previous is not None and previous.is_due(now_us) and has_same_times(plan, previous.plan)
-        await self._forwarding.execute(
+        result = await self._forwarding.execute(
             lambda: self._commands.set(namespace, name, plan, now_us, keep_next=keep_next),
             time_left_s(context),
         )
+        check_quota_result(result)
 
     def _lock_for(self, namespace: str, name: str) -> asyncio.Lock:
         return self._locks.setdefault((namespace, name), asyncio.Lock())

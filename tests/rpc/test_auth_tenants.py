@@ -439,7 +439,7 @@ def test_user_cannot_take_all_sql_connections(peers: list[PeerProcess]) -> None:
 
 @pytest.mark.long
 def test_deleted_namespaces_free_their_metric_labels_on_every_peer(peers: list[PeerProcess]) -> None:
-    names = [f"many_{number}" for number in range(MAX_LABELS)]
+    names = [f"many_{number}" for number in range(MAX_LABELS + 1)]
 
     def get_labels(peer: PeerProcess) -> set[str]:
         return set(re.findall(r'namespace="([^"]*)"', http(peer, "/metrics", "root")[1]))
@@ -447,7 +447,7 @@ def test_deleted_namespaces_free_their_metric_labels_on_every_peer(peers: list[P
     for peer in peers:
         succeed(peer, "Collection/CreateTasks", "root", {"tasks": [{"namespace": name} for name in names]})
         succeed(peer, "Collection/CreateTask", "root", {"namespace": "z_late"})
-        assert "other" in get_labels(peer) and "z_late" not in get_labels(peer)
+        wait_for(lambda peer=peer: get_labels(peer) >= {"other", "z_late"}, 60, "a share of the labels")
     for name in names:
         succeed(peers[0], "Admin/DeleteNamespace", "root", {"namespace": name})
     for peer in peers:

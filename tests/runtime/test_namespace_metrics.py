@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import random
+from collections import Counter
+
+import pytest
+
 from z4sql.runtime.namespace_metrics import (
     MAX_LABELS,
     MAX_OVERDUE_LABELS,
@@ -9,6 +14,11 @@ from z4sql.runtime.namespace_metrics import (
     NamespaceLabels,
     NamespaceSurvey,
 )
+
+
+def build_unrelated_names(count: int) -> list[str]:
+    """Return names without a common prefix, whose labels are never reassigned."""
+    return [chr(0x100 + number) for number in range(count)]
 
 
 def run_survey(survey: NamespaceSurvey, ages_s: dict[str, float]) -> list[dict[str, float]]:
@@ -26,7 +36,7 @@ def run_survey(survey: NamespaceSurvey, ages_s: dict[str, float]) -> list[dict[s
 
 def test_overdue_namespaces_beyond_the_limit_are_reported() -> None:
     survey = NamespaceSurvey(NamespaceLabels())
-    idle = {f"idle{number}": 0.0 for number in range(2 * MAX_LABELS)}
+    idle = dict.fromkeys(build_unrelated_names(2 * MAX_LABELS), 0.0)
     tasks, ages_s = run_survey(survey, idle | {"recent": 5, "stuck": 700})
     assert (ages_s["stuck"], ages_s[OTHER], tasks[OTHER]) == (700, 5, MAX_LABELS + 2)
     stuck = {f"stuck{number}": 1_000.0 + number for number in range(MAX_OVERDUE_LABELS + 10)}
@@ -37,7 +47,33 @@ def test_overdue_namespaces_beyond_the_limit_are_reported() -> None:
 
 def test_label_is_freed_when_its_namespace_is_missing_twice_in_a_row() -> None:
     labels = NamespaceLabels()
-    for number in range(MAX_LABELS):
-        labels.assign(str(number))
+    for name in ("0", "1", *build_unrelated_names(MAX_LABELS)):
+        labels.assign(name)
     assert not labels.release({"0", "1"}) and labels.assign("new") == OTHER
     assert labels.release({"0"}) == {"0"} and labels.assign("new") == "new"
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("flooder", ["a_", "shop.", "team_a.", "team_b"])
+def test_tenant_with_many_namespaces_cannot_take_the_labels_of_others(seed: int, flooder: str) -> None:
+    labels, generator = NamespaceLabels(), random.Random(seed)
+    flood = [flooder + generator.randbytes(generator.randint(2, 9)).hex() for _ in range(3 * MAX_LABELS)]
+    others = ["mail", "shop", "team_", *(f"team_c.task{number}" for number in range(40))]
+    names, exported = flood + others, set[str]()
+    for _ in range(2):
+        exported |= set(map(labels.assign, names))
+        exported -= labels.release(frozenset())
+        generator.shuffle(names)
+    assert list(map(labels.assign, others)) == others
+    assert exported == labels.assigned | {OTHER} and len(labels.assigned) == MAX_LABELS
+
+
+def test_labels_of_tenants_above_their_share_are_divided_equally_and_stay_assigned() -> None:
+    labels = NamespaceLabels()
+    names = [f"team_{team}.{number}" for team in "ab" for number in range(2 * MAX_LABELS)]
+    for name in names * 5:
+        labels.assign(name)
+    labels.release(frozenset())
+    assigned = set(labels.assigned)
+    assert Counter(name[:6] for name in assigned) == {"team_a": MAX_LABELS // 2, "team_b": MAX_LABELS // 2}
+    assert set(map(labels.assign, names)) == assigned | {OTHER} and not labels.release(frozenset())

@@ -29,24 +29,54 @@ class NamespaceLabels:
     """Chooses the metric label value for each namespace, to limit the number of time series.
 
     Up to `MAX_LABELS` namespaces are reported under their own name. All further ones are reported as `OTHER`.
+    A tenant's namespaces have a common prefix, so the labels are divided equally wherever names diverge. A
+    tenant with many namespaces then gets only its share, and the labels that the others do not need.
     """
 
     def __init__(self) -> None:
         self.assigned: set[str] = set()
         self._missing: Set[str] = frozenset()
+        self._branches: dict[str, Counter[str]] = {}
+        """For each prefix, the number of assigned names by their next character, or "" if they end there."""
+        self._displaced: set[str] = set()
 
     def assign(self, namespace: str) -> str:
         """Return the metric label value for `namespace`.
 
-        The value is the namespace's own name, or `OTHER` if `MAX_LABELS` other namespaces are already
-        reported by name.
+        The value is the namespace's own name, or `OTHER` if all labels are taken and no other prefix has more
+        than its share of them.
         """
         if namespace in self.assigned:
             return namespace
-        if len(self.assigned) >= MAX_LABELS or namespace == OTHER:
+        if namespace == OTHER:
             return OTHER
+        if len(self.assigned) >= MAX_LABELS:
+            if (displaced := self._find_excess(namespace)) is None:
+                return OTHER
+            self._remove(displaced)
+            self._displaced.add(displaced)
         self.assigned.add(namespace)
+        for at in range(len(namespace) + 1):
+            self._branches.setdefault(namespace[:at], Counter())[namespace[at : at + 1]] += 1
         return namespace
+
+    def _find_excess(self, namespace: str) -> str | None:
+        """Return an assigned name whose prefix has more labels than that of `namespace` would, or None."""
+        for at in range(len(namespace) + 1):
+            if (counts := self._branches.get(name := namespace[:at])) is None:
+                break
+            if max(counts.values()) > counts[namespace[at : at + 1]] + 1:
+                while character := self._branches[name].most_common(1)[0][0]:
+                    name += character
+                return name
+        return None
+
+    def _remove(self, namespace: str) -> None:
+        self.assigned.remove(namespace)
+        for at in range(len(namespace) + 1):
+            self._branches[namespace[:at]] -= Counter([namespace[at : at + 1]])
+            if not self._branches[namespace[:at]]:
+                del self._branches[namespace[:at]]
 
     def release(self, missing: Set[str]) -> Set[str]:
         """Stop reporting deleted namespaces by name, so that other namespaces can take their place.
@@ -59,12 +89,14 @@ class NamespaceLabels:
             missing: The namespaces that are reported by name but do not exist in the local replica.
 
         Returns:
-            The namespaces that are no longer reported by name.
+            The namespaces that are no longer reported by name, including those that `assign` has displaced.
         """
         freed = missing & self._missing
         self._missing = missing - freed
-        self.assigned -= freed
-        return freed
+        for namespace in freed:
+            self._remove(namespace)
+        displaced, self._displaced = self._displaced - self.assigned, set()
+        return freed | displaced
 
 
 @dataclass(slots=True)

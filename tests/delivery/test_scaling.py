@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import tracemalloc
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -320,6 +321,57 @@ def test_work_does_not_grow_with_the_state(
         monkeypatch.setattr(retention, "_PAUSE_S", 3_600)
     small, large = (measure(tmp_path, scenario, size) for size in (SMALL, LARGE))
     assert large <= 1.15 * small
+
+
+@pytest.mark.parametrize("are_real", [False, True])
+@pytest.mark.parametrize("is_unary", [False, True])
+def test_memory_does_not_grow_with_the_tokens_that_consumers_list_as_held(
+    tmp_path: Path, is_unary: bool, are_real: bool
+) -> None:
+    """Each consumer takes one task. A unary consumer then remains for as long as that lease."""
+
+    async def play() -> None:
+        world = World(tmp_path, 1)
+        await world.create([NewTask("n")] * (LARGE + 40))
+        real = await Client(world, ["n"], LARGE).receive(LARGE)
+
+        async def connect(count: int) -> None:
+            for _ in range(count):
+                held = frozenset(real if are_real else world.random.sample(range(1 << 60), LARGE))
+                client = Client(world, ["n"], 1, is_unary=is_unary, held=held)
+                await client.receive(1)
+                if is_unary:
+                    client.consumer.leave()
+
+        tracemalloc.start()
+        try:
+            await connect(20)
+            before_bytes = tracemalloc.get_traced_memory()[0]
+            await connect(20)
+            assert (tracemalloc.get_traced_memory()[0] - before_bytes) / 20 < 16_000
+        finally:
+            tracemalloc.stop()
+        await close(world)
+
+    run(play())
+
+
+def test_other_tenants_cannot_displace_the_caller_that_waits_for_a_revocation(tmp_path: Path) -> None:
+    async def play() -> None:
+        world = World(tmp_path, 1)
+        await world.create([NewTask("n")])
+        delivery = await call(world, ["n"])
+        world.depose()
+        held = frozenset([delivery.token])
+        for _ in range(20):
+            Client(world, ["n"], 0, is_unary=True, held=held).consumer.leave()
+            Client(world, ["other"], 0, is_unary=True, held=held)
+        waiting = Client(world, ["n"], 0, is_unary=True, held=held)
+        await world.change("n", delivery.task_id, ChangeKind.CANCEL)
+        assert waiting.consumer.take_revocations().keys() == held
+        await close(world)
+
+    run(play())
 
 
 def test_silent_consumer_gets_few_automatic_renewals(tmp_path: Path) -> None:

@@ -303,6 +303,21 @@ def test_new_leader_measures_a_timeout_from_the_start_on_a_stream(tmp_path: Path
     run(play())
 
 
+def test_new_leader_enforces_a_timeout_whose_reported_start_precedes_the_lease(tmp_path: Path) -> None:
+    """A worker's clock can advance more than the cluster's, for example while the cluster has no leader."""
+
+    async def play() -> None:
+        world = World(tmp_path / "state", 1)
+        _, (delivery,) = await lease(world, is_unary=True, report_start=True, timeout_ms=10_000)
+        world.depose()
+        assert await settle(world, delivery.token, SettleKind.EXTEND, running_ms=2_000) is SettleOutcome.DONE
+        world.depose()
+        await asyncio.sleep(10 + SLACK_S)
+        assert not world.is_valid(delivery)
+
+    run(play())
+
+
 def test_timeout_is_enforced_after_many_other_attempts_have_ended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -43,6 +43,8 @@ from z4sql.tasks.commands import CommandBuilder
 
 _RESTART_S: Final = 1.0
 _CLOSE_S: Final = 2.0
+_MAX_CLAIMS_PER_LEASE: Final = 16
+"""How many connected consumers can wait for the revocation of one lease that is not assigned to them."""
 
 SLICE_S: Final = 0.004
 
@@ -295,18 +297,30 @@ class _Leadership:
         return process
 
     def watch_claim(self, consumer: Consumer) -> None:
-        """Notify a new consumer of the past and future revocations of the leases that it lists as held."""
-        for token in consumer.claim.held - consumer.held.keys():
-            self._claims.setdefault(token, {})[consumer] = None
+        """Notify a new consumer of the past and future revocations of the leases that it lists as held.
+
+        The consumer's claim retains only the tokens that must be watched. The client chooses the list, and a
+        unary consumer remains in memory for as long as its leases.
+        """
         consumer.notify_revoked(consumer.claim.held)
+        watched = frozenset(
+            token
+            for token in consumer.claim.held - consumer.held.keys()
+            if self.leases.is_open_in(token, consumer.namespaces)
+            and len(self._claims.get(token, ())) < _MAX_CLAIMS_PER_LEASE
+        )
+        for token in watched:
+            self._claims.setdefault(token, {})[consumer] = None
+        consumer.claim = consumer.claim._replace(held=watched)
 
     def on_left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
         """Stop delivering to a disconnected consumer, and keep ``leases`` for it in case it reconnects."""
         self.queues.remove(consumer)
-        for token in self._claims.keys() & consumer.claim.held:
-            self._claims[token].pop(consumer, None)
+        for token in consumer.claim.held:
+            del self._claims[token][consumer]
             if not self._claims[token]:
                 del self._claims[token]
+        consumer.claim = consumer.claim._replace(held=frozenset())
         if consumer.held:
             self.between_calls.add(consumer)
         else:

@@ -269,6 +269,13 @@ class LeaseTable:
             return None
         return lease
 
+    def is_open_in(self, token: int, namespaces: Container[str]) -> bool:
+        """Return True if ``token`` is that of a known, open lease in one of ``namespaces``."""
+        if (lease := self._leases.get(token)) is not None:
+            return decode_namespace(lease.task_key) in namespaces
+        grant = self._context.state.grants().by_token.get(token)
+        return grant is not None and decode_namespace(grant.get_task_key(token)) in namespaces
+
     def oldest(self, max_count: int) -> list[TaskLease]:
         """Return up to ``max_count`` leases, in the order in which they were added."""
         return list(islice(self._leases.values(), max_count))
@@ -359,7 +366,8 @@ class LeaseTable:
         The start is replicated with the lease's next settlement, or by `save_start` if that takes too long.
         """
         if lease.started is False:
-            lease.started_us = max(lease.started_us, self._context.builder.stamp_us() - running_ms * 1000)
+            # A later leader recognizes a reported start because it differs from the time of the grant.
+            lease.started_us = max(lease.started_us + 1, self._context.builder.stamp_us() - running_ms * 1000)
             lease.started = lease.has_unsaved_start = True
             self._started.append(lease.token)
 

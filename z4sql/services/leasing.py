@@ -84,6 +84,7 @@ class Leasing:
         )
         end = StreamEnd()
         consumer = register_consumer(self._dispatcher, start, claim, end, "")
+        del claim  # Its set of tokens is ten times the size of the request, and the call may wait for long.
         until_s = asyncio.get_running_loop().time() + max(wait_s, _POLL_S)
         settled = b""
         try:

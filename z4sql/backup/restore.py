@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import wraps
+from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final, ParamSpec, TypeVar
@@ -406,6 +407,10 @@ def _release_all_leases(machine: TaskMachine, monotonic_us: int, *, paused: bool
     for name in _namespaces(machine):
         for leased in _release_batches(machine, name):
             _apply(machine, [lifecycle.settle(leased)])
+    # A revoked lease would block its group and its concurrency slot until its deadline.
+    while revoked := list(islice(machine.revoked.leases.items(), _MAX_EXAMINED)):
+        releases = [Settlement(lease.task_key, token, SettleKind.RELEASE) for token, lease in revoked]
+        _apply(machine, [lifecycle.settle(releases)])
 
 
 def _release_batches(machine: TaskMachine, namespace: bytes) -> Iterator[list[Settlement]]:

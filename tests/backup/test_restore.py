@@ -1,0 +1,43 @@
+"""Tests for the preparation of a restored task store."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from tests.delivery.world import Listener, World, run
+from tests.tasks.audit import audit
+from z4sql.backup import restore
+from z4sql.delivery.consumer import MAX_LEASE_MS, SessionClaim
+from z4sql.tasks.lifecycle import ChangeKind
+from z4sql.tasks.model import NewTask
+
+pytestmark = pytest.mark.fast
+
+
+@pytest.mark.parametrize("change", [None, ChangeKind.CANCEL, ChangeKind.REMOVE])
+def test_lease_in_a_backup_does_not_block_its_group(tmp_path: Path, change: ChangeKind | None) -> None:
+    async def count_deliveries(world: World) -> int:
+        claim = SessionClaim(is_unary=True)
+        consumer = world.dispatcher.register(["n"], "", Listener(), lease_ms=MAX_LEASE_MS, claim=claim)
+        consumer.add_credit(2)
+        await asyncio.sleep(1)
+        count = len(consumer.take(2, 1 << 20))
+        consumer.leave()
+        return count
+
+    async def play() -> None:
+        world = World(tmp_path / "state", 1)
+        running, _ = await world.create([NewTask("n", group="g")] * 2)
+        assert await count_deliveries(world) == 1
+        if change is not None:
+            await world.change("n", running, change)
+        assert await count_deliveries(world) == 0
+        restore._release_all_leases(world.machine, world.monotonic_us(), paused=False)
+        world.depose(from_snapshot=True)
+        assert not world.machine.grants.by_token and not audit(world.machine.store)
+        assert await count_deliveries(world) == 1
+
+    run(play())

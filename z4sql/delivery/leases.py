@@ -366,8 +366,7 @@ class LeaseTable:
         The start is replicated with the lease's next settlement, or by `save_start` if that takes too long.
         """
         if lease.started is False:
-            # A later leader recognizes a reported start because it differs from the time of the grant.
-            lease.started_us = max(lease.started_us + 1, self._context.builder.stamp_us() - running_ms * 1000)
+            lease.started_us = max(lease.started_us, self._context.builder.stamp_us() - running_ms * 1000)
             lease.started = lease.has_unsaved_start = True
             self._started.append(lease.token)
 

@@ -23,6 +23,8 @@ METHODS = {
 }
 NAMESPACE_FIELDS = {"namespace", "namespaces", "queue"}
 KEY_FIELDS = {"key", "lease", "name", "prefix"}
+FILTER_FIELDS = {Rpc.GET_ROWS: {"namespaces"}}
+"""Fields that need no permission, because they only remove rows that the checked fields have selected."""
 
 
 def list_string_fields(message: Descriptor) -> Iterator[str]:
@@ -62,7 +64,7 @@ def test_scope_includes_every_request_field_that_names_a_namespace_or_key(rpc: R
             declaration.keys or declaration.key_prefix,
         )
     found = {path for path in list_string_fields(method.input_type) if path.rpartition(".")[2] in names}
-    assert declared - {None} == found
+    assert declared - {None} == found - FILTER_FIELDS.get(rpc, set())
     assert not others
     assert not (declaration.keys and declaration.key_prefix), "the guard reads only one of them"
     assert method.server_streaming or not declaration.first_message_only

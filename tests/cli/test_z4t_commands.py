@@ -604,9 +604,18 @@ def test_consume_exec_settles_tasks_by_exit_code(
     }  # fmt: skip
     assert tasks[b"3"].last_error == "exit code 3: it said 3"
     assert tasks[b"9"].last_error == "killed by signal 9: it said 9"
+    assert not any(task.traceback for task in tasks.values())
     log = sorted((tmp_path / "log").read_text().splitlines())
     twice = [*ids.values(), ids[b"75"]]
     assert log == sorted(f'{task_id} programs 1 {{"k": "é"}}' for task_id in twice)
+
+
+def test_program_that_times_out_stores_no_traceback(cluster: TestCluster, client: Client) -> None:
+    task_id = client.create("slow_programs")
+    flags = "--exec", "trap '' TERM; sleep 60", "--attempt-timeout", "200ms", "--count", "1"
+    process(cluster, "consume", "slow_programs", *flags).communicate(timeout=60)
+    task = client.get("slow_programs", task_id)
+    assert "timed out" in task.last_error and task.traceback == ""
 
 
 def test_consume_exec_stores_the_whole_output_or_marks_the_task_dead(
@@ -926,14 +935,17 @@ def test_help_imports_no_slow_libraries() -> None:
     assert done.stdout == "[]\n", done.stderr
 
 
-def test_consume_reports_a_new_namespace_and_waits(cluster: TestCluster, client: Client) -> None:
-    consuming = process(cluster, "consume", "later", "--count", "1")
+@pytest.mark.parametrize(("name", "flags"), [("later", ()), ("later_programs", ("--exec", "true"))])
+def test_consume_reports_a_new_namespace_and_waits(
+    cluster: TestCluster, client: Client, name: str, flags: tuple[str, ...]
+) -> None:
+    consuming = process(cluster, "consume", name, "--count", "1", *flags)
     assert consuming.stderr is not None
     assert (
         consuming.stderr.readline()
-        == "z4t: namespace 'later' does not exist yet; waiting for its first task\n"
+        == f"z4t: namespace {name!r} does not exist yet; waiting for its first task\n"
     )
-    client.create("later")
+    client.create(name)
     assert consuming.communicate(timeout=60)[1] == "" and consuming.returncode == 0
 
 

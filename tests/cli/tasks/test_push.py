@@ -127,6 +127,7 @@ def test_push_signs_each_task_and_settles_it_by_the_http_response(
                     "broken": "dead: HTTP 500: no disk",
                     "much": "",
                 }
+                assert not any(client.get("hooks", task_id).traceback for task_id in ids.values())
                 assert ended(client, first) == "thanks"
                 assert hooks.ids.count(ids["later"]) == 4 and client.get("hooks", ids["later"]).attempts == 1
                 file.write_text("")

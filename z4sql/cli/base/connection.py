@@ -58,10 +58,10 @@ def connect(
 ) -> Iterator[Client]:
     """Yield the command's connected client. See `order_endpoints` for the arguments and errors."""
     order_endpoints(options, needs_leader=needs_leader, shard=shard)
-    yield _get_client(options)
+    yield get_client(options)
 
 
-def _get_client(options: argparse.Namespace) -> Client:
+def get_client(options: argparse.Namespace) -> Client:
     """Return the one client that makes all blocking calls of a command, so that it searches only once."""
     from z4sql.client import Client
 
@@ -75,7 +75,7 @@ def _get_client(options: argparse.Namespace) -> Client:
 
 def get_connection(options: argparse.Namespace) -> BlockingConnection:
     """Return the connection of the command's client, for the calls that the client has no method for."""
-    return _get_client(options)._connection
+    return get_client(options)._connection
 
 
 def create_async_client(options: argparse.Namespace, endpoints: list[str], timeout_s: float) -> AsyncClient:

@@ -5,14 +5,13 @@ from __future__ import annotations
 import argparse
 import base64
 import json
-import sys
 from collections.abc import Coroutine
 from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from z4sql.cli.base.connection import TIMEOUT_S, create_async_client, order_endpoints, read_access
-from z4sql.cli.base.errors import INTERRUPTED, OK, USAGE, CommandError
+from z4sql.cli.base.connection import TIMEOUT_S, create_async_client, get_client, order_endpoints, read_access
+from z4sql.cli.base.errors import INTERRUPTED, OK, USAGE, CommandError, report
 from z4sql.cli.base.parser import (
     Commands,
     add_command,
@@ -24,7 +23,7 @@ from z4sql.cli.base.parser import (
 if TYPE_CHECKING:
     import asyncio
 
-    from z4sql.client import AsyncClient, Delivery, Task
+    from z4sql.client import Client, Delivery, Task
 
 _PREFETCH = 100
 _GRACE = timedelta(seconds=30)
@@ -156,6 +155,8 @@ async def _cancel_on_signals(work: Coroutine[Any, Any, None]) -> int:
 
 async def _run_programs(options: argparse.Namespace, namespaces: list[str], endpoints: list[str]) -> None:
     """Run the program for each task. A first cancellation starts the grace period, and a second ends it."""
+    import asyncio
+
     from z4sql.cli.tasks.programs import CLEANUP_S, Programs
     from z4sql.client import Worker
 
@@ -178,7 +179,9 @@ async def _run_programs(options: argparse.Namespace, namespaces: list[str], endp
         timeout=options.attempt_timeout or None,
         lease=options.lease,
         limit=options.count,
+        declared=namespaces,
     )(programs.handle)
+    await asyncio.to_thread(_warn_about_new_namespaces, get_client(options), namespaces)
     await worker.run_async()
     if programs.has_lost_stdout:
         raise BrokenPipeError
@@ -212,8 +215,7 @@ async def _print_tasks(options: argparse.Namespace, namespaces: list[str], endpo
                 task.add_done_callback(settling.discard)
 
         with suppress(asyncio.CancelledError):
-            for namespace in namespaces:
-                await _warn_if_new_namespace(client, namespace)
+            await asyncio.to_thread(_warn_about_new_namespaces, get_client(options), namespaces)
             await print_deliveries()
         finished.set()
         await deliveries.drain()
@@ -222,19 +224,17 @@ async def _print_tasks(options: argparse.Namespace, namespaces: list[str], endpo
             await asyncio.wait(settling, timeout=options.grace.total_seconds())
 
 
-async def _warn_if_new_namespace(client: AsyncClient, namespace: str) -> None:
-    """Warn if the namespace does not exist, because the command would wait forever on a misspelled name."""
+def _warn_about_new_namespaces(client: Client, namespaces: list[str]) -> None:
+    """Warn if a namespace does not exist, because the command would wait forever on a misspelled name."""
     from z4sql.client import NotFound, Z4Error
 
-    if namespace.endswith("*"):
-        return
-    try:
-        await client.namespaces.get(namespace)
-    except NotFound:
-        print(f"z4t: namespace {namespace!r} does not exist yet; waiting for its first task", file=sys.stderr)
-    except Z4Error:
-        # The warning is optional, so ignore permission errors and temporary failures.
-        return
+    # The warning is optional, so ignore permission errors and temporary failures.
+    with suppress(Z4Error):
+        for namespace in (name for name in namespaces if not name.endswith("*")):
+            try:
+                client.namespaces.get(namespace)
+            except NotFound:
+                report(f"namespace {namespace!r} does not exist yet; waiting for its first task")
 
 
 async def _release_later(delivery: Delivery, finished: asyncio.Event) -> None:

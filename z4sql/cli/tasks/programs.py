@@ -11,7 +11,7 @@ import signal
 import sys
 from typing import Final, NamedTuple
 
-from z4sql.client import Dead, Retry, Snooze, Task, Worker
+from z4sql.client import Dead, Retry, Snooze, Task, Worker, current_attempt
 from z4sql.client.tracing import get_traceparent
 from z4sql.client.workers.handlers import DaemonThreads
 from z4sql.proto.fields import MAX_RESULT_BYTES
@@ -80,6 +80,7 @@ class Programs:
             Dead: The command exited with the dead code, or its output is too large to store.
             Retry: The command failed in another way.
         """
+        current_attempt().stores_traceback = False
         if _is_stdout_closed():
             # Every program that writes output would fail, and waste an attempt of its task.
             self.has_lost_stdout = True

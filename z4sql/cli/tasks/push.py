@@ -104,7 +104,11 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Run ``z4 push`` until a signal arrives, wait for requests in flight, and return the exit code."""
-    from z4sql.client import Worker, Z4Error
+    from z4sql.client import Worker, Z4Error, current_attempt
+
+    def post(task: Task) -> bytes:
+        current_attempt().stores_traceback = False
+        return endpoint.post(task)
 
     try:
         namespace = read_namespace(options, options.name)
@@ -113,7 +117,7 @@ def run(options: argparse.Namespace) -> int:
         worker = Worker(
             order_endpoints(options), name=f"push-{os.getpid()}", token=access.token, tls=access.tls
         )
-        worker.handler(namespace, concurrency=options.concurrency)(endpoint.post)
+        worker.handler(namespace, concurrency=options.concurrency)(post)
         print(
             f"z4 push: posting the tasks of {namespace!r} to {strip_to_origin(options.to)}",
             file=sys.stderr,

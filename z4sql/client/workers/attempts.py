@@ -33,6 +33,8 @@ class Attempt:
         timeout: The handler's timeout, or None if it has none. The namespace may have a shorter one.
         delivery: The task's lease, which belongs to the worker's event loop. It is None in a child process.
         cancel_reason: Why the handler must stop, or an empty string.
+        stores_traceback: Whether a failure stores its Python traceback with the task (default: True). A
+            handler that only reports the failure of another program sets this to False.
     """
 
     def __init__(
@@ -48,6 +50,7 @@ class Attempt:
         self.delivery = delivery
         self._progress_sink = progress_sink
         self.cancel_reason = ""
+        self.stores_traceback = True
         self.has_seen_cancellation = False
         """True if the handler has noticed that it was canceled.
 

@@ -197,7 +197,7 @@ class HandlerRun:
         if os.getpid() != self._pid:
             # The handler forked, and the child returned from it. The child must not act as a second worker.
             os._exit(1)
-        if error is not None:
+        if error is not None and self.attempt.stores_traceback:
             # A child process attaches its own traceback as a note.
             notes = getattr(error, "__notes__", [""]) if self._child is not None else None
             self.traceback = format_traceback(error) if notes is None else notes[-1]

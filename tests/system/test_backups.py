@@ -251,6 +251,21 @@ def test_backup_restarts_when_the_connection_is_lost(
     )
 
 
+def test_backup_stops_retrying_and_keeps_the_old_file(
+    cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def broken_off(_options: Namespace, target: BinaryIO) -> NoReturn:
+        target.write(b"the first half")
+        raise CallLost
+
+    monkeypatch.setattr(backup, "_download", broken_off)
+    monkeypatch.setattr(backup, "_RETRY_PERIOD_S", 0.2)
+    (file := tmp_path / "b").write_bytes(b"old")
+    result = run_cli("z4t", "-t", cluster.peers[0].service_address, "backup", file)
+    assert result.returncode == 4 and "cannot download the backup" in result.stderr
+    assert file.read_bytes() == b"old"
+
+
 def test_restore_can_be_retried_after_running_out_of_space(cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "b"
     assert run_cli("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import sys
 import time
@@ -22,12 +23,8 @@ if TYPE_CHECKING:
     from z4sql.proto import z4_pb2 as pb
 
 
-_MAX_ATTEMPTS: Final = 5
-"""Maximum number of attempts to download a backup.
-
-An attempt can fail because the peer is stopping or is still receiving a snapshot.
-"""
-_RETRY_INTERVAL_S: Final = 1.0
+_RETRY_PERIOD_S: Final = 5.0
+"""How long to retry if a peer is stopping or is receiving a snapshot. Downloading does not count."""
 
 
 def add(commands: Commands) -> None:
@@ -77,25 +74,29 @@ def _save(options: argparse.Namespace, file: str) -> None:
         raise CommandError("missing backup file name", USAGE)
     import grpc
 
+    from z4sql.client.connection import Retries
     from z4sql.client.errors import Code
+    from z4sql.client.http_connection import run_blocking
     from z4sql.client.transports.grpc import decode_failure
     from z4sql.rpc.errors import SHARD_MISSING
 
     # Data written to a pipe cannot be discarded, so only a regular file allows retries.
-    attempts_left = 1 if file == "-" or (Path(file).exists() and not Path(file).is_file()) else _MAX_ATTEMPTS
+    can_restart = file != "-" and (Path(file).is_file() or not Path(file).exists())
+    connection = get_connection(options)
+    retries = Retries(connection.discovery, Rpc.BACKUP, _RETRY_PERIOD_S, wait_s=math.inf)
     while True:
-        attempts_left -= 1
+        retries.start_attempt()
         try:
             with open_output(file, "a backup") as output:
                 info, size_bytes = _download(options, output)
             break
         except grpc.RpcError as error:
             failure = decode_failure(error)
-            if not attempts_left or failure.code is not Code.UNAVAILABLE or failure.reason == SHARD_MISSING:
-                failure.message = f"cannot download the backup: {failure.message}"
+            failure.message = f"cannot download the backup: {failure.message}"
+            if not can_restart or failure.code is not Code.UNAVAILABLE or failure.reason == SHARD_MISSING:
                 raise to_command_error(failure.to_error()) from None
-        # The next attempt may reach a different peer.
-        time.sleep(_RETRY_INTERVAL_S)
+        retries.on_failure(failure)
+        run_blocking(connection.find_peer(retries))
     if file != "-":
         _print_summary(options, info, f"saved {size_bytes / 1e6:.1f} MB to {file}")
 

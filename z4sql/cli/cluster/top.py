@@ -32,8 +32,7 @@ if TYPE_CHECKING:
     from z4sql.client.access import Access
 
 _REFRESH_INTERVAL_S: Final = 5.0
-_RETRY_S: Final = 0.5
-_CONNECT_TIMEOUT_S: Final = 2.0
+_POLL_INTERVAL_S: Final = 0.5
 _READY_TIMEOUT_S: Final = 30.0
 """How long to wait for a reachable peer to compute its first overview, in seconds."""
 _CHART_ROWS: Final = 6
@@ -99,11 +98,10 @@ def _wait_for_overview(options: argparse.Namespace, access: Access) -> Overview:
             timeout_s = TIMEOUT_S if overview["chart_error"] else _READY_TIMEOUT_S
             if overview["is_complete"] or elapsed_s >= (options.timeout_s or timeout_s):
                 return overview
-        except CommandError as problem:
-            timeout_s = _READY_TIMEOUT_S if isinstance(problem, _OverviewNotReady) else _CONNECT_TIMEOUT_S
-            if problem.code != UNAVAILABLE or elapsed_s >= (options.timeout_s or timeout_s):
+        except _OverviewNotReady:
+            if elapsed_s >= (options.timeout_s or _READY_TIMEOUT_S):
                 raise
-        time.sleep(_RETRY_S)
+        time.sleep(_POLL_INTERVAL_S)
 
 
 def _fetch_overview(options: argparse.Namespace, access: Access) -> Overview:

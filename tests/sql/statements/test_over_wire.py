@@ -17,6 +17,7 @@ from pymysql.constants.COMMAND import COM_PROCESS_KILL
 from tests.sql.front_driver import NOW_US, RecordingRunner
 from z4sql.access.users import User, UserRole
 from z4sql.sql.catalog.catalog import Z4Catalog
+from z4sql.sql.catalog.z4_tables import TASKS
 from z4sql.sql.statements.server import Front
 from z4sql.sql.statements.session import NO_ACCOUNTS, UserDirectory
 from z4sql.sql.wire.connections import ConnectionRegistry
@@ -68,7 +69,7 @@ async def test_driver_reads_variables_and_show_output_with_correct_types() -> No
     assert limit == ((2**64 - 1,),)
     assert ("tasks", "BASE TABLE") in tables and ("due_next", "VIEW") in tables
     assert status[0][11] == datetime(2025, 1, 1)
-    assert len(described) == 26
+    assert [column[0] for column in described] == [column.name for column in TASKS.columns]
     assert processes[0][1] == "root" and processes[0][7] == "SHOW FULL PROCESSLIST"
     assert query == ((1,),)
 

@@ -8,11 +8,12 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from enum import StrEnum
-from typing import Any
+from typing import Any, Literal
 from zoneinfo import ZoneInfo
 
 import pytest
 from pydantic import BaseModel, SecretStr
+from typing_extensions import TypedDict
 
 from z4sql.app.serialization import Serializer
 
@@ -112,6 +113,42 @@ def test_annotations_allow_other_containers_without_pydantic(monkeypatch: pytest
     for annotation, value in ((tuple[int], (1,)), (set[int], {1}), (float, math.nan), (Decimal, Decimal(1))):
         with pytest.raises(TypeError, match="install pydantic"):
             send(annotation, value)
+
+
+class Line(TypedDict):
+    price: Decimal | None
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "missing"),
+    [
+        (Decimal, Decimal(10), "Decimal"),
+        (datetime | int | None, AMBIGUOUS, "datetime"),
+        (Sequence[Point] | None, [Point(1)], "Point"),
+        (tuple[Decimal, ...], (Decimal(1),), "Decimal"),
+        (Mapping[str, list[Line]], {"a": [{"price": Decimal(1)}]}, "Decimal"),
+        (dict[int, str], {1: "a"}, "int"),
+        (set[int], {1}, "set"),
+        (Line, {"price": None}, ""),
+        (Decimal | str, "ten", ""),
+        (Point | dict, {"y": 1}, ""),
+        (list[Point], [], ""),
+        (list[float] | Literal["all"], [1], ""),
+        (dict[str, Any], {"a": [{"b": 1}]}, ""),
+        (object, {"a": 1}, ""),
+        (Color, Color.RED, ""),
+    ],
+)
+def test_process_without_pydantic_rejects_only_values_that_need_conversion(
+    monkeypatch: pytest.MonkeyPatch, annotation: Any, value: Any, missing: str
+) -> None:
+    payload = build(annotation).encode_arguments((value,), {})
+    monkeypatch.setitem(sys.modules, "pydantic", None)
+    if missing:
+        with pytest.raises(ValueError, match=f"to {missing} without pydantic"):
+            build(annotation).decode_arguments(payload)
+    else:
+        assert build(annotation).decode_arguments(payload).args == (value,)
 
 
 def test_result_that_loses_fields_is_reported(caplog: pytest.LogCaptureFixture) -> None:

@@ -51,6 +51,42 @@ def find_change(before: Any, after: Any, annotations: Iterable[Any], path: str) 
     return next(filter(None, members), "")
 
 
+def find_missing_type(value: Any, annotations: Iterable[Any]) -> type | None:
+    """Return a class, such as `Decimal`, to which a part of the JSON value `value` must still be converted.
+
+    The result is None if one of `annotations` allows the value as it is, or if they name only JSON types.
+    """
+    missing: type | None = None
+    for kind in (kind for annotation in annotations for kind in _list_alternatives(annotation)):
+        origin, arguments = get_origin(kind) or kind, get_args(kind)
+        is_class = isinstance(origin, type) and not getattr(origin, "_is_protocol", False)
+        if value is None or origin is Any or not is_class:
+            return None
+        members: list[tuple[Any, Iterable[Any]]]
+        if hasattr(origin, "__required_keys__") and isinstance(value, dict):
+            members = [(value.get(name), [hint]) for name, hint in resolve_hints(origin).items()]
+        elif isinstance(value, dict) and (issubclass(origin, dict) or _is_abstract_base(origin, value)):
+            if value and arguments[:1] == (int,):
+                missing = int  # The keys of a JSON object are strings.
+                continue
+            members = [(key, arguments[:1]) for key in value]
+            members += [(item, arguments[1:]) for item in value.values()]
+        elif issubclass(origin, str | int | float | dict | None):
+            if issubclass(origin, type(value)):
+                return None
+            continue
+        elif isinstance(value, list) and (origin is tuple or isinstance(value, origin)):
+            members = [(item, [hint for hint in arguments if hint is not ...]) for item in value]
+        elif isinstance(value, origin):
+            return None
+        else:
+            missing = missing or (None if origin is tuple or issubclass(list, origin) else origin)
+            continue
+        if (missing := next(filter(None, (find_missing_type(*member) for member in members)), None)) is None:
+            return None
+    return missing
+
+
 def resolve_hints(owner: Any) -> dict[str, Any]:
     """Return the annotations of a class or function, or an empty mapping if they cannot be resolved."""
     if isinstance(fields := getattr(owner, "model_fields", None), Mapping):

@@ -12,7 +12,7 @@ from functools import cached_property
 from types import GenericAlias
 from typing import Any, get_origin, get_type_hints
 
-from z4sql.app.round_trip import find_change, resolve_hints
+from z4sql.app.round_trip import find_change, find_missing_type, resolve_hints
 
 _log = logging.getLogger(__name__)
 
@@ -21,6 +21,9 @@ class _PlainConverter:
     """Passes JSON values through unchanged. It is used if pydantic is not installed."""
 
     remedy = "Pass plain JSON values, or install pydantic and annotate the parameter with its type."
+
+    def __init__(self, annotation: Any) -> None:
+        self._annotation = annotation
 
     def validate(self, value: Any) -> Any:
         return value
@@ -32,7 +35,10 @@ class _PlainConverter:
         return value
 
     def load_completely(self, value: Any) -> Any:
-        return self.load(value)
+        # A process with pydantic may have stored a `Decimal`, which must not arrive as a string.
+        if missing := find_missing_type(value, [self._annotation]):
+            raise ValueError(f"cannot convert JSON to {missing.__name__} without pydantic; install pydantic")
+        return value
 
 
 class _PydanticConverter(_PlainConverter):
@@ -162,7 +168,8 @@ class Serializer:
         except ModuleNotFoundError as error:
             if error.name != "pydantic":
                 raise
-            self._converters = dict.fromkeys((*self._signature.parameters, "return"), _PlainConverter())
+            annotations = _list_annotations(self._hints, self._signature)
+            self._converters = {name: _PlainConverter(annotation) for name, annotation in annotations.items()}
 
     def encode_arguments(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
         """Return the task payload for a function call. The worker fills in any omitted arguments.
@@ -275,6 +282,11 @@ def _build_pydantic_converters(
             f"cannot resolve the annotations of {function.__qualname__}: {error}; define or import the type "
             "at the top level of the module, and not under TYPE_CHECKING"
         ) from error
+    return {name: _PydanticConverter(hint) for name, hint in _list_annotations(hints, signature).items()}
+
+
+def _list_annotations(hints: Mapping[str, Any], signature: inspect.Signature) -> dict[str, Any]:
+    """Return the type of each member of the payload, and of the result."""
     annotations = {"return": hints.get("return", Any)}
     for name, parameter in signature.parameters.items():
         annotations[name] = hints.get(name, Any)
@@ -282,7 +294,7 @@ def _build_pydantic_converters(
             annotations[name] = GenericAlias(list, annotations[name])
         elif parameter.kind is parameter.VAR_KEYWORD:
             annotations[name] = GenericAlias(dict, (str, annotations[name]))
-    return {name: _PydanticConverter(annotation) for name, annotation in annotations.items()}
+    return annotations
 
 
 def _to_json(value: object) -> bytes:

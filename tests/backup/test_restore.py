@@ -18,10 +18,13 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.parametrize("change", [None, ChangeKind.CANCEL, ChangeKind.REMOVE])
-def test_lease_in_a_backup_does_not_block_its_group(tmp_path: Path, change: ChangeKind | None) -> None:
+@pytest.mark.parametrize("scopes", [("", ""), ("n.*", "n.*"), ("", "n.*"), ("n.*", "")])
+def test_lease_in_a_backup_does_not_block_its_group(
+    tmp_path: Path, change: ChangeKind | None, scopes: tuple[str, str]
+) -> None:
     async def count_deliveries(world: World) -> int:
         claim = SessionClaim(is_unary=True)
-        consumer = world.dispatcher.register(["n"], "", Listener(), lease_ms=MAX_LEASE_MS, claim=claim)
+        consumer = world.dispatcher.register(["n.a"], "", Listener(), lease_ms=MAX_LEASE_MS, claim=claim)
         consumer.add_credit(2)
         await asyncio.sleep(1)
         count = len(consumer.take(2, 1 << 20))
@@ -30,10 +33,10 @@ def test_lease_in_a_backup_does_not_block_its_group(tmp_path: Path, change: Chan
 
     async def play() -> None:
         world = World(tmp_path / "state", 1)
-        running, _ = await world.create([NewTask("n", group="g")] * 2)
+        running, _ = await world.create([NewTask("n.a", group="g", scope=scope) for scope in scopes])
         assert await count_deliveries(world) == 1
         if change is not None:
-            await world.change("n", running, change)
+            await world.change("n.a", running, change)
         assert await count_deliveries(world) == 0
         restore._release_all_leases(world.machine, world.monotonic_us(), paused=False)
         world.depose(from_snapshot=True)

@@ -12,7 +12,9 @@ import pytest
 from tests.delivery.world import Listener, World, run
 from tests.tasks.audit import audit
 from z4sql.delivery.consumer import Consumer, Delivery
-from z4sql.tasks.lifecycle import SettleKind
+from z4sql.proto.fields import Extra
+from z4sql.tasks.lanes import MAX_SWITCHED_GATES, all_lanes
+from z4sql.tasks.lifecycle import ChangeKind, SettleKind
 from z4sql.tasks.model import BatchResult, NewTask
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.record import Record
@@ -172,8 +174,8 @@ def test_callbacks_start_after_their_batch_and_obey_their_own_lanes(tmp_path: Pa
         await world.create(callbacks + [task for lane in lanes for task in numbered(3, batch="b", **lane)])
         worker = RecordingWorker(world, credit=50, fails=lambda record: number(record) == 0)
         received = await worker.wait_for_tasks(32, within_s=10)
-        results = [BatchResult.from_extras(record.extras) for record in received]
-        assert results == [None] * 16 + [BatchResult(done=8, dead=4, canceled=0, expired=0)] * 16
+        results = [record.extras.get(Extra.BATCH_RESULT) for record in received]
+        assert results == [None] * 16 + [BatchResult(done=8, dead=4, canceled=0, expired=0).encode()] * 16
         assert worker.most["\2\1\0g"] == worker.most["\3\1\0k"] == 1 and worker.most["all"] <= 4
         assert audit(world.store()) == []
 
@@ -303,4 +305,27 @@ def test_limits_hold_across_failovers(tmp_path: Path) -> None:
         assert (hands.most["\3\1\0a"], hands.most["\2\1\0b"]) == (3, 1) and hands.most["all"] <= 5
         assert len({(record.lane, number(record)) for _, record in hands.received_tasks}) == 90
 
+    run(play())
+
+
+def test_sweep_releases_the_last_callbacks_of_a_scope_and_deletes_its_batch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The namespaces whose gates open first have no consumer, so no lease opens the others."""
+
+    async def play() -> None:
+        world, idle = World(tmp_path / "state", 4), "abcdefghijklm"[: MAX_SWITCHED_GATES + 1]
+        (member,) = await world.create([NewTask("z", batch="b", scope="*")])
+        callbacks = await world.create([NewTask(name, after_batch="b", scope="*") for name in f"{idle}n"])
+        worker = RecordingWorker(world, credit=1)
+        await world.change("z", member, ChangeKind.REMOVE)
+        (callback,) = await worker.wait_for_tasks(1, within_s=130)
+        assert BatchResult.decode(callback.extras[Extra.BATCH_RESULT]) == (0, 0, 1, 0)
+        for name, task_id in zip(idle, callbacks, strict=False):
+            await world.change(name, task_id, ChangeKind.REMOVE)
+        assert audit(world.store()) == [] and any(all_lanes(world.store()))
+        await asyncio.sleep(280)
+        assert not any(all_lanes(world.store())) and audit(world.store()) == []
+
+    monkeypatch.setattr("z4sql.tasks.lanes.UNREPORTED_BATCH_US", 200_000_000)
     run(play())

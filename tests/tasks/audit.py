@@ -24,6 +24,7 @@ from z4sql.tasks.keys import (
     ENDED_GRANT,
     EXPIRY,
     FINISH,
+    GATE,
     GRANT,
     LANE,
     MOVED,
@@ -42,7 +43,7 @@ from z4sql.tasks.keys import (
     split_index_key,
     time_bytes,
 )
-from z4sql.tasks.lanes import EXPIRING, Lane, all_lanes, locate_batch
+from z4sql.tasks.lanes import EXPIRING, MAX_SWITCHED_GATES, Lane, all_lanes, locate_batch, read_lane
 from z4sql.tasks.leases.grants import grants_in
 from z4sql.tasks.quotas import quotas_in, task_size
 from z4sql.tasks.record import FINISHED, FLAG_BY_CLOCK, NONE, Record, State, due_value
@@ -188,6 +189,8 @@ def _audit_lanes(store: Store, tasks: Counter[tuple[bytes, int]], *, indexed: bo
     for key, value in _all(store, LANE):
         ns_prefix, name = key[1 : 2 + key[1]], key[2 + key[1] :]
         lane = Lane(ns_prefix, name, value)
+        if lane.is_home:
+            continue
         lane.read_latest(store)
         named = f"{ns_prefix[1:].decode(errors='replace')}, lane {name!r}"
         running, waiting = tasks.pop((key[1:], State.LEASED), 0), tasks.pop((key[1:], State.SCHEDULED), 0)
@@ -233,22 +236,35 @@ def _audit_batches(store: Store, members: Counter[tuple[bytes, bool]]) -> Iterat
 
 def _audit_scopes(store: Store) -> Iterator[str]:
     """Yield a message for each group or batch with a scope whose gates are unlisted or wrongly open."""
-    for lane in all_lanes(store):
-        if lane.is_gate:
-            home = Lane(lane.scope, lane.name, store.get(LANE + lane.scope + lane.name))
-            if lane.ns_prefix not in home.gates:
-                yield f"{lane.key!r}: the gate is not listed in its home"
-        gates = lane.read_gates(store)
+    lanes, by_home = list(all_lanes(store)), dict[tuple[bytes, bytes], list[Lane]]()
+    for lane in lanes:
+        if lane.scope:
+            by_home.setdefault((lane.scope, lane.name), []).extend([lane] * lane.is_gate)
+        elif lane.is_group and lane.is_closed != _waits_for_twin(store, lane):
+            yield f"{lane.key!r}: the group must be closed exactly if its twin comes first"
+    if dict(_all(store, GATE)) != {lane.gate_entry: lane.ns_prefix for lane in lanes if lane.gate_entry}:
+        yield "the listed gates are not those with waiting tasks"
+    for key, gates in by_home.items():
+        home, waiting = read_lane(store, *key), [gate for gate in gates if gate.waiting]
         if not all(gate.waiting or gate.running for gate in gates):
-            yield f"{lane.key!r}: the home lists an empty gate"
-        heads = sorted(head for gate in gates for head in gate.heads.values())
-        running = sum(gate.running for gate in gates)
-        if lane.progress is not None:
-            expected = [] if lane.progress.unfinished else heads
-        else:
-            expected = [] if running else heads[:1]
-        if [head for head in heads if head.index_kind] != expected:
-            yield f"{lane.key!r}: the indexed heads are not the tasks that may start"
+            yield f"{home.key!r}: an empty gate is stored"
+        if (home.running, home.waiting) != (sum(gate.running for gate in gates), len(waiting)):
+            yield f"{home.key!r}: the home miscounts its gates"
+        expected = waiting if home.is_finished else []
+        if home.is_group and not home.running:
+            first = sorted(waiting, key=lambda gate: gate.heads[0].suffix)[:1]
+            expected = [gate for gate in first if not _waits_for_twin(store, gate)]
+        elif not home.is_group and len(waiting) > MAX_SWITCHED_GATES:
+            expected = [gate for gate in waiting if not gate.is_closed]
+        if any(bool(head.index_kind) != (gate in expected) for gate in gates for head in gate.heads.values()):
+            yield f"{home.key!r}: the indexed heads are not the tasks that may start"
+
+
+def _waits_for_twin(store: Store, group: Lane) -> bool:
+    if not group.twin_name or not group.waiting:
+        return False
+    twin = read_lane(store, group.ns_prefix, group.twin_name)
+    return bool(twin.running or (twin.waiting and twin.heads[0].suffix < group.heads[0].suffix))
 
 
 def _audit_record(data: bytes, record: Record) -> Iterator[str]:

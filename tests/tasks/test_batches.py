@@ -177,7 +177,7 @@ def test_only_tasks_with_the_same_scope_wait_for_each_other(driver: Driver) -> N
     for scope in ("", "n*", "n.a.*"):
         callback = driver.run(driver.create("n.a.b", after_batch="b", scope=scope))
         assert driver.get(callback).batch_result == (0, 0, 0, 0)
-        driver.run(driver.create("n.a.b", group="g", scope=scope))
+        driver.run(driver.create("n.a.b" if scope else "n.d", group="g", scope=scope))
     assert not driver.lease(driver.create("n.c", after_batch="b", scope="n.*"))
     assert not driver.lease(driver.create("n.c", group="g", scope="n.*"))
 
@@ -202,16 +202,50 @@ def test_scoped_batch_counts_toward_the_quota_of_its_scope(driver: Driver) -> No
     assert [(lane.text, lane.progress and lane.progress.stored) for lane in driver.batches()] == [("a", 2)]
 
 
+@pytest.mark.parametrize("relation", ["group", "after_batch"])
+def test_work_of_a_command_is_independent_of_the_namespaces_in_a_scope(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch, relation: str
+) -> None:
+    touched, touch = list[bytes](), lanes.LaneTable._touch
+    monkeypatch.setattr(lanes, "_MAX_CACHED_LANES", 0)
+    monkeypatch.setattr(lanes.LaneTable, "_touch", lambda *args: touched.append(args[1]) or touch(*args))
+    member, counts = driver.create(batch="b", scope="n*"), []
+    for size in (40, 80):
+        waiting = [driver.create(f"n{size}-{n}", scope="n*", **{relation: "b"}) for n in range(size)]
+        touched.clear()
+        driver.change(member, ChangeKind.CANCEL)
+        driver.change(member, ChangeKind.REDRIVE)
+        driver.change(member, ChangeKind.CANCEL)
+        driver.run(waiting[0])
+        counts.append(len(touched))
+        assert audit(driver.machine.store) == []
+        driver.change(member, ChangeKind.REDRIVE)
+        assert not driver.lease(*waiting[2:])
+        driver.change(member, ChangeKind.CANCEL)
+        stuck = [
+            lane for lane in all_lanes(driver.machine.store) if lane.is_left_closed(driver.machine.store)
+        ]
+        assert bool(stuck) == (relation == "after_batch")
+        driver.apply(driver.commands.refresh_lanes([lane.key[1:] for lane in stuck]))
+        assert not any(lane.is_closed and not lane.is_group for lane in all_lanes(driver.machine.store))
+        for task_id in waiting[1:]:
+            driver.run(task_id)
+        driver.change(member, ChangeKind.REDRIVE)
+    assert counts[0] == counts[1]
+
+
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=pytest.mark.long) for n in range(2, 12))])
 def test_scoped_group_starts_exactly_its_first_task_in_random_histories(
     driver: Driver, tmp_path: Path, seed: int
 ) -> None:
+    """A task without a scope, as from a 0.3.0 client, is ordered with the others of its namespace."""
     chance, ids = random.Random(seed), list[str]()
     for step in range(300):
         unfinished = [task for task in map(driver.find, ids) if task and task.state not in FINISHED]
         ids = [task.id for task in unfinished]
         if len(unfinished) < 4:
-            ids.append(driver.create(chance.choice(["n", "n1", "n2"]), group="g", scope="n*"))
+            scope = chance.choice(["n.*", "n.*", ""])
+            ids.append(driver.create(chance.choice(["n.a", "n.b", "n.c"]), group="g", scope=scope))
         elif (task := chance.choice(unfinished)).state is State.LEASED:
             driver.settle(task.id, chance.choice([SettleKind.ACK, SettleKind.DEAD, SettleKind.NACK]))
         elif chance.random() < 0.2:
@@ -219,8 +253,11 @@ def test_scoped_group_starts_exactly_its_first_task_in_random_histories(
                 task.id, chance.choice([ChangeKind.CANCEL, ChangeKind.REMOVE, ChangeKind.RESCHEDULE])
             )
         else:
-            is_idle = all(item.state is State.SCHEDULED for item in unfinished)
-            first = min(unfinished, key=lambda item: item.task_key[-16:])
+            related = [
+                one for one in unfinished if one.namespace == task.namespace or (one.scope and task.scope)
+            ]
+            is_idle = all(item.state is State.SCHEDULED for item in related)
+            first = min(related, key=lambda item: item.task_key[-16:])
             assert driver.lease(task.id) == (is_idle and task is first)
         if step % 10 == 0:
             assert audit(driver.machine.store) == []

@@ -7,7 +7,7 @@ import logging
 import math
 import time
 from contextlib import suppress
-from dataclasses import fields
+from dataclasses import fields, replace
 from functools import cached_property
 from typing import Any, Final
 
@@ -35,23 +35,47 @@ class ClusterStore:
     def __init__(self, connection: dict[str, Any]) -> None:
         """Store the arguments of `Client` in `connection`."""
         self.connection = connection
+        self._warned_namespaces: set[str] = set()
 
     @cached_property
     def client(self) -> Client:
         """The client of the application."""
         return Client(**self.connection)
 
-    def create(self, _function: TaskFunction[..., Any, Any], task: NewTask, /) -> str:
-        """Create a task, and return its ID."""
+    def create(self, function: TaskFunction[..., Any, Any], task: NewTask, /) -> str:
+        """Create a task.
+
+        If the cluster rejects the default scope of a group, the group is local to the function, as it was in
+        release 0.3.0. A batch has no such fallback, because its callback could then start early.
+
+        Returns:
+            The ID of the task.
+        """
         try:
-            return self.client.create(**{field.name: getattr(task, field.name) for field in fields(task)})
+            return self._send(task)
         except (AccessDenied, PreconditionFailed) as error:
-            if task.scope:
+            if not task.scope:
+                raise
+            requirement = f"requires an upgraded cluster and the produce role for {task.scope}"
+            if task.batch or task.after_batch or not function.has_default_scope:
                 error.add_note(
-                    "Sharing a group or batch between functions requires an upgraded cluster and the produce "
-                    f'role for {task.scope}. To keep it local to this function, pass using(scope="").'
+                    f"Sharing a group or batch between functions {requirement}. "
+                    'To keep it local to this function, pass using(scope="").'
                 )
-            raise
+                raise
+        task_id = self._send(replace(task, scope=""))
+        if task.namespace not in self._warned_namespaces:
+            self._warned_namespaces.add(task.namespace)
+            _log.warning(
+                "the groups of %s do not wait for other functions, because that %s. "
+                'If this is intended, pass using(scope="")',
+                task.namespace,
+                requirement,
+            )
+        return task_id
+
+    def _send(self, task: NewTask) -> str:
+        return self.client.create(**{field.name: getattr(task, field.name) for field in fields(task)})
 
     def get(self, namespace: str, task_id: str) -> Task:
         """Return the current state of a task."""

@@ -211,6 +211,11 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         """
         return Serializer(self._function)
 
+    @property
+    def has_default_scope(self) -> bool:
+        """Whether the application's scope applies to groups and batches, because `using` has set no other."""
+        return "scope" not in self._options
+
     def using(self, **options: Unpack[EnqueueOptions]) -> Self:
         """Return a copy of this function that enqueues with the given options.
 
@@ -274,7 +279,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
     def _prepare(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> PreparedTask[ResultT]:
         payload = self.serializer.encode_arguments(args, kwargs)
         task = NewTask(self.namespace, payload=payload, **self._options)
-        if (task.group or task.batch or task.after_batch) and "scope" not in self._options:
+        if (task.group or task.batch or task.after_batch) and self.has_default_scope:
             task = replace(task, scope=self._app.scope)
         if isinstance(task.metadata, Mapping):
             task = replace(task, metadata=dict(task.metadata))

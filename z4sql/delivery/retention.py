@@ -268,7 +268,11 @@ class Retention:
             now_us = context.builder.stamp_us()
             now = ClusterMoment(now_us, context.clock_us(now_us))
             lanes = list(islice(lanes_in(context.store, ns_prefix, after), _LANES_PER_STEP))
-            outdated = [ns_prefix + lane.name for lane in lanes if not lane.is_up_to_date(settings, now)]
+            outdated = [
+                ns_prefix + lane.name
+                for lane in lanes
+                if not lane.is_up_to_date(settings, now) or lane.is_left_closed(context.store)
+            ]
             ended = len(lanes) < _LANES_PER_STEP
             after = lanes[-1].name if lanes else b""
             self._worked_s += self._loop.time() - started_s

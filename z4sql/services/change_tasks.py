@@ -54,9 +54,10 @@ from z4sql.tasks.model import (
 )
 from z4sql.tasks.namespaces import ANY
 from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import FLAG_AWAITS_BATCH, FLAG_IN_BATCH, STATE_NAMES, State
+from z4sql.tasks.record import FINISHED, FLAG_AWAITS_BATCH, FLAG_IN_BATCH, STATE_NAMES, State
 
 _IDS_PER_STEP: Final = 250
+_CANCEL_ATTEMPTS: Final = 3
 _NO_TASK_ID: Final = format_id(0, 0)
 """A well-formed task ID that no task has, used as a placeholder when a task is selected by unique key.
 
@@ -226,18 +227,30 @@ class TaskChanges:
         def is_complete(flag: int) -> bool:
             lane = self._open_reader().lane(request.namespace, name)
             assert lane.progress is not None
-            return not (lane.progress.unfinished if flag == FLAG_IN_BATCH else lane.waiting or lane.gates)
+            return not (lane.progress.unfinished if flag == FLAG_IN_BATCH else lane.waiting)
+
+        def is_selected(task: Task, flag: int) -> bool:
+            if task.scope != scope or task.state in FINISHED:
+                return False
+            if flag == FLAG_IN_BATCH:
+                return task.batch == request.batch
+            return task.after_batch == request.batch and task.batch_result is None
+
+        async def cancel(task: Task, flag: int) -> bool:
+            # A task that has just started would otherwise run until the search has read every other task.
+            for _ in range(_CANCEL_ATTEMPTS):
+                if await self._change_unmodified(task, ChangeKind.CANCEL, context):
+                    return True
+                current = self._open_reader().get(task.namespace, task.id, with_payload=False)
+                if current is None or not is_selected(current, flag):
+                    break
+                task = current
+            return False
 
         async def cancel_all(flag: int) -> AsyncIterator[_Step]:
             while not is_complete(flag):
                 for tasks in self._search_flagged(request.namespace, flag):
-                    selected = [
-                        task
-                        for task in tasks
-                        if task.scope == scope
-                        and request.batch == (task.batch if flag == FLAG_IN_BATCH else task.after_batch)
-                    ]
-                    changes = (self._change_unmodified(task, ChangeKind.CANCEL, context) for task in selected)
+                    changes = [cancel(task, flag) for task in tasks if is_selected(task, flag)]
                     outcomes = await asyncio.gather(*changes, return_exceptions=True)
                     yield _Step(outcomes.count(True), _FROM_START)
                     if error := next((item for item in outcomes if isinstance(item, BaseException)), None):

@@ -195,10 +195,10 @@ def _describe_blocker(reader: TaskReader, task: Task, now_us: int) -> str:
             members = progress.unfinished + sum(progress.result)
             return f"batch {name} has unfinished members ({progress.unfinished} of {members})"
         label = f"{'group' if lane.is_group else 'limit key'} {name}"
-        if lane.is_group and (
-            blocker := _describe_group(reader, task, reader.read_gates(home) or [lane], label)
-        ):
+        if lane.is_group and (blocker := _describe_group(reader, task, lane, label)):
             return blocker
+        if lane.is_closed:
+            return f"batch {name} has finished, and its callbacks are being released"
         limits = lane.limits(settings)
         if not limits.max_concurrency:
             return f"{label} is paused because its concurrency limit is 0"
@@ -225,11 +225,12 @@ def _describe_blocker(reader: TaskReader, task: Task, now_us: int) -> str:
     return ""
 
 
-def _describe_group(reader: TaskReader, task: Task, lanes: list[Lane], label: str) -> str:
-    """Describe the task that delays `task` in its group, which has one of `lanes` in each namespace."""
+def _describe_group(reader: TaskReader, task: Task, group: Lane, label: str) -> str:
+    """Describe the task that delays `task` in its group."""
+    lanes = reader.read_competing_lanes(group)
     if any(lane.running for lane in lanes):
         return f"another task in {label} is running, and a group runs one task at a time"
-    suffix, ns_prefix = min((lane.heads[0].suffix, lane.ns_prefix) for lane in lanes)
+    suffix, ns_prefix = min((lane.heads[0].suffix, lane.ns_prefix) for lane in lanes if lane.heads)
     first = reader.task_at(ns_prefix + suffix, with_payload=False)
     if first is None or first.task_key == task.task_key or first.next_attempt_at_us is None:
         return ""

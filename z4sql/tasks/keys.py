@@ -13,6 +13,7 @@ name or a big-endian number. Each row below shows the first byte, the purpose, a
 ``v``  Rescheduled tasks: namespace | original deliver_at | sequence -> current deliver_at (8 bytes)
 ``l``  Lanes: namespace | lane -> counters, limits and the first task of each queue
 ``w``  Waiting tasks: namespace | lane | queue | time | deliver_at | sequence -> index section and due time
+``b``  Gates with waiting tasks: scope | lane | is open | first task of a group | namespace -> namespace
 ``n``  Namespaces: namespace -> settings
 ``c``  Task counters: namespace -> number of tasks in each state
 ``r``  Request IDs: scope | request ID -> original result
@@ -72,6 +73,7 @@ FINISH = b"f"
 MOVED = b"v"
 LANE = b"l"
 WAITING = b"w"
+GATE = b"b"
 NAMESPACE = b"n"
 COUNTER = b"c"
 REQUEST = b"r"

@@ -17,7 +17,11 @@ tasks, a lease command moves each callback out of this lane, and the callback be
 A task with a *scope*, such as ``shop.*``, shares its group and its batches with other namespaces. Such a
 group or batch has several lanes of the same name. Its *home* is stored under the scope instead of a
 namespace. It holds no tasks, but has the batch's counters and lists the *gates*. A gate is the lane that
-holds the tasks of one namespace. After each command, the home opens or closes its gates.
+holds the tasks of one namespace. After each command, the home opens or closes a bounded number of gates.
+
+Clients of release 0.3.0 create groups without a scope. To preserve their order while an application is
+upgraded, such a group in ``shop.charge`` and that namespace's gate of ``shop.*`` with the same name are
+*twins*: they run one task at a time between them, in order.
 
 The due-time index is divided into sections called *levels* (`z4sql.tasks.keys.level_prefix`). Heads are at
 level ``2 * priority + 1``, and tasks that have a priority but no lane are at level ``2 * priority``. All
@@ -46,6 +50,7 @@ from z4sql.tasks.keys import (
     AT_TIME,
     BIAS,
     DUE,
+    GATE,
     LANE,
     SUFFIX_BYTES,
     TIME_BYTES,
@@ -116,6 +121,12 @@ _HEAD: Final = struct.Struct(f"B{len(_NOT_INDEXED)}s{TIME_BYTES}s{_SORT_KEY_BYTE
 The fields are the queue number, the type and time of the task's index entry, its sort key and its value.
 """
 _READ_AHEAD: Final = 32
+MAX_SWITCHED_GATES: Final = 8
+"""The maximum number of gates that a batch opens or closes after one command.
+
+Any other gate is switched by a later command that involves the batch, or by the retention sweep. A gate that
+is still open cannot start a callback early, because `LaneTable.release` closes it first.
+"""
 _MAX_CACHED_LANES: Final = 16_384
 """The maximum number of groups, limit keys and batches whose state is cached between writes."""
 
@@ -304,7 +315,6 @@ class _Queue:
 
     __slots__ = (
         "_end",
-        "_upper_bound",
         "ahead",
         "encoded",
         "head",
@@ -312,19 +322,20 @@ class _Queue:
         "last",
         "prefix",
         "unwritten",
+        "upper_bound",
     )
 
     def __init__(self, lane: bytes, number: int) -> None:
         """Create an empty queue, whose storage keys start with the prefix ``lane`` and the byte
         ``number``.
         """
-        self.prefix, self._upper_bound = lane + bytes((number,)), lane + bytes((number + 1,))
+        self.prefix, self.upper_bound = lane + bytes((number,)), lane + bytes((number + 1,))
         self.head: _Item | None = None
         self.index_entry = b""
         self.encoded: bytes | None = None
         """The cached result of `encode`, or None if it must be recomputed."""
         self.ahead: list[_Item] = []
-        self._end = self._upper_bound
+        self._end = self.upper_bound
         self.last: bytes | None = b""
         """The last key in the queue. It is empty if the queue is empty, and None if it must be looked up."""
         self.unwritten: dict[bytes, bytes | None] = {}
@@ -340,6 +351,10 @@ class _Queue:
         self.head, self.index_entry = head, index_entry
         self.ahead.append(head)
         self._end = head[0] + b"\0"
+
+    def begin_unread(self) -> None:
+        """Initialize a stored queue whose first entry is unknown. All entries are read on demand."""
+        self._end = self.prefix
 
     def add(self, key: bytes, value: bytes) -> None:
         ahead = self.ahead
@@ -385,7 +400,7 @@ class _Queue:
         Tasks are numbered as they are added. Return 0 if the queue is empty. The queue must have no unwritten
         changes.
         """
-        scan = store.scan(self.prefix, self._upper_bound, backwards=True)
+        scan = store.scan(self.prefix, self.upper_bound, backwards=True)
         try:
             self.last, value = next(scan, (b"", b""))
         finally:
@@ -395,10 +410,10 @@ class _Queue:
     def find_last(self, store: Store) -> bytes:
         """Find, cache and return the last key of the queue, including unwritten changes."""
         known = [self.ahead[-1][0]] if self.ahead else [b""]
-        if self._end < self._upper_bound:
+        if self._end < self.upper_bound:
             unwritten = self.unwritten
             known += [key for key, value in unwritten.items() if value is not None and key >= self._end]
-            keys = store.keys(self._end, self._upper_bound, backwards=True)
+            keys = store.keys(self._end, self.upper_bound, backwards=True)
             try:
                 known += islice((key for key in keys if key not in unwritten), 1)
             finally:
@@ -408,18 +423,18 @@ class _Queue:
 
     def first(self, store: Store) -> _Item | None:
         """Return the first task of the queue, or None. Refill the cache from ``store`` if it is empty."""
-        if not self.ahead and self._end < self._upper_bound:
+        if not self.ahead and self._end < self.upper_bound:
             self._read(store)
         return self.ahead[0] if self.ahead else None
 
     def _read(self, store: Store) -> None:
         unwritten, begin = self.unwritten, self._end
-        scan = store.scan(begin, self._upper_bound)
+        scan = store.scan(begin, self.upper_bound)
         try:
             stored = list(islice((item for item in scan if item[0] not in unwritten), _READ_AHEAD))
         finally:
             scan.close()
-        self._end = self._upper_bound if len(stored) < _READ_AHEAD else stored[-1][0] + b"\0"
+        self._end = self.upper_bound if len(stored) < _READ_AHEAD else stored[-1][0] + b"\0"
         fresh = ((key, value) for key, value in unwritten.items() if value is not None)
         self.ahead = sorted([*stored, *(item for item in fresh if begin <= item[0] < self._end)])
 
@@ -440,13 +455,20 @@ class Lane:
         scope: The key prefix of the scope if this is a home or a gate, otherwise empty.
         is_gate: True if the lane holds one namespace's tasks of a group or batch that has a scope. Its
             ``max_concurrency`` is 0 while it is closed.
-        gates: In a home, the key prefixes of the namespaces whose gates have waiting or running tasks.
+        gates: In a home, the closed and the open gates that have waiting tasks. Those of a group are ordered
+            by their first task. A home's ``waiting`` is the number of these gates, and its ``running`` is the
+            sum for all gates.
+        gate_entry: In a gate, its key in the home's ``gates``, or empty if it has none.
+        running_in_home: In a gate, the value of ``running`` that the home has counted.
+        twin_name: The encoded name of the group's twin, or empty if it cannot have one. The
+            ``max_concurrency`` of a group is 0 while its twin comes first.
     """
 
     __slots__ = (
         "_prefix",
         "arrival_count",
         "burst",
+        "gate_entry",
         "gates",
         "is_counted",
         "is_gate",
@@ -461,7 +483,9 @@ class Lane:
         "queues",
         "rate_limit",
         "running",
+        "running_in_home",
         "scope",
+        "twin_name",
         "waiting",
     )
 
@@ -476,7 +500,10 @@ class Lane:
         has_scope = name.startswith(b"\0", EXTRA.size)
         self.scope = _read_prefix(name, EXTRA.size + 1) if has_scope else b""
         self.is_gate = has_scope and self.scope != ns_prefix
-        self.gates: tuple[bytes, ...] = ()
+        self.gates: tuple[_Queue, ...] = ()
+        if self.is_home:
+            self.gates = tuple(_Queue(GATE + ns_prefix + name, is_open) for is_open in (False, True))
+        self.twin_name = self._encode_twin_name() if self.is_group and b"." in ns_prefix else b""
         self.progress = BatchProgress() if name.startswith(_BATCH) and not self.is_gate else None
         self.queues: dict[int, _Queue] = {}
         """The queues by number, in ascending order."""
@@ -488,9 +515,9 @@ class Lane:
             heads = value[_LANE.size :]
             if self.progress is not None:
                 self.progress, heads = BatchProgress.decode(heads[: _PROGRESS.size]), heads[_PROGRESS.size :]
-            if self.is_home:
-                self.gates, heads = tuple(_split_prefixes(heads)), b""
-            elif len(heads) % _HEAD.size:
+            for gates in self.gates:
+                gates.begin_unread()
+            if len(heads) % _HEAD.size:
                 (self.burst,), heads = _BURST.unpack_from(heads), heads[_BURST.size :]
             for number, index, time, sort_key, waits in _HEAD.iter_unpack(heads):
                 queue = self.queues[number] = _Queue(self._prefix, number)
@@ -498,6 +525,26 @@ class Lane:
                 queue.begin((queue.prefix + sort_key, waits), b"" if index == _NOT_INDEXED else index_entry)
         self.is_counted = value is not None and self.is_record
         """The value of `is_record` that the usage of the quotas reflects."""
+        self.running_in_home = self.running
+        self.gate_entry = b""
+        if self.is_gate and self.waiting:
+            self.gate_entry = self.encode_gate_entry(self.heads[0].suffix if self.is_group else b"")
+
+    def _encode_twin_name(self) -> bytes:
+        application, _, function = self.ns_prefix[1:].partition(b".")
+        scope = application + b".*"
+        if function in (b"", b"*") or self.scope[1:] not in (b"", scope):
+            return b""
+        return encode_lane(Extra.GROUP, self.text.encode(), b"" if self.scope else scope)
+
+    def encode_gate_entry(self, first_suffix: bytes) -> bytes:
+        """Return this gate's key in its home. ``first_suffix`` identifies the first task of a group."""
+        return GATE + self.scope + self.name + bytes((not self.is_closed,)) + first_suffix + self.ns_prefix
+
+    @property
+    def is_closed(self) -> bool:
+        """True if this is a gate or a group whose tasks must wait for another lane."""
+        return self.max_concurrency == 0 and (self.is_gate or self.is_group)
 
     @property
     def is_home(self) -> bool:
@@ -568,7 +615,7 @@ class Lane:
 
         A limit key uses the namespace's ``settings`` for any limit that it does not set itself.
         """
-        if self.is_gate and self.max_concurrency == 0:
+        if self.is_closed:
             return _BLOCKED_LIMITS
         if self.is_group:
             return _SERIAL_LIMITS
@@ -594,7 +641,7 @@ class Lane:
         change.
         """
         progress = self.progress
-        if progress is None or progress.stored or self.waiting or self.gates:
+        if progress is None or progress.stored or self.waiting:
             return False
         return progress.is_reported or now_us - progress.changed_at_us >= UNREPORTED_BATCH_US
 
@@ -665,7 +712,7 @@ class Lane:
         progress = self.progress
         if own_concurrency is None:
             is_used = self.running or self.waiting or self.next_start_us or per_second or self.burst
-            if not (is_used or self.gates or (progress and progress.changed_at_us)):
+            if not (is_used or (progress and progress.changed_at_us)):
                 return b""
             own_concurrency = -1
         value = _LANE.pack(
@@ -677,26 +724,36 @@ class Lane:
             value += _BURST.pack(self.burst)
         for queue in self.queues.values():
             value += queue.encode() if queue.encoded is None else queue.encoded
-        return value + b"".join(self.gates) if self.gates else value
+        return value
 
-    def read_gates(self, store: Store) -> list[Lane]:
-        """Return the stored state of this home's gates."""
-        gates = [Lane(prefix, self.name, store.get(LANE + prefix + self.name)) for prefix in self.gates]
-        for gate in gates:
-            gate.read_latest(store)
-        return gates
+    def read_gates(self, store: Store, limit: int | None = None) -> list[Lane]:
+        """Return this home's gates that have waiting tasks: at most ``limit`` closed and open ones each."""
+        return [
+            read_lane(store, ns_prefix, self.name)
+            for gates in self.gates
+            for _, ns_prefix in islice(store.scan(gates.prefix, gates.upper_bound), limit)
+        ]
+
+    def is_left_closed(self, store: Store) -> bool:
+        """Return True if this is a closed gate of a batch that has finished. See `MAX_SWITCHED_GATES`."""
+        return self.is_closed and not self.is_group and read_lane(store, self.scope, self.name).is_finished
+
+    @property
+    def is_finished(self) -> bool:
+        """True if this lane counts a batch that has no unfinished members."""
+        return self.progress is not None and not self.progress.unfinished
+
+
+def read_lane(store: Store, ns_prefix: bytes, name: bytes) -> Lane:
+    """Return the stored state of the group, limit key or batch with the encoded name ``name``."""
+    lane = Lane(ns_prefix, name, store.get(LANE + ns_prefix + name))
+    lane.read_latest(store)
+    return lane
 
 
 def _read_prefix(data: bytes, at: int) -> bytes:
     """Return the length-prefixed namespace or scope that starts at the offset ``at``."""
     return data[at : at + 1 + data[at]]
-
-
-def _split_prefixes(data: bytes) -> Iterator[bytes]:
-    at = 0
-    while at < len(data):
-        yield (prefix := _read_prefix(data, at))
-        at += len(prefix)
 
 
 _INDEX_TIME: Final = slice(-SUFFIX_BYTES - TIME_BYTES, -SUFFIX_BYTES)
@@ -946,7 +1003,7 @@ class LaneTable:
             if lane.running <= 0:
                 require(False, "a lane's running count must not become negative")
             lane.running -= 1
-            if lane.is_gate:
+            if lane.is_gate or (lane.twin_name and self._find_twin(lane)):
                 self._touched[lane] = None
             elif not lane.is_group:
                 if ns_prefix in self.limited or lane.has_own_limits or lane.next_start_us:
@@ -994,11 +1051,11 @@ class LaneTable:
     def _start_group(self, ns_prefix: bytes, suffix: bytes, name: bytes) -> bool:
         """Count a task as running if it is next in its group and the group is idle. Return True if so.
 
-        This also updates the due-time index, so the group needs no later `reindex`.
+        This also updates the due-time index, so a group without a scope needs no later `reindex`.
         """
         lane = self._mark_changed(ns_prefix, name)
         queue = lane.queue(0, by_clock=False)
-        is_blocked = lane.running or (lane.is_gate and lane.max_concurrency == 0)
+        is_blocked = lane.running or lane.max_concurrency == 0
         if is_blocked or queue.head is None or not queue.head[0].endswith(suffix):
             self._touched[lane] = None
             return False
@@ -1009,6 +1066,8 @@ class LaneTable:
         queue.remove(key)
         queue.head, queue.encoded = queue.ahead[0] if queue.ahead else queue.first(self._store), None
         lane.running = 1
+        if lane.is_gate:
+            self._touched[lane] = None
         lane.decrement_waiting()
         return True
 
@@ -1048,14 +1107,15 @@ class LaneTable:
         capacity = limits.capacity(
             self._leased(ns_prefix), namespace_lane.next_start_us, self.now.monotonic_us
         )
-        home = self._touch(lane.scope, lane.name) if lane.is_gate else lane
+        # This closes a gate that was left open, so that `start` rejects the task.
+        home = self._register_gate(lane) if lane.is_gate else lane
         assert home.progress is not None
         if home.progress.unfinished or capacity <= 0:
             return None
         self._dequeue_previous(task_key, callback, callback.order)
         if lane.is_gate:
             self._register_gate(lane)
-        home.progress.is_reported |= not lane.waiting and not home.gates
+        home.progress.is_reported |= not home.waiting
         return home.progress.result
 
     def mark_for_reindex(self, task_key: bytes, order: Order) -> None:
@@ -1132,6 +1192,8 @@ class LaneTable:
         The first task of each queue is indexed only if the concurrency limit allows it to start. Call this
         method after each command.
         """
+        for group in [lane for lane in self._touched if lane.twin_name]:
+            self._order_twins(group)
         if scoped := [lane for lane in self._touched if lane.scope]:
             for home in dict.fromkeys([self._register_gate(one) if one.is_gate else one for one in scoped]):
                 self._switch_gates(home)
@@ -1162,26 +1224,67 @@ class LaneTable:
             self._index_head(*arguments)
 
     def _register_gate(self, gate: Lane) -> Lane:
-        """Add a gate to its home, or remove it if it has no unfinished tasks. Return the home."""
+        """Update the home of a changed gate, and return it. This closes the gate of a group."""
         home = self._touch(gate.scope, gate.name)
-        if not gate.waiting and not gate.running:
-            home.gates = tuple(prefix for prefix in home.gates if prefix != gate.ns_prefix)
-            gate.max_concurrency = None
-        elif gate.ns_prefix not in home.gates:
-            home.gates = tuple(sorted((*home.gates, gate.ns_prefix)))
+        home.running += gate.running - gate.running_in_home
+        gate.running_in_home = gate.running
+        self._set_gate(home, gate, is_open=home.is_finished)
         return home
 
+    def _set_gate(self, home: Lane, gate: Lane, *, is_open: bool) -> None:
+        """Open or close a gate, and move its entry in the home's lists accordingly."""
+        gate.max_concurrency = 0 if gate.waiting and not is_open else None
+        entry = b""
+        if gate.waiting:
+            entry = gate.encode_gate_entry(self._read_first_suffix(gate) if gate.is_group else b"")
+        if entry == gate.gate_entry:
+            return
+        if previous := gate.gate_entry:
+            self._batch.delete(previous)
+            home.gates[previous.startswith(home.gates[True].prefix)].remove(previous)
+            home.waiting -= 1
+        if entry:
+            self._batch.put(entry, gate.ns_prefix)
+            home.gates[is_open].add(entry, gate.ns_prefix)
+            home.waiting += 1
+        gate.gate_entry = entry
+
     def _switch_gates(self, home: Lane) -> None:
-        """Open all gates of a finished batch, or the gate with the first task of an idle group."""
-        gates = [self._touch(prefix, home.name) for prefix in home.gates]
-        if home.progress is not None:
-            opened = set() if home.progress.unfinished else set(gates)
-        elif not gates or any(gate.running for gate in gates):
-            opened = set()
-        else:
-            opened = {min(gates, key=self._read_first_suffix)}
-        for gate in gates:
-            gate.max_concurrency = None if gate in opened else 0
+        """Open the gates of a finished batch, or the gate with the first task of an idle group."""
+        if not home.is_group:
+            for _ in range(MAX_SWITCHED_GATES):
+                if (gate := self._touch_first_gate(home, is_open=not home.is_finished)) is None:
+                    break
+                self._set_gate(home, gate, is_open=home.is_finished)
+            return
+        if gate := self._touch_first_gate(home, is_open=True):
+            self._set_gate(home, gate, is_open=False)
+        if not home.running and (gate := self._touch_first_gate(home, is_open=False)):
+            self._set_gate(home, gate, is_open=not self._waits_for_twin(gate))
+
+    def _touch_first_gate(self, home: Lane, *, is_open: bool) -> Lane | None:
+        first = home.gates[is_open].first(self._store)
+        return None if first is None else self._touch(first[1], home.name)
+
+    def _find_twin(self, group: Lane) -> Lane | None:
+        """Return the twin of a group if it has waiting or running tasks."""
+        key = group.ns_prefix + group.twin_name
+        twin = self._cache.get(key)
+        if twin is None and group.twin_name and self._store.get(LANE + key):
+            twin = self._load(group.ns_prefix, group.twin_name)
+        return twin if twin is not None and (twin.waiting or twin.running) else None
+
+    def _order_twins(self, group: Lane) -> None:
+        """Mark the twin of a changed group for `reindex`, and open or close the one that has no scope."""
+        twin = self._find_twin(group) and self._touch(group.ns_prefix, group.twin_name)
+        if local := twin if group.is_gate else group:
+            local.max_concurrency = 0 if local.waiting and self._waits_for_twin(local) else None
+
+    def _waits_for_twin(self, group: Lane) -> bool:
+        """Return True if the twin of a group with waiting tasks is running or has an earlier task."""
+        if (twin := self._find_twin(group)) is None:
+            return False
+        return twin.running > 0 or self._read_first_suffix(twin) < self._read_first_suffix(group)
 
     def _read_first_suffix(self, group: Lane) -> bytes:
         first = group.queues[0].first(self._store)
@@ -1203,7 +1306,7 @@ class LaneTable:
                 batch.put(lane.key, value)
             else:
                 batch.delete(lane.key)
-            for queue in lane.queues.values():
+            for queue in lane.gates or lane.queues.values():
                 if queue.unwritten or len(queue.ahead) > _READ_AHEAD:
                     queue.written()
         for queue in self._grown:
@@ -1212,8 +1315,7 @@ class LaneTable:
 
     def _load(self, ns_prefix: bytes, name: bytes) -> Lane:
         """Load the state of a group, limit key or batch into the cache, and return it."""
-        lane = self._cache[ns_prefix + name] = Lane(ns_prefix, name, self._store.get(LANE + ns_prefix + name))
-        lane.read_latest(self._store)
+        lane = self._cache[ns_prefix + name] = read_lane(self._store, ns_prefix, name)
         return lane
 
     def _mark_changed(self, ns_prefix: bytes, name: bytes) -> Lane:

@@ -20,7 +20,6 @@ from z4sql.tasks.keys import (
     COUNTER,
     DUE,
     FINISH,
-    LANE,
     META,
     MOVED,
     NAMESPACE,
@@ -38,7 +37,7 @@ from z4sql.tasks.keys import (
     parse_id,
     time_bytes,
 )
-from z4sql.tasks.lanes import Lane, lanes_in, limit_key_lane
+from z4sql.tasks.lanes import Lane, lanes_in, limit_key_lane, read_lane
 from z4sql.tasks.model import MemberAddresses, Task, encode_field, id_key, validate_name, validate_namespace
 from z4sql.tasks.namespaces import NamespaceSettings, decode_settings
 from z4sql.tasks.quotas import Quota, quotas_covering, quotas_in
@@ -391,14 +390,17 @@ class TaskReader:
         Raises:
             InvalidTask: If the namespace is invalid.
         """
-        ns_prefix = namespace_prefix(validate_namespace(namespace))
-        lane = Lane(ns_prefix, name, self._store.get(LANE + ns_prefix + name))
-        lane.read_latest(self._store)
-        return lane
+        return read_lane(self._store, namespace_prefix(validate_namespace(namespace)), name)
 
-    def read_gates(self, home: Lane) -> list[Lane]:
-        """Return the lanes in which the namespaces of a scope hold the tasks of a group or batch."""
-        return home.read_gates(self._store)
+    def read_competing_lanes(self, group: Lane) -> list[Lane]:
+        """Return a group's lane in one namespace, and the other lanes that decide when its tasks start."""
+        lanes = [group]
+        if group.twin_name:
+            lanes.append(read_lane(self._store, group.ns_prefix, group.twin_name))
+        if group.is_gate:
+            home = read_lane(self._store, group.scope, group.name)
+            lanes += (home, *home.read_gates(self._store, 1))
+        return lanes
 
     def find_flagged(self, namespace: str, flag: int, before: bytes, limit: int) -> tuple[list[Task], bytes]:
         """Search a namespace for unfinished tasks that have a record flag, from the latest to the earliest.

@@ -592,7 +592,7 @@ def build_batches_table(
                 "total": progress.unfinished + sum(progress.result),
                 "unfinished": progress.unfinished,
                 **progress.result._asdict(),
-                "waiting_callbacks": lane.waiting + sum(gate.waiting for gate in lane.read_gates(store)),
+                "waiting_callbacks": sum(one.waiting for one in lane.read_gates(store) or [lane]),
                 **{name: clock.to_wall_clock(at_us) if at_us else None for name, at_us in times.items()},
             }
         )

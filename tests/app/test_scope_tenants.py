@@ -1,0 +1,111 @@
+"""Tests on a real peer that shared groups and batches respect grants, and survive a purge."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+
+import httpx
+import pytest
+
+from tests.waiting import wait_for
+from z4sql.access.users import new_token, token_hash
+from z4sql.app import App
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports, is_serving_sql
+from z4sql.client import AccessDenied, Client, NewTask
+
+pytestmark = pytest.mark.system
+
+PATIENCE_S = 120
+GRANTS = ("shop*", "shop.*", "shop.eu.*", "shop.eu.charge", "shop.charge", "shop", "shopping.*")
+TOKENS = {grant: new_token() for grant in GRANTS}
+Connect = Callable[[str], Client]
+
+
+@pytest.fixture(scope="module")
+def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
+    directory = tmp_path_factory.mktemp("scopes")
+    access = directory / "access.toml"
+    access.write_text(
+        f'peer_token = "{new_token()}"\n'
+        + "".join(
+            f'[users.user{number}]\nroles = ["operate"]\nnamespaces = ["{grant}"]\n'
+            f'tokens = ["{token_hash(TOKENS[grant]).hex()}"]\n'
+            for number, grant in enumerate(GRANTS)
+        )
+    )
+    with LocalCluster(directory, free_ports(1)) as cluster:
+        cluster.peers[0].environment["Z4_ACCESS_FILE"] = str(access)
+        cluster.start_joining()
+        wait_for(lambda: is_serving_sql(cluster.peers[0].ports.sql), PATIENCE_S, "the SQL port")
+        yield cluster.peers[0]
+
+
+@pytest.fixture
+def connect(peer: PeerProcess) -> Iterator[Connect]:
+    with ExitStack() as stack:
+        yield lambda grant: stack.enter_context(Client(peer.service_address, token=TOKENS[grant]))
+
+
+def post(peer: PeerProcess, grant: str, path: str, body: object) -> httpx.Response:
+    headers = {"authorization": f"Bearer {TOKENS[grant]}"}
+    return httpx.post(f"http://{peer.service_address}{path}", json=body, headers=headers, timeout=PATIENCE_S)
+
+
+@pytest.mark.parametrize("grant", GRANTS)
+def test_only_a_grant_for_the_whole_scope_can_join_cancel_or_see_a_batch(
+    peer: PeerProcess, connect: Connect, grant: str
+) -> None:
+    is_allowed, name = grant in ("shop*", "shop.*"), f"of {grant}"
+    connect("shop.*").create("shop.eu.charge", batch=name, scope="shop.*")
+    connect("shop*").create("shop.eu.charge", batch=name, scope="shop*")
+
+    def list_scopes(user: str) -> list[str]:
+        query = {"query": f"SELECT namespace FROM batches WHERE name = '{name}' ORDER BY 1"}
+        response = post(peer, user, "/v1/sql", query)
+        return [row[0] for row in response.raise_for_status().json()["rows"]]
+
+    wait_for(lambda: list_scopes("shop*") == ["shop*", "shop.*"], PATIENCE_S, "the batches in SQL")
+    assert list_scopes(grant) == {"shop*": ["shop*", "shop.*"], "shop.*": ["shop.*"]}.get(grant, [])
+    task = {"namespace": "shop.eu.charge", "batch": name, "scope": "shop.*"}
+    for method, body in (
+        ("CreateTask", task),
+        ("CreateTaskAsync", task | {"batch": "other"}),
+        ("CreateTasks", {"tasks": [task]}),
+        ("CancelBatch", {"namespace": "shop.*", "batch": name}),
+    ):
+        response = post(peer, grant, f"/z4.Collection/{method}", body)
+        assert response.status_code == (200 if is_allowed else 403), (method, response.text)
+    assert connect("shop*").cancel_batch("shop.*", name) == (0 if is_allowed else 1)
+    assert connect("shop*").cancel_batch("shop*", name) == 1
+
+
+def test_group_is_local_with_a_warning_when_its_scope_is_denied(
+    peer: PeerProcess, connect: Connect, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = App("shop", peer.service_address, token=TOKENS["shop.charge"])
+
+    @app.task
+    def charge() -> None: ...
+
+    with app.client:
+        first, _ = (charge.using(group="g").enqueue() for _ in range(2))
+        for rejected in (charge.using(batch="b"), charge.using(group="g", scope="shop.*")):
+            with pytest.raises(AccessDenied, match=r'using\(scope=""\)'):
+                rejected.enqueue()
+    assert caplog.text.count("the groups of shop.charge do not wait for other functions") == 1
+    owner = connect("shop.*")
+    later = owner.create("shop.charge", group="g", scope="shop.*")
+    assert f"task {first.id}, which is due" in owner.get("shop.charge", later).blocked_by
+
+
+def test_callback_is_released_when_its_members_are_canceled_or_purged(connect: Connect) -> None:
+    client = connect("shop.*")
+    client.create("shop.purged", batch="b", scope="shop.*")
+    client.create("shop.large", batch="b", scope="shop.*")
+    client.create_many(NewTask("shop.large", delay=3600) for _ in range(600))
+    callback = client.create("shop.summary", after_batch="b", scope="shop.*")
+    client.namespaces.delete("shop.purged")
+    assert "unfinished members (1 of 2)" in client.get("shop.summary", callback).blocked_by
+    assert client.cancel_batch("shop.*", "b") == 1
+    assert "batch" not in client.get("shop.summary", callback).blocked_by

@@ -132,3 +132,14 @@ def test_redriven_task_is_retried_only_if_reading_its_history_can_succeed_later(
     else:
         assert "injected failure" in broker.poll_until_dead()[0].last_error
     assert not errors
+
+
+def test_channel_without_leases_sends_no_settlements(
+    broker: Broker, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The cluster rejects an empty request, so an idle worker would log a warning at every renewal."""
+    broker.queue.put(1)
+    broker.receive().ack()
+    wait_for(lambda: not broker.channel.leases.list_tokens(), TIMEOUT_S, "the ack")
+    broker.channel.leases.close()
+    assert "cannot settle" not in caplog.text

@@ -174,6 +174,8 @@ class Leases:
                 if len(self._unsent) < _MAX_BATCH:
                     self._changed.wait_for(lambda: self._is_closed, _LINGER_S)
                 batch = dict(islice(self._unsent.items(), _MAX_BATCH))
+            if not batch:
+                continue
             sent_s = time.monotonic()
             try:
                 ended = self._send(batch)

@@ -16,6 +16,7 @@ from z4sql.client import (
     AccessDenied,
     AsyncClient,
     Client,
+    Conflict,
     NewTask,
     PreconditionFailed,
     Task,
@@ -51,13 +52,21 @@ class ClusterStore:
         Returns:
             The ID of the task.
         """
+        can_be_local = (
+            bool(task.scope) and function.has_default_scope and not (task.batch or task.after_batch)
+        )
         try:
             return self._send(task)
+        except Conflict as error:
+            if not can_be_local or error.reason != "REQUEST_ID_REUSED":
+                raise
+            # The original request may have had no scope, for example because a 0.3.0 client sent it.
+            return self._send(replace(task, scope=""))
         except (AccessDenied, PreconditionFailed) as error:
             if not task.scope:
                 raise
             requirement = f"requires an upgraded cluster and the produce role for {task.scope}"
-            if task.batch or task.after_batch or not function.has_default_scope:
+            if not can_be_local:
                 error.add_note(
                     f"Sharing a group or batch between functions {requirement}. "
                     'To keep it local to this function, pass using(scope="").'

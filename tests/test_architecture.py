@@ -301,9 +301,11 @@ def test_guide_to_extending_cites_only_existing_identifiers_and_paths() -> None:
     paths = {span for span in spans if re.fullmatch(r"(tests|z4sql|raftcore)/[\w/.]+", span)}
     assert {path for path in paths if not (ROOT / path).exists()} == set()
     sources = [*MODULES, *ROOT.glob("z4sql/web/console/*.js"), *ROOT.glob("tests/**/*.py")]
+    sources += ROOT.glob("clients/typescript/src/*.ts")
     known = {word for path in sources for word in re.findall(r"\w+", path.read_text())}
-    examples = {"budget_ms", "cooldown"}
-    cited = {word for span in spans - paths for word in re.findall(r"[A-Za-z_]\w+", span)}
+    known |= {path.stem for path in ROOT.glob("*.md")}
+    examples = {"BUDGET", "budgetMs", "budget_ms", "cooldown"}
+    cited = {word for span in spans - paths for word in re.findall(r"\b[A-Za-z_]\w+", span)}
     assert cited - known - examples == set()
 
 

@@ -18,6 +18,8 @@ from z4sql.app.policies import PolicyReconciler
 from z4sql.client import Client
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 CRON, OTHER_CRON = "0 3 1 1 *", "0 4 1 1 *"
 Start = Callable[..., PolicyReconciler]
 

@@ -16,6 +16,8 @@ from z4sql.client.errors import Code
 from z4sql.client.transports.base import AttemptFailed
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 KINDS = pytest.mark.parametrize("kind", [Client, AsyncClient])
 
 

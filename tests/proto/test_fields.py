@@ -35,6 +35,8 @@ from z4sql.tasks.commands import CommandBuilder
 from z4sql.testing import TestCluster
 from z4sql.versions import NEWEST, OLDEST
 
+pytestmark = pytest.mark.system
+
 CONSOLE = Path(__file__).parents[2] / "z4sql" / "web" / "console"
 NODE = shutil.which("node")
 DUE = datetime(2020, 1, 2, 3, 4, 5, 678_901, UTC)

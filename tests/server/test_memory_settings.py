@@ -18,6 +18,8 @@ from z4sql.runtime.budget import CacheSizes
 from z4sql.server.config import ConfigError, load
 from z4sql.sql.options import ProcessOptions
 
+pytestmark = pytest.mark.system
+
 SIZES = CacheSizes.of(320_000_000)
 TASKS = "FROM tasks WHERE namespace = 'n' AND deliver_at > '2000-01-01'"
 

@@ -15,6 +15,8 @@ from z4sql.app import App
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, Overloaded, QuotaExceeded
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module")
 def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:

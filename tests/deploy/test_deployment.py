@@ -17,6 +17,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
+from tests.system.peers import children_of
 from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.cli.z4t import make_parser
@@ -317,12 +318,8 @@ def test_docker_image_removes_no_pyarrow_file_that_a_peer_loads(cluster: LocalCl
             return False
 
     wait_for(has_response, 30, "SQL")
-    loaded = set()
-    for maps in Path("/proc").glob("[0-9]*/maps"):
-        try:
-            if str(cluster.peers[0].directory).encode() in (maps.parent / "cmdline").read_bytes():
-                loaded |= set(re.findall(r"site-packages/pyarrow/(\S+)", maps.read_text()))
-        except OSError:
-            continue
+    pid = cluster.peers[0].pid or 0
+    maps = "".join(Path(f"/proc/{one}/maps").read_text() for one in (pid, *children_of(pid)))
+    loaded = set(re.findall(r"site-packages/pyarrow/(\S+)", maps))
     assert any(name.startswith("libarrow.so") for name in loaded)
     assert not [name for name in loaded for pattern in removed.split() if Path(name).match(pattern)]

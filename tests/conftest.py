@@ -78,6 +78,7 @@ def cluster(shared_peer: TestCluster) -> Iterator[TestCluster]:
     this fixture.
     """
     yield shared_peer
+    assert shared_peer.clock.now_us() <= time.time_ns() // 1000, "the module advanced the shared peer's clock"
     client = shared_peer.client
     for namespace in client.namespaces.list():
         client.namespaces.delete(namespace.name)

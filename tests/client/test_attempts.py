@@ -115,8 +115,15 @@ async def test_lease_call_returns_when_a_held_task_is_canceled(cluster: TestClus
             assert [item.lease_token for item in (await waiting).revoked] == [token]
 
 
-async def test_polled_attempts_count_from_their_reported_starts(cluster: TestCluster) -> None:
-    async with AsyncClient(cluster.address) as client:
+@pytest.fixture
+def private_cluster() -> Iterator[TestCluster]:
+    """Provide a cluster whose clock the test may advance."""
+    with TestCluster(timeout_s=60, sql=False) as started:
+        yield started
+
+
+async def test_polled_attempts_count_from_their_reported_starts(private_cluster: TestCluster) -> None:
+    async with AsyncClient(private_cluster.address) as client:
         await client.namespaces.set("reported", max_attempts=1, attempt_timeout=timedelta(minutes=1))
         ids = [await client.create("reported") for _ in range(3)]
         request = pb.LeaseRequest(
@@ -129,7 +136,7 @@ async def test_polled_attempts_count_from_their_reported_starts(cluster: TestClu
             for _ in ids
         ]
         leased_at = (await client.get("reported", ids[0])).last_attempt_at
-        cluster.clock.advance(timedelta(minutes=10))
+        private_cluster.clock.advance(timedelta(minutes=10))
         settle = pb.SettleRequest(
             namespaces=["reported"],
             acks=[pb.Ack(lease_token=acked, running_ms=120_000)],

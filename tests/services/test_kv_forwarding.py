@@ -56,7 +56,7 @@ class Cluster:
         stores.copy = SimpleNamespace(write=self._write if name == NAMES[1] else _reject)
         return KeyValue(build_context(builder=SimpleNamespace(cluster_version=lambda: NEWEST)), stores)
 
-    async def _write(self, command: kv.Command, _left_s: float) -> kv.WriteResult:
+    async def _write(self, command: kv.Command, _left_s: float, **_options: object) -> kv.WriteResult:
         self.written.append(command.set.key)
         return kv.WriteResult(done=True, version=7)
 
@@ -89,7 +89,7 @@ class _Stores(KvStores):
         return KEYS
 
 
-async def _reject(_command: kv.Command, _left_s: float) -> kv.WriteResult:
+async def _reject(_command: kv.Command, _left_s: float, **_options: object) -> kv.WriteResult:
     raise NotTheLeader("")
 
 

@@ -61,6 +61,8 @@ from z4sql.tasks.errors import InvalidTask, QuotaExceeded, UnsupportedCommand
 from z4sql.tasks.keys import (
     AT_TIME,
     DUE,
+    LANE,
+    SCHEDULE,
     SEQUENCE_BITS,
     SUFFIX_BYTES,
     TASK,
@@ -70,7 +72,7 @@ from z4sql.tasks.keys import (
     make_sequence,
     namespace_prefix,
 )
-from z4sql.tasks.lanes import LaneTable, limit_key_lane, locate_batch
+from z4sql.tasks.lanes import Lane, LaneTable, limit_key_lane, locate_batch
 from z4sql.tasks.leases.grants import GrantTable
 from z4sql.tasks.leases.revoked import RevokedLeases
 from z4sql.tasks.lifecycle import (
@@ -104,7 +106,7 @@ from z4sql.tasks.record import (
     due_value,
 )
 from z4sql.tasks.requests import KnownRequest, RequestTable
-from z4sql.tasks.schedules import ScheduleTable
+from z4sql.tasks.schedules import ScheduleTable, count_schedule_records
 from z4sql.tasks.table import CounterTable, TaskTable, initial_index_key
 from z4sql.tasks.unique_keys import OnExisting, UniqueKeys
 from z4sql.versions import NEWEST, OLDEST, OLDEST_REPLAYED, describe_required_release
@@ -598,7 +600,7 @@ class _ApplyBatch:
         for command in commands:
             quota = self._quotas.by_name.get(command.set_quota.namespace.encode())
             if quota is not None and quota.records_cursor:
-                measure_records(self._machine.store, quota)
+                measure_records(self._machine.store, quota, _count_stored_records)
                 self._quotas.put(quota)
 
     def _set_quota(self, command: pb.SetQuota, first: int) -> bytes:
@@ -1058,3 +1060,11 @@ def _parse(data: bytes) -> pb.Command:
             f"the log has cluster version {command.version}; {describe_required_release(command.version)}"
         )
     return command
+
+
+def _count_stored_records(key: bytes, value: bytes) -> int:
+    """Return how much a stored lane, namespace, schedule or unique key counts toward ``max_records``."""
+    if key.startswith(LANE):
+        end = 2 + key[1]
+        return Lane(key[1:end], key[end:], value).is_record
+    return count_schedule_records(value) if key.startswith(SCHEDULE) else 1

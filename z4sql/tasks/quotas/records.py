@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from raftcore import Store
 from z4sql.tasks.keys import LANE, NAMESPACE, SCHEDULE, UNIQUE
-from z4sql.tasks.lanes import Lane
 from z4sql.tasks.quotas import Quota
-from z4sql.tasks.schedules import count_schedule_records
 
 MAX_MEASURED_ROWS: Final = 2_000
 _MAX_MEASURED_BYTES: Final = 16 << 20
 """With `MAX_MEASURED_ROWS`, the bound on one command's scan. Both must be the same on all replicas."""
 
 
-def measure_records(store: Store, quota: Quota) -> None:
+def measure_records(store: Store, quota: Quota, count_records: Callable[[bytes, bytes], int]) -> None:
     """Add more of the existing records to a quota's usage, and advance ``quota.records_cursor``.
 
-    The store must have no unwritten changes.
+    The store must have no unwritten changes. ``count_records`` returns the number of records that a stored
+    key and value count as.
     """
     read_bytes = 0
     for number, (key, value) in enumerate(_scan_unmeasured(store, quota)):
@@ -27,11 +26,7 @@ def measure_records(store: Store, quota: Quota) -> None:
             quota.records_cursor = key
             return
         read_bytes += len(value)
-        if key.startswith(LANE):
-            end = 2 + key[1]
-            quota.used_records += Lane(key[1:end], key[end:], value).is_record
-        else:
-            quota.used_records += count_schedule_records(value) if key.startswith(SCHEDULE) else 1
+        quota.used_records += count_records(key, value)
     quota.records_cursor = b""
 
 

@@ -149,6 +149,8 @@ def test_other_workers_offer_every_option() -> None:
             "process": "programs are always processes",
             "middleware": "a shell command can wrap the program",
             "cleanup_s": "a canceled program is killed after a fixed time",
+            **dict.fromkeys(("health_port", "max_abandoned", "stall_s"), "a hung program is killed"),
+            "declared": "the namespaces come from the command line",
         },
     )
     check(
@@ -161,6 +163,8 @@ def test_other_workers_offer_every_option() -> None:
             **dict.fromkeys(("limit", "cleanup_s"), "exists for z4t consume --exec"),
             "process": "JavaScript cannot fork a running program",
             "timeout_s": "the worker makes no calls for the application",
+            **dict.fromkeys(("health_port", "max_abandoned", "stall_s"), "only Python workers offer it"),
+            "declared": "exists for typed tasks and Django",
         },
     )
 

@@ -192,7 +192,10 @@ def rpc_backend(app: Celery, path: Path) -> Any:
         )
         thread.start()
         thread.join()
-        return get(result)
+        try:
+            return get(result)
+        finally:
+            caller.backend.result_consumer.stop()
 
 
 # Canvas

@@ -21,7 +21,7 @@ SYSTEM_TOOLS := $(SYSTEM_STAMP) $(MYSQL) .tools $(TYPESCRIPT)
 
 .PHONY: help setup accelerator fuzz-accelerator upgrade-deps demo test test-system test-compose test-fast test-long coverage lint sim sql-corpus test-clients \
 	test-console fuzz bench bench-reads bench-queues bench-single bench-consensus bench-backups bench-stalls screenshots proto \
-	soak bench-archive test-celery test-apps test-engines bench-celery docs settings-doc compose_up compose_down clean
+	soak bench-bytecodes bench-archive test-celery test-apps test-engines bench-celery docs settings-doc compose_up compose_down clean
 
 ## List the targets.
 help:
@@ -204,6 +204,10 @@ sql-corpus: $(STAMP)
 ## Benchmark durable creates against etcd. ARGS=--help lists the options of any benchmark.
 bench: $(STAMP)
 	$(BIN)/python -m benchmarks.writes $(ARGS)
+
+## Count the Python bytecodes that three peers execute per task. Needs a C compiler.
+bench-bytecodes: $(STAMP)
+	$(BIN)/python -m benchmarks.bytecodes $(ARGS)
 
 ## Benchmark queries and metadata searches against MySQL.
 bench-reads: $(STAMP) $(MYSQL)

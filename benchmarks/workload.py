@@ -39,6 +39,11 @@ def build_tasks(
         yield task
 
 
+_SAMPLE = next(build_tasks("", 1))
+CONTENT = {"metadata": dict(_SAMPLE.metadata), "payload": _SAMPLE.payload}
+"""The keyword arguments with which `Client.create` creates such a task."""
+
+
 def encode_value(task: pb.CreateTaskRequest) -> bytes:
     """Return the metadata and payload of a task as one value, for etcd, Redis and beanstalkd."""
     return json.dumps(dict(task.metadata)).encode() + task.payload

@@ -141,6 +141,7 @@ nav:
       - reference/settings.md
       - reference/rpcs.md
       - reference/sql-tables.md
+      - reference/origins.md
       - reference/explain.md
       - reference/metrics.md
       - reference/limits.md

@@ -147,6 +147,7 @@ def test_other_workers_offer_every_option() -> None:
         },
         {
             "process": "programs are always processes",
+            "release": "Z4_APP_RELEASE sets it",
             "middleware": "a shell command can wrap the program",
             "cleanup_s": "a canceled program is killed after a fixed time",
             **dict.fromkeys(("health_port", "max_abandoned", "stall_s"), "a hung program is killed"),
@@ -161,6 +162,7 @@ def test_other_workers_offer_every_option() -> None:
             **dict.fromkeys(("endpoints", "namespace"), "is a positional argument"),
             "tls": "https:// endpoints and NODE_EXTRA_CA_CERTS configure it",
             **dict.fromkeys(("limit", "cleanup_s"), "exists for z4t consume --exec"),
+            "release": "the application includes it in the name",
             "process": "JavaScript cannot fork a running program",
             "timeout_s": "the worker makes no calls for the application",
             **dict.fromkeys(("health_port", "max_abandoned", "stall_s"), "only Python workers offer it"),

@@ -16,7 +16,8 @@ from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from z4sql.client import Task, Worker, current_traceparent, tracing
+from z4sql.client import Task, Worker, current_traceparent
+from z4sql.client.workers import tracing
 from z4sql.proto import z4_pb2 as pb
 from z4sql.testing import TestCluster
 
@@ -48,6 +49,17 @@ def exporter() -> Iterator[InMemorySpanExporter]:
     trace.set_tracer_provider(provider)
     yield exporter
     provider.shutdown()
+
+
+@pytest.mark.parametrize(("delay_s", "is_child"), [(60, True), (61, False)])
+def test_delayed_task_starts_a_new_trace_with_a_link(
+    exporter: InMemorySpanExporter, delay_s: int, is_child: bool
+) -> None:
+    message = pb.Task(namespace="delayed", metadata={"traceparent": TRACEPARENT})
+    message.created_at.seconds, message.deliver_at.seconds = 1, 1 + delay_s
+    tracing.HandlerSpan(Task.from_message(message), copy_context()).end(None)
+    span = exporter.get_finished_spans()[-1]
+    assert (span.context.trace_id == span.links[0].context.trace_id) == is_child
 
 
 def test_handler_continues_the_producer_trace(exporter: InMemorySpanExporter) -> None:

@@ -8,7 +8,7 @@ import logging
 import re
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
@@ -19,10 +19,11 @@ from z4sql.app.functions import TaskFunction, TaskStore
 from z4sql.app.policies import DURATION_OPTIONS, SCHEDULE_OPTIONS, PolicyReconciler, TaskPolicy
 from z4sql.client import AccessDenied, Client, Task, Tls, TokenFile, Z4Error
 from z4sql.client.model import to_timedelta
+from z4sql.client.origins import Parent, running_parent
 
 if TYPE_CHECKING:
     from z4sql.client import Worker
-    from z4sql.client.workers.attempts import Middleware
+    from z4sql.client.workers.attempts import Attempt, Middleware
     from z4sql.client.workers.options import WorkerOptions
 
 P = ParamSpec("P")
@@ -72,6 +73,8 @@ class App:
         token: str | TokenFile | None = None,
         tls: Tls | Literal[False] | None = None,
         middleware: Sequence[Middleware] = (),
+        release: str = "",
+        inherit_metadata: Sequence[str] = (),
     ) -> None:
         """Create an application without functions. It connects when it is first used.
 
@@ -82,17 +85,26 @@ class App:
             token: The access token (default: as for `Client`).
             tls: The TLS configuration (default: as for `Client`).
             middleware: The middleware around every attempt (default: none). See `Worker`.
+            release: The version of the application, which SQL and the console show after the name of each
+                worker (default: ``Z4_APP_RELEASE``, or else none).
+            inherit_metadata: The metadata keys that are copied from a running task to the tasks that its
+                function enqueues (default: none).
 
         Raises:
             ValueError: `name` is invalid.
+            TypeError: `inherit_metadata` is a single string.
         """
+        if isinstance(inherit_metadata, str):
+            raise TypeError(f"inherit_metadata: must be a list of keys, such as [{inherit_metadata!r}]")
         if not re.fullmatch(r"[\w-]+", name):
             raise ValueError(f"name: must consist of letters, digits, hyphens and underscores, got {name!r}")
         self.name = name
         self.scope = f"{name}.*"
         self.functions: dict[str, TaskFunction[..., Any, Any]] = {}
         self._aliases: dict[str, str] = {}
-        self._middleware = tuple(middleware)
+        self._release = release
+        self._inherited_keys = tuple(inherit_metadata)
+        self._middleware = (self._inherit_metadata, *middleware) if inherit_metadata else tuple(middleware)
         self._cluster = ClusterStore({"endpoints": endpoints, "token": token, "tls": tls})
         self.store: TaskStore = self._cluster
 
@@ -273,6 +285,7 @@ class App:
             pools[function.is_async, function.runs_in_process].extend((namespace, *function.aliases))
         from z4sql.client import Worker
 
+        options = {"release": self._release, **options}
         worker = Worker(**self._cluster.connection, middleware=self._middleware, **options)
         for (is_async, process), namespaces in pools.items():
             for start in range(0, len(namespaces), _MAX_NAMESPACES_PER_STREAM):
@@ -280,6 +293,11 @@ class App:
                 register = worker.handler(served, process=process, declared=served, **handler_options)
                 register(self._handle_async if is_async else self._handle)
         return worker
+
+    def _inherit_metadata(self, attempt: Attempt) -> AbstractContextManager[None]:
+        task = attempt.task
+        running_parent.set(Parent(task.namespace, task.id, task.metadata, self._inherited_keys))
+        return nullcontext()
 
     def _handle(self, task: Task) -> bytes | Awaitable[bytes]:
         return self._find_function(task).handle(task)

@@ -30,6 +30,7 @@ from z4sql.client import (
 )
 from z4sql.client.errors import invalid
 from z4sql.client.model import to_timedelta
+from z4sql.client.origins import find_origin
 from z4sql.proto import z4_pb2 as pb
 
 if TYPE_CHECKING:
@@ -60,6 +61,7 @@ class CapturedTask:
         self.last_error = ""
         self._attempts = 0
         self._handler = handler
+        self._origin = find_origin(options.metadata)
         self._created_at = datetime.now(UTC)
         self._batch_result: pb.BatchResult | None = None
 
@@ -109,6 +111,7 @@ class CapturedTask:
         message.MergeFrom(
             pb.Task(**{field.name: value for field, value in requested if field.name in shared})
         )
+        message.metadata.update(self._origin)
         return Task.from_message(message)
 
     @property

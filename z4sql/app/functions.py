@@ -16,6 +16,7 @@ from z4sql.app.policies import TaskPolicy
 from z4sql.app.serialization import Serializer
 from z4sql.client import Dead, NewTask, NotFound, Task
 from z4sql.client.model import to_timedelta
+from z4sql.client.origins import find_origin
 
 P = ParamSpec("P")
 CallT = TypeVar("CallT")
@@ -273,8 +274,12 @@ class TaskFunction(Generic[P, CallT, ResultT]):
             InvalidArgument: The cluster would reject an option, or the size of the arguments.
         """
         prepared = self._prepare(args, kwargs)
-        prepared.task.validate()
-        return prepared
+        task = prepared.task
+        task.validate()
+        if task.request_id:
+            return prepared
+        # Another process may create the task, for example the relay of an outbox.
+        return replace(prepared, task=replace(task, metadata={**task.metadata, **find_origin(task.metadata)}))
 
     def _prepare(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> PreparedTask[ResultT]:
         payload = self.serializer.encode_arguments(args, kwargs)

@@ -60,10 +60,11 @@ if TYPE_CHECKING:
         Task,
         TaskEvent,
     )
+    from z4sql.client.origins import without_origin
     from z4sql.client.quotas import Quota
     from z4sql.client.schedules import Schedule, ScheduleOutcome
-    from z4sql.client.tracing import current_traceparent
     from z4sql.client.workers.attempts import Attempt, current_attempt, is_lease_lost
+    from z4sql.client.workers.tracing import current_traceparent
     from z4sql.client.workers.worker import Worker
 
 __all__ = [
@@ -114,12 +115,13 @@ __all__ = [
     "current_attempt",
     "current_traceparent",
     "is_lease_lost",
+    "without_origin",
 ]
 
 _MODULES = (
-    *("errors", "access", "model", "keys", "quotas", "schedules", "async_client", "client"),
+    *("errors", "access", "model", "origins", "keys", "quotas", "schedules", "async_client", "client"),
     *(
-        "tracing",
+        "workers.tracing",
         "consumer.blocking",
         "consumer.consumer",
         "consumer.leases",

@@ -36,6 +36,7 @@ from z4sql.client.model import (
     to_ms,
 )
 from z4sql.client.namespaces import AsyncNamespaces
+from z4sql.client.origins import add_origin, build_worker_name
 from z4sql.client.quotas import AsyncQuotas
 from z4sql.client.schedules import AsyncSchedules, Schedule
 from z4sql.proto import z4_pb2 as pb
@@ -206,8 +207,7 @@ class AsyncClient:
             after_batch=after_batch,
             scope=scope,
         )
-        request = task.to_request()
-        return await self._add_to_batch(request)
+        return await self._add_to_batch(add_origin(task.to_request()))
 
     async def schedule(
         self,
@@ -321,7 +321,7 @@ class AsyncClient:
                 sent.
             Z4Error: The first call failed as a whole.
         """
-        return await self._sender.send_all([task.to_request() for task in tasks])
+        return await self._sender.send_all([add_origin(task.to_request()) for task in tasks])
 
     async def get(
         self, namespace: str, task_id: str = "", *, unique_key: str = "", linearizable: bool = False
@@ -691,7 +691,7 @@ class AsyncClient:
             lease: The time after which an unsettled task is redelivered (default: the namespace's ack
                 deadline).
             limit: The number of tasks after which iteration stops (default: no limit).
-            name: The name that is recorded as the lease owner of each task (default: assigned by the leader).
+            name: The name that is recorded as the lease owner of each task (default: ``HOST:PID``).
             report_start: Whether the caller calls `Delivery.report_start` for each task (default:
                 False). If True, a lease that expires before that call does not count as an attempt.
             timeout: The time after which the leader fails an attempt and revokes its lease (default: the
@@ -711,7 +711,7 @@ class AsyncClient:
             pb.ConsumeStart,
             {"consumer": "name"},
             namespaces=[namespaces] if isinstance(namespaces, str) else namespaces,
-            consumer=name,
+            consumer=name or build_worker_name(),
             lease_ms=0 if lease is None else to_lease_ms(lease),
             report_start=report_start,
             timeout_ms=0 if timeout is None else max(1, to_ms(timeout, "timeout", MAX_UINT32)),

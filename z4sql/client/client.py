@@ -184,7 +184,7 @@ class Client(Blocking[AsyncClient]):
             lease: The time after which an unsettled task is redelivered (default: the namespace's ack
                 deadline).
             limit: The number of tasks after which iteration stops (default: no limit).
-            name: The name that is recorded as the lease owner of each task (default: assigned by the leader).
+            name: The name that is recorded as the lease owner of each task (default: ``HOST:PID``).
             report_start: Whether the caller calls `BlockingDelivery.report_start` for each task (default:
                 False). If True, a lease that expires before that call does not count as an attempt.
             timeout: The time after which the leader fails an attempt and revokes its lease (default: the

@@ -391,8 +391,15 @@ class GetRowsResponse(_message.Message):
     def __init__(self, rows: _Optional[str] = ..., is_truncated: _Optional[bool] = ...) -> None: ...
 
 class CreateTaskRequest(_message.Message):
-    __slots__ = ("request_id", "namespace", "metadata", "payload", "deliver_at", "tts_seconds", "expire_at", "tts_ms", "priority", "group", "limit_key", "unique_key", "unique_for_ms", "on_existing", "batch", "after_batch", "scope")
+    __slots__ = ("request_id", "namespace", "metadata", "payload", "deliver_at", "tts_seconds", "expire_at", "tts_ms", "origin", "priority", "group", "limit_key", "unique_key", "unique_for_ms", "on_existing", "batch", "after_batch", "scope")
     class MetadataEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class OriginEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -407,6 +414,7 @@ class CreateTaskRequest(_message.Message):
     TTS_SECONDS_FIELD_NUMBER: _ClassVar[int]
     EXPIRE_AT_FIELD_NUMBER: _ClassVar[int]
     TTS_MS_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     LIMIT_KEY_FIELD_NUMBER: _ClassVar[int]
@@ -424,6 +432,7 @@ class CreateTaskRequest(_message.Message):
     tts_seconds: int
     expire_at: _timestamp_pb2.Timestamp
     tts_ms: int
+    origin: _containers.ScalarMap[str, str]
     priority: int
     group: str
     limit_key: str
@@ -433,7 +442,7 @@ class CreateTaskRequest(_message.Message):
     batch: str
     after_batch: str
     scope: str
-    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., tts_seconds: _Optional[int] = ..., expire_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., tts_ms: _Optional[int] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., unique_key: _Optional[str] = ..., unique_for_ms: _Optional[int] = ..., on_existing: _Optional[str] = ..., batch: _Optional[str] = ..., after_batch: _Optional[str] = ..., scope: _Optional[str] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., tts_seconds: _Optional[int] = ..., expire_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., tts_ms: _Optional[int] = ..., origin: _Optional[_Mapping[str, str]] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., unique_key: _Optional[str] = ..., unique_for_ms: _Optional[int] = ..., on_existing: _Optional[str] = ..., batch: _Optional[str] = ..., after_batch: _Optional[str] = ..., scope: _Optional[str] = ...) -> None: ...
 
 class CreateTaskResponse(_message.Message):
     __slots__ = ("task", "forwarded_to")

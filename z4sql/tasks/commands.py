@@ -15,8 +15,9 @@ import json
 import struct
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
+from functools import partial
 from hashlib import blake2b
 from itertools import compress
 
@@ -435,6 +436,8 @@ class CommandBuilder:
         any_by_clock = any_lanes = False
         task_keys: list[bytes] = []
         records: list[bytes] = []
+        requested: list[bytes] = []
+        """The records without the origins of their tasks, which is how a 0.3.0 leader would build them."""
         delays: dict[int, bytes] = {}
         """The encoded delay of each task that has no explicit delivery time, by position.
 
@@ -472,10 +475,10 @@ class CommandBuilder:
                 invalid[position] = InvalidTask("metadata", "is not valid Unicode")
                 continue
             by_clock = task.deliver_at_us is not None and not task.is_delayed
-            record = new_record(
+            build_record = partial(
+                new_record,
                 created_at_us=stamp,
                 due_us=due_us if by_clock else due_us - offset_us,
-                metadata_text=text,
                 payload=task.payload,
                 request_id=task_request_id,
                 expire_at_us=task.expire_at_us,
@@ -483,6 +486,9 @@ class CommandBuilder:
                 extras=extras,
                 flags=flags,
             )
+            record = build_record(metadata_text=text)
+            requested.append(record)
+            record = build_record(metadata_text=_merge_origin(task, text)) if task.origin else record
             any_by_clock |= by_clock
             any_lanes = any_lanes or in_lane
             if unique is not None:
@@ -505,7 +511,7 @@ class CommandBuilder:
             command.clock_us = clock_us
         _add_tasks(command, task_keys, records, occurrence, has_lanes=any_lanes)
         if request_id:
-            envelope.fingerprint = _batch_fingerprint(command, task_keys, records, delays)
+            envelope.fingerprint = _batch_fingerprint(command, task_keys, requested, delays)
             envelope.request_scope = _request_scope(envelope.version, prefixes.values())
         data = envelope.SerializeToString()
         etags = [etag(record).hex() for record in records] if with_etags else ()
@@ -812,6 +818,14 @@ def _request_scope(cluster_version: int, parts: Iterable[bytes]) -> bytes:
     empty.
     """
     return digest(b"".join(sorted(parts))) if cluster_version >= 4 else b""
+
+
+def _merge_origin(task: NewTask, metadata_text: bytes) -> bytes:
+    """Return the encoded metadata of a task with its origin, or `metadata_text` if that does not fit."""
+    try:
+        return check_sizes(replace(task, metadata={**task.origin, **task.metadata}))
+    except InvalidTask:
+        return metadata_text
 
 
 def _delay(task: NewTask) -> bytes:

@@ -90,6 +90,8 @@ class NewTask:
     """The name of a batch whose tasks must all finish before this task starts."""
     scope: str = ""
     """The pattern of the namespaces that share the task's group and batches (`z4sql.tasks.lanes`)."""
+    origin: Mapping[str, str] = field(default_factory=dict)
+    """Further metadata that is stored if it fits, and that is ignored when two requests are compared."""
 
     @property
     def is_delayed(self) -> bool:

@@ -85,6 +85,16 @@ def test_retries_are_failed_attempts_of_one_task(shop: Shop) -> None:
     assert (dead.attempts, dead.last_error) == (4, GATEWAY_ERROR)
 
 
+def test_tasks_of_a_chain_name_their_parent_even_after_a_retry(shop: Shop) -> None:
+    last = (flaky.si(1) | flaky.si(1) | flaky.si(0)).delay()
+    first, second, third = (
+        shop.wait_for_states(item, "done") for item in (last.parent.parent, last.parent, last)
+    )
+    assert [task.metadata.get("parent_id") for task in (first, second, third)] == [None, first.id, second.id]
+    assert (second.attempts, second.metadata["parent_namespace"]) == (2, shop.namespace)
+    assert {task.metadata["root_id"] for task in (first, second, third)} == {first.metadata["task_id"]}
+
+
 @pytest.mark.parametrize("options", [{"countdown": 86_400}, {"countdown": 600, "priority": 3}])
 def test_attempt_is_canceled_with_its_error_when_the_retry_needs_a_new_task(shop: Shop, options: Any) -> None:
     result = flaky.delay(1, options)

@@ -108,7 +108,7 @@ def add(commands: Commands) -> None:
         "--consumer",
         default="",
         metavar="NAME",
-        help="consumer name, shown as the lease owner (default: generated)",
+        help="consumer name, shown as the lease owner (default: HOST:PID)",
     )
     parser.add_argument(
         "--no-ack",

@@ -12,8 +12,8 @@ import sys
 from typing import Final, NamedTuple
 
 from z4sql.client import Dead, Retry, Snooze, Task, Worker, current_attempt
-from z4sql.client.tracing import get_traceparent
 from z4sql.client.workers.handlers import DaemonThreads
+from z4sql.client.workers.tracing import get_traceparent
 from z4sql.proto.fields import MAX_RESULT_BYTES
 from z4sql.times import format_timestamp
 

@@ -114,9 +114,7 @@ def run(options: argparse.Namespace) -> int:
         namespace = read_namespace(options, options.name)
         endpoint = Endpoint(options)
         access = read_access(options)
-        worker = Worker(
-            order_endpoints(options), name=f"push-{os.getpid()}", token=access.token, tls=access.tls
-        )
+        worker = Worker(order_endpoints(options), token=access.token, tls=access.tls)
         worker.handler(namespace, concurrency=options.concurrency)(post)
         print(
             f"z4 push: posting the tasks of {namespace!r} to {strip_to_origin(options.to)}",
@@ -254,7 +252,7 @@ def build_headers(task: Task, secrets: Sequence[bytes], at_s: int) -> dict[str, 
 
     `at_s` is the Unix time of the request. ``webhook-id`` is the task ID, so it is the same for all attempts.
     """
-    from z4sql.client.tracing import get_traceparent
+    from z4sql.client.workers.tracing import get_traceparent
 
     signed = f"{task.id}.{at_s}.".encode() + task.payload
     signatures = (b64encode(hmac.digest(secret, signed, "sha256")).decode() for secret in secrets)

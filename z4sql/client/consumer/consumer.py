@@ -49,10 +49,7 @@ class Consumer:
 
     @property
     def name(self) -> str:
-        """Return the consumer's name, which is recorded as the owner of its leases.
-
-        If no name was given, the leader assigns one when the consumer connects.
-        """
+        """Return the consumer's name, which is recorded as the owner of its leases."""
         return self._stream.start.consumer
 
     async def __aenter__(self) -> Self:

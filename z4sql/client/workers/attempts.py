@@ -22,6 +22,7 @@ from z4sql.client.consumer.leases import Delivery, encode_progress
 from z4sql.client.consumer.progress import ProgressSink
 from z4sql.client.errors import HandlerVerdict
 from z4sql.client.model import Task
+from z4sql.client.origins import Parent, running_parent
 from z4sql.client.worker_log import log
 
 
@@ -155,6 +156,7 @@ class WrappedHandler:
         attempt = running_attempt.get()
         if attempt is None or attempt.task is not task:
             running_attempt.set(attempt := Attempt(task, self.timeout))
+        running_parent.set(Parent(task.namespace, task.id, task.metadata))
         return self._call_async(attempt) if self.is_async else self._call(attempt)
 
     def _call(self, attempt: Attempt) -> object:

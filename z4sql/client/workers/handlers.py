@@ -26,9 +26,9 @@ from typing import Any, Final, ParamSpec, Protocol, TypeVar
 from z4sql.client.consumer.leases import INTERRUPTED, format_timeout
 from z4sql.client.errors import Dead, Retry, Snooze, validate_delay_s
 from z4sql.client.model import Task, encode_result
-from z4sql.client.tracing import HandlerSpan
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Attempt, running_attempt
+from z4sql.client.workers.tracing import HandlerSpan
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -27,6 +27,7 @@ class WorkerOptions(TypedDict, total=False):
     """The arguments of `Worker` that do not concern the connection or the middleware."""
 
     name: str
+    release: str
     grace_s: float
     cleanup_s: float
     timeout_s: float
@@ -52,6 +53,7 @@ def add_worker_arguments(parser: ArgumentParser) -> None:
     def add(flag: str, name: str, text: str, default: str = "") -> None:
         kinds: dict[str, Any] = {
             "name": (str, "NAME"),
+            "release": (str, "VERSION"),
             "health_port": (int, "PORT"),
             "max_abandoned": (int, "N"),
         }
@@ -62,7 +64,8 @@ def add_worker_arguments(parser: ArgumentParser) -> None:
     add("--grace", "grace_s", "time that running tasks get to finish after SIGTERM or Ctrl-C")
     add("--timeout", "timeout", "time limit of each attempt, unless its namespace has a shorter one", "none")
     add("--health-port", "health_port", "port of the HTTP liveness check, on all interfaces", "none")
-    add("--name", "name", "name of this worker in SQL and the console", "assigned by the leader")
+    add("--name", "name", "name of this worker in SQL and the console", "HOST:PID")
+    add("--release", "release", "version of the application, shown after the name", "$Z4_APP_RELEASE")
     add("--lease", "lease", "duration of each lease, which the worker renews", "the namespace's ack deadline")
     add("--cleanup", "cleanup_s", "time that a canceled task gets to exit before it is abandoned")
     add("--max-abandoned", "max_abandoned", "number of abandoned tasks whose slots are replaced")

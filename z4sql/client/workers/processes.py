@@ -26,7 +26,6 @@ from weakref import WeakSet
 
 from z4sql.client.errors import Dead, Retry, Snooze, format_error
 from z4sql.client.model import Task
-from z4sql.client.tracing import continue_trace, export_trace_context, flush_spans
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Attempt, current_attempt, running_attempt
 from z4sql.client.workers.django_connections import close_pools, drop_inherited_connections
@@ -38,6 +37,7 @@ from z4sql.client.workers.handlers import (
     run_handlers,
     to_task_result,
 )
+from z4sql.client.workers.tracing import continue_trace, export_trace_context, flush_spans
 
 if TYPE_CHECKING:
     from multiprocessing.connection import Connection

@@ -28,6 +28,7 @@ from z4sql.client.consumer.credit import MAX_PREFETCH
 from z4sql.client.errors import NotFound, Z4Error
 from z4sql.client.forks import check_threads
 from z4sql.client.model import MAX_UINT32, Task, to_ms, to_timedelta
+from z4sql.client.origins import build_worker_name
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Middleware, WrappedHandler
 from z4sql.client.workers.django_connections import manage_connections
@@ -65,6 +66,7 @@ class Worker:
         endpoints: str | Sequence[str] | None = None,
         *,
         name: str = "",
+        release: str = "",
         grace_s: float = 30.0,
         cleanup_s: float = 1.0,
         timeout_s: float = 10.0,
@@ -80,7 +82,9 @@ class Worker:
         Args:
             endpoints: The ``HOST:PORT`` addresses of one or more peers (default: ``Z4_ENDPOINT``, or else
                 ``127.0.0.1:6355``).
-            name: The name that is recorded as the lease owner of each task (default: assigned by the leader).
+            name: The name that is recorded as the lease owner of each task (default: ``HOST:PID``).
+            release: The version of the application, which is appended to the name as ``/RELEASE`` (default:
+                ``Z4_APP_RELEASE``, or else none).
             grace_s: How long running handlers may continue after the worker is stopped, in seconds (default:
                 30).
             cleanup_s: How long a handler that is canceled may take to exit before the worker abandons it, in
@@ -119,6 +123,7 @@ class Worker:
         self._stall_s = stall_s
         self._endpoints = endpoints
         self._name = name
+        self._release = release
         self._grace_s = grace_s
         self._cleanup_s = cleanup_s
         self._timeout_s = timeout_s
@@ -385,7 +390,7 @@ class Worker:
                     prefetch=registration.concurrency,
                     lease=registration.lease,
                     limit=registration.limit,
-                    name=self._name,
+                    name=build_worker_name(self._name, self._release),
                     report_start=True,
                     timeout=registration.function.timeout,
                 )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import socket
 import threading
 import time
 from collections.abc import Sequence
@@ -12,6 +11,7 @@ from contextlib import suppress
 from typing import Final, Protocol
 
 from z4sql.client.errors import AccessDenied, NotFound, Z4Error
+from z4sql.client.origins import build_worker_name
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.contrib.celery.leases import RETRY_DELAY_S, Leases
 from z4sql.proto import z4_pb2 as pb
@@ -60,7 +60,7 @@ class Prefetcher:
         self._is_ordered = is_ordered and len(namespaces) > 1
         self._namespaces = namespaces
         self._session = os.urandom(16)
-        self._name = f"celery-{socket.gethostname()}-{os.getpid()}"
+        self._name = build_worker_name()
         self._calls = 0
         self._stopped = threading.Event()
         threading.Thread(target=self._run, name="z4 prefetcher", daemon=True).start()

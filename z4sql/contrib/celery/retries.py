@@ -17,9 +17,11 @@ from inspect import signature
 from typing import Any, Final, NamedTuple
 
 from celery import Task
+from celery._state import get_current_worker_task
 from celery.exceptions import Retry
 
 from z4sql.client.errors import AccessDenied, NotFound, PreconditionFailed
+from z4sql.client.origins import Parent, parent_finders
 from z4sql.contrib.celery import envelopes, large_values
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.contrib.celery.envelopes import Envelope
@@ -47,7 +49,20 @@ class Delivery(NamedTuple):
     lease_token: int
     attempts: int
     priority: int
+    origin: dict[str, str]
 
+
+def find_parent() -> Parent | None:
+    """Return the z4 task whose Celery task the calling thread or greenlet is running, if any."""
+    task = get_current_worker_task()
+    fields = task and (task.request.get("properties") or {}).get(DELIVERY)
+    if not fields:
+        return None
+    delivery = Delivery(*fields)
+    return Parent(delivery.namespace, delivery.task_id, delivery.origin)
+
+
+parent_finders.append(find_parent)
 
 _retrying: ContextVar[tuple[Any, Failure] | None] = ContextVar("z4_retrying", default=None)
 """The request of the task that is calling ``retry``, and the reason."""
@@ -115,7 +130,8 @@ def reuse_task(cluster: Cluster, envelope: Envelope, namespace: str, priority: i
     with suppress(NotFound, PreconditionFailed):
         if not _fail_attempt(cluster, delivery, failure, due_at - now + _UPDATE_WINDOW):
             return False
-        update = pb.TaskUpdate(payload=retry.payload, metadata=pb.TaskMetadata(pairs=retry.metadata))
+        metadata = pb.TaskMetadata(pairs={**delivery.origin, **retry.metadata})
+        update = pb.TaskUpdate(payload=retry.payload, metadata=metadata)
         cluster.change_task(namespace, delivery.task_id, update=update)
         cluster.change_task(namespace, delivery.task_id, reschedule=due_at)
     return True

@@ -20,6 +20,7 @@ from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 
 from z4sql.client.errors import AccessDenied, Conflict, InvalidArgument, NotFound, QuotaExceeded, Z4Error
+from z4sql.client.origins import ORIGIN_KEYS, add_origin
 from z4sql.contrib.celery import envelopes, large_values, retries, revocations
 from z4sql.contrib.celery.broadcasts import Binding, Subscription, broadcast
 from z4sql.contrib.celery.cluster import DEFAULT_PORT, TRANSIENT_ERRORS, Cluster, new_request_id
@@ -245,7 +246,7 @@ class Channel(virtual.Channel):
         if queue not in requests:
             if retries.reuse_task(self.cluster, message, namespace, priority):
                 return
-            task = envelopes.to_task(message, namespace, priority)
+            task = add_origin(envelopes.to_task(message, namespace, priority))
             if len(task.payload) > large_values.MAX_BYTES:
                 envelopes.move_body_to_chunks(self.cluster, message, task)
             requests[queue] = task, new_request_id()
@@ -334,8 +335,9 @@ class Channel(virtual.Channel):
                 self.leases.settle(pb.Extension(lease_token=token, progress=""))
             envelope[LEASE], lease.chunks = lease, envelope.get(envelopes.CHUNKS, "")
             envelope["properties"]["delivery_tag"] = str(token)
+            origin = {key: task.metadata[key] for key in ORIGIN_KEYS if key in task.metadata}
             envelope["properties"][retries.DELIVERY] = list(
-                retries.Delivery(task.namespace, task.id, token, task.attempts, task.priority)
+                retries.Delivery(task.namespace, task.id, token, task.attempts, task.priority, origin)
             )
             self._prefetched[task.namespace.removeprefix(self.cluster.prefix)].append(envelope)
         if deliveries:

@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import Context, ContextVar
+from datetime import timedelta
 from typing import Final
 
 from z4sql.client.errors import format_error
@@ -27,6 +28,8 @@ else:
 _TRACEPARENT: Final = re.compile(
     "(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(-.*)?"
 )
+_MAX_DELAY_IN_TRACE: Final = timedelta(minutes=1)
+"""The longest delay after which a task continues its creator's trace. A later task only links to it."""
 
 current_traceparent: ContextVar[str] = ContextVar("current_traceparent", default="")
 """The W3C ``traceparent`` of the running handler's task. It is empty if the task has no valid one."""
@@ -56,6 +59,9 @@ class HandlerSpan:
     def _start(self, task: Task, context: Context) -> None:
         creation = propagate.extract(task.metadata, telemetry.Context())
         origin = trace.get_current_span(creation).get_span_context()
+        # A task that enqueues its own successor would otherwise extend one trace forever.
+        if task.created_at is not None and task.deliver_at - task.created_at > _MAX_DELAY_IN_TRACE:
+            creation = trace.set_span_in_context(trace.INVALID_SPAN, creation)
         self._span = trace.get_tracer("z4").start_span(
             f"process {task.namespace}",
             creation,

@@ -1,0 +1,115 @@
+"""Records where a task came from and where it runs, without any help from the application.
+
+The *origin* of a task is metadata that the client adds when it creates the task. It identifies the task whose
+handler was running and the trace that was active. The name of a worker identifies its host and release.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Final, NamedTuple
+
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import MAX_METADATA_BYTES, MAX_METADATA_PAIRS
+
+RELEASE_VARIABLE: Final = "Z4_APP_RELEASE"
+ORIGIN_KEYS: Final = ("parent_namespace", "parent_id", "root_id", "traceparent")
+"""The metadata keys that are recorded by default."""
+
+
+class Parent(NamedTuple):
+    """A running task, which becomes the parent of the tasks that its handler creates.
+
+    Attributes:
+        namespace: The namespace of the task.
+        id: The ID of the task.
+        metadata: The metadata of the task.
+        inherited_keys: The keys of `metadata` that are copied to the children.
+    """
+
+    namespace: str
+    id: str
+    metadata: Mapping[str, str]
+    inherited_keys: Sequence[str] = ()
+
+
+running_parent: ContextVar[Parent | None] = ContextVar("running_parent", default=None)
+"""The task whose handler is running in a `Worker`."""
+parent_finders: list[Callable[[], Parent | None]] = [running_parent.get]
+"""The functions that return the running task. A framework that has its own worker adds one."""
+_is_enabled: ContextVar[bool] = ContextVar("is_origin_enabled", default=True)
+
+
+@contextmanager
+def without_origin() -> Iterator[None]:
+    """Create tasks without a parent, inherited metadata or trace context inside this context."""
+    previous = _is_enabled.set(False)
+    try:
+        yield
+    finally:
+        _is_enabled.reset(previous)
+
+
+def find_origin(metadata: Mapping[str, str]) -> dict[str, str]:
+    """Return the origin of a task that the calling code is creating.
+
+    Args:
+        metadata: The metadata that the application has given the task, which takes precedence.
+
+    Returns:
+        The pairs to add to `metadata`. The result is empty if they would exceed a limit on metadata.
+    """
+    origin: dict[str, str] = {}
+    if not _is_enabled.get():
+        return origin
+    for find_parent in parent_finders:
+        if (parent := find_parent()) is not None:
+            origin = {key: parent.metadata[key] for key in parent.inherited_keys if key in parent.metadata}
+            origin["root_id"] = parent.metadata.get("root_id", parent.id)
+            # An application's own `parent_id` does not refer to a task in this namespace.
+            if "parent_id" not in metadata:
+                origin |= {"parent_namespace": parent.namespace, "parent_id": parent.id}
+            break
+    # No span can be active unless the application has imported OpenTelemetry, which is slow to import.
+    if get_span := getattr(sys.modules.get("opentelemetry.trace"), "get_current_span", None):
+        span = get_span().get_span_context()
+        if span.is_valid:
+            origin["traceparent"] = f"00-{span.trace_id:032x}-{span.span_id:016x}-{span.trace_flags:02x}"
+    if not origin:
+        return origin
+    origin = {key: value for key, value in origin.items() if key not in metadata}
+    merged = {**metadata, **origin}
+    size_bytes = len(json.dumps(merged, ensure_ascii=False).encode())
+    return origin if len(merged) <= MAX_METADATA_PAIRS and size_bytes <= MAX_METADATA_BYTES else {}
+
+
+def add_origin(request: pb.CreateTaskRequest) -> pb.CreateTaskRequest:
+    """Return `request` after adding its origin. Call this in the context of the application's code.
+
+    A request ID that the application has chosen may be repeated from another task or trace. The origin is
+    then sent in a separate field, which the leader ignores when it compares the two requests.
+    """
+    if origin := find_origin(request.metadata):
+        (request.origin if request.request_id else request.metadata).update(origin)
+    return request
+
+
+def build_worker_name(name: str = "", release: str = "") -> str:
+    """Return the name under which this process holds leases.
+
+    Args:
+        name: The name that the application has chosen (default: ``HOST:PID``).
+        release: The version of the application (default: ``Z4_APP_RELEASE``, or else none).
+
+    Returns:
+        The name, followed by ``/RELEASE`` if there is a release.
+    """
+    name = name or f"{socket.gethostname()}:{os.getpid()}"
+    release = release or os.environ.get(RELEASE_VARIABLE, "")
+    return f"{name}/{release}" if release else name

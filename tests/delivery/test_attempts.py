@@ -13,6 +13,7 @@ from tests.delivery.world import Listener, World, run
 from tests.tasks.audit import audit
 from z4sql.delivery.consumer import Delivery, SessionClaim
 from z4sql.delivery.leases import MAX_FREE_LOSSES, SUSPECT_LOSSES
+from z4sql.proto.failures import FailureReport
 from z4sql.tasks.lifecycle import ChangeKind, RangeChange, RangeKind, SettleKind, SettleOutcome
 from z4sql.tasks.model import MAX_DELIVER_AT_US, NewTask, Task, task_key_range
 from z4sql.tasks.namespaces import SettingsChange
@@ -216,7 +217,9 @@ def test_traceback_belongs_to_the_last_error(tmp_path: Path) -> None:
         for traceback, stored in (("é" * 5_000 + "!", "é" * 2_047 + "!"), ("", "")):
             await asyncio.sleep(5)
             delivery = stream.deliveries.pop()
-            await stream.settle(delivery, SettleKind.NACK, error="failed", traceback=traceback)
+            await stream.settle(
+                delivery, SettleKind.NACK, error="failed", report=FailureReport(traceback).truncate()
+            )
             assert read(world, delivery).traceback == stored
 
     play(tmp_path, scenario)

@@ -478,7 +478,12 @@ def _rows_about(connection: pymysql.Connection, namespace: str) -> Counter[str]:
     with connection.cursor() as cursor:
         cursor.execute("SET SESSION z4_consistency = 'linearizable'")
         cursor.execute("SHOW TABLES")
-        tables = {name for (name,) in cursor.fetchall()} - {"tasks", "task_events", "members"}
+        tables = {name for (name,) in cursor.fetchall()} - {
+            "tasks",
+            "task_events",
+            "task_failures",
+            "members",
+        }
         if connection.user != b"operator":
             tables.remove("metrics")  # It requires the read role in all namespaces.
         for table in sorted(tables):

@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from z4sql.client.model import (
         BatchResult,
         ConnectedConsumer,
+        Failure,
         KeyChange,
         Limit,
         Namespace,
@@ -82,6 +83,7 @@ __all__ = [
     "Consumer",
     "Dead",
     "Delivery",
+    "Failure",
     "InvalidArgument",
     "Key",
     "KeyChange",

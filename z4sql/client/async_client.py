@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequenc
 from datetime import date, datetime, timedelta
 from numbers import Real
 from types import TracebackType
-from typing import TYPE_CHECKING, Final, Literal, Self, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, cast
 
 from z4sql.client.access import Access, Tls, TokenFile, resolve_endpoints
 from z4sql.client.batcher import Batcher, BatchSender, Created
@@ -395,6 +395,8 @@ class AsyncClient:
         deliver_from: datetime | None = None,
         deliver_to: datetime | None = None,
         states: Sequence[str] = ALL,
+        task_name: str | None = None,
+        error_fingerprint: str | None = None,
         with_payload: bool = False,
         page_size: int = 500,
     ) -> AsyncIterator[Task]:
@@ -405,7 +407,9 @@ class AsyncClient:
             deliver_from: The inclusive start of the range of due times (default: unbounded).
             deliver_to: The exclusive end of that range (default: unbounded).
             states: The states to include, such as ``["scheduled", "leased"]`` (default: all).
-            with_payload: Whether to fetch the payloads. By default, `Task.payload` is empty.
+            task_name: The name that the tasks must have, as in SQL (default: any).
+            error_fingerprint: The fingerprint that their most recent failure must have (default: any).
+            with_payload: Whether to fetch `Task.payload` and `Task.failures`, which are empty by default.
             page_size: The number of tasks to fetch per call, at most 1,000 (default: 500).
 
         Yields:
@@ -421,6 +425,7 @@ class AsyncClient:
             states=_encode_selection("states", states),
             with_payload=with_payload,
             page_size=page_size,
+            **_encode_filter(task_name=task_name, error_fingerprint=error_fingerprint),
         )
         _set_range(request, deliver_from, deliver_to)
         while True:
@@ -599,6 +604,8 @@ class AsyncClient:
         deliver_to: datetime | None = None,
         task_ids: Sequence[str] = ALL,
         states: Sequence[str] = ALL,
+        task_name: str | None = None,
+        error_fingerprint: str | None = None,
         dry_run: bool = False,
         timeout_s: float | None = None,
     ) -> int:
@@ -611,6 +618,8 @@ class AsyncClient:
             deliver_to: The exclusive end of that range (default: unbounded).
             task_ids: At most 10,000 tasks to change, instead of a range (default: all tasks in the range).
             states: The states to select (default: all states that allow the change).
+            task_name: The name that the tasks must have, as in SQL (default: any).
+            error_fingerprint: The fingerprint that their most recent failure must have (default: any).
             dry_run: Whether to count the tasks without changing them (default: False).
             timeout_s: The total timeout in seconds. By default, the call continues while it makes progress.
 
@@ -618,7 +627,7 @@ class AsyncClient:
             The number of tasks that were changed, or that would be changed in a dry run.
 
         Raises:
-            InvalidArgument: An argument is invalid, or `task_ids` or `states` is empty.
+            InvalidArgument: An argument is invalid, or a selection is empty.
             OutcomeUnknown: The call was interrupted or timed out. Its `changed` attribute is the number of
                 confirmed changes. Repeat the call to change the remaining tasks.
         """
@@ -629,6 +638,7 @@ class AsyncClient:
             task_ids=_encode_selection("task_ids", task_ids),
             states=_encode_selection("states", states),
             dry_run=dry_run,
+            **_encode_filter(task_name=task_name, error_fingerprint=error_fingerprint),
             allow_partial=True,
         )
         _set_range(request, deliver_from, deliver_to)
@@ -754,6 +764,14 @@ def _encode_selection(field: str, value: Sequence[str]) -> Sequence[str]:
     if not value:
         raise invalid(field, "must not be empty; omit the argument to select all tasks")
     return value
+
+
+def _encode_filter(**values: str | None) -> dict[str, Any]:
+    """Return the filters that are set. An empty string is rejected, because it would select all tasks."""
+    for field, value in values.items():
+        if value == "":
+            raise invalid(field, "must not be empty; omit the argument to select all tasks")
+    return {field: value for field, value in values.items() if value is not None}
 
 
 def _set_range(

@@ -43,7 +43,9 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 ARGUMENT_NAMES: Final = {row.name: row.attribute for row in (*TASK_OPTIONS, *SETTINGS)}
 """The name of the Python argument for each task option and namespace setting."""
 _OPTION_NAMES: Final = tuple(row.name for row in TASK_OPTIONS)
-_FIELD_NAMES: Final = tuple(row.name for row in TASK_FIELDS if row.type is not FieldType.BATCH_RESULT)
+_FIELD_NAMES: Final = tuple(
+    row.name for row in TASK_FIELDS if row.type not in (FieldType.BATCH_RESULT, FieldType.FAILURES)
+)
 _DURATIONS: Final = tuple(row for row in TASK_FIELDS if row.unit)
 _read_options: Final = attrgetter(*(row.attribute for row in TASK_OPTIONS))
 _read_fields: Final = attrgetter(*_FIELD_NAMES)
@@ -219,6 +221,43 @@ class TaskEvent:
 
 
 @dataclass(slots=True, frozen=True)
+class Failure:
+    """The failed attempts of one task that have the same cause.
+
+    Attributes:
+        fingerprint: 16 hexadecimal digits that identify the cause, also across tasks.
+        error_type: The name of the exception's class, ``Timeout``, ``WorkerLost`` or an empty string.
+        error: The error of the first of these attempts.
+        traceback: The end of the traceback of the first attempt, or an empty string.
+        log: The end of the handler's log in the first attempt, or an empty string.
+        worker: The name of the worker that ran the first attempt.
+        last_worker: The name of the worker that ran the most recent attempt.
+        occurrences: The number of these attempts.
+        first_attempt: The number of the first attempt. A redrive restarts the numbering.
+        first_at: The time at which the first attempt failed.
+        last_at: The time at which the most recent attempt failed.
+    """
+
+    fingerprint: str
+    error_type: str
+    error: str
+    traceback: str
+    log: str
+    worker: str
+    last_worker: str
+    occurrences: int
+    first_attempt: int
+    first_at: datetime
+    last_at: datetime
+
+    @classmethod
+    def from_message(cls, message: pb.Failure) -> Failure:
+        """Convert a protobuf message."""
+        values = {field.name: getattr(message, field.name) for field in message.DESCRIPTOR.fields}
+        return cls(**values | {name: to_datetime(values[name]) for name in ("first_at", "last_at")})
+
+
+@dataclass(slots=True, frozen=True)
 class BatchResult:
     """The number of members of a batch in each final state, as reported to a callback.
 
@@ -275,6 +314,9 @@ class Task:
         after_batch: The batch that the task is a callback of, or an empty string.
         batch_result: How the members of `after_batch` ended, or None until the batch releases the callback.
         scope: The pattern of the namespaces that share the task's group and batches, or an empty string.
+        error_fingerprint: The fingerprint of the most recent failure. It is empty in deliveries.
+        failures: The first failure and the two most recent other ones, in the order of their first
+            occurrence. It is empty in deliveries, and in lists without payloads.
     """
 
     id: str
@@ -307,6 +349,8 @@ class Task:
     batch_result: BatchResult | None = None
     traceback: str = ""
     scope: str = ""
+    error_fingerprint: str = ""
+    failures: tuple[Failure, ...] = ()
 
     @property
     def is_redacted(self) -> bool:
@@ -322,6 +366,8 @@ class Task:
         for row in _DURATIONS:
             if row.name in optional:
                 optional[row.attribute] = row.to_attribute(optional.pop(row.name))
+        if "error_fingerprint" in optional:
+            optional["failures"] = tuple(map(Failure.from_message, message.failures))
         if message.HasField("batch_result"):
             optional["batch_result"] = BatchResult.from_message(message.batch_result)
         return cls(

@@ -22,6 +22,7 @@ from z4sql.delivery.leases import (
     choose_timeout_ms,
 )
 from z4sql.delivery.processes import WorkerProcess
+from z4sql.proto.failures import NO_REPORT, FailureReport
 from z4sql.proto.fields import INCOMPATIBLE_PREFIX
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
@@ -482,7 +483,7 @@ class Consumer:
         delay_ms: int | None = None,
         lease_ms: int = 0,
         error: str = "",
-        traceback: str = "",
+        report: FailureReport = NO_REPORT,
         result: bytes = b"",
         progress: bytes | None = None,
         running_ms: int = 0,
@@ -499,7 +500,7 @@ class Consumer:
             delay_ms: The delay before the next attempt. If it is None, the namespace's backoff applies.
             lease_ms: The new lease duration for EXTEND. If it is 0, the original duration applies.
             error: The error message to record.
-            traceback: The stack trace of the error.
+            report: The details of the failure, which must be truncated.
             result: The result to store for an ACK.
             progress: The progress to store for EXTEND, or None to leave it unchanged.
             running_ms: The time since the task started, or 0 if the consumer does not report it.
@@ -517,7 +518,7 @@ class Consumer:
             delay_ms=delay_ms,
             lease_ms=lease_ms,
             error=error,
-            traceback=traceback,
+            report=report,
             result=result,
             progress=progress,
             running_ms=running_ms,

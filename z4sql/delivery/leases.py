@@ -23,7 +23,7 @@ from z4sql.delivery.context import (
     decode_namespace,
 )
 from z4sql.delivery.revocations import Revocations
-from z4sql.proto.fields import MAX_TRACEBACK_BYTES
+from z4sql.proto.failures import NO_REPORT, FailureReport
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.commands import LifecycleCommands
@@ -74,7 +74,7 @@ worker.
 
 MAX_ITEMS_PER_COMMAND: Final = 500
 _RESULT_BYTES_PER_COMMAND: Final = 1 << 20
-"""A soft limit on the total size of the task results in one batch of acks, in bytes."""
+"""A soft limit on the total size of the results and tracebacks in one settle command, in bytes."""
 MAX_COMMANDS_IN_FLIGHT: Final = 4
 SPACING_S: Final = 0.005
 """The minimum interval between a partly filled batch of acks and nacks and the next, in seconds.
@@ -456,7 +456,7 @@ class LeaseTable:
         delay_ms: int | None = None,
         lease_ms: int = 0,
         error: str = "",
-        traceback: str = "",
+        report: FailureReport = NO_REPORT,
         result: bytes = b"",
         progress: bytes | None = None,
         running_ms: int = 0,
@@ -479,7 +479,7 @@ class LeaseTable:
                 delay_ms=delay_ms,
                 lease_ms=lease_ms,
                 error=error,
-                traceback=traceback,
+                report=report,
                 result=result,
                 progress=progress,
             )
@@ -493,7 +493,7 @@ class LeaseTable:
             item = item._replace(at_us=at_us)
             lease.sent_s = lease.sent_s or self._loop.time()
         elif kind is not SettleKind.ACK:
-            item = self._plan_retry(lease, item, delay_ms, traceback)
+            item = self._plan_retry(lease, item._replace(report=report), delay_ms)
 
         def ended(_: Settlement, outcome: SettleOutcome) -> None:
             if kind is SettleKind.EXTEND and outcome is SettleOutcome.DONE:
@@ -553,16 +553,14 @@ class LeaseTable:
                 outcome = SettleOutcome.REPEATED
         self._loop.call_soon(respond, outcome)
 
-    def _plan_retry(
-        self, lease: TaskLease, item: Settlement, delay_ms: int | None = None, traceback: str = ""
-    ) -> Settlement:
+    def _plan_retry(self, lease: TaskLease, item: Settlement, delay_ms: int | None = None) -> Settlement:
         """Decide whether and when to retry a task after an unsuccessful attempt.
 
         Return a copy of ``item`` that contains the decision.
         """
         settings = self._context.settings(decode_namespace(lease.task_key))
         kind, error = item.kind, item.error
-        tail = traceback.encode()[-MAX_TRACEBACK_BYTES:].decode(errors="ignore").encode()
+        tail = item.report.traceback.encode()
         end = pb.AttemptEnd(traceback=tail) if tail else item.end
         if kind in (SettleKind.SNOOZE, SettleKind.RELEASE):
             snoozes, losses = self._read_interruptions(lease)
@@ -878,7 +876,8 @@ class SettlementBatcher:
         batch, size = [], 0
         for _ in range(min(len(self._waiting), MAX_ITEMS_PER_COMMAND)):
             batch.append(waiting := self._waiting.popleft())
-            if (size := size + len(waiting[0].result)) >= _RESULT_BYTES_PER_COMMAND:
+            size += len(waiting[0].result) + len(waiting[0].report.traceback)
+            if size >= _RESULT_BYTES_PER_COMMAND:
                 break
         return batch
 

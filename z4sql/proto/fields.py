@@ -9,9 +9,9 @@ This module does not import protobuf, because ``z4t --help`` must start without 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from datetime import timedelta
+from datetime import datetime, timedelta
 from enum import IntEnum, auto, unique
 from functools import cached_property
 from typing import Any, Final
@@ -27,6 +27,8 @@ MAX_PRIORITY: Final = 9
 MAX_RESULT_BYTES: Final = 64 << 10
 MAX_PROGRESS_BYTES: Final = 1024
 MAX_TRACEBACK_BYTES: Final = 4096
+MAX_LOG_BYTES: Final = 2048
+FINGERPRINT_BYTES: Final = 16
 INCOMPATIBLE_PREFIX: Final = "waiting for a compatible worker: "
 """The start of the reason with which a worker snoozes a task that its code cannot understand."""
 
@@ -88,6 +90,8 @@ class Extra(IntEnum):
     TRACEBACK = 30
     INTERRUPTIONS = 31
     """How often the task was snoozed or lost its worker. Clients do not see it, so it has no `TaskField`."""
+    ERROR_FINGERPRINT = 32
+    FAILURES = 33
 
 
 class FieldType(IntEnum):
@@ -101,6 +105,8 @@ class FieldType(IntEnum):
     """An unsigned number of up to 32 bits, stored little-endian in as few bytes as possible."""
     BATCH_RESULT = auto()
     """The counts of a finished batch, which SQL and files present as a JSON object."""
+    FAILURES = auto()
+    """The distinct failures of a task, which SQL and files present as a JSON array."""
 
 
 @dataclass(frozen=True)
@@ -156,6 +162,10 @@ TASK_FIELDS: Final = (
               Extra.BATCH_RESULT, FieldType.BATCH_RESULT, is_option=False),
     TaskField("scope", "Pattern of the namespaces that share the task's group and batches",
               Extra.SCOPE, FieldType.NAME, since=5),
+    TaskField("error_fingerprint", "Fingerprint of the most recent failure, which identifies its cause",
+              Extra.ERROR_FINGERPRINT, FieldType.NAME, FINGERPRINT_BYTES, is_option=False),
+    TaskField("failures", "First and most recent distinct failures, as in task_failures",
+              Extra.FAILURES, FieldType.FAILURES, is_option=False),
 )  # fmt: skip
 """The optional fields of a task, in the order of their columns. Add new fields at the end."""
 TASK_OPTIONS: Final = tuple(row for row in TASK_FIELDS if row.is_option)
@@ -166,6 +176,18 @@ def format_json_object(members: Mapping[str, object]) -> str:
     """Format a flat object as MySQL does, with its keys sorted by length and then by their bytes."""
     keys = sorted(members, key=lambda key: (len(key.encode()), key))
     return json.dumps({key: members[key] for key in keys}, ensure_ascii=False)
+
+
+def format_failures(failures: Iterable[Mapping[str, object]]) -> str | None:
+    """Format failures as a JSON array, or return None if there are none. Their times must be in UTC."""
+
+    def convert(value: object) -> object:
+        if isinstance(value, datetime):
+            return value.replace(tzinfo=None).isoformat(" ", "microseconds")
+        return None if value == "" else value
+
+    objects = [format_json_object({key: convert(value) for key, value in one.items()}) for one in failures]
+    return f"[{', '.join(objects)}]" if objects else None
 
 
 @dataclass(frozen=True)

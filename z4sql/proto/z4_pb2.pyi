@@ -531,7 +531,7 @@ class WaitTaskRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., task_id: _Optional[str] = ..., wait_ms: _Optional[int] = ..., unique_key: _Optional[str] = ...) -> None: ...
 
 class Task(_message.Message):
-    __slots__ = ("id", "namespace", "metadata", "payload", "deliver_at", "last_retry", "created_at", "state", "attempts", "next_attempt_at", "lease_owner", "lease_until", "last_error", "finished_at", "expire_at", "etag", "request_id", "events", "priority", "group", "limit_key", "unique_key", "blocked_by", "result", "progress", "batch", "after_batch", "batch_result", "scope", "traceback")
+    __slots__ = ("id", "namespace", "metadata", "payload", "deliver_at", "last_retry", "created_at", "state", "attempts", "next_attempt_at", "lease_owner", "lease_until", "last_error", "finished_at", "expire_at", "etag", "request_id", "events", "priority", "group", "limit_key", "unique_key", "blocked_by", "result", "progress", "batch", "after_batch", "batch_result", "scope", "traceback", "error_fingerprint", "failures")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -569,6 +569,8 @@ class Task(_message.Message):
     BATCH_RESULT_FIELD_NUMBER: _ClassVar[int]
     SCOPE_FIELD_NUMBER: _ClassVar[int]
     TRACEBACK_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    FAILURES_FIELD_NUMBER: _ClassVar[int]
     id: str
     namespace: str
     metadata: _containers.ScalarMap[str, str]
@@ -599,7 +601,35 @@ class Task(_message.Message):
     batch_result: BatchResult
     scope: str
     traceback: str
-    def __init__(self, id: _Optional[str] = ..., namespace: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_retry: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., state: _Optional[str] = ..., attempts: _Optional[int] = ..., next_attempt_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lease_owner: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_error: _Optional[str] = ..., finished_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expire_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., etag: _Optional[str] = ..., request_id: _Optional[str] = ..., events: _Optional[_Iterable[_Union[TaskEvent, _Mapping]]] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., unique_key: _Optional[str] = ..., blocked_by: _Optional[str] = ..., result: _Optional[bytes] = ..., progress: _Optional[str] = ..., batch: _Optional[str] = ..., after_batch: _Optional[str] = ..., batch_result: _Optional[_Union[BatchResult, _Mapping]] = ..., scope: _Optional[str] = ..., traceback: _Optional[str] = ...) -> None: ...
+    error_fingerprint: str
+    failures: _containers.RepeatedCompositeFieldContainer[Failure]
+    def __init__(self, id: _Optional[str] = ..., namespace: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_retry: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., state: _Optional[str] = ..., attempts: _Optional[int] = ..., next_attempt_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lease_owner: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_error: _Optional[str] = ..., finished_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expire_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., etag: _Optional[str] = ..., request_id: _Optional[str] = ..., events: _Optional[_Iterable[_Union[TaskEvent, _Mapping]]] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., unique_key: _Optional[str] = ..., blocked_by: _Optional[str] = ..., result: _Optional[bytes] = ..., progress: _Optional[str] = ..., batch: _Optional[str] = ..., after_batch: _Optional[str] = ..., batch_result: _Optional[_Union[BatchResult, _Mapping]] = ..., scope: _Optional[str] = ..., traceback: _Optional[str] = ..., error_fingerprint: _Optional[str] = ..., failures: _Optional[_Iterable[_Union[Failure, _Mapping]]] = ...) -> None: ...
+
+class Failure(_message.Message):
+    __slots__ = ("fingerprint", "error_type", "error", "traceback", "log", "worker", "last_worker", "occurrences", "first_attempt", "first_at", "last_at")
+    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    ERROR_TYPE_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    TRACEBACK_FIELD_NUMBER: _ClassVar[int]
+    LOG_FIELD_NUMBER: _ClassVar[int]
+    WORKER_FIELD_NUMBER: _ClassVar[int]
+    LAST_WORKER_FIELD_NUMBER: _ClassVar[int]
+    OCCURRENCES_FIELD_NUMBER: _ClassVar[int]
+    FIRST_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    FIRST_AT_FIELD_NUMBER: _ClassVar[int]
+    LAST_AT_FIELD_NUMBER: _ClassVar[int]
+    fingerprint: str
+    error_type: str
+    error: str
+    traceback: str
+    log: str
+    worker: str
+    last_worker: str
+    occurrences: int
+    first_attempt: int
+    first_at: _timestamp_pb2.Timestamp
+    last_at: _timestamp_pb2.Timestamp
+    def __init__(self, fingerprint: _Optional[str] = ..., error_type: _Optional[str] = ..., error: _Optional[str] = ..., traceback: _Optional[str] = ..., log: _Optional[str] = ..., worker: _Optional[str] = ..., last_worker: _Optional[str] = ..., occurrences: _Optional[int] = ..., first_attempt: _Optional[int] = ..., first_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class BatchResult(_message.Message):
     __slots__ = ("done", "dead", "canceled", "expired")
@@ -650,7 +680,7 @@ class AckReference(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., task_id: _Optional[str] = ...) -> None: ...
 
 class ListTasksRequest(_message.Message):
-    __slots__ = ("namespace", "to", "states", "page_size", "page_token", "with_payload")
+    __slots__ = ("namespace", "to", "states", "page_size", "page_token", "with_payload", "error_fingerprint", "task_name")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     FROM_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
@@ -658,13 +688,17 @@ class ListTasksRequest(_message.Message):
     PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     WITH_PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    TASK_NAME_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     to: _timestamp_pb2.Timestamp
     states: _containers.RepeatedScalarFieldContainer[str]
     page_size: int
     page_token: str
     with_payload: bool
-    def __init__(self, namespace: _Optional[str] = ..., to: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., states: _Optional[_Iterable[str]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., with_payload: _Optional[bool] = ..., **kwargs) -> None: ...
+    error_fingerprint: str
+    task_name: str
+    def __init__(self, namespace: _Optional[str] = ..., to: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., states: _Optional[_Iterable[str]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., with_payload: _Optional[bool] = ..., error_fingerprint: _Optional[str] = ..., task_name: _Optional[str] = ..., **kwargs) -> None: ...
 
 class ListTasksResponse(_message.Message):
     __slots__ = ("tasks", "next_page_token")
@@ -730,7 +764,7 @@ class ChangeTaskResponse(_message.Message):
     def __init__(self, task: _Optional[_Union[Task, _Mapping]] = ..., forwarded_to: _Optional[str] = ...) -> None: ...
 
 class ChangeTasksRequest(_message.Message):
-    __slots__ = ("namespace", "to", "states", "change", "dry_run", "task_ids", "allow_partial", "page_token")
+    __slots__ = ("namespace", "to", "states", "change", "dry_run", "task_ids", "allow_partial", "page_token", "error_fingerprint", "task_name")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     FROM_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
@@ -740,6 +774,8 @@ class ChangeTasksRequest(_message.Message):
     TASK_IDS_FIELD_NUMBER: _ClassVar[int]
     ALLOW_PARTIAL_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    TASK_NAME_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     to: _timestamp_pb2.Timestamp
     states: _containers.RepeatedScalarFieldContainer[str]
@@ -748,7 +784,9 @@ class ChangeTasksRequest(_message.Message):
     task_ids: _containers.RepeatedScalarFieldContainer[str]
     allow_partial: bool
     page_token: str
-    def __init__(self, namespace: _Optional[str] = ..., to: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., states: _Optional[_Iterable[str]] = ..., change: _Optional[str] = ..., dry_run: _Optional[bool] = ..., task_ids: _Optional[_Iterable[str]] = ..., allow_partial: _Optional[bool] = ..., page_token: _Optional[str] = ..., **kwargs) -> None: ...
+    error_fingerprint: str
+    task_name: str
+    def __init__(self, namespace: _Optional[str] = ..., to: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., states: _Optional[_Iterable[str]] = ..., change: _Optional[str] = ..., dry_run: _Optional[bool] = ..., task_ids: _Optional[_Iterable[str]] = ..., allow_partial: _Optional[bool] = ..., page_token: _Optional[str] = ..., error_fingerprint: _Optional[str] = ..., task_name: _Optional[str] = ..., **kwargs) -> None: ...
 
 class ChangeTasksResponse(_message.Message):
     __slots__ = ("changed", "forwarded_to", "next_page_token")
@@ -1245,7 +1283,7 @@ class Ack(_message.Message):
     def __init__(self, lease_token: _Optional[int] = ..., result: _Optional[bytes] = ..., running_ms: _Optional[int] = ...) -> None: ...
 
 class Nack(_message.Message):
-    __slots__ = ("lease_token", "error", "delay_ms", "dead", "release", "snooze", "traceback", "running_ms")
+    __slots__ = ("lease_token", "error", "delay_ms", "dead", "release", "snooze", "traceback", "log", "error_type", "fingerprint", "running_ms")
     LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     DELAY_MS_FIELD_NUMBER: _ClassVar[int]
@@ -1253,6 +1291,9 @@ class Nack(_message.Message):
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     SNOOZE_FIELD_NUMBER: _ClassVar[int]
     TRACEBACK_FIELD_NUMBER: _ClassVar[int]
+    LOG_FIELD_NUMBER: _ClassVar[int]
+    ERROR_TYPE_FIELD_NUMBER: _ClassVar[int]
+    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     RUNNING_MS_FIELD_NUMBER: _ClassVar[int]
     lease_token: int
     error: str
@@ -1261,8 +1302,11 @@ class Nack(_message.Message):
     release: bool
     snooze: bool
     traceback: str
+    log: str
+    error_type: str
+    fingerprint: str
     running_ms: int
-    def __init__(self, lease_token: _Optional[int] = ..., error: _Optional[str] = ..., delay_ms: _Optional[int] = ..., dead: _Optional[bool] = ..., release: _Optional[bool] = ..., snooze: _Optional[bool] = ..., traceback: _Optional[str] = ..., running_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, lease_token: _Optional[int] = ..., error: _Optional[str] = ..., delay_ms: _Optional[int] = ..., dead: _Optional[bool] = ..., release: _Optional[bool] = ..., snooze: _Optional[bool] = ..., traceback: _Optional[str] = ..., log: _Optional[str] = ..., error_type: _Optional[str] = ..., fingerprint: _Optional[str] = ..., running_ms: _Optional[int] = ...) -> None: ...
 
 class Extension(_message.Message):
     __slots__ = ("lease_token", "lease_ms", "progress", "running_ms")

@@ -71,6 +71,9 @@ def _refine_change_task(request: pb.ChangeTaskRequest, _response: bytes | None, 
 @_refine.register
 def _refine_change_tasks(request: pb.ChangeTasksRequest, response: bytes | None, event: AuditEvent) -> None:
     event.action = request.change
+    event.details = {
+        name: value for name in ("task_name", "error_fingerprint") if (value := getattr(request, name))
+    }
     if response is not None:
         event.count = pb.ChangeTasksResponse.FromString(response).changed
 

@@ -16,6 +16,7 @@ from google.protobuf.message import Message
 from raftcore.kv.shard import MAX_BATCH_BYTES, MAX_BATCH_SIZE, MAX_KEY_BYTES, MAX_VALUE_BYTES
 from z4sql.delivery.consumer import MAX_NAMESPACES
 from z4sql.proto.fields import (
+    MAX_LOG_BYTES,
     MAX_METADATA_BYTES,
     MAX_METADATA_PAIRS,
     MAX_NAME_BYTES,
@@ -133,7 +134,13 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
     "Ack": _per_item(result=Limit(MAX_RESULT_BYTES)),
     "Extension": _per_item(progress=Limit(MAX_PROGRESS_BYTES)),
     # A longer error is truncated: rejecting it would lose the nack.
-    "Nack": _per_item(error=Limit(MAX_LAST_ERROR_BYTES), traceback=Limit(MAX_TRACEBACK_BYTES)),
+    "Nack": _per_item(
+        error=Limit(MAX_LAST_ERROR_BYTES),
+        traceback=Limit(MAX_TRACEBACK_BYTES),
+        log=Limit(MAX_LOG_BYTES),
+        error_type=_NAME,
+        fingerprint=_NAME,
+    ),
     # Schedules
     "Schedule": {"cron": Limit(MAX_CRON_LENGTH), **_limit_options(SCHEDULE_OPTIONS)},
     "ListSchedulesRequest": {"page_token": _TEXT},

@@ -49,7 +49,9 @@ _FIXED_BYTES: Final = {1: 8, 5: 4}
 _SMALL: Final = tuple(bytes((number,)) for number in range(128))
 _LOW_BITS: Final = 21
 _LOW_MASK: Final = (1 << _LOW_BITS) - 1
-_FIELD_NAMES: Final = tuple(row.name for row in TASK_FIELDS)
+_HISTORY: Final = (Extra.ERROR_FINGERPRINT, Extra.FAILURES)
+"""The optional fields that deliveries omit."""
+_FIELD_NAMES: Final = tuple(row.name for row in TASK_FIELDS if row.extra not in _HISTORY)
 _read_fields: Final = attrgetter(*_FIELD_NAMES)
 _read = JSONDecoder().raw_decode
 
@@ -72,7 +74,7 @@ def timestamp_us(at: Timestamp) -> int:
 
 
 def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
-    """Convert a task to its API message. If `with_events` is False, omit the task's event history."""
+    """Convert a task to its API message. If `with_events` is False, omit its events and failures."""
     optional = {name: getattr(task, name) for name in compress(_FIELD_NAMES, _read_fields(task))}
     if task.batch_result:
         optional["batch_result"] = task.batch_result._asdict()
@@ -102,6 +104,13 @@ def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
         if time_us is not None:
             set_timestamp(stamp, time_us)
     if with_events:
+        message.error_fingerprint = task.error_fingerprint
+        for failure in task.failures:
+            fields = failure._asdict()
+            for name in ("first_at", "last_at"):
+                fields[name] = Timestamp()
+                set_timestamp(fields[name], fields.pop(f"{name}_us"))
+            message.failures.add(**fields)
         for event in task.events:
             added = message.events.add(
                 kind=EVENT_NAMES[event.kind], attempt=event.attempt, detail=event.detail
@@ -410,7 +419,7 @@ def _build_tags(wire_type: int, *types: FieldType) -> dict[int, bytes]:
     return {
         row.extra: varint(fields[row.name].number << 3 | wire_type)
         for row in TASK_FIELDS
-        if row.type in types
+        if row.type in types and row.extra not in _HISTORY
     }
 
 

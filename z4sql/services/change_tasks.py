@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple, assert_never
 
@@ -26,7 +26,14 @@ from z4sql.rpc.forwarding import time_left_s
 from z4sql.rpc.messages import task_message, timestamp_us
 from z4sql.rpc.methods import Context, Methods, reject_pattern, require_open
 from z4sql.services.context import ServiceContext
-from z4sql.services.read_tasks import RESPONSE_MARGIN_S, lookup_task, parse_states, task_not_found, time_range
+from z4sql.services.read_tasks import (
+    RESPONSE_MARGIN_S,
+    lookup_task,
+    parse_filter,
+    parse_states,
+    task_not_found,
+    time_range,
+)
 from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
 from z4sql.tasks.keys import SUFFIX_BYTES, decode_suffix, format_id, parse_id
@@ -196,13 +203,14 @@ class TaskChanges:
             parse_id(request.page_token or _NO_TASK_ID)
         except InvalidTask:
             raise invalid("page_token", "must be the next_page_token of the previous response") from None
+        wanted = parse_filter(request)
         reject_pattern(self._open_reader(), request.namespace)
         if not states_to_change:
             return pb.ChangeTasksResponse()
         if request.task_ids:
             steps = self._change_by_ids(request, kind, states_to_change, context)
-        elif request.dry_run:
-            steps = self._count(request, from_us, to_us, states_to_change)
+        elif request.dry_run or any(wanted):
+            steps = self._change_pages(request, kind, states_to_change, context)
         else:
             if request.page_token:
                 lo = max(lo, id_key(request.namespace, request.page_token))
@@ -323,15 +331,22 @@ class TaskChanges:
         return pb.DeleteNamespaceResponse(tasks=run.count, is_partial=is_partial)
 
     async def _change_range(
-        self, lo: bytes, hi: bytes, kind: RangeKind, states: frozenset[State], context: Context
+        self,
+        lo: bytes,
+        hi: bytes,
+        kind: RangeKind,
+        states: frozenset[State],
+        context: Context,
+        *,
+        suffixes: Sequence[bytes] = (),
     ) -> AsyncIterator[_Step]:
         """Change the tasks whose keys are between `lo` and `hi`, and yield the result of each log command.
 
-        Each command processes a limited number of tasks.
+        Each command processes a limited number of tasks. See `RangeChange` for `suffixes`.
         """
         task_key: bytes | None = lo
         while task_key is not None:
-            step = RangeChange(task_key, hi, kind, states, MAX_RANGE_LIMIT)
+            step = RangeChange(task_key, hi, kind, states, MAX_RANGE_LIMIT, suffixes)
             result = await self._forwarding.execute(
                 lambda step=step: self._commands.change_tasks(step),  # type: ignore[misc]  # bound early
                 time_left_s(context),
@@ -356,28 +371,44 @@ class TaskChanges:
         ids = sorted(
             task_id for task_id in set(map(str.upper, request.task_ids)) if task_id > request.page_token
         )
+        wanted = parse_filter(request)
         for at in range(0, len(ids), _IDS_PER_STEP):
             reader, chunk = self._open_reader(), ids[at : at + _IDS_PER_STEP]
             found = [reader.get(request.namespace, task_id, with_payload=False) for task_id in chunk]
-            tasks = [task for task in found if task is not None and task.state in states]
+            tasks = [
+                task for task in found if task is not None and task.state in states and wanted.matches(task)
+            ]
             outcomes = await asyncio.gather(*map(changed, tasks), return_exceptions=True)
             error = next((item for item in outcomes if isinstance(item, BaseException)), None)
             yield _Step(outcomes.count(True), "" if error or chunk[-1] == ids[-1] else chunk[-1])
             if error is not None:
                 raise error
 
-    async def _count(
-        self, request: pb.ChangeTasksRequest, from_us: int, to_us: int, states: frozenset[State]
+    async def _change_pages(
+        self, request: pb.ChangeTasksRequest, kind: RangeKind, states: frozenset[State], context: Context
     ) -> AsyncIterator[_Step]:
-        """Count the tasks that a bulk change would affect, for a dry run. Yield one count per page of
-        tasks.
-        """
-        after = request.page_token or None
+        """Change the tasks that match a request's filter one page at a time, or count them in a dry run."""
+        bounds, wanted, after = time_range(request), parse_filter(request), request.page_token or None
+        if not request.dry_run:
+            await self._forwarding.catch_up(context)
         while True:
             page = self._open_reader().page(
-                request.namespace, from_us, to_us, limit=500, after=after, states=states, with_payload=False
+                request.namespace,
+                *bounds,
+                limit=500,
+                after=after,
+                states=states,
+                wanted=wanted,
+                with_payload=False,
             )
-            yield _Step(len(page.tasks), page.after or "")
+            if page.tasks and not request.dry_run:
+                keys = [task.task_key for task in page.tasks]
+                suffixes = [key[-SUFFIX_BYTES:] for key in keys]
+                async for step in self._change_range(
+                    keys[0], keys[-1] + b"\0", kind, states, context, suffixes=suffixes
+                ):
+                    yield _Step(step.changed, "")
+            yield _Step(len(page.tasks) if request.dry_run else 0, page.after or "")
             if (after := page.after) is None:
                 return
 

@@ -10,6 +10,7 @@ from typing import Final
 from grpc import StatusCode
 
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.failures import FINGERPRINT
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import (
     CallError,
@@ -28,7 +29,7 @@ from z4sql.tasks.model import (
     out_of_range,
 )
 from z4sql.tasks.namespaces import NamespaceSettings
-from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.reader import TaskFilter, TaskReader
 from z4sql.tasks.record import FINISHED, STATE_NAMES, State
 from z4sql.times import format_rate, format_timestamp
 
@@ -120,12 +121,17 @@ class TaskReads:
                 limit=min(limit, MAX_PAYLOADS_PER_PAGE) if request.with_payload else limit,
                 after=request.page_token or None,
                 states=parse_states(request.states) or frozenset(State),
+                wanted=parse_filter(request),
                 with_payload=request.with_payload,
             )
         except InvalidTask as problem:
             field = "page_token" if problem.field == "task_id" else problem.field
             raise invalid(field, problem.problem) from None
-        return pb.ListTasksResponse(tasks=map(task_message, page.tasks), next_page_token=page.after or "")
+        tasks = (
+            replace(task, failures=()) if task.failures and not request.with_payload else task
+            for task in page.tasks
+        )
+        return pb.ListTasksResponse(tasks=map(task_message, tasks), next_page_token=page.after or "")
 
 
 def poll_interval_s(waited_s: float, waiting: int) -> float:
@@ -251,6 +257,20 @@ def parse_states(names: object) -> frozenset[State]:
             raise invalid("states", f"unknown state {name!r} (expected one of {', '.join(STATE_NAMES)})")
         found.add(_STATES[name])
     return frozenset(found)
+
+
+def parse_filter(request: pb.ListTasksRequest | pb.ChangeTasksRequest) -> TaskFilter:
+    """Return the fingerprint and the task name that a request selects.
+
+    Raises:
+        CallError: INVALID_ARGUMENT if the fingerprint is malformed.
+    """
+    fingerprint = request.error_fingerprint.lower()
+    if fingerprint and not FINGERPRINT.fullmatch(fingerprint):
+        raise invalid(
+            "error_fingerprint", "must be 16 hexadecimal digits. Run `z4t dead groups` to list them"
+        )
+    return TaskFilter(fingerprint, request.task_name)
 
 
 def time_range(request: pb.ListTasksRequest | pb.ChangeTasksRequest) -> tuple[int, int]:

@@ -18,6 +18,7 @@ from z4sql.delivery.consumer import (
 from z4sql.delivery.dispatcher import SLICE_S
 from z4sql.delivery.leases import SettleResult
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.failures import NO_REPORT, FailureReport
 from z4sql.proto.fields import MAX_PROGRESS_BYTES, MAX_RESULT_BYTES
 from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.limits import MAX_SETTLEMENTS
@@ -181,7 +182,7 @@ class Settler:
             kind,
             delay_ms=delay_ms,
             error=error,
-            traceback=nack.traceback,
+            report=FailureReport(nack.traceback, nack.log, nack.error_type, nack.fingerprint).truncate(),
             running_ms=nack.running_ms,
         )
 
@@ -193,7 +194,7 @@ class Settler:
         delay_ms: int | None = None,
         lease_ms: int = 0,
         error: str = "",
-        traceback: str = "",
+        report: FailureReport = NO_REPORT,
         result: bytes = b"",
         progress: bytes | None = None,
         running_ms: int = 0,
@@ -211,7 +212,7 @@ class Settler:
             delay_ms=delay_ms,
             lease_ms=lease_ms,
             error=error,
-            traceback=traceback,
+            report=report,
             result=result,
             progress=progress,
             running_ms=running_ms,

@@ -24,6 +24,7 @@ from itertools import compress
 import numpy as np
 
 from raftcore import Membership, ShardId, encode_membership, require
+from z4sql.proto.failures import complete_report
 from z4sql.proto.fields import (
     MAX_METADATA_BYTES,
     MAX_METADATA_PAIRS,
@@ -47,6 +48,7 @@ from z4sql.tasks.keys import (
     time_bytes,
 )
 from z4sql.tasks.lifecycle import (
+    FAILING_KINDS,
     MAX_RANGE_LIMIT,
     MAX_RETIRED,
     ChangeKind,
@@ -933,6 +935,12 @@ class LifecycleCommands:
         )
         if any(starts := [item.started_us for item in items]) and self.cluster_version() >= 5:
             command.started_us.extend(starts)
+        if not FAILING_KINDS.isdisjoint(kinds) and self.cluster_version() >= 5:
+            for position, item in enumerate(items):
+                if item.kind in FAILING_KINDS:
+                    report, failure = complete_report(item.error, item.report), command.failures[position]
+                    failure.fingerprint, failure.error_type = report.fingerprint, report.error_type
+                    failure.log = report.log
         return self._command(settle=command)
 
     def change_task(self, change: TaskChange, request_id: str = "") -> bytes:
@@ -975,6 +983,7 @@ class LifecycleCommands:
             states=sum(1 << state for state in change.states),
             kind=pb.ChangeTasks.Kind.Name(change.kind),
             limit=max(1, min(change.limit, MAX_RANGE_LIMIT)),
+            suffixes=change.suffixes,
         )
         return self._command(change_tasks=command)
 

@@ -8,6 +8,7 @@ the record.
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final
@@ -92,6 +93,18 @@ def decode_events(events: bytes) -> tuple[TaskEvent, ...]:
         detail = events[start + _DETAIL_AT : start + _DETAIL_AT + length].decode()
         found.append(TaskEvent(EventKind(kind), at_us, attempt, detail))
     return tuple(found)
+
+
+def list_workers(events: Sequence[TaskEvent]) -> list[str]:
+    """Return the worker of each event's attempt, or an empty string if the event is not part of one."""
+    workers, worker = [], ""
+    for event in events:
+        if event.kind in (EventKind.LEASED, EventKind.EXTENDED):
+            worker = event.detail
+        workers.append(worker)
+        if event.kind not in (EventKind.LEASED, EventKind.EXTENDED):
+            worker = ""
+    return workers
 
 
 def _starts(events: bytes) -> list[int]:

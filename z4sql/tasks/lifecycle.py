@@ -19,6 +19,7 @@ from enum import IntEnum
 from typing import Final, NamedTuple, TypeVar, assert_never
 
 from raftcore import require
+from z4sql.proto.failures import NO_REPORT, FailureReport
 from z4sql.proto.fields import Extra
 from z4sql.tasks import accelerator
 from z4sql.tasks._pb import command_pb2 as pb
@@ -26,6 +27,7 @@ from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.errors import QuotaExceeded, UnsupportedCommand
 from z4sql.tasks.events import EventKind, truncate_utf8
 from z4sql.tasks.keys import DUE, FINISH, SUFFIX_BYTES, index_key, time_bytes
+from z4sql.tasks.leases.failures import add_failure
 from z4sql.tasks.quotas import find_violation
 from z4sql.tasks.record import (
     FINISHED,
@@ -106,6 +108,11 @@ class SettleKind(IntEnum):
     """The lease continues, and only `Settlement.started_us` is recorded. This requires cluster version 5."""
 
 
+FAILING_KINDS: Final = frozenset(
+    {SettleKind.NACK, SettleKind.DEAD, SettleKind.LEASE_EXPIRED, SettleKind.LEASE_EXPIRED_DEAD}
+)
+
+
 class Settlement(NamedTuple):
     """A request to ack, nack, extend or otherwise end the lease ``token`` on the task ``task_key``."""
 
@@ -125,6 +132,8 @@ class Settlement(NamedTuple):
     """
     started_us: int = 0
     """The time at which the attempt started, or 0 to leave it unchanged. This requires cluster version 5."""
+    report: FailureReport = NO_REPORT
+    """The details of a failed attempt, which are stored from cluster version 5 on."""
 
 
 class SettleOutcome(IntEnum):
@@ -237,6 +246,8 @@ class RangeChange:
     kind: RangeKind
     states: frozenset[State] = frozenset()
     limit: int = MAX_RANGE_LIMIT
+    suffixes: Sequence[bytes] = ()
+    """If not empty, only the tasks whose keys end in one of these are changed. This requires version 5."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -437,7 +448,7 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
     seen: set[bytes] = set()
     done: dict[bytes, bytes] = {}
     old_index_entries: list[bytes] = []
-    errors, results = dict(command.errors), dict(command.results)
+    errors, results, failures = dict(command.errors), dict(command.results), command.failures
     loops = accelerator.loops
     revoked, starts = table.revoked.leases, list(command.started_us)
     ended: dict[int, bytes] = {}
@@ -452,10 +463,8 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
                 table, token, known_kind(SettleKind, number), command.ends.get(position), stamp_us
             )
             continue
-        if data is None:
-            continue
-        if number == _ACK and data[STATE_AT] == _DONE and decode_token(data) == token:
-            outcomes[position] = SettleOutcome.REPEATED
+        if data is None or (number == _ACK and data[STATE_AT] == _DONE and decode_token(data) == token):
+            outcomes[position] = SettleOutcome.STALE if data is None else SettleOutcome.REPEATED
             continue
         if starts and starts[position]:
             data = apply_start(data, starts[position])
@@ -474,17 +483,21 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
         if record.state != _LEASED or record.lease_token != token:
             continue
         error = truncate_utf8(errors.get(position, b""), MAX_LAST_ERROR_BYTES)
+        size_bytes = record.size_bytes
         if position in results:
             record.result = results[position]
-            table.quotas.count(task_key, 0, len(record.large_result))
         end = command.ends.get(position, _PLAIN_END)
         if end.is_revoked:
             table.revoked.add(task_key, record, error.decode())
+        if position in failures:
+            details = _fit_quota(table, task_key, failures[position])
+            add_failure(record, error, end.traceback, details, stamp_us)
         if position in command.progress:
             _report_progress(record, command.progress[position], at_us)
         elif not _settle(record, known_kind(SettleKind, number), stamp_us, at_us, error):
             continue
         _record_end(record, end)
+        table.quotas.count(task_key, 0, record.size_bytes - size_bytes)
         table.put(task_key, record)
         if record.state != _LEASED and token not in revoked:
             ended[token] = task_key
@@ -493,6 +506,13 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
     table.put_encoded(done, old_index_entries, FINISH, finished)
     table.count(done, State.LEASED, State.DONE)
     return bytes(outcomes)
+
+
+def _fit_quota(table: TaskTable, task_key: bytes, details: pb.Failure) -> pb.Failure:
+    """Return ``details`` without the log if that exceeds a quota. A quota never rejects a failure."""
+    if find_violation(table.quotas.covering(task_key[:-SUFFIX_BYTES]), 0, len(details.log.encode())):
+        return pb.Failure(fingerprint=details.fingerprint, error_type=details.error_type)
+    return details
 
 
 def _report_progress(record: Record, progress: bytes, lease_until_us: int) -> None:
@@ -663,7 +683,7 @@ def _added_bytes(record: Record, update: pb.ChangeTask) -> int:
     """Return the number of bytes by which an update makes a task grow. It is negative if the task shrinks."""
     metadata = update.metadata if update.HasField("metadata") else record.metadata
     payload_bytes = len(update.payload) if update.HasField("payload") else record.payload_length
-    return len(metadata) + payload_bytes - record.size_bytes
+    return len(metadata) + payload_bytes - len(record.metadata) - record.payload_length
 
 
 def change_tasks(table: TaskTable, command: pb.ChangeTasks, now: ClusterMoment) -> bytes:
@@ -673,7 +693,10 @@ def change_tasks(table: TaskTable, command: pb.ChangeTasks, now: ClusterMoment) 
     limit = max(1, min(command.limit, MAX_RANGE_LIMIT))
     found = table.walk(command.from_key, command.to_key, limit + 1)
     changed = copied_bytes = 0
+    selected = set(command.suffixes)
     for examined, (task_key, data) in enumerate(found[:limit]):
+        if selected and task_key[-SUFFIX_BYTES:] not in selected:
+            continue
         record = Record(data)
         if record.state not in states:
             continue

@@ -35,6 +35,7 @@ from z4sql.tasks.keys import (
     namespace_prefix,
     parse_id,
 )
+from z4sql.tasks.leases.failures import Failure, read_failures, read_fingerprint
 from z4sql.tasks.record import NONE, Record, State, etag, metadata_json
 
 MAX_NAMESPACE_BYTES: Final = MAX_NAME_BYTES
@@ -344,7 +345,9 @@ DECODERS: Final[Mapping[FieldType, Callable[[bytes], Any]]] = {
     FieldType.BATCH_RESULT: BatchResult.decode,
 }
 """The function that decodes the stored value of an optional field of each type."""
-_FIELDS: Final = {int(row.extra): (row.name, DECODERS[row.type]) for row in TASK_FIELDS}
+_FIELDS: Final = {
+    int(row.extra): (row.name, DECODERS[row.type]) for row in TASK_FIELDS if row.type in DECODERS
+}
 
 
 @dataclass(slots=True, frozen=True)
@@ -391,6 +394,8 @@ class Task:
     batch_result: BatchResult | None = None
     """The outcome of the batch ``after_batch``, or None while this task is still waiting for that batch."""
     scope: str = ""
+    error_fingerprint: str = ""
+    failures: tuple[Failure, ...] = ()
 
     @classmethod
     def from_record(cls, task_key: bytes, data: bytes, payload: bytes, clock: ClockSteps = NEVER_SET) -> Task:
@@ -399,6 +404,7 @@ class Task:
         ``clock`` converts the record's monotonic timestamps to wall-clock time.
         """
         record = Record(data)
+        failures = read_failures(record, clock)
         clock.convert_header(record)
         events = decode_events(record.events)
         if clock:
@@ -410,6 +416,8 @@ class Task:
             if extra in _FIELDS:
                 name, decode = _FIELDS[extra]
                 optional[name] = decode(value)
+        if failures:
+            optional |= {"failures": failures, "error_fingerprint": read_fingerprint(record)}
         if record.large_result:
             optional["result"] = record.large_result
         return cls(

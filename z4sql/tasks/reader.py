@@ -76,6 +76,8 @@ POSITION = struct.Struct("<QQq")
 
 MAX_EXAMINED = 10_000
 """The maximum number of tasks that are examined for one page."""
+_MAX_FILTERED = 250
+"""The maximum number of tasks that are decoded and compared with a `TaskFilter` for one page."""
 PAGE_BYTES = 2 << 20
 """The size limit of one page of a task listing, in bytes. A page may exceed it by one task."""
 _ELEMENT_BYTES = 128
@@ -94,6 +96,20 @@ class Page:
 
     tasks: list[Task]
     after: str | None
+
+
+class TaskFilter(NamedTuple):
+    """The fingerprint of the last failure and the name that a task must have. Empty values match any task."""
+
+    error_fingerprint: str = ""
+    task_name: str = ""
+
+    def matches(self, task: Task) -> bool:
+        name = task.metadata.get("task") or task.namespace
+        return self.error_fingerprint in ("", task.error_fingerprint) and self.task_name in ("", name)
+
+
+NO_FILTER = TaskFilter()
 
 
 def task_bounds(namespace: str, from_us: int, to_us: int) -> tuple[bytes, bytes]:
@@ -190,6 +206,7 @@ class TaskReader:
         limit: int,
         after: str | None = None,
         states: frozenset[State] = frozenset(State),
+        wanted: TaskFilter = NO_FILTER,
         with_payload: bool = True,
     ) -> Page:
         """Return one page of a namespace's tasks with deliver_at in ``[from_us, to_us)``, earliest first.
@@ -204,6 +221,7 @@ class TaskReader:
             limit: The maximum number of tasks to return.
             after: The cursor from the previous page. It remains valid if tasks are deleted.
             states: The states of the tasks to include.
+            wanted: Further conditions on the tasks to include.
             with_payload: If False, payloads are left empty.
 
         Raises:
@@ -216,16 +234,18 @@ class TaskReader:
         tasks: list[Task] = []
         clock = self.clock()
         last: bytes | None = None
-        size = 0
+        size, max_decoded = 0, _MAX_FILTERED if any(wanted) else limit
         scan = self._store.scan(lo, hi)
         try:
             for examined, (key, record) in enumerate(scan):
-                if len(tasks) >= limit or examined >= MAX_EXAMINED or size >= PAGE_BYTES:
+                if len(tasks) >= limit or not max_decoded or examined >= MAX_EXAMINED or size >= PAGE_BYTES:
                     return Page(tasks, format_id(*decode_suffix(last)) if last is not None else None)
                 last = key[-SUFFIX_BYTES:]
                 if record[1] in states:
-                    tasks.append(self._decode(key[1:], record, clock, with_payload=with_payload))
-                    size += _count_page_bytes(tasks[-1], record)
+                    task = self._decode(key[1:], record, clock, with_payload=with_payload)
+                    size, max_decoded = size + _count_page_bytes(task, record), max_decoded - 1
+                    if wanted.matches(task):
+                        tasks.append(task)
         finally:
             scan.close()
         return Page(tasks, None)

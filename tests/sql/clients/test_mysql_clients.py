@@ -127,7 +127,10 @@ def test_mysql_client_works_interactively(peer: MatrixPeer) -> None:
         (("--routines", "--events", "--triggers", "--no-data", "z4"), "CREATE TABLE `tasks`"),
         (("--no-data", "--databases", "z4"), "CREATE DATABASE /*!32312 IF NOT EXISTS*/ `z4`"),
         (("--no-data", "--all-databases"), "Current Database: `mysql`"),
-        (("--ignore-table=z4.tasks", "--ignore-table=z4.task_events", "z4"), "CREATE TABLE `members`"),
+        (
+            (*(f"--ignore-table=z4.{name}" for name in ("tasks", "task_events", "task_failures")), "z4"),
+            "CREATE TABLE `members`",
+        ),
         (("--xml", "z4", "namespaces"), '<field name="name">welcome_emails</field>'),
         (("--order-by-primary", f"--where={_RANGE}", "z4", "tasks"), "zoë ☃"),
     ],

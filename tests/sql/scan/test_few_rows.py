@@ -102,6 +102,8 @@ def test_row_by_row_decoding_matches_bulk_decoding(
     assert few.has_external_payloads == bool(len(bulk.external_payload_rows))
     assert few.states.equals(bulk.states)
     for name, kind in TYPES.items():
+        if name == "failures":
+            continue  # It would decode the random events.
         if name == "payload" and few.has_external_payloads:
             continue
         one, other = few.column(name), bulk.column(name)

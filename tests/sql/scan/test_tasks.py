@@ -95,6 +95,7 @@ def test_scan_returns_every_column_of_a_new_task(machine: TaskMachine) -> None:
             "expire_at": None,
             "lease_token": None,
             "events": b"",
+            "failed_record": None,
             "lateness_ms": None,
             **{row.column: 0 if row.type is FieldType.INTEGER else None for row in TASK_FIELDS},
         }
@@ -159,7 +160,8 @@ def test_variable_length_record_fields_are_decoded_separately(machine: TaskMachi
         record = bytes(header) + b"{}" + owner + error + request + b"v" * (number * 3) + b"p" * (number * 7)
         batch.put(TASK + namespace_prefix(b"n") + encode_suffix(number, 1), record)
     store.write(batch)
-    found = rows(TaskSource(store), ScanRequest(whole("n"), EVERY))
+    # The column `failures` would decode the made-up events.
+    found = rows(TaskSource(store), ScanRequest(whole("n"), tuple(set(EVERY) - {"failures"})))
     for number, (state, row) in enumerate(zip(State, found, strict=True)):
         assert row["state"] == state.name.lower()
         assert (row["attempts"], row["lease_until"], row["last_attempt_at"]) == (number, instant(3), None)

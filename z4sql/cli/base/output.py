@@ -32,7 +32,9 @@ LIMIT_TITLES: Final = ("LIMIT KEY", "LIMITS", "SET FOR", "RUNNING", "WAITING")
 EVENT_TITLES: Final = ("AT", "", "EVENT", "ATTEMPT", "DETAIL")
 _MAX_PREVIEW_LENGTH: Final = 200
 _REPORTED_FIELDS: Final = tuple(
-    row for row in TASK_FIELDS if not row.is_option and row.name not in ("batch_result", "traceback")
+    row
+    for row in TASK_FIELDS
+    if not row.is_option and row.name not in ("batch_result", "traceback", "failures")
 )
 """The fields that the cluster or a worker sets, other than those that ``task get`` displays separately."""
 _PLAIN_SETTINGS: Final = tuple(row for row in SETTINGS if not row.is_limit and "backoff" not in row.name)
@@ -66,6 +68,12 @@ def task_json(task: Task, *, with_payload: bool = True, with_events: bool = Fals
         if value := row.read(task):
             if row.type is FieldType.BYTES:
                 fields |= bytes_json(row.name, value)
+            elif row.type is FieldType.FAILURES:
+                fields[row.name] = [
+                    asdict(one)
+                    | {name: format_timestamp(getattr(one, name)) for name in ("first_at", "last_at")}
+                    for one in value
+                ]
             else:
                 fields[row.name] = asdict(value) if row.type is FieldType.BATCH_RESULT else value
     if with_events:

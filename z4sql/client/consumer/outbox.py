@@ -22,7 +22,7 @@ from z4sql.proto import z4_pb2 as pb
 
 _MAX_ITEMS_PER_MESSAGE: Final = 1_000
 _RESULT_BYTES_PER_MESSAGE: Final = 1 << 20
-"""The total size of task results, in bytes, after which no more acks are added to an outgoing message."""
+"""The total size of results and nacks, in bytes, after which nothing more is added to an outgoing message."""
 _FAILED_PRECONDITION: Final = 9
 
 
@@ -159,8 +159,10 @@ class Outbox:
             (unsent := self._unsent.popleft()).add_to(request)
             if isinstance(unsent.message, pb.Ack):
                 size += len(unsent.message.result)
-                if size >= _RESULT_BYTES_PER_MESSAGE:
-                    return
+            elif isinstance(unsent.message, pb.Nack):
+                size += unsent.message.ByteSize()
+            if size >= _RESULT_BYTES_PER_MESSAGE:
+                return
 
     def on_stream_closed(self) -> None:
         """Unblock the callers of `report_start`. The next stream sends their reports."""

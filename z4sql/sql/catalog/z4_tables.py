@@ -19,6 +19,10 @@ KEYS: dict[str, tuple[tuple[str, bool, tuple[str, ...]], ...]] = {
         ("task", False, ("namespace", "task_id")),
         ("deliver", False, ("namespace", "deliver_at")),
     ),
+    "task_failures": (
+        ("task", False, ("namespace", "task_id")),
+        ("deliver", False, ("namespace", "deliver_at")),
+    ),
     "namespaces": (("PRIMARY", True, ("name",)),),
     "lanes": (("PRIMARY", True, ("namespace", "kind", "name")),),
     "batches": (("PRIMARY", True, ("namespace", "name")),),
@@ -60,6 +64,7 @@ _FIELD_TYPES: Final = {
     FieldType.BYTES: "longblob",
     FieldType.INTEGER: "int unsigned",
     FieldType.BATCH_RESULT: "json",
+    FieldType.FAILURES: "json",
 }
 _DEFINITIONS: Final = {
     table.name: replace(table, columns=tuple(_column(table.name, one) for one in table.columns))
@@ -83,6 +88,9 @@ TASK_EVENTS = replace(
     bounded=True,
     one_row_per_key=False,
     aliases={"queue": "namespace", "id": "task_id"},
+)
+TASK_FAILURES = replace(
+    _DEFINITIONS["task_failures"], bounded=True, one_row_per_key=False, aliases=TASK_EVENTS.aliases
 )
 ARCHIVED_TASKS = replace(
     TASKS,
@@ -157,7 +165,7 @@ _VIEW_TABLES = replace(
     TASKS, bounded=False, view=True, columns=tuple(replace(column, key="") for column in TASKS.columns)
 )
 TABLES = (
-    *(TASKS, TASK_EVENTS, NAMESPACES, LANES, BATCHES, SCHEDULES, *LIVE),
+    *(TASKS, TASK_EVENTS, TASK_FAILURES, NAMESPACES, LANES, BATCHES, SCHEDULES, *LIVE),
     *(replace(_VIEW_TABLES, name=name, comment=view.comment) for name, view in VIEWS.items()),
 )
 TABLE_ALIASES = {"task": "tasks"}

@@ -35,6 +35,7 @@ from z4sql.sql.scan.archive_scan import ArchiveSource
 from z4sql.sql.scan.builder import QueryActivity, ReplicaSource, SegmentBuilder
 from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import Dependencies, ReplicaView
+from z4sql.sql.scan.failure_scan import FailureSource
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.nearest import NearestSource
 from z4sql.sql.scan.store_scan import (
@@ -63,6 +64,11 @@ _UNCONDITIONAL_PATHS: Final = frozenset(
     }
 )
 """The access paths that are used whenever they are chosen. The scans report their use of the others."""
+_EXPANSIONS: Final[dict[str, type[EventSource | FailureSource]]] = {
+    "task_events": EventSource,
+    "task_failures": FailureSource,
+}
+"""The sources of the tables that have several rows for each task."""
 _TRUNCATED_MESSAGE: Final = (
     "The result may be incomplete, because the table '{}' has reached its row limit. Restrict the query to "
     "fewer namespaces"
@@ -506,7 +512,7 @@ class QueryService:
                 reads = ArchiveSource(self._archive, limits)
             else:
                 tasks = self._source(scan, view, limits)
-                reads = tasks if use.table.name == "tasks" else EventSource(tasks)
+                reads = tasks if use.table.name == "tasks" else _EXPANSIONS[use.table.name](tasks)
             relation = relations[name] = ScannedRelation(reads, scan, failures)
             held.callback(relation.close)
         has_payloads = any("payload" in scan.columns for scan in query.scans.values())

@@ -781,6 +781,7 @@ _NARROW: Final = frozenset(
     {
         *("namespace", "deliver_at", "state", "created_at", "attempts", "next_attempt_at", "lease_until"),
         *("last_attempt_at", "finished_at", "expire_at", "lease_token", "lateness_ms", "priority"),
+        "error_fingerprint",
     }
 )
 

@@ -10,6 +10,7 @@ import json
 import struct
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
+from datetime import UTC, datetime, timedelta
 from functools import cached_property, lru_cache
 from typing import Any, Final, Protocol
 
@@ -19,7 +20,7 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from raftcore import require
-from z4sql.proto.fields import TASK_FIELDS, FieldType, format_json_object
+from z4sql.proto.fields import TASK_FIELDS, Extra, FieldType, format_failures, format_json_object
 from z4sql.sql.planner.requests import (
     MEMBER_PREFIX,
     MINUTE,
@@ -30,6 +31,7 @@ from z4sql.sql.planner.requests import (
 )
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.keys import BIAS, ID_CHARACTERS, SUFFIX_BYTES, decode_suffix, format_id, format_ids
+from z4sql.tasks.leases.failures import read_failures, read_fingerprint
 from z4sql.tasks.model import BatchResult
 from z4sql.tasks.record import (
     EXTRAS_LENGTH_BYTES,
@@ -60,6 +62,11 @@ _PADDING: Final = bytes(16)
 KEY_COLUMNS: Final = frozenset({"namespace", "deliver_at"})
 """The columns that can be derived from a task's key, without reading its record."""
 
+FAILED_RECORD: Final = "failed_record"
+"""An internal column that holds the whole record of a task that has failed, and NULL for other tasks."""
+_FAILURE_COLUMNS: Final = (FAILED_RECORD, "error_fingerprint", "failures")
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
 _EXTRAS: Final = {row.column: row for row in TASK_FIELDS}
 _EXTRA_TYPES: Final = {FieldType.INTEGER: pa.uint64(), FieldType.BYTES: pa.binary_view()}
 TYPES: Final[dict[str, pa.DataType]] = {
@@ -81,6 +88,7 @@ TYPES: Final[dict[str, pa.DataType]] = {
     "expire_at": _TIMESTAMP,
     "lease_token": pa.uint64(),
     "events": pa.binary_view(),
+    FAILED_RECORD: pa.binary_view(),
     "lateness_ms": pa.int64(),
     **{row.column: _EXTRA_TYPES.get(row.type, pa.string_view()) for row in TASK_FIELDS},
 }
@@ -99,6 +107,20 @@ def _convert_extras(name: str, stored: Sequence[bytes | None]) -> Sequence[objec
             return [value and format_json_object(BatchResult.decode(value)._asdict()) for value in stored]
         case _:
             return stored
+
+
+def _read_failure_column(name: str, data: bytes, clock: ClockSteps) -> str | bytes | None:
+    """Return the value of one of `_FAILURE_COLUMNS` for the record `data`."""
+    record = Record(data)
+    if name == FAILED_RECORD:
+        return data if record.last_error or Extra.FAILURES in record.extras else None
+    if name == "error_fingerprint":
+        return read_fingerprint(record) or None
+    failures = [failure._asdict() for failure in read_failures(record, clock)]
+    for failure in failures:
+        for key in ("first_at", "last_at"):
+            failure[key] = _EPOCH + timedelta(microseconds=failure.pop(f"{key}_us"))
+    return format_failures(failures)
 
 
 def join_key_suffixes(keys: Sequence[bytes]) -> bytes:
@@ -230,6 +252,8 @@ class Rows:
                 return self._payload(payloads)
             case "metadata" | "lease_owner" | "last_error" | "request_id":
                 return self._text(name)
+            case _ if name in _FAILURE_COLUMNS:
+                return self._failure_column(name)
             case _ if name in _EXTRAS:
                 return self._extra(name)
             case _:
@@ -305,6 +329,18 @@ class Rows:
         if name == "result":
             for row in np.flatnonzero(self._header["flags"] & FLAG_LARGE_RESULT).tolist():
                 values[row] = Record(data[self._starts[row] : self._ends[row]]).result
+        return pa.array(values, TYPES[name])
+
+    def _failure_column(self, name: str) -> pa.Array:
+        """Return one of `_FAILURE_COLUMNS`, decoding only the records of tasks that may have failed."""
+        header = self._header
+        values: list[object] = [None] * self.count
+        has_extras = (header["flags"] & FLAG_EXTRAS != 0) & (header["events_length"] > 0)
+        rows = np.flatnonzero((header["last_error_length"] > 0) | has_extras)
+        for row, start, end in zip(
+            rows.tolist(), self._starts[rows].tolist(), self._ends[rows].tolist(), strict=True
+        ):
+            values[row] = _read_failure_column(name, self._data[start:end], self._clock)
         return pa.array(values, TYPES[name])
 
     def _events_at(self) -> NDArray[np.int64]:
@@ -391,6 +427,7 @@ class SmallRowBatch:
     ) -> None:
         self.namespace = namespace
         self.count = len(items)
+        self._items, self._clock = items, clock
         self._records = [Record(record) for _, record in items]
         if clock:
             for record in self._records:
@@ -457,6 +494,8 @@ class SmallRowBatch:
                 return payloads
             case "result":
                 return [record.result or None for record in self._records]
+            case _ if name in _FAILURE_COLUMNS:
+                return [_read_failure_column(name, data, self._clock) for _, data in self._items]
             case _ if name in _EXTRAS:
                 extra = _EXTRAS[name].extra
                 return _convert_extras(name, [record.extras.get(extra) for record in self._records])

@@ -34,7 +34,7 @@ from z4sql.sql.values.types import ColumnDefinition, Kind, TableDefinition, arro
 from z4sql.tasks.archives import archives_in, position_us
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.events import EVENT_NAMES, EventKind, decode_events
+from z4sql.tasks.events import EVENT_NAMES, EventKind, decode_events, list_workers
 from z4sql.tasks.keys import (
     MOVED,
     PAYLOAD,
@@ -446,6 +446,7 @@ _EVENT_TYPES: Final = {
     "kind": pa.string(),
     "attempt": pa.uint64(),
     "detail": pa.string(),
+    "worker": pa.string(),
 }
 
 
@@ -468,28 +469,36 @@ class EventSource:
         schema = self.schema(columns)
         for batch in batches:
             rows = _events(batch, clock)
-            tasks, at, *others = zip(*rows, strict=True) if rows else [()] * 5
+            tasks, at, *others = zip(*rows, strict=True) if rows else [()] * 6
             indices = pa.array(tasks, pa.int64())
             task_columns = {"namespace": "namespace", "task_id": "id", "deliver_at": "deliver_at"}
             arrays = {name: batch.column(column).take(indices) for name, column in task_columns.items()}
             arrays["at"] = pa.array(at, pa.int64()).cast(_EVENT_TYPES["at"])
-            for name, cells in zip(("kind", "attempt", "detail"), others, strict=True):
+            for name, cells in zip(("kind", "attempt", "detail", "worker"), others, strict=True):
                 arrays[name] = pa.array(cells, _EVENT_TYPES[name])
             yield pa.RecordBatch.from_arrays([arrays[name] for name in columns], schema=schema)
 
 
-def _events(batch: pa.RecordBatch, clock: ClockSteps) -> list[tuple[int, int, str, int, str]]:
-    """Return (row index, time in microseconds, kind, attempt, detail) for every event in `batch`.
+def _events(batch: pa.RecordBatch, clock: ClockSteps) -> list[tuple[int, int, str, int, str, str | None]]:
+    """Return (row index, time in microseconds, kind, attempt, detail, worker) for every event in `batch`.
 
     The events are ordered by task, and oldest first within a task.
     """
-    rows = []
+    rows: list[tuple[int, int, str, int, str, str | None]] = []
     created = batch.column("created_at").cast(pa.int64()).to_pylist()
     for row, (at_us, events) in enumerate(zip(created, batch.column("events").to_pylist(), strict=True)):
-        rows.append((row, at_us, EVENT_NAMES[EventKind.CREATED], 0, ""))
+        rows.append((row, at_us, EVENT_NAMES[EventKind.CREATED], 0, "", None))
+        decoded = decode_events(events)
         rows += [
-            (row, clock.to_wall_clock(event.at_us), EVENT_NAMES[event.kind], event.attempt, event.detail)
-            for event in decode_events(events)
+            (
+                row,
+                clock.to_wall_clock(event.at_us),
+                EVENT_NAMES[event.kind],
+                event.attempt,
+                event.detail,
+                worker or None,
+            )
+            for event, worker in zip(decoded, list_workers(decoded), strict=True)
         ]
     return rows
 

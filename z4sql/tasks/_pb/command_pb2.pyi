@@ -158,7 +158,7 @@ class Grant(_message.Message):
     def __init__(self, terms: _Optional[_Union[LeaseTerms, _Mapping]] = ..., first_token: _Optional[int] = ..., ns_prefix: _Optional[bytes] = ..., suffixes: _Optional[bytes] = ...) -> None: ...
 
 class Settle(_message.Message):
-    __slots__ = ("task_keys", "tokens", "kinds", "at_us", "errors", "results", "progress", "ends", "started_us")
+    __slots__ = ("task_keys", "tokens", "kinds", "at_us", "errors", "results", "progress", "ends", "started_us", "failures")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         ACK: _ClassVar[Settle.Kind]
@@ -207,6 +207,13 @@ class Settle(_message.Message):
         key: int
         value: AttemptEnd
         def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[AttemptEnd, _Mapping]] = ...) -> None: ...
+    class FailuresEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: Failure
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[Failure, _Mapping]] = ...) -> None: ...
     TASK_KEYS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     KINDS_FIELD_NUMBER: _ClassVar[int]
@@ -216,6 +223,7 @@ class Settle(_message.Message):
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     ENDS_FIELD_NUMBER: _ClassVar[int]
     STARTED_US_FIELD_NUMBER: _ClassVar[int]
+    FAILURES_FIELD_NUMBER: _ClassVar[int]
     task_keys: _containers.RepeatedScalarFieldContainer[bytes]
     tokens: _containers.RepeatedScalarFieldContainer[int]
     kinds: bytes
@@ -225,7 +233,18 @@ class Settle(_message.Message):
     progress: _containers.ScalarMap[int, bytes]
     ends: _containers.MessageMap[int, AttemptEnd]
     started_us: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., tokens: _Optional[_Iterable[int]] = ..., kinds: _Optional[bytes] = ..., at_us: _Optional[_Iterable[int]] = ..., errors: _Optional[_Mapping[int, bytes]] = ..., results: _Optional[_Mapping[int, bytes]] = ..., progress: _Optional[_Mapping[int, bytes]] = ..., ends: _Optional[_Mapping[int, AttemptEnd]] = ..., started_us: _Optional[_Iterable[int]] = ...) -> None: ...
+    failures: _containers.MessageMap[int, Failure]
+    def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., tokens: _Optional[_Iterable[int]] = ..., kinds: _Optional[bytes] = ..., at_us: _Optional[_Iterable[int]] = ..., errors: _Optional[_Mapping[int, bytes]] = ..., results: _Optional[_Mapping[int, bytes]] = ..., progress: _Optional[_Mapping[int, bytes]] = ..., ends: _Optional[_Mapping[int, AttemptEnd]] = ..., started_us: _Optional[_Iterable[int]] = ..., failures: _Optional[_Mapping[int, Failure]] = ...) -> None: ...
+
+class Failure(_message.Message):
+    __slots__ = ("fingerprint", "error_type", "log")
+    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    ERROR_TYPE_FIELD_NUMBER: _ClassVar[int]
+    LOG_FIELD_NUMBER: _ClassVar[int]
+    fingerprint: str
+    error_type: str
+    log: str
+    def __init__(self, fingerprint: _Optional[str] = ..., error_type: _Optional[str] = ..., log: _Optional[str] = ...) -> None: ...
 
 class AttemptEnd(_message.Message):
     __slots__ = ("traceback", "interruptions", "is_refunded", "is_revoked")
@@ -284,7 +303,7 @@ class ChangeTask(_message.Message):
     def __init__(self, id_key: _Optional[bytes] = ..., kind: _Optional[_Union[ChangeTask.Kind, str]] = ..., etag: _Optional[bytes] = ..., deliver_at_us: _Optional[int] = ..., metadata: _Optional[bytes] = ..., payload: _Optional[bytes] = ..., unique_key: _Optional[bytes] = ...) -> None: ...
 
 class ChangeTasks(_message.Message):
-    __slots__ = ("from_key", "to_key", "states", "kind", "limit")
+    __slots__ = ("from_key", "to_key", "states", "kind", "limit", "suffixes")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         PURGE: _ClassVar[ChangeTasks.Kind]
@@ -300,12 +319,14 @@ class ChangeTasks(_message.Message):
     STATES_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
+    SUFFIXES_FIELD_NUMBER: _ClassVar[int]
     from_key: bytes
     to_key: bytes
     states: int
     kind: ChangeTasks.Kind
     limit: int
-    def __init__(self, from_key: _Optional[bytes] = ..., to_key: _Optional[bytes] = ..., states: _Optional[int] = ..., kind: _Optional[_Union[ChangeTasks.Kind, str]] = ..., limit: _Optional[int] = ...) -> None: ...
+    suffixes: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, from_key: _Optional[bytes] = ..., to_key: _Optional[bytes] = ..., states: _Optional[int] = ..., kind: _Optional[_Union[ChangeTasks.Kind, str]] = ..., limit: _Optional[int] = ..., suffixes: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Retire(_message.Message):
     __slots__ = ("forget", "expire")

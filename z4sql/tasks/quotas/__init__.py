@@ -26,7 +26,14 @@ from raftcore import Batch, Store
 from z4sql.tasks.errors import QuotaExceeded
 from z4sql.tasks.keys import QUOTA, SUFFIX_BYTES
 from z4sql.tasks.model import MAX_NAMESPACE_BYTES
-from z4sql.tasks.record import FLAG_LARGE_RESULT, FLAGS_AT, REQUEST_FIELDS_OFFSET, Record
+from z4sql.tasks.record import (
+    FLAG_EXTRAS,
+    FLAG_LARGE_RESULT,
+    FLAGS_AT,
+    REQUEST_FIELDS_OFFSET,
+    Record,
+    read_header,
+)
 
 NO_LIMIT: Final = -1
 _ANY: Final = b"*"
@@ -117,7 +124,9 @@ class Quota:
 
 def task_size(record: bytes) -> int:
     """Return the number of bytes that a task counts toward a quota."""
-    if record[FLAGS_AT] & FLAG_LARGE_RESULT:
+    flags = record[FLAGS_AT]
+    # Only a task that has been leased can have failures, so a new task is not decoded.
+    if flags & FLAG_LARGE_RESULT or (flags & FLAG_EXTRAS and read_header(record).events_length):
         return Record(record).size_bytes
     metadata_bytes, payload_bytes = _LENGTHS.unpack_from(record, REQUEST_FIELDS_OFFSET)
     return int(metadata_bytes + payload_bytes)

@@ -1,0 +1,131 @@
+"""Computes the *fingerprint* of a failure, which is the same for all failures that have one cause.
+
+The fingerprint is a hash of the exception's type and of the application's stack frames. It does not depend on
+line numbers or directories, which a deploy changes. A failure without such frames is identified by its
+message instead, after the variable parts have been removed.
+
+A worker computes the fingerprint from the complete exception. If it sends none, the leader derives it from
+the texts of the nack, with the same result unless the traceback was truncated.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+from z4sql.proto.fields import FINGERPRINT_BYTES, MAX_LOG_BYTES, MAX_NAME_BYTES, MAX_TRACEBACK_BYTES
+
+FINGERPRINT: Final = re.compile(f"[0-9a-f]{{{FINGERPRINT_BYTES}}}")
+_MAX_MESSAGE_CHARACTERS: Final = 300
+_TYPES_WITHOUT_EXCEPTION: Final = {
+    "Timeout": ("the attempt timed out", "TimeLimitExceeded: "),
+    "WorkerLost": (
+        *("the lease expired", "the lease ended", "the consumer disconnected", "the worker was lost"),
+        *("the handler's process", "lost the connection to the handler", "WorkerLostError: "),
+    ),
+}
+"""The starts of the errors that describe an interrupted attempt, by the type under which they are stored."""
+_TYPE: Final = re.compile(r"(?:[\w<>]+\.)*([A-Z_]\w*[a-z]\w*)(?:: |:?$)", re.MULTILINE)
+_PYTHON_FRAME: Final = re.compile(
+    r'^[ |]+File "([^"\n]+)", line \d+, in (\S+)(?:\n[ |]{4,}(?!File ")(.*))?', re.MULTILINE
+)
+_JAVASCRIPT_FRAME: Final = re.compile(
+    r"^ +at (?:async )?(?:([^(\n]+) \()?([^\s():]+:?[^\s():]*):\d+:\d+", re.M
+)
+_PACKAGE: Final = re.compile(r".*/(?:site-packages|dist-packages|node_modules)/([^/]+)")
+_FRAMEWORK: Final = re.compile(
+    r"^<|^node:|/lib/python3[^/]*/(?!(?:site|dist)-packages/)|/Lib/(?!site-packages/)|/z4sql/"
+    r"|/typescript/(?:src|dist)/|-packages/(?:celery|django|django_tasks|asgiref|sentry_sdk|opentelemetry|ddtrace)/"
+)
+_VARIABLE: Final = re.compile(
+    r"""
+    (?<!\w)(?:'[^']*'|"[^"]*"|`[^`]*`)(?!\w) | \{.*\} | \[.*\]
+    | (?<!\S)(?<!HTTP\ )(?<!status\ )\S*?(?:[\d@/\\_=]|\w\.\w|[a-f]{6})\S*
+    | (?<=[^:]\ )[A-ZÀ-Þ][^\sA-Z]\S* | (?<=\ )[^\s\0-\x7f]+
+    """,
+    re.VERBOSE,
+)
+"""Matches quoted text, IDs, numbers other than a status, addresses, paths, and names inside a sentence."""
+_PLACEHOLDERS: Final = re.compile(r"\W*\0[\W\0]*")
+
+
+class Frame(NamedTuple):
+    """One call in a traceback. `source` is the first line of the statement, if it is known."""
+
+    path: str
+    function: str
+    source: str = ""
+
+
+class FailureReport(NamedTuple):
+    """The details of a failed attempt. The fields have the same names as those of a Nack message."""
+
+    traceback: str = ""
+    log: str = ""
+    error_type: str = ""
+    fingerprint: str = ""
+
+    def truncate(self) -> FailureReport:
+        """Return the report with its texts cut to the sizes that are stored."""
+        limits = MAX_TRACEBACK_BYTES, MAX_LOG_BYTES, MAX_NAME_BYTES, MAX_NAME_BYTES
+        return FailureReport(*map(_keep_end, self, limits))
+
+
+NO_REPORT: Final = FailureReport()
+
+
+def compute_fingerprint(error_type: str, frames: Sequence[Frame], message: str) -> str:
+    """Return the fingerprint of an error. `frames` starts with the outermost call."""
+    if own := _select_application_frames(frames):
+        # Recursion and re-raising repeat frames without changing the cause.
+        calls = dict.fromkeys(f"{frame.path.rpartition('/')[2]} {frame.function}" for frame in own)
+        return _hash(error_type, *calls, "".join(own[-1].source.split()))
+    first_line = message.strip()[:_MAX_MESSAGE_CHARACTERS].partition("\n")[0]
+    return _hash(error_type, _PLACEHOLDERS.sub("\0", _VARIABLE.sub("\0", first_line)))
+
+
+def complete_report(error: str, report: FailureReport) -> FailureReport:
+    """Return `report` with a valid fingerprint, and with the error's type if the texts reveal it."""
+    if report.fingerprint:
+        is_valid = FINGERPRINT.fullmatch(report.fingerprint)
+        return report if is_valid else report._replace(fingerprint=_hash(report.fingerprint))
+    for error_type, starts in _TYPES_WITHOUT_EXCEPTION.items():
+        if error.startswith(starts):
+            return report._replace(error_type=error_type, fingerprint=compute_fingerprint("", (), error))
+    error_type = report.error_type
+    if named := _TYPE.match(error[:_MAX_MESSAGE_CHARACTERS]):
+        error_type, error = error_type or named[1], error[named.end() :]
+    elif named := _TYPE.match(report.traceback.rstrip().rpartition("\n")[2][:_MAX_MESSAGE_CHARACTERS]):
+        error_type = error_type or named[1]
+    fingerprint = compute_fingerprint(error_type, _parse_frames(report.traceback), error)
+    return report._replace(error_type=error_type, fingerprint=fingerprint).truncate()
+
+
+def _keep_end(text: str, max_bytes: int) -> str:
+    """Return the longest end of `text` that has at most `max_bytes` bytes in UTF-8."""
+    return text[-max_bytes:].encode(errors="replace")[-max_bytes:].decode(errors="ignore")
+
+
+def _parse_frames(traceback: str) -> list[Frame]:
+    """Return the frames in a traceback of Python or JavaScript, followed by those of its explicit causes."""
+    chain = traceback.rpartition("\nDuring handling of the above exception")[2]
+    sections = chain.split("\nThe above exception was the direct cause")[::-1]
+    frames = [Frame(*found) for section in sections for found in _PYTHON_FRAME.findall(section)]
+    # Anonymous functions have no name, and the stack starts with the innermost call.
+    return frames or [Frame(path, name) for name, path in _JAVASCRIPT_FRAME.findall(traceback) if name][::-1]
+
+
+def _select_application_frames(frames: Sequence[Frame]) -> list[Frame]:
+    by_package: dict[str, list[Frame]] = {}
+    for frame in frames:
+        if not _FRAMEWORK.search(path := frame.path.replace("\\", "/")):
+            package = _PACKAGE.match(path)
+            by_package.setdefault(package[1] if package else "", []).append(frame._replace(path=path))
+    # If the application is installed like a library, it is the first package that the worker calls.
+    return by_package.get("") or next(iter(by_package.values()), [])
+
+
+def _hash(*parts: str) -> str:
+    return blake2b("\n".join(parts).encode(errors="replace"), digest_size=FINGERPRINT_BYTES // 2).hexdigest()

@@ -47,6 +47,7 @@ LAYERS = {
     "versions": "",
     "times": "",
     "urls": "",
+    "arguments": "",
     "proto": "",
     "access": "",
     "tasks": "raftcore versions times urls proto",
@@ -68,8 +69,8 @@ LAYERS = {
     "sql.catalog": "proto tasks sql.errors sql.values",
     "sql.binder": "sql.errors sql.values sql.context sql.parser sql.catalog",
     "sql.planner": "tasks sql.errors sql.values sql.context sql.parser sql.catalog sql.binder",
-    "sql.lowering": "sql.errors sql.memory sql.values sql.context sql.parser sql.catalog sql.binder "
-    "sql.planner",
+    "sql.lowering": "arguments sql.errors sql.memory sql.values sql.context sql.parser sql.catalog "
+    "sql.binder sql.planner",
     "sql.engine": "sql.errors sql.memory sql.lowering",
     "sql.scan": "h2rpc raftcore versions times proto changefeed tasks archive sql.errors sql.values "
     "sql.context sql.catalog sql.planner",

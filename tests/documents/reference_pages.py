@@ -261,6 +261,10 @@ def _render_sql_tables() -> Iterator[str]:
             for column in table.columns
         ]
         yield _render_table(("Column", "Type", "Nullable", "Description"), rows)
+        if table.computed:
+            yield "A query can also name these computed columns, which `SELECT *` and `DESCRIBE` omit."
+            computed = [(f"`{one.name}`", one.column_type, _escape(one.comment)) for one in table.computed]
+            yield _render_table(("Column", "Type", "Description"), computed)
     yield f"## `{ARCHIVED_TASKS.name}`"
     yield (
         "Finished tasks in the archive. This table exists only if the peer has the setting "

@@ -95,7 +95,7 @@ def test_application_runs_on_each_pool(cluster: TestCluster, shop: Shop, tmp_pat
         dead = shop.wait_for_states(failed, "dead")
         assert shop.wait_for_states(tomorrow, "scheduled").attempts == 0
         statement = (
-            "SELECT metadata->>'$.task', payload_json->>'$.body[0]', last_error "
+            "SELECT task_name, argument_values, last_error "
             "FROM tasks WHERE namespace = %s AND deliver_at > '2000-01-01' AND id = %s AND state = 'dead'"
         )
         ((name, arguments, error),) = wait_for(

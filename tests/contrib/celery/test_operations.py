@@ -23,6 +23,7 @@ from tests.contrib.celery import application as tasks
 from tests.contrib.celery.application import ROOT, Shop, add, echo, flaky, read_lines, run_worker, total
 from tests.system.releases import source_of
 from tests.waiting import wait_for
+from z4sql.arguments import format_arguments
 from z4sql.contrib.celery.chords import Chord, ChordMonitor
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.proto import z4_pb2 as pb
@@ -83,6 +84,12 @@ def test_retries_are_failed_attempts_of_one_task(shop: Shop) -> None:
 
     dead = shop.wait_for_states(flaky.delay(9, {"max_retries": 3}), "dead")
     assert (dead.attempts, dead.last_error) == (4, GATEWAY_ERROR)
+
+
+def test_arguments_stay_hidden_after_a_retry(shop: Shop) -> None:
+    result = flaky.apply_async((1,), {"retry_options": {"countdown": 1800}}, kwargsrepr="***")
+    waiting = shop.client.get(shop.namespace, wait_for_retry(shop, result).id)
+    assert format_arguments(waiting.payload) == "1, ***"
 
 
 def test_tasks_of_a_chain_name_their_parent_even_after_a_retry(shop: Shop) -> None:

@@ -13,6 +13,7 @@ ROWS = rows_of_corpus(5)
 COUNTED = (1582, 1064, 1305)
 SKIPPED = frozenset({"BENCHMARK", "GROUP_CONCAT", "INSERT", "LAST_VALUE", "LIST_ADD", "LIST_DROP", "SLEEP"})
 """Functions to skip, because they have a special syntax or schema, or only have side effects."""
+EXTENSIONS = frozenset({"MEDIAN", "PERCENTILE_CONT"})
 DIFFERENT = frozenset({"MD5(1)", "SHA(1)", "SHA1(1)"})
 """Calls that are expected to differ, because MySQL 9.6 moved these functions to a component."""
 
@@ -22,7 +23,7 @@ DIFFERENT = frozenset({"MD5(1)", "SHA(1)", "SHA1(1)"})
     sorted(
         name
         for name, row in SIGNATURES.items()
-        if row.kind != "absent" and name not in SKIPPED and not name.startswith("Z4_")
+        if row.kind != "absent" and name not in SKIPPED | EXTENSIONS and not name.startswith("Z4_")
     ),
 )
 def test_accepted_argument_counts_match_mysql(ours: Z4Runner, theirs: MySqlRunner, name: str) -> None:

@@ -75,6 +75,10 @@ def observe_retries(task: Any) -> None:
     @wraps(retry)
     def retry_with_error(*args: Any, **kwargs: Any) -> Any:
         given = dict(zip(list(signature(Task.retry).parameters)[1:], args, strict=False)) | kwargs
+        for name in ("args", "kwargs"):
+            # Celery would generate a new repr, which shows the values that the application has hidden.
+            if given.get(name) is None and (shown := task.request.get(f"{name}repr")) is not None:
+                kwargs.setdefault(f"{name}repr", shown)
         if not given.get("throw", True):
             return retry(*args, **kwargs)  # The task continues, so it needs its lease.
         error = given.get("exc") or sys.exception()

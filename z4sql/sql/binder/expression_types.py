@@ -29,7 +29,7 @@ from z4sql.sql.binder.bind import (
     list_item,
     selects,
 )
-from z4sql.sql.catalog.z4_tables import DATABASE, PAYLOAD_JSON
+from z4sql.sql.catalog.z4_tables import DATABASE
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import mysql_error, unsupported
 from z4sql.sql.parser.nodes import function_name, is_within, strip_parentheses
@@ -289,8 +289,9 @@ class Types:
         return [INT if type_.kind is Kind.BOOL else type_ for type_ in found]
 
     def of_column(self, column: BoundColumn) -> SqlType:
-        if column.name == PAYLOAD_JSON.name and column in column.table.computed:
-            return _of_column(PAYLOAD_JSON.type, flat=False)
+        for computed in column.table.definition.computed if column.table.definition else ():
+            if computed.name == column.name:
+                return _of_column(computed.type, flat=False)
         return self.of_table(column.table)[column.table.columns.index(column.name)]
 
     def of_table(self, table: TableReference | CommonTable) -> Sequence[SqlType]:

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from z4sql.proto.fields import SETTINGS, TASK_FIELDS, FieldType
 from z4sql.sql.catalog.definitions import read_tables
-from z4sql.sql.values.types import ColumnDefinition, Kind, SqlType
+from z4sql.sql.values.types import ColumnDefinition, Kind
 from z4sql.tasks.record import STATE_NAMES, State
 
 DATABASE = "z4"
@@ -77,12 +77,9 @@ _DEFINITIONS: Final = {
         namespaces={row.name: f"{row.column_type} COMMENT {row.description}" for row in SETTINGS},
     )
 }
-PAYLOAD_JSON: Final = ColumnDefinition("payload_json", SqlType(Kind.JSON), "json")
-"""The computed column that exposes a task's payload as JSON, or NULL if the payload is not valid JSON.
-
-``SELECT *`` omits this column, because including it would parse every payload.
-"""
-TASKS = replace(_DEFINITIONS["tasks"], bounded=True, aliases={"queue": "namespace"}, computed=(PAYLOAD_JSON,))
+_COMPUTED: Final = _DEFINITIONS["computed"].columns
+"""The computed columns of a task. ``SELECT *`` omits them, because most of them parse the payload."""
+TASKS = replace(_DEFINITIONS["tasks"], bounded=True, aliases={"queue": "namespace"}, computed=_COMPUTED)
 TASK_EVENTS = replace(
     _DEFINITIONS["task_events"],
     bounded=True,

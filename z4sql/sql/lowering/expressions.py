@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TypeVar
 
 from sqlglot import exp
@@ -21,8 +22,9 @@ from z4sql.sql.binder.bind import (
 from z4sql.sql.binder.expression_types import Rule, Types, define
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError, unsupported
+from z4sql.sql.lowering.computed_columns import compute_column
 from z4sql.sql.lowering.long_values import LongValues, Sized, compares_huge_values
-from z4sql.sql.lowering.tree import Column, Node, Operand, Value, call, clause, sql
+from z4sql.sql.lowering.tree import Column, Node, Operand, Value, call, clause
 from z4sql.sql.lowering.typed import Typed, to_local, with_arguments_once
 from z4sql.sql.values.temporal import fixed_offset_us, from_utc_us, naive_text
 from z4sql.sql.values.types import Kind, SqlType, TableDefinition
@@ -190,6 +192,8 @@ class Lowering:
     """The references to catalog tables that the query reads."""
     columns: dict[BoundColumn, Typed] = field(default_factory=dict)
     """The columns that the query needs, each with its expression in the generated SQL."""
+    stored_inputs: list[BoundColumn] = field(default_factory=list)
+    """The stored columns of tasks from which the query's computed columns are derived."""
     with_tables: dict[CommonTable, Cte] = field(default_factory=dict)
     in_aggregate: bool = False
     over: Operand = ""
@@ -305,8 +309,7 @@ class Lowering:
             return self.columns[column]
         node: Node = Column(column.table.engine_alias, column.name)
         if column in column.table.computed:
-            payload = self.value(BoundColumn(column.table, "payload"))
-            node = sql("{}::json", call("my_payload_json", payload))
+            node = compute_column(column.name, partial(self._read_stored, column.table))
         found, zone = Typed(node, self.types.of_column(column)), self.context.time_zone
         if found.kind is Kind.TIMESTAMP and column.table.definition is not None:
             # Catalog tables store timestamps in UTC.
@@ -314,6 +317,10 @@ class Lowering:
             found = Typed(to_local(node, zone), found.type, stored=stored)
         self.columns[column] = found
         return found
+
+    def _read_stored(self, table: TableReference, name: str) -> Node:
+        self.stored_inputs.append(BoundColumn(table, name))
+        return Column(table.engine_alias, name)
 
     @contextmanager
     def within_aggregate(self) -> Iterator[None]:

@@ -119,7 +119,9 @@ def lower(bound: BoundQuery, context: StatementContext, *, in_order: bool = Fals
     sources = {}
     for table in lowering.tables:
         if table.definition is not None:
-            columns = tuple(column.name for column in table.visible if column in lowering.columns)
+            used = [column for column in table.visible if column in lowering.columns]
+            used += [column for column in lowering.stored_inputs if column.table is table]
+            columns = tuple(dict.fromkeys(column.name for column in used))
             sources[table.relation] = SourceUse(table.relation, table.definition, columns)
     row = lowered.row if isinstance(query, exp.Select) else None
     return Lowered(lowered.node, lowering.types.headers(query), sources, lowering.steady, row)

@@ -1138,6 +1138,18 @@ class MySQL(mysql.MySQL):
             separator = self._text() if self._match(T.SEPARATOR) else None
             return exp.GroupConcat(this=this, separator=separator)
 
+        def _percentile(self) -> _Node:
+            """Parse ``fraction) WITHIN GROUP (ORDER BY value``, the standard form, which MySQL lacks."""
+            fraction = self._operation()
+            self._expect(T.R_PAREN)
+            self._expect_word("WITHIN")
+            self._expect_word("GROUP")
+            self._expect(T.L_PAREN)
+            self._expect_word("ORDER")
+            self._expect_word("BY")
+            key = self._ordered()
+            return _build_call("PERCENTILE_CONT", [key.this, fraction, exp.Boolean(this=key.args["desc"])])
+
         def _cast(self) -> _Node:
             this = self._operation()
             if self._accept_word("AT", "TIME"):
@@ -1361,6 +1373,7 @@ class MySQL(mysql.MySQL):
             "JSON_VALUE": _json_value,
             "MATCH": _match_against,
             "MID": _substring,
+            "PERCENTILE_CONT": _percentile,
             "POSITION": _position,
             "SUBDATE": _date_add_arguments,
             "SUBSTR": _substring,

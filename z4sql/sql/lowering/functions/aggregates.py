@@ -207,6 +207,23 @@ for _name, _empty in (("or", 0), ("xor", 0), ("and", 2**64 - 1)):
     _register_native(f"BIT_{_name.upper()}", UINT, _pattern, to_bits)
 
 
+_register_native("MEDIAN", DOUBLE, "quantile_cont({}, 0.5){}", _double)
+
+
+@function("PERCENTILE_CONT", DOUBLE)
+def _percentile(lowering: Lowering, arguments: Arguments) -> Node:
+    """Translate ``PERCENTILE_CONT(fraction) WITHIN GROUP (ORDER BY value)``, which is an extension.
+
+    Raises:
+        SqlError: If the fraction is not a literal from 0 to 1 (1210).
+    """
+    (value, literal, descending), over = arguments, lowering.take_over_clause()
+    if not (isinstance(literal, exp.Literal) and literal.is_number and 0 <= float(literal.name) <= 1):
+        raise mysql_error(1210, "PERCENTILE_CONT: the fraction must be a number from 0 to 1, such as 0.95")
+    fraction = 1 - float(literal.name) if descending.this else float(literal.name)
+    return clause("quantile_cont({}, {}::double){}", _double(argument(lowering, value)), repr(fraction), over)
+
+
 def _concat_arguments(node: exp.Expression) -> tuple[bool, Arguments]:
     """Return whether a GROUP_CONCAT call has DISTINCT, and the expressions that it concatenates."""
     value = node.this.this if isinstance(node.this, exp.Order) else node.this

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple, Never, TypeVar
 
 from sqlglot import exp
 
+from z4sql.arguments import format_argument_values, format_arguments
 from z4sql.sql.binder.expression_types import BOOL, JSON, NUMBERS, TIMESTAMP_KINDS
 from z4sql.sql.errors import UdfError, mysql_error, udf_error
 from z4sql.sql.lowering.expressions import Lowering
@@ -174,6 +175,10 @@ def payload_json(payload: bytes) -> str | None:
         return canonical(read_json(payload.decode()))
     except (ValueError, UdfError):
         return None
+
+
+in_python("my_arguments")(format_arguments)
+in_python("my_argument_values")(format_argument_values)
 
 
 @in_python("my_json_valid")

@@ -9,11 +9,12 @@ from typing import Any, Final, NamedTuple
 
 from sqlglot import exp
 
-from z4sql.sql.binder.bind import json_columns
+from z4sql.sql.binder.bind import get_column, json_columns
 from z4sql.sql.binder.expression_types import (
     BOOL,
     INT,
     JSON,
+    NUMBERS,
     TEXT,
     TEXT_BIN,
     TEXT_BIN_0900,
@@ -56,6 +57,7 @@ from z4sql.sql.lowering.tree import (
 )
 from z4sql.sql.lowering.typed import Typed, as_text, engine_type, to_datetime, to_time
 from z4sql.sql.memory import reserve
+from z4sql.sql.parser.nodes import strip_parentheses
 from z4sql.sql.values.json_paths import Leg, path_legs
 from z4sql.sql.values.types import Kind, SqlType
 
@@ -337,9 +339,19 @@ declare_unsupported(
 def _member_of(lowering: Lowering, node: exp.Expression) -> Node:
     """Translate ``value MEMBER OF (array)``. MySQL manual: MEMBER OF()."""
     value = member(lowering, node.this)
+    if value.kind in NUMBERS and _is_argument_values(node.expression):
+        value = as_text(value)  # The column holds numbers as strings.
     cells = _cast_to_text(_document(lowering, node.expression, 2, "member of"))
     known = sql("case when {} is not null then {} end", value, json_text(value))
     return call("my_json_member_of", known, cells)
+
+
+def _is_argument_values(node: exp.Expression) -> bool:
+    """Return whether ``node`` is the column ``argument_values``, directly or through derived tables."""
+    column = get_column(strip_parentheses(node))
+    while column is not None and column.table.result_blocks:
+        column = get_column(column.table.result_blocks[0].items[column.table.columns.index(column.name)])
+    return column is not None and column.name == "argument_values" and column in column.table.computed
 
 
 @function("JSON_ARRAYAGG", JSON)

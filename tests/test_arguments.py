@@ -1,0 +1,134 @@
+"""Tests for reading the arguments of typed, Django and Celery tasks from their payloads."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+import pytest
+from celery import Celery
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from kombu.compression import compress
+from kombu.serialization import dumps
+
+from z4sql.arguments import format_argument_values, format_arguments
+from z4sql.contrib.celery import envelopes
+
+pytestmark = pytest.mark.fast
+
+APP = Celery(set_as_current=False)
+ORDER = UUID(int=7)
+
+
+def celery_payload(
+    *args: object, protocol: int = 2, serializer: str = "json", compression: str = "", **options: Any
+) -> bytes:
+    """Return the payload that the transport stores for the message that Celery builds."""
+    headers, properties, body, _ = APP.amqp.task_protocols[protocol]("the-id", "charge", args, **options)
+    content_type, encoding, data = dumps(body, serializer)
+    if compression:
+        data, headers["compression"] = compress(data, compression)
+    envelope = {"body": data, "content-type": content_type, "content-encoding": encoding}
+    return envelopes.encode(envelope | {"headers": headers, "properties": properties})
+
+
+def read_values(payload: bytes) -> list[str]:
+    values: list[str] = json.loads(format_argument_values(payload).encode())
+    return values
+
+
+@pytest.mark.parametrize(
+    "payload",
+    [
+        json.dumps({"args": ["Ada", 42], "kwargs": {"to": {"id": "cus_1"}}}).encode(),
+        *(
+            celery_payload("Ada", 42, kwargs={"to": {"id": "cus_1"}}, **options)
+            for options in (
+                {},
+                {"protocol": 1, "callbacks": [{"args": ["other"]}]},
+                {"protocol": 1, "compression": "zlib"},
+                {"chain": [{"task": "next", "args": ["other"]}], "parent_id": "parent"},
+                {"compression": "zlib"},
+                {"compression": "bzip2"},
+                {"compression": "lzma"},
+            )
+        ),
+    ],
+    ids=range(8),
+)
+def test_call_has_the_same_columns_in_every_format(payload: bytes) -> None:
+    assert format_arguments(payload) == "'Ada', 42, to={'id': 'cus_1'}"
+    assert read_values(payload) == ["Ada", "42", "cus_1"]
+
+
+@pytest.mark.parametrize(
+    ("payload", "shown", "values"),
+    [
+        (b'{"name": "Ada", "n": [1.5, true, null]}', "name='Ada', n=[1.5, True, None]", "Ada 1.5 true null"),
+        (b'{"card": "z4enc:1:k:n:c", "id": 7}', "card=<encrypted>, id=7", "7"),
+        (b'["\\ud800"]', "'\\ud800'", "?"),
+        (b"\xff", None, ""),
+        (b"[" * 5_000 + b"]" * 5_000, None, ""),
+        (celery_payload(), "", ""),
+        (celery_payload(ORDER, Decimal("1.50")), f"'{ORDER}', '1.50'", f"{ORDER} 1.50"),
+        (celery_payload("Ada", kwargs={"n": 7}, serializer="pickle"), "'Ada', {'n': 7}", "Ada 7"),
+        (celery_payload("Ada", "pin", serializer="pickle", argsrepr="('Ada', ***)"), "'Ada', ***", "Ada"),
+        (celery_payload("Ada", "pin", argsrepr="('Ada', ...)"), "'Ada', ...", "Ada"),
+        (celery_payload("4242424242", argsrepr="('4242...',)"), "'4242...'", ""),
+        (celery_payload("k" * 2_000, argsrepr="('...',)"), "'...'", ""),
+        (celery_payload("cus_1234", 123, argsrepr="for cus_1234"), "for cus_1234", "cus_1234"),
+        (celery_payload("pin", argsrepr=""), "", ""),
+        (celery_payload([[["pin"]]], argsrepr="()"), "", ""),
+        (celery_payload(ORDER, argsrepr="('***',)"), "'***'", ""),
+        (celery_payload("Ada", kwargs={"pin": "1"}, kwargsrepr="hidden"), "'Ada', hidden", "Ada"),
+    ],
+    ids=range(17),
+)
+def test_columns_show_only_visible_arguments(payload: bytes, shown: str | None, values: str) -> None:
+    assert (format_arguments(payload), read_values(payload)) == (shown, values.split())
+
+
+def test_body_that_the_transport_compresses_is_searched_and_shortened() -> None:
+    payload = celery_payload("word " * 300_000, "cus_1")
+    assert b"body_base64" in payload
+    assert read_values(payload)[1:] == ["cus_1"]
+    assert len(format_arguments(payload) or "") < 300
+
+
+SCALARS = st.one_of(
+    *(st.none(), st.booleans(), st.integers(), st.floats(), st.text(" a'.\\,()é\n"), st.uuids()),
+    st.sampled_from([datetime(2026, 1, 2, tzinfo=UTC), Decimal("1.5"), b"it's", b"\xff"]),
+    st.builds(str.__mul__, st.sampled_from(["x", "a b", "'"]), st.integers(100, 1_100)),
+    st.integers(100, 400).map(lambda count: list(range(count))),
+)
+VALUES = st.recursive(
+    SCALARS,
+    lambda inner: (
+        st.lists(inner, max_size=4)
+        | st.tuples(inner)
+        | st.dictionaries(st.text("k'", max_size=3) | st.integers(), inner, max_size=3)
+    ),
+    max_leaves=8,
+)
+
+
+@settings(max_examples=150, deadline=None)
+@given(st.lists(VALUES, max_size=4))
+def test_values_that_celery_truncates_from_its_default_repr_are_found(args: list[object]) -> None:
+    """Protocol 1 has no repr, so it shows every value."""
+    assert read_values(celery_payload(*args, "last")) == read_values(
+        celery_payload(*args, "last", protocol=1)
+    )
+
+
+@settings(max_examples=50, deadline=None)
+@given(st.lists(VALUES, max_size=3), st.lists(VALUES, max_size=3), st.sampled_from(["***", "...", None]))
+def test_masked_value_is_neither_shown_nor_found(
+    before: list[object], after: list[object], mask: str
+) -> None:
+    payload = celery_payload(*before, "secret", *after, argsrepr=repr((*before, mask, *after)))
+    assert "secret" not in f"{format_arguments(payload)} {read_values(payload)}"

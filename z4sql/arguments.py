@@ -1,0 +1,277 @@
+"""Reads the arguments of a task from its payload, for SQL, the search index and the archive.
+
+A payload has one of three forms:
+
+- A Celery message, as `z4sql.contrib.celery.envelopes` stores it. Only its own ``args`` and ``kwargs`` are
+  arguments. The envelope and the tasks that a chain or chord embeds are not.
+- A JSON object with only the members ``args`` and ``kwargs``, as the Django backend stores it.
+- Any other JSON document. The members of an object are named arguments, as in a typed task.
+
+Payloads are untrusted, so reading one never raises an error and never unpickles data.
+"""
+
+from __future__ import annotations
+
+import bz2
+import json
+import lzma
+import re
+import zlib
+from base64 import b64decode
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, Final
+from uuid import UUID
+
+ENCRYPTED_PREFIX: Final = "z4enc:"
+_ENCRYPTED: Final = re.compile(rf"'{ENCRYPTED_PREFIX}[^']*'")
+_MAX_DEPTH: Final = 100
+_MAX_ARGUMENT_CHARACTERS: Final = 200
+_MAX_SUMMARY_CHARACTERS: Final = 1_000
+_MAX_BODY_BYTES: Final = 4 << 20
+"""The size above which a compressed Celery body is treated as unreadable."""
+_DECOMPRESSORS: Final[dict[str, Any]] = {
+    "application/x-gzip": zlib.decompressobj,
+    "application/x-bz2": bz2.BZ2Decompressor,
+    "application/x-lzma": lambda: lzma.LZMADecompressor(memlimit=16 * _MAX_BODY_BYTES),
+}
+_KOMBU_TYPES: Final = ("datetime", "date", "time", "decimal", "uuid", "bytes", "base64")
+_CONSTANTS: Final = {None: "null", True: "true", False: "false"}
+_encode_json: Final = json.JSONEncoder(ensure_ascii=False).encode
+
+
+@dataclass(slots=True)
+class TaskArguments:
+    """The visible arguments of a task.
+
+    Attributes:
+        items: The name and value of each argument. A positional argument has no name.
+        values: The distinct scalars at any depth, as strings. Encrypted and hidden values are omitted.
+        covers_payload: Whether `values` contains every scalar of the payload.
+    """
+
+    items: list[tuple[str, object]] = field(default_factory=list)
+    values: dict[str, None] = field(default_factory=dict)
+    covers_payload: bool = True
+
+    def add(self, arguments: object) -> None:
+        """Add a list of positional arguments, a dictionary of named arguments, or a single value."""
+        if type(arguments) is dict:
+            self.items += arguments.items()
+        else:
+            self.items += [("", each) for each in (arguments if type(arguments) is list else [arguments])]
+        self.add_values([arguments])
+
+    def add_values(self, values: Any, depth: int = 0) -> None:
+        """Add the scalars in the iterable `values`. Raise `RecursionError` if it is nested too deeply."""
+        if depth > _MAX_DEPTH:
+            raise RecursionError
+        for value in values:
+            kind = type(value)
+            if kind is str:
+                if value.startswith(ENCRYPTED_PREFIX):
+                    self.covers_payload = False
+                else:
+                    self.values[value] = None
+            elif kind is dict or kind is list:
+                self.add_values(value.values() if kind is dict else value, depth + 1)
+            else:
+                self.values[repr(value) if kind is int or kind is float else _CONSTANTS[value]] = None
+
+
+class _Verbatim(str):
+    """A description of arguments that is displayed without quotes."""
+
+    __slots__ = ()
+    __repr__ = str.__str__
+
+
+def read_arguments(payload: bytes) -> TaskArguments | None:
+    """Return the arguments in `payload`, or None if it is not JSON."""
+    arguments = TaskArguments()
+    try:
+        document = json.loads(payload.decode())
+        if type(document) is not dict:
+            arguments.add(document)
+        elif "content-type" in document and "properties" in document and _is_envelope(document):
+            arguments.covers_payload = False
+            _add_celery_arguments(arguments, document)
+        elif len(document) == 2 and _is_call(document.get("args"), document.get("kwargs")):
+            arguments.add(document["args"])
+            arguments.add(document["kwargs"])
+        else:
+            arguments.add(document)
+    except (ValueError, RecursionError):
+        return None
+    return arguments
+
+
+def format_arguments(payload: bytes) -> str | None:
+    """Return the SQL column ``arguments``, such as ``'Ada', retries=3``, or None if `payload` is not JSON."""
+    arguments = read_arguments(payload)
+    if arguments is None:
+        return None
+    parts = []
+    for name, value in arguments.items[:_MAX_SUMMARY_CHARACTERS]:
+        text = _ENCRYPTED.sub("<encrypted>", f"{name}={value!r}" if name else repr(value))
+        parts.append(text if type(value) is _Verbatim else _shorten(text, _MAX_ARGUMENT_CHARACTERS))
+    return replace_surrogates(_shorten(", ".join(parts), _MAX_SUMMARY_CHARACTERS))
+
+
+def format_argument_values(payload: bytes) -> str:
+    """Return the SQL column ``argument_values``, which is a JSON array of strings."""
+    arguments = read_arguments(payload)
+    return replace_surrogates(_encode_json([] if arguments is None else list(arguments.values)))
+
+
+def replace_surrogates(text: str) -> str:
+    """Replace each unpaired surrogate, which JSON can express but UTF-8 cannot, with a question mark."""
+    return text if text.isascii() else text.encode(errors="replace").decode()
+
+
+def _shorten(text: str, max_characters: int) -> str:
+    return text if len(text) <= max_characters else text[: max_characters - 3] + "..."
+
+
+def _is_call(args: object, kwargs: object) -> bool:
+    return type(args) is list and type(kwargs) is dict
+
+
+# Celery messages.
+
+
+def _is_envelope(document: dict[str, Any]) -> bool:
+    has_body = not document.keys().isdisjoint(("body", "body_base64", "body_chunks"))
+    return has_body and type(document.get("headers")) is dict
+
+
+def _add_celery_arguments(arguments: TaskArguments, envelope: dict[str, Any]) -> None:
+    """Add the arguments of a Celery message, except those that ``argsrepr`` or ``kwargsrepr`` hides."""
+    headers, body = envelope["headers"], _read_body(envelope)
+    call: list[Any] = [None, None]
+    if "task" in headers:
+        call = body[:2] if type(body) is list and len(body) > 1 else call
+    elif type(body) is dict and "task" in body:  # Protocol 1 has no headers.
+        headers, call = body, [body.get("args"), body.get("kwargs")]
+    else:
+        call[0] = body
+    for value, shown in zip(call, (headers.get("argsrepr"), headers.get("kwargsrepr")), strict=True):
+        if shown is None or (type(shown) is str and value is not None and _is_default_repr(shown, value)):
+            arguments.add([] if value is None else _unwrap(value))
+            continue
+        text = str(shown)
+        if text not in ("", "()", "[]", "{}"):
+            is_tuple = text[0] == "(" and text[-1] == ")"
+            arguments.items.append(("", _Verbatim(text[1:-1].removesuffix(",") if is_tuple else text)))
+        arguments.add_values(_find_shown_values(text, value))
+
+
+def _read_body(envelope: dict[str, Any]) -> Any:
+    """Return the body of a message, or None if it is not JSON, too large or stored outside the payload."""
+    if envelope["content-type"] != "application/json" or "body_base64" not in envelope:
+        return envelope.get("body")
+    with suppress(KeyError, TypeError, ValueError, OSError, zlib.error, lzma.LZMAError):
+        decompressor = _DECOMPRESSORS[envelope["headers"]["compression"]]()
+        return json.loads(decompressor.decompress(b64decode(envelope["body_base64"]), _MAX_BODY_BYTES))
+    return None
+
+
+def _is_wrapped(value: Any) -> bool:
+    return type(value) is dict and value.get("__type__") in _KOMBU_TYPES and "__value__" in value
+
+
+def _unwrap(value: Any) -> Any:
+    """Replace kombu's objects for dates, decimals and UUIDs with the strings that a typed task stores."""
+    if type(value) is list:
+        return list(map(_unwrap, value))
+    if type(value) is not dict:
+        return value
+    if not _is_wrapped(value):
+        return {name: _unwrap(member) for name, member in value.items()}
+    with suppress(AttributeError, KeyError, TypeError, ValueError):
+        return str(UUID(value["__value__"]["hex"]))
+    return value["__value__"]
+
+
+_REPR_CHARACTERS: Final = 1_024
+"""The length at which Celery truncates its default ``argsrepr`` and ``kwargsrepr``."""
+_REPR_LEVELS: Final = 3
+"""The depth from which Celery's default repr replaces the contents of a container with an ellipsis."""
+_PUNCTUATION: Final = re.compile(r"(?:[ ,:()\[\]{}]|[A-Za-z_]\w*+\((?=[\[{]))*+")
+_WRAPPED_REPR: Final = re.compile(
+    r"[\w.]++\((?:[^()]|\((?:[^()]|\([^()]*+\))*+\))*+\)|b'.*?'(?=[,)\]}])", re.S
+)
+_MAX_WRAPPED_CHARACTERS: Final = 200
+_SHOWN_VALUE: Final = re.compile(r"'((?:[^'\\]|\\.)*+)'(:?)|(?<![\w.])(-?\d++(?:\.\d++)?+)(?![\w.:])", re.S)
+_MAX_SHOWN_CHARACTERS: Final = 4 * _REPR_CHARACTERS
+
+
+def _is_default_repr(text: str, value: object) -> bool:
+    """Return whether Celery could have generated the repr `text` for the JSON value `value`.
+
+    A message does not record whether the application chose its repr. The repr counts as Celery's own if it
+    shows every key and scalar in order, and omits only what Celery's limits on length and depth omit.
+    """
+    at = 0
+    for token in _list_tokens(value, 0):
+        at = _skip_punctuation(text, at)
+        if at >= _REPR_CHARACTERS and text.startswith("...", at):
+            return True
+        if type(token) is dict:
+            if (found := _WRAPPED_REPR.match(text, at)) is None:
+                return at > _REPR_CHARACTERS - _MAX_WRAPPED_CHARACTERS and "..." in text[at:]
+            at = found.end()
+            continue
+        forms = _list_forms(token, _REPR_CHARACTERS - at)
+        form = next((form for form in forms if text.startswith(form, at)), None)
+        if form is None:
+            return False
+        at += len(form)
+    return not text[at:].strip(" ,.)]}")
+
+
+def _skip_punctuation(text: str, at: int) -> int:
+    found = _PUNCTUATION.match(text, at)
+    assert found is not None
+    return found.end()
+
+
+def _list_tokens(value: Any, level: int) -> Iterator[Any]:
+    """Yield the keys, scalars and wrapped values of Celery's default repr, and `...` for an elided part."""
+    if type(value) not in (list, dict) or _is_wrapped(value):
+        yield value
+    elif level == _REPR_LEVELS:
+        yield ...
+    else:
+        for each in value:
+            yield from _list_tokens(each, level + 1)
+            if type(value) is dict:
+                yield from _list_tokens(value[each], level + 1)
+
+
+def _list_forms(token: object, remaining_characters: int) -> Iterator[str]:
+    """Yield the ways in which Celery's default repr can show `token`."""
+    text = "..." if token is ... else str(token)
+    forms = [text]
+    if 0 < remaining_characters <= len(text):
+        forms.insert(0, text[:remaining_characters].rsplit(" ", 1)[0] + "...")
+    if type(token) is str:
+        yield from ("'" + form.replace("'", "\\'") + "'" for form in forms)
+        # JSON converts keys to strings, so the repr may show a number or a constant instead.
+        forms += [str(constant) for constant, name in _CONSTANTS.items() if name == text]
+    yield from filter(None, forms)
+
+
+def _find_shown_values(text: str, value: object) -> list[str]:
+    """Return the scalars of `value` that the repr `text` shows. If `value` is None, read them from `text`."""
+    text = text[:_MAX_SHOWN_CHARACTERS]
+    if value is None:
+        literals = _SHOWN_VALUE.findall(text)
+        return [number or string.replace("\\'", "'") for string, colon, number in literals if not colon]
+    stored = TaskArguments()
+    stored.add(_unwrap(value))
+    text = text.replace("\\'", "'")
+    return [
+        each for each in stored.values if each in text and re.search(rf"(?<!\w){re.escape(each)}(?!\w)", text)
+    ]

@@ -1,0 +1,29 @@
+"""Translates the computed columns of tasks, whose values are derived from stored columns at query time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from z4sql.sql.lowering.tree import Constant, Node, call, sql
+
+
+def compute_column(name: str, read: Callable[[str], Node]) -> Node:
+    """Return the DuckDB expression for the computed column ``name``.
+
+    Args:
+        read: A function that returns a stored column of the same task, and adds that column to the scan.
+    """
+    match name:
+        case "task_name":
+            # The column cache can serve this form of the extraction without parsing the metadata.
+            named = call("json_extract_string", read("metadata"), Constant("/task"))
+            return sql("coalesce({}::varchar, {}::varchar)", named, read("namespace"))
+        case "duration_ms":
+            # A canceled or expired task may have finished long after its last attempt.
+            elapsed_us = sql("epoch_us({}) - epoch_us({})", read("finished_at"), read("last_attempt_at"))
+            pattern = "case when {0} in ('done', 'dead') and {1} is not null then greatest({1}, 0) / 1e3 end"
+            return sql(pattern, read("state"), elapsed_us)
+        case "arguments":
+            return call("my_arguments", read("payload"))
+        case _:
+            return sql("{}::json", call(f"my_{name}", read("payload")))

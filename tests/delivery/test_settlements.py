@@ -9,6 +9,7 @@ import pytest
 
 from raftcore.core.errors import Busy, NotAccepted, NotLeader, RaftError, TransferInProgress
 from tests.delivery.world import RecordingObserver
+from z4sql.delivery.batching import BatchGate
 from z4sql.delivery.leases import SettlementBatcher
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
@@ -48,6 +49,7 @@ def test_rejected_settlement_command_is_retried(rejection: NotAccepted, at_once:
             propose,
             LifecycleCommands(CommandBuilder(lambda: 1, lambda: 0, lambda: NEWEST)),
             RecordingObserver(),
+            BatchGate(),
         )
         for token in range(1, 4):
             batcher.add(Settlement(b"\x01n" + bytes(16), token, SettleKind.ACK), done)

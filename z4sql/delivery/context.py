@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
 from raftcore import RaftError, Store
+from z4sql.delivery.batching import BatchGate
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
 from z4sql.tasks.due import DueReader
@@ -135,6 +136,7 @@ class DeliveryContext:
         self.commands = LifecycleCommands(builder)
         self.due = DueReader(store)
         self.reader = TaskReader(store)
+        self.gate = BatchGate()
         self.draining = False
         self.ended = False
 
@@ -150,12 +152,14 @@ class DeliveryContext:
         def applied(result: bytes | RaftError) -> None:
             if self.ended:
                 return
+            self.gate.on_completed()
             try:
                 done(result)
             except Exception as error:
                 self.failed(error)
 
         self.log.propose(command, applied)
+        self.gate.on_proposed()
 
     def clock_us(self, monotonic_us: int) -> int:
         """Convert monotonic cluster time to wall-clock time, using the current offset."""

@@ -12,6 +12,7 @@ from itertools import islice
 from typing import Final
 
 from raftcore import NotAccepted, Pacer, RaftError
+from z4sql.delivery.batching import PIPELINED_ITEMS
 from z4sql.delivery.consumer import Consumer
 from z4sql.delivery.context import DeliveryContext
 from z4sql.delivery.leases import LeaseTable, TaskLease, choose_timeout_ms
@@ -34,13 +35,6 @@ from z4sql.tasks.record import State
 
 MAX_TASKS_PER_ROUND: Final = 256
 MAX_ROUNDS_IN_FLIGHT: Final = 3
-ROUND_SPACING_S: Final = 0.005
-"""The minimum interval between a partly filled batch of leases and the next batch, in seconds.
-
-It applies only while earlier batches are still being replicated. The delay lets more tasks become due, which
-produces fewer and larger batches. That saves work, because a small Raft command costs about as much as a
-large one.
-"""
 MAX_SLEEP_S: Final = 60.0
 _MIN_SLEEP_S: Final = 0.0005
 _BUSY_PAUSE_S: Final = 0.02
@@ -84,6 +78,7 @@ class DueQueues:
         """The queue of each namespace, keyed by the namespace's storage key prefix instead of its name."""
         self._scheduled: deque[DueQueue] = deque()
         self._running = False
+        """True from the start of `_run` until no queue is scheduled, which can take several iterations."""
         self._round_finished = asyncio.Event()
         self.round_count = 0
         """The number of lease commands that all queues together have proposed."""
@@ -328,16 +323,19 @@ class DueQueues:
             return
         queue.scheduled = True
         self._scheduled.append(queue)
+        if not self._running and (len(self._scheduled) == 1 or queue.leasing_count >= PIPELINED_ITEMS):
+            self.context.gate.schedule(self._start, queue.leasing_count)
+
+    def _start(self) -> None:
         if not self._running:
-            self._running = True
-            self._loop.call_soon(self._run)
+            self._run()
 
     def _run(self) -> None:
         """Run the delivery queues that are scheduled to run, in the order in which they were scheduled.
 
         After `_SLICE_S` seconds, any remaining queues are left for the next event loop iteration.
         """
-        until_s = self._loop.time() + _SLICE_S
+        self._running, until_s = True, self._loop.time() + _SLICE_S
         try:
             while self._scheduled and not self.context.ended:
                 queue = self._scheduled.popleft()
@@ -395,7 +393,6 @@ class DueQueue:
         the queue is sleeping until its next task is due.
         """
         self._rounds = 0
-        self._next_round_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._round_number = 0
         self._next_due = NextDue(queues.context.due, self._name)
@@ -458,6 +455,11 @@ class DueQueue:
         """True if the queue has no due tasks and is waiting for the next task to become due."""
         return self._asleep_before is not None
 
+    @property
+    def leasing_count(self) -> int:
+        """The number of tasks whose leases are being replicated."""
+        return len(self._leasing)
+
     def wake(self) -> None:
         """Schedule the queue to check for due tasks soon."""
         self._queues.schedule(self)
@@ -497,7 +499,8 @@ class DueQueue:
             if settings.paused_until_us is not None:
                 self._sleep_until(now_us + settings.paused_until_us - clock_us)
             return
-        if self._rounds and self._defer_round():
+        if self._rounds >= MAX_ROUNDS_IN_FLIGHT:
+            # The queue runs again when one of them completes.
             return
         count = max(MAX_TASKS_PER_ROUND // len(pools), 1)
         eligible = [*{consumer: None for pool in pools for consumer in pool.sample(count)}]
@@ -514,19 +517,6 @@ class DueQueue:
         else:
             # The credit is reserved for other queues that are waiting to run.
             self.wake()
-
-    def _defer_round(self) -> bool:
-        """Return True if the next batch of leases must wait because earlier batches are still in flight.
-
-        In that case, the queue runs again automatically.
-        """
-        if self._rounds >= MAX_ROUNDS_IN_FLIGHT:
-            # The queue runs again when one of them completes.
-            return True
-        wait_s = self._next_round_s - self._loop.time()
-        if wait_s > 0:
-            self._timer = self._loop.call_later(wait_s, self.wake)
-        return wait_s > 0
 
     def _run_round(
         self, shares: Mapping[Consumer, int], limit: int, now: ClusterMoment, settings: NamespaceSettings
@@ -546,8 +536,6 @@ class DueQueue:
         elif has_more:
             self.wake()
         else:
-            if selected:
-                self._next_round_s = self._loop.time() + ROUND_SPACING_S
             next_us = self._next_due.next_us(now.monotonic_us, self.cursor)
             next_us = min(NEVER_US if next_us is None else next_us, levels.wake_us)
             self._asleep_before = cursor_before(self._name, next_us)
@@ -670,7 +658,6 @@ class DueQueue:
             if context.state.clock() is not steps:
                 # The clock has changed, which moved the tasks that are scheduled in wall-clock time.
                 self.reset()
-            self.wake()
             if isinstance(result, bytes):
                 self._on_leased(
                     consumer,
@@ -683,6 +670,8 @@ class DueQueue:
             else:
                 self._rewind(selected)
                 consumer.add_credit(len(selected))
+            if not self.asleep:
+                self.wake()
 
         try:
             claim = consumer.claim

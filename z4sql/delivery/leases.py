@@ -16,6 +16,7 @@ from itertools import groupby, islice
 from typing import Final, NamedTuple, Protocol
 
 from raftcore import NotAccepted, Pacer, RaftError
+from z4sql.delivery.batching import PIPELINED_ITEMS, BatchGate
 from z4sql.delivery.context import (
     Applied,
     DeliveryContext,
@@ -76,12 +77,6 @@ MAX_ITEMS_PER_COMMAND: Final = 500
 _RESULT_BYTES_PER_COMMAND: Final = 1 << 20
 """A soft limit on the total size of the results and tracebacks in one settle command, in bytes."""
 MAX_COMMANDS_IN_FLIGHT: Final = 4
-SPACING_S: Final = 0.005
-"""The minimum interval between a partly filled batch of acks and nacks and the next, in seconds.
-
-It applies only while earlier batches are still being replicated. The delay produces fewer and larger batches.
-That saves work, because a small Raft command costs about as much as a large one.
-"""
 _RETRY_S: Final = 0.02
 RELEASES_PER_ITERATION: Final = 1_000
 """The number of leases that are released in one loop iteration."""
@@ -234,7 +229,7 @@ class LeaseTable:
         self._context = context
         self._loop = asyncio.get_running_loop()
         self._leases: dict[int, TaskLease] = {}
-        self._settlements = SettlementBatcher(context.propose, context.commands, context.observer)
+        self._settlements = SettlementBatcher(context.propose, context.commands, context.observer, context.gate)
         self._revocations = Revocations(context)
         self._undecided: dict[int, list[Callable[[], None]]] | None = {}
         """The settlements that wait until the takeover has found their leases, by token.
@@ -814,14 +809,15 @@ class SettlementBatcher:
         propose: Callable[[bytes, Applied], None],
         commands: LifecycleCommands,
         observer: DeliveryObserver,
+        gate: BatchGate,
     ) -> None:
+        self._gate = gate
         self._propose = propose
         self._commands = commands
         self._observer = observer
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[tuple[Settlement, SettleCallback]] = deque()
         self._in_flight = 0
-        self._next_s = 0.0
         self._scheduled = False
         self._stopped = False
         self._drained = asyncio.Event()
@@ -834,7 +830,9 @@ class SettlementBatcher:
         """
         self._waiting.append((item, done))
         self._drained.clear()
-        self._schedule()
+        if not self._scheduled or len(self._waiting) == PIPELINED_ITEMS:
+            self._scheduled = True
+            self._gate.schedule(self._flush, len(self._waiting))
 
     def stop(self) -> None:
         self._stopped = True
@@ -844,16 +842,6 @@ class SettlementBatcher:
     async def drained(self) -> None:
         """Wait until every queued ack, nack and lease extension has been applied."""
         await self._drained.wait()
-
-    def _schedule(self) -> None:
-        if self._scheduled or self._stopped or self._in_flight >= MAX_COMMANDS_IN_FLIGHT:
-            return
-        self._scheduled = True
-        wait_s = self._next_s - self._loop.time()
-        if self._in_flight and wait_s > 0:
-            self._loop.call_later(wait_s, self._flush)
-        else:
-            self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
         self._scheduled = False
@@ -868,8 +856,6 @@ class SettlementBatcher:
                 self._requeue(batch)
                 return
             self._in_flight += 1
-            spacing_s = SPACING_S if not self._waiting and len(batch) < MAX_ITEMS_PER_COMMAND else 0.0
-            self._next_s = self._loop.time() + spacing_s
 
     def _take_batch(self) -> list[tuple[Settlement, SettleCallback]]:
         """Remove and return as many queued items as fit in one log command."""
@@ -910,6 +896,8 @@ class SettlementBatcher:
             )
             for (kind, outcome, namespace), count in counts.items():
                 self._observer.record_settled(kind.name.lower(), outcome, namespace, count)
-        self._schedule()
-        if not self._waiting and not self._in_flight:
+        if self._waiting and not self._scheduled:
+            self._scheduled = True
+            self._loop.call_soon(self._flush)
+        elif not self._waiting and not self._in_flight:
             self._drained.set()

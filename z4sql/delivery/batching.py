@@ -1,0 +1,40 @@
+"""Decides when the leader proposes its next batches of leases and settlements.
+
+Raft replicates one entry at a time, and a small command costs about as much as a large one. Work that arrives
+while a command is in flight therefore waits for that command, and then shares the next log entry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+PIPELINED_ITEMS: Final = 128
+"""The size from which a batch does not wait, so that it is replicated while the previous one is applied."""
+
+
+class BatchGate:
+    """Delays the functions that propose batches until a delivery command completes, if any is in flight."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._in_flight = 0
+        self._waiting: dict[Callable[[], None], None] = {}
+
+    def schedule(self, flush: Callable[[], None], item_count: int) -> None:
+        """Call ``flush`` in a later loop iteration. ``item_count`` is the expected size of its batch."""
+        if self._in_flight and item_count < PIPELINED_ITEMS:
+            self._waiting[flush] = None
+        else:
+            self._waiting.pop(flush, None)
+            self._loop.call_soon(flush)
+
+    def on_proposed(self) -> None:
+        self._in_flight += 1
+
+    def on_completed(self) -> None:
+        self._in_flight -= 1
+        for flush in self._waiting:
+            self._loop.call_soon(flush)
+        self._waiting.clear()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -27,12 +29,15 @@ SEEDS = [*range(10), 127]
 SEEDS_LONG = int(os.environ.get("Z4_DELIVERY_SEEDS", "200"))
 
 
-async def chaos(path: Path, seed: int, worker_kind: type[Worker] = Worker) -> None:
+async def chaos(path: Path, seed: int, worker_kind: type[Worker] = Worker) -> Counter[str]:
+    """Run one simulation, and return how many tasks were leased in the entries that created them."""
     world = World(path, seed, NEWEST if seed % 3 else OLDEST)
     random = world.random
     if random.random() < 0.8:
         await world.set_clock(random.choice([-3_600_000_000, 3_600_000_000]))
     world.busy_share = random.choice([0.0, 0.05, 0.3])
+    world.split_share = random.choice([0.0, 0.3])
+    counts: Counter[str] = Counter()
     created: dict[str, str] = {}
     workers: list[Worker] = []
     for namespace in NAMESPACES:
@@ -45,6 +50,8 @@ async def chaos(path: Path, seed: int, worker_kind: type[Worker] = Worker) -> No
     )
     await world.configure(LANES, limits)
     for _ in range(random.randrange(60, 200)):
+        if random.random() < 0.15:
+            counts["during_failover"] += await create_during_failover(world, created)
         await take_random_step(world, created, workers, worker_kind)
         assert not world.failures, world.failures[:3]
     for worker in workers:
@@ -58,6 +65,27 @@ async def chaos(path: Path, seed: int, worker_kind: type[Worker] = Worker) -> No
     assert not world.failures, world.failures[:3]
     assert not audit(world.machine.store)
     assert not world.observed.settlements["ack", 1] or world.observed.settlements["ack", 0]
+    return counts + Counter(total=world.leased_in_create)
+
+
+async def create_during_failover(world: World, created: dict[str, str]) -> int:
+    """Create due tasks while the leader may change, and retry the request until it has a result.
+
+    Return the number of tasks that the create leased without the old leader learning of it.
+    """
+    random, lost_count = world.random, 0
+    tasks = [NewTask(random.choice(NAMESPACES), payload=b"x") for _ in range(random.choice([1, 1, 4]))]
+    request_id = random.randbytes(8).hex()
+    creating = asyncio.create_task(world.create(tasks, request_id))
+    await asyncio.sleep(0)
+    if random.random() < 0.3:
+        before = world.leased_in_create
+        world.depose(from_snapshot=random.random() < 0.3)
+        lost_count = world.leased_in_create - before
+    first_ids, ids = await creating, await world.create(tasks, request_id)
+    assert first_ids in ([], ids)
+    created.update(zip(ids, [task.namespace for task in tasks], strict=True))
+    return lost_count
 
 
 async def take_random_step(
@@ -162,13 +190,17 @@ async def run_until_idle(world: World, created: dict[str, str]) -> None:
     [*SEEDS, *(pytest.param(n, marks=pytest.mark.long) for n in range(SEEDS_LONG) if n not in SEEDS)],
 )
 @pytest.mark.long_after(4)
-def test_every_task_is_delivered_in_time_and_settled_once(tmp_path: Path, seed: int) -> None:
+def test_every_task_is_delivered_in_time_and_settled_once(
+    tmp_path: Path, seed: int, record_property: Callable[[str, object], None]
+) -> None:
     """Under random faults, every task is delivered on time and completed once, and no error is logged.
 
     To replay one seed, run: pytest tests/delivery/test_world.py -k '[SEED]'
     """
     with capture_logs() as events:
-        run(chaos(tmp_path / "state", seed))
+        counts = run(chaos(tmp_path / "state", seed))
+    for name, count in counts.items():
+        record_property(f"leased_in_create_{name}", count)
     # Delivery recovers from its own bugs but logs them as errors, so check the log too.
     assert not [event for event in events if event["log_level"] in ("error", "critical")]
 

@@ -16,6 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from types import SimpleNamespace
+from typing import TypeVar
 
 from raftcore import Store
 from raftcore.core.codec import encode_group
@@ -27,18 +28,21 @@ from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.delivery.leases import SettleResult, TaskLease
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.messages import encode_task, task_message
+from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
 from z4sql.tasks.effects import Effects
 from z4sql.tasks.leases.grants import GrantTable
 from z4sql.tasks.leases.revoked import RevokedLeases
-from z4sql.tasks.lifecycle import ChangeKind, SettleKind, SettleOutcome, TaskChange
+from z4sql.tasks.lifecycle import ChangeKind, SettleKind, SettleOutcome, TaskChange, lease_outcome
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask, Task, id_key
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FLAG_BY_CLOCK, Interruptions, read_header
 from z4sql.versions import NEWEST
+
+T = TypeVar("T")
 
 EPOCH_US = 1_700_000_000_000_000
 LEASE_MS = 3_000
@@ -70,10 +74,10 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return self._virtual.now_s
 
 
-def run(world: Coroutine[object, object, None]) -> None:
+def run(world: Coroutine[object, object, T]) -> T:
     loop = VirtualLoop()
     try:
-        loop.run_until_complete(world)
+        return loop.run_until_complete(world)
     finally:
         for task in asyncio.all_tasks(loop):
             task.cancel()
@@ -153,6 +157,8 @@ class World:
         self.busy_share = 0.0
         self.log_delay_s = (0.0, 0.02)
         """The minimum and maximum time to commit a command, in seconds."""
+        self.split_share = 0.0
+        """The probability that a log entry holds only some of the pending commands."""
         self.latest_us = 0
         """The latest wall-clock time at which any command was applied, in microseconds.
 
@@ -168,6 +174,8 @@ class World:
         """The IDs of the tasks that the test made due early, by running them now or by redriving them."""
         self.sent: Counter[str] = Counter()
         """The number of times that each task was sent to a consumer."""
+        self.leased_in_create = 0
+        """The number of tasks that were leased by the log entries that created them."""
         self.deposed = False
         self._pending: deque[tuple[bytes, Callable[[bytes | RaftError], None]]] = deque()
         self._scheduled = False
@@ -234,15 +242,21 @@ class World:
         if self.random.random() < self.busy_share:
             raise Busy
         self._pending.append((command, done))
-        if not self._scheduled:
+        self._schedule()
+
+    def _schedule(self) -> None:
+        if self._pending and not self._scheduled:
             self._scheduled = True
             self.loop.call_later(self.random.uniform(*self.log_delay_s), self._apply)
 
     def _apply(self) -> None:
         self._scheduled = False
-        group = [self._pending.popleft() for _ in range(len(self._pending))]
-        if not group:
+        if not (count := len(self._pending)):
             return
+        if self.split_share and self.random.random() < self.split_share:
+            count = self.random.randint(1, count)
+        group = [self._pending.popleft() for _ in range(count)]
+        self._schedule()
         entry = Entry(
             Term(1),
             Index(self.machine.applied_index + 1),
@@ -252,14 +266,16 @@ class World:
         self.log.append(entry)
         self.latest_us = max(self.latest_us, self.clock_us())
         (results,) = self.machine.apply([entry])
-        for (_, done), result in zip(group, results, strict=True):
+        for (command, done), result in zip(group, results, strict=True):
+            if command_pb2.Command.FromString(command).lease.has_new_tasks:
+                self.leased_in_create += sum(map(bool, lease_outcome(result)[:-1]))
             done(result)
         self.dispatcher.applied([entry])
 
     def depose(self, *, from_snapshot: bool = False) -> None:
         """Simulate a change of leader.
 
-        A random choice decides whether all pending commands are applied or dropped. If ``from_snapshot`` is
+        A random choice decides whether the next entry is applied or dropped. If ``from_snapshot`` is
         set, the new leader has only a snapshot of the state, and has not applied any of the log.
         """
         self._leader.is_ready_leader = False
@@ -287,20 +303,20 @@ class World:
             and header.lease_until_us > self.stamp_us()
         )
 
-    async def execute_command(self, command: bytes) -> bytes | RaftError:
+    async def execute_command(self, command: bytes, *, is_create: bool = False) -> bytes | RaftError:
         """Propose a command, retry while the log is busy, and return the result."""
         applied: asyncio.Future[bytes | RaftError] = self.loop.create_future()
         while True:
             try:
-                self.propose(command, applied.set_result)
+                (self.dispatcher.propose_create if is_create else self.propose)(command, applied.set_result)
                 return await applied
             except Busy:
                 await asyncio.sleep(0.01)
 
-    async def create(self, tasks: list[NewTask]) -> list[str]:
-        command = self.builder.create_tasks(tasks)
+    async def create(self, tasks: list[NewTask], request_id: str = "") -> list[str]:
+        command = self.builder.create_tasks(tasks, request_id)
         assert command.data is not None and not command.invalid, command.invalid
-        result = await self.execute_command(command.data)
+        result = await self.execute_command(command.data, is_create=True)
         return command.outcome(result).ids if isinstance(result, bytes) else []
 
     async def change(self, namespace: str, task_id: str, kind: ChangeKind, deliver_at_us: int = 0) -> None:

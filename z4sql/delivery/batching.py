@@ -22,9 +22,9 @@ class BatchGate:
         self._in_flight = 0
         self._waiting: dict[Callable[[], None], None] = {}
 
-    def schedule(self, flush: Callable[[], None], item_count: int) -> None:
-        """Call ``flush`` in a later loop iteration. ``item_count`` is the expected size of its batch."""
-        if self._in_flight and item_count < PIPELINED_ITEMS:
+    def schedule(self, flush: Callable[[], None], *, is_urgent: bool) -> None:
+        """Call ``flush`` in a later loop iteration. If ``is_urgent``, do not wait for a command."""
+        if self._in_flight and not is_urgent:
             self._waiting[flush] = None
         else:
             self._waiting.pop(flush, None)

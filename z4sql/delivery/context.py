@@ -150,16 +150,24 @@ class DeliveryContext:
         """
 
         def applied(result: bytes | RaftError) -> None:
+            self.gate.on_completed()
+            done(result)
+
+        self.log.propose(command, self.guard(applied))
+        self.gate.on_proposed()
+
+    def guard(self, done: Applied) -> Applied:
+        """Wrap a command's callback, so that it never raises and is skipped after delivery has stopped."""
+
+        def applied(result: bytes | RaftError) -> None:
             if self.ended:
                 return
-            self.gate.on_completed()
             try:
                 done(result)
             except Exception as error:
                 self.failed(error)
 
-        self.log.propose(command, applied)
-        self.gate.on_proposed()
+        return applied
 
     def clock_us(self, monotonic_us: int) -> int:
         """Convert monotonic cluster time to wall-clock time, using the current offset."""

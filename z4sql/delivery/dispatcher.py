@@ -24,6 +24,7 @@ from raftcore import Entry
 from z4sql.delivery.attempts import AttemptMonitor
 from z4sql.delivery.consumer import NO_SESSION, CloseReason, Consumer, ConsumerListener, SessionClaim
 from z4sql.delivery.context import (
+    Applied,
     DeliveryContext,
     DeliveryObserver,
     DiskStatus,
@@ -34,6 +35,7 @@ from z4sql.delivery.context import (
 from z4sql.delivery.due_counter import DueCounter
 from z4sql.delivery.due_queue import DueQueues
 from z4sql.delivery.leases import LeaseTable, TaskLease
+from z4sql.delivery.new_tasks import NewTaskLeases
 from z4sql.delivery.processes import WorkerProcess
 from z4sql.delivery.retention import Retention
 from z4sql.delivery.scheduler import Scheduler
@@ -80,6 +82,7 @@ class Dispatcher:
         disks: DiskStatus,
         observer: DeliveryObserver,
     ) -> None:
+        self._log = log
         self._leader = leader
         self._state = state
         self._context = partial(
@@ -170,6 +173,22 @@ class Dispatcher:
         consumer.add_credit(credit)
         return consumer
 
+    def propose_create(self, command: bytes, done: Applied) -> None:
+        """Propose a command that creates tasks, and lease them in the same log entry if a consumer waits.
+
+        ``done`` is called once with the result of the command or an error.
+
+        Raises:
+            NotAccepted: If the log rejects the command. ``done`` is then never called.
+        """
+        if self._leadership is not None and not self._leadership.effects.is_empty:
+            # The caller is a callback of an entry whose changes the queues do not know yet.
+            self.applied(())
+        if (leadership := self._leadership) is None:
+            self._log.propose(command, done)
+        else:
+            leadership.new_tasks.propose(command, done, has_credit=leadership.total_credit > 0)
+
     def applied(self, _entries: Sequence[Entry]) -> None:
         """Process the effects of new log entries, and start delivery if this peer has become the leader.
 
@@ -244,11 +263,12 @@ class _Leadership:
 
     def __init__(self, context: DeliveryContext) -> None:
         self.context = context
-        self._effects = context.state.effects()
-        self._effects.clear()
-        self._effects.has_reader = True
+        self.effects = context.state.effects()
+        self.effects.clear()
+        self.effects.has_reader = True
         self.leases = LeaseTable(context)
         self.queues = DueQueues(context, self.leases)
+        self.new_tasks = NewTaskLeases(context, self.queues)
         self.on_credit = self.queues.on_credit
         self.sessions = Sessions(context, self.leases)
         self._takeover = Takeover(context, self.leases, self.sessions)
@@ -268,7 +288,7 @@ class _Leadership:
         This is the case for a lease of an earlier leader or call, unless a session has preserved it.
         """
         self._retention.start()
-        self._scheduler = Scheduler(context)
+        self._scheduler = Scheduler(context, self.new_tasks)
         self._scheduler.start()
 
     def applied(self) -> None:
@@ -283,11 +303,11 @@ class _Leadership:
             for token in revoked:
                 for consumer in self._claims.get(token, ()):
                     consumer.notify_revoked([token])
-        self.queues.applied(self._effects)
-        for insertion in self._effects.group_insertions(steps.offset_us):
+        self.queues.applied(self.effects)
+        for insertion in self.effects.group_insertions(steps.offset_us):
             self.queues.on_insert(insertion)
             self._retention.on_insert(insertion)
-        self._effects.clear()
+        self.effects.clear()
 
     def find_process(self, process_id: bytes) -> WorkerProcess:
         """Return the client process with this ID. If the ID is empty, each call returns a new process."""
@@ -340,7 +360,7 @@ class _Leadership:
             return
         self.context.ended = True
         self._takeover.stop()
-        self._effects.has_reader = False
+        self.effects.has_reader = False
         self._attempts.stop()
         self._retention.stop()
         self._scheduler.stop()

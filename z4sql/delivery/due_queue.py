@@ -26,6 +26,7 @@ from z4sql.tasks.keys import (
     LANE,
     namespace_of_level,
     namespace_prefix,
+    resolve_new_key,
     time_bytes,
 )
 from z4sql.tasks.lanes import EXPIRING, Lane, Limits
@@ -215,7 +216,11 @@ class DueQueues:
         if not self._scheduled:
             return wants
         waiting = islice(self._scheduled, min(_MAX_COMPARED_QUEUES, _MAX_COMPARISONS // consumer_count))
-        others = [served.get(other.namespace, 0) for other in waiting if other.namespace in namespaces]
+        others = [
+            served.get(other.namespace, 0)
+            for other in waiting
+            if other.namespace in namespaces and other is not queue
+        ]
         if not wants or not others:
             return wants
         # A namespace that has supplied fewer tasks than the others gets a larger share until it catches up.
@@ -298,6 +303,14 @@ class DueQueues:
             queue.on_insert(missed[0].cursor[:-1], ())
         return len(missed)
 
+    def find_queue(self, ns_prefix: bytes) -> DueQueue | None:
+        """Return the queue of the namespace with this key prefix, if both exist.
+
+        The settings of a namespace that does not exist are unknown, because it may inherit them.
+        """
+        queue = self._by_prefix.get(ns_prefix)
+        return queue if queue is not None and self._exists(queue.namespace) else None
+
     def get_cursor(self, namespace: str) -> bytes | None:
         """Return how far a namespace's queue has scanned the due-time index, or None if that is unknown.
 
@@ -323,8 +336,8 @@ class DueQueues:
             return
         queue.scheduled = True
         self._scheduled.append(queue)
-        if not self._running and (len(self._scheduled) == 1 or queue.leasing_count >= PIPELINED_ITEMS):
-            self.context.gate.schedule(self._start, queue.leasing_count)
+        if not self._running and (len(self._scheduled) == 1 or queue.is_urgent):
+            self.context.gate.schedule(self._start, is_urgent=queue.is_urgent)
 
     def _start(self) -> None:
         if not self._running:
@@ -456,13 +469,16 @@ class DueQueue:
         return self._asleep_before is not None
 
     @property
-    def leasing_count(self) -> int:
-        """The number of tasks whose leases are being replicated."""
-        return len(self._leasing)
+    def is_urgent(self) -> bool:
+        """True if waiting for a commit would slow the delivery of a backlog, or undercut a rate limit."""
+        return len(self._leasing) >= PIPELINED_ITEMS or bool(self._settings and self._settings.rate_limit)
 
     def wake(self) -> None:
-        """Schedule the queue to check for due tasks soon."""
-        self._queues.schedule(self)
+        """Schedule the queue to check for due tasks soon, or as soon as it is its turn to use new credit."""
+        if self.has_credit():
+            self._queues.schedule(self)
+        elif not self.scheduled:
+            self.run()
 
     def stop(self) -> None:
         """Cancel the wake-up timer."""
@@ -502,10 +518,7 @@ class DueQueue:
         if self._rounds >= MAX_ROUNDS_IN_FLIGHT:
             # The queue runs again when one of them completes.
             return
-        count = max(MAX_TASKS_PER_ROUND // len(pools), 1)
-        eligible = [*{consumer: None for pool in pools for consumer in pool.sample(count)}]
-        eligible = [consumer for consumer in eligible if not consumer.is_stalled] or eligible
-        shares = {consumer: self._queues.share(self, consumer, len(eligible)) for consumer in eligible}
+        shares = self._find_shares(pools)
         limit = min(sum(shares.values()), MAX_TASKS_PER_ROUND)
         if settings.has_limits:
             capacity = self._available_starts(settings, now_us)
@@ -517,6 +530,37 @@ class DueQueue:
         else:
             # The credit is reserved for other queues that are waiting to run.
             self.wake()
+
+    def _find_shares(self, pools: Sequence[Pool]) -> dict[Consumer, int]:
+        """Return the consumers to serve next, each with the maximum number of tasks that it may receive."""
+        count = max(MAX_TASKS_PER_ROUND // len(pools), 1)
+        eligible = [*{consumer: None for pool in pools for consumer in pool.sample(count)}]
+        eligible = [consumer for consumer in eligible if not consumer.is_stalled] or eligible
+        return {consumer: self._queues.share(self, consumer, len(eligible)) for consumer in eligible}
+
+    def has_credit(self) -> bool:
+        """Return True if a consumer of this namespace can accept a task."""
+        return any(pool.has_credit() for pool in self.pools)
+
+    def lease_new(self, dues: list[Due], now: ClusterMoment) -> bool:
+        """Lease due tasks of the create command that was just proposed, after all tasks that already exist.
+
+        Each key in ``dues`` ends with the task's position in that command. Return True if leases were
+        proposed for all of them.
+        """
+        asleep_before = self._asleep_before or b""
+        if self.scheduled or asleep_before <= cursor_before(self._name, now.monotonic_us):
+            self.run()
+        pools = [pool for pool in self.pools if pool.has_credit()]
+        if not self.asleep or not pools or self._context.draining:
+            return False
+        shares, settings = self._find_shares(pools), self.settings()
+        limit = sum(shares.values())
+        if settings.has_limits:
+            limit = min(limit, self._available_starts(settings, now.monotonic_us))
+        if limit <= 0:
+            return False
+        return self._propose(shares, dues[:limit], are_new=True) == len(dues)
 
     def _run_round(
         self, shares: Mapping[Consumer, int], limit: int, now: ClusterMoment, settings: NamespaceSettings
@@ -599,25 +643,27 @@ class DueQueue:
             self.on_insert(due_task.cursor[:-1], ())
 
     def _sleep_until(self, timestamp_us: int) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
         delay_s = (timestamp_us - self._context.builder.monotonic_us()) / 1e6
         self._timer = self._loop.call_later(min(max(delay_s, _MIN_SLEEP_S), MAX_SLEEP_S), self.wake)
 
-    def _propose(self, eligible: Mapping[Consumer, int], selected: list[Due]) -> bool:
+    def _propose(
+        self, eligible: Mapping[Consumer, int], selected: list[Due], *, are_new: bool = False
+    ) -> int:
         """Divide the tasks in ``selected`` among consumers, and propose a lease command for each consumer.
 
-        ``eligible`` maps each consumer to the maximum number of tasks that it may receive. Return True if the
-        Raft log accepted at least one of the commands.
+        ``eligible`` maps each consumer to the maximum number of tasks that it may receive. Return the number
+        of tasks in the commands that the Raft log accepted.
         """
         at = 0
         for consumer, count in self._shares(eligible, len(selected)):
-            share = selected[at : at + count]
-            if not self._lease(consumer, share):
-                if at == 0:
-                    return False
-                self._rewind(selected[at:])
-                return True
+            if not self._lease(consumer, selected[at : at + count], are_new=are_new):
+                if at:
+                    self._rewind(selected[at:])
+                break
             at += count
-        return True
+        return at
 
     def _shares(self, eligible: Mapping[Consumer, int], count: int) -> list[tuple[Consumer, int]]:
         """Divide ``count`` tasks evenly among consumers, and return pairs of consumer and task count.
@@ -640,7 +686,7 @@ class DueQueue:
             count -= share
         return shares
 
-    def _lease(self, consumer: Consumer, selected: list[Due]) -> bool:
+    def _lease(self, consumer: Consumer, selected: list[Due], *, are_new: bool) -> bool:
         context = self._context
         lease_ms = consumer.lease_ms or self.settings().ack_deadline_seconds * 1000
         lease_until_us = context.builder.stamp_us() + lease_ms * 1000
@@ -659,13 +705,12 @@ class DueQueue:
                 # The clock has changed, which moved the tasks that are scheduled in wall-clock time.
                 self.reset()
             if isinstance(result, bytes):
+                tokens, dues = lease_outcome(result), selected
+                if are_new:
+                    first = tokens.pop()
+                    dues = [Due(resolve_new_key(due.task_key, first), *due[1:]) for due in selected]
                 self._on_leased(
-                    consumer,
-                    selected,
-                    lease_outcome(result),
-                    lease_until_us,
-                    lease_ms * 1000,
-                    timeout_ms=timeout_ms,
+                    consumer, dues, tokens, lease_until_us, lease_ms * 1000, timeout_ms=timeout_ms
                 )
             else:
                 self._rewind(selected)
@@ -684,6 +729,7 @@ class DueQueue:
                 is_unary=claim.is_unary,
                 timeout_ms=timeout_ms,
                 report_start=claim.report_start,
+                has_new_tasks=are_new,
             )
             context.propose(command, ended)
         except NotAccepted:

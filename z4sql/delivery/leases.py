@@ -229,7 +229,9 @@ class LeaseTable:
         self._context = context
         self._loop = asyncio.get_running_loop()
         self._leases: dict[int, TaskLease] = {}
-        self._settlements = SettlementBatcher(context.propose, context.commands, context.observer, context.gate)
+        self._settlements = SettlementBatcher(
+            context.propose, context.commands, context.observer, context.gate
+        )
         self._revocations = Revocations(context)
         self._undecided: dict[int, list[Callable[[], None]]] | None = {}
         """The settlements that wait until the takeover has found their leases, by token.
@@ -832,7 +834,7 @@ class SettlementBatcher:
         self._drained.clear()
         if not self._scheduled or len(self._waiting) == PIPELINED_ITEMS:
             self._scheduled = True
-            self._gate.schedule(self._flush, len(self._waiting))
+            self._gate.schedule(self._flush, is_urgent=len(self._waiting) >= PIPELINED_ITEMS)
 
     def stop(self) -> None:
         self._stopped = True

@@ -214,7 +214,7 @@ class Levels:
         task_keys = [self._ns_prefix + cursor[-SUFFIX_BYTES:] for cursor in cursors]
         records = zip(cursors, task_keys, self._reader.records_at(task_keys), strict=True)
         return {
-            cursor: (_due(task_key, data, cursor, now), data)
+            cursor: (build_due(task_key, data, cursor, now), data)
             for cursor, task_key, data in records
             if data is not None and data[STATE_AT] == _SCHEDULED and task_key not in leasing
         }
@@ -259,7 +259,7 @@ class Levels:
                 for task_key, data in zip(task_keys, self._reader.records_at(task_keys), strict=True):
                     if data is not None:
                         additional.append(
-                            (decode_order(data)[0], _due(task_key, data, known[0][1].index_entry, now))
+                            (decode_order(data)[0], build_due(task_key, data, known[0][1].index_entry, now))
                         )
                 count -= len(additional)
             # The order matters, because the key's limits may allow only the first few tasks to start.
@@ -307,7 +307,7 @@ def _order_by_priority(candidates: list[_Candidate]) -> list[_Candidate]:
     return ordered
 
 
-def _due(task_key: bytes, record: bytes, index_entry: bytes, now: ClusterMoment) -> Due:
+def build_due(task_key: bytes, record: bytes, index_entry: bytes, now: ClusterMoment) -> Due:
     """Build the `Due` object that describes a due task, from the task's stored ``record``.
 
     ``index_entry`` is the key of the task's entry in the due-time index.

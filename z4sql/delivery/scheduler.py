@@ -22,6 +22,7 @@ import structlog
 
 from raftcore import NotAccepted, PayloadTooLarge, RaftError
 from z4sql.delivery.context import DeliveryContext
+from z4sql.delivery.new_tasks import NewTaskLeases
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.schedules import (
     ON_TIME_US,
@@ -85,7 +86,8 @@ class Scheduler:
     The scheduler's state is only a cache, so nothing is lost when the leader changes.
     """
 
-    def __init__(self, context: DeliveryContext) -> None:
+    def __init__(self, context: DeliveryContext, new_tasks: NewTaskLeases) -> None:
+        self._new_tasks = new_tasks
         self._context = context
         self._commands = ScheduleCommands(context.builder)
         self._loop = asyncio.get_running_loop()
@@ -217,7 +219,7 @@ class Scheduler:
                 self._remove_due(due)
                 self._wake.set()
 
-        context.propose(command, on_applied)
+        self._new_tasks.propose(command, context.guard(on_applied))
         self._in_flight_bytes += size_bytes
         if (late_us := schedule.lateness_us(now_us)) >= ON_TIME_US and not due.logged:
             due.logged = "late"

@@ -220,7 +220,7 @@ def build_services(settings: Settings, guard: Guard | None, cluster: ClusterComp
     backups = Backups(cluster, cluster.stores, checkpoint_dir)
     quotas = Quotas(cluster, cluster.stores, cluster.bus)
     live = LiveTables(cluster, dispatcher, cluster.upgrade, quotas)
-    creator, reads, changes = Creator(cluster), TaskReads(cluster), TaskChanges(cluster)
+    creator, reads, changes = Creator(cluster, dispatcher), TaskReads(cluster), TaskChanges(cluster)
     # These callbacks run for every created task. The create path was measured with them, so they stay.
     creates = TaskCreates(
         creator,

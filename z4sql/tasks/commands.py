@@ -890,12 +890,13 @@ class LifecycleCommands:
         is_unary: bool = False,
         timeout_ms: int = 0,
         report_start: bool = False,
+        has_new_tasks: bool = False,
     ) -> bytes:
         """Return a command that leases due tasks to one consumer until ``lease_until_us``.
 
         The command skips a task if its due time no longer matches ``due_tasks``, or if it is not due yet. The
         other arguments become the terms of the leases, which ``LeaseTerms`` in ``command.proto`` documents.
-        Decode the result with `lease_outcome`.
+        ``Lease`` documents ``has_new_tasks``. Decode the result with `lease_outcome`.
         """
         command = pb.Lease(
             task_keys=[due.task_key for due in due_tasks],
@@ -905,6 +906,7 @@ class LifecycleCommands:
             is_unary=is_unary,
             timeout_ms=timeout_ms,
             report_start=report_start and self.cluster_version() >= 5,
+            has_new_tasks=has_new_tasks,
         )
         if session:
             command.session, command.session_stream = session, session_stream

@@ -61,6 +61,10 @@ class Effects:
         self.namespaces: dict[bytes, bool] = {}
         self.recounted: set[bytes] = set()
 
+    @property
+    def is_empty(self) -> bool:
+        return not (self.index_keys or self.namespaces or self.recounted)
+
     def clear(self) -> None:
         self.index_keys.clear()
         self.namespaces.clear()

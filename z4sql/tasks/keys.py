@@ -137,6 +137,14 @@ def time_bytes(time_us: int) -> bytes:
     return _TIME.pack(time_us + BIAS)
 
 
+def resolve_new_key(task_key: bytes, first: int) -> bytes:
+    """Return the key of a new task, given a key that ends with its position in a create command.
+
+    ``first`` is the sequence number of that command's first task.
+    """
+    return task_key[:-8] + (first + int.from_bytes(task_key[-8:])).to_bytes(8)
+
+
 def encode_suffix(deliver_at_us: int, sequence: int) -> bytes:
     """Return the last 16 bytes of a task's key, which encode its delivery time and sequence number.
 

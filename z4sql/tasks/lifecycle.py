@@ -26,7 +26,7 @@ from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.errors import QuotaExceeded, UnsupportedCommand
 from z4sql.tasks.events import EventKind, truncate_utf8
-from z4sql.tasks.keys import DUE, FINISH, SUFFIX_BYTES, index_key, time_bytes
+from z4sql.tasks.keys import DUE, FINISH, SUFFIX_BYTES, index_key, resolve_new_key, time_bytes
 from z4sql.tasks.leases.failures import add_failure
 from z4sql.tasks.quotas import find_violation
 from z4sql.tasks.record import (
@@ -422,6 +422,16 @@ def lease(table: TaskTable, command: pb.Lease, now: ClusterMoment, token: int) -
     )
     table.grants.add(terms, task_keys, tokens)
     return lease_result(tokens)
+
+
+def lease_new(table: TaskTable, command: pb.Lease, now: ClusterMoment, token: int, first: int) -> bytes:
+    """Apply a lease command that refers to the tasks of the preceding create command by their positions.
+
+    ``first`` is the first sequence number that the create command reserved, or 0 if there is none. No task
+    has the resulting key if its create was a duplicate, was rejected or is in another entry.
+    """
+    command.task_keys[:] = [resolve_new_key(task_key, first) for task_key in command.task_keys]
+    return lease(table, command, now, token) + lease_result([first])
 
 
 def _release_if_due(table: TaskTable, task_key: bytes, next_attempt_at_us: int, now: ClusterMoment) -> bytes:

@@ -85,6 +85,7 @@ from z4sql.tasks.lifecycle import (
     key_holder,
     known_kind,
     lease,
+    lease_new,
     replace_waiting,
     retire,
     settle,
@@ -376,6 +377,7 @@ class _ApplyBatch:
         "_created",
         "_created_shards",
         "_entry",
+        "_first_created",
         "_has_expired",
         "_has_unreadable_tasks",
         "_index",
@@ -469,7 +471,7 @@ class _ApplyBatch:
                 self._measure_records(commands)
             self._looked_up = needs_lookup
             self._has_expired = False
-            self._used_sequences = 0
+            self._used_sequences = self._first_created = 0
             first = make_sequence(entry.index, 0)
             for command, kind in zip(commands, kinds, strict=True):
                 results.append(self._command(command, kind, first))
@@ -524,9 +526,14 @@ class _ApplyBatch:
         now = self._lanes.now = ClusterMoment(clock_us, clock_us + self._clock.offset_us)
         match kind:
             case "create_tasks":
-                return self._create_once(command, first)
+                used = self._used_sequences
+                result = self._create_once(command, first)
+                self._first_created = first + used if self._used_sequences > used else 0
+                return result
             case "lease":
                 token = first + self._take_sequences(len(command.lease.task_keys))
+                if command.lease.has_new_tasks:
+                    return lease_new(self._tasks, command.lease, now, token, self._first_created)
                 return lease(self._tasks, command.lease, now, token)
             case "settle":
                 return settle(self._tasks, command.settle, clock_us)

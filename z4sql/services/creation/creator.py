@@ -12,6 +12,7 @@ from typing import Final
 from grpc import StatusCode
 
 from raftcore import NotAccepted, NotLeader, OpenBatch, OutcomeUnknown, PayloadTooLarge, RaftError
+from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import MAX_METADATA_BYTES, MAX_METADATA_PAIRS, MAX_PAYLOAD_BYTES
 from z4sql.proto.rpcs import Rpc
@@ -84,8 +85,8 @@ class Creator:
     Each request gets exactly one result, even if the leader changes.
     """
 
-    def __init__(self, context: ServiceContext) -> None:
-        self._host = context.host
+    def __init__(self, context: ServiceContext, dispatcher: Dispatcher) -> None:
+        self._dispatcher = dispatcher
         self._builder = context.builder
         self._forwarding = context.forwarding
         self._reports = context.reports
@@ -175,7 +176,7 @@ class Creator:
 
     def _submit(self, command: bytes, ended: Callable[[bytes | RaftError], None]) -> None:
         try:
-            self._host.propose(command, ended)
+            self._dispatcher.propose_create(command, ended)
         except NotAccepted as error:
             ended(error)
 

@@ -106,7 +106,7 @@ class CopyUsage(_message.Message):
     def __init__(self, tasks: _Optional[int] = ..., size_bytes: _Optional[int] = ..., last: _Optional[bytes] = ...) -> None: ...
 
 class Lease(_message.Message):
-    __slots__ = ("task_keys", "next_attempt_at_us", "lease_until_us", "owner", "session", "session_stream", "is_unary", "timeout_ms", "report_start")
+    __slots__ = ("task_keys", "next_attempt_at_us", "lease_until_us", "owner", "session", "session_stream", "is_unary", "timeout_ms", "report_start", "has_new_tasks")
     TASK_KEYS_FIELD_NUMBER: _ClassVar[int]
     NEXT_ATTEMPT_AT_US_FIELD_NUMBER: _ClassVar[int]
     LEASE_UNTIL_US_FIELD_NUMBER: _ClassVar[int]
@@ -116,6 +116,7 @@ class Lease(_message.Message):
     IS_UNARY_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     REPORT_START_FIELD_NUMBER: _ClassVar[int]
+    HAS_NEW_TASKS_FIELD_NUMBER: _ClassVar[int]
     task_keys: _containers.RepeatedScalarFieldContainer[bytes]
     next_attempt_at_us: _containers.RepeatedScalarFieldContainer[int]
     lease_until_us: int
@@ -125,7 +126,8 @@ class Lease(_message.Message):
     is_unary: bool
     timeout_ms: int
     report_start: bool
-    def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., next_attempt_at_us: _Optional[_Iterable[int]] = ..., lease_until_us: _Optional[int] = ..., owner: _Optional[bytes] = ..., session: _Optional[bytes] = ..., session_stream: _Optional[int] = ..., is_unary: _Optional[bool] = ..., timeout_ms: _Optional[int] = ..., report_start: _Optional[bool] = ...) -> None: ...
+    has_new_tasks: bool
+    def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., next_attempt_at_us: _Optional[_Iterable[int]] = ..., lease_until_us: _Optional[int] = ..., owner: _Optional[bytes] = ..., session: _Optional[bytes] = ..., session_stream: _Optional[int] = ..., is_unary: _Optional[bool] = ..., timeout_ms: _Optional[int] = ..., report_start: _Optional[bool] = ..., has_new_tasks: _Optional[bool] = ...) -> None: ...
 
 class LeaseTerms(_message.Message):
     __slots__ = ("granted_us", "length_us", "session", "session_stream", "is_unary", "timeout_ms", "report_start")

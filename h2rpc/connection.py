@@ -194,6 +194,15 @@ class Http2Connection(asyncio.Protocol):
     def streams_count(self) -> int:
         return len(self._streams)
 
+    @property
+    def is_congested(self) -> bool:
+        """True if so much response data is unsent that new requests must wait."""
+        return self._unsent_bytes > self._limits.max_unsent_response_bytes
+
+    def hand_over(self, stream_id: int, stream: Stream) -> None:
+        """Make `stream` the handler of the further events of an open stream."""
+        self._streams[stream_id] = stream
+
     def is_full(self, stream_id: int) -> bool:
         """Return True if the stream's send buffer is full. The writer then waits for `Stream.on_writable`."""
         if self.engine.queued_bytes(stream_id) <= self._limits.max_stream_unsent_bytes:
@@ -230,7 +239,7 @@ class Http2Connection(asyncio.Protocol):
 
         A postponed request is resubmitted to the scheduler once the backlog has shrunk.
         """
-        if self._unsent_bytes <= self._limits.max_unsent_response_bytes:
+        if not self.is_congested:
             return False
         self._postponed.append(request)
         return True
@@ -254,7 +263,7 @@ class Http2Connection(asyncio.Protocol):
                 # The handler may write immediately, which flushes and re-enters this method.
                 if (stream := self._full.pop(stream_id, None)) is not None:
                     stream.on_writable()
-        if self._postponed and self._unsent_bytes <= self._limits.max_unsent_response_bytes:
+        if self._postponed and not self.is_congested:
             held, self._postponed = self._postponed, []
             for request in held:
                 self.scheduler.read(request)

@@ -45,6 +45,7 @@ class DirectCall:
         self._connection = connection
         self._stream_id = stream_id
         self._headers = headers
+        self._metadata: Metadata | None = None
         self._half_closed = ended
         self.has_ended = False
         """True once the response has been sent or the client has cancelled the call."""
@@ -61,7 +62,9 @@ class DirectCall:
         return MessageParser(self._max_message_bytes, self._options.encoding)
 
     def invocation_metadata(self) -> Metadata:
-        return decode_metadata(self._headers)
+        if self._metadata is None:
+            self._metadata = decode_metadata(self._headers)
+        return self._metadata
 
     def peer(self) -> str:
         """Return the client's ``HOST:PORT``."""
@@ -165,19 +168,13 @@ class UnaryCall(DirectCall):
         *,
         begin: Callable[[bytes, UnaryCall], None],
         max_message_bytes: int,
-        admit: Callable[[Metadata, str], object] = lambda _metadata, _address: None,
     ) -> None:
         """Start the call.
 
         `begin` is called with the request message and this call, and must not raise an exception.
-
-        `admit` is called with the metadata and the client's address, and may raise `CallEnded` to reject the
-        call. Its purpose is to reject a request before the request uses memory for buffering or
-        decompression. It is therefore skipped if an uncompressed request arrives in one piece.
         """
         super().__init__(connection, stream_id, headers, ended, max_message_bytes)
         self._begin = begin
-        self._admit: Callable[[Metadata, str], object] | None = admit
         self._decompression: asyncio.Future[bytes] | None = None
         if ended:
             self.on_data(b"", ended)
@@ -187,21 +184,14 @@ class UnaryCall(DirectCall):
         return self._options.timeout_s
 
     def on_data(self, data: bytes, ended: bool) -> None:
-        is_plain_and_whole = ended and self._options.encoding == b"identity"
         size = len(data) - 5
-        is_only_frame = is_plain_and_whole and not (self._has_data or self.has_ended)
+        is_only_frame = ended and not (self._has_data or self.has_ended)
         if is_only_frame and size <= self._max_message_bytes and int.from_bytes(data[:5], "big") == size:
             # Most requests are one uncompressed message in one frame, which needs no parser.
             self._half_closed = True
             self._connection.engine.consumed(len(data), self._stream_id)
             self._begin(data[5:], self)
             return
-        if self._admit is not None and not (is_plain_and_whole or self.has_ended):
-            try:
-                self._admit(self.invocation_metadata(), self.peer())
-            except CallEnded as error:
-                self.end(error)
-            self._admit = None
         super().on_data(data, ended)
 
     def on_closed(self) -> int:

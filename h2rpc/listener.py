@@ -24,6 +24,7 @@ from uvicorn.server import ServerState
 from h2rpc.asgi import Application, Request, Scope, build_scope, tls_extension
 from h2rpc.connection import ConnectionLimits, Http2Connection, Stream
 from h2rpc.engine import REFUSED_STREAM, Headers
+from h2rpc.grpc_direct import UnaryCall
 from h2rpc.grpc_messages import CONTENT_TYPE, CallEnded, is_grpc, status_fields
 from h2rpc.http1 import MAX_HEADER_BYTES, Http1
 from h2rpc.read_scheduler import HTTP1_REQUEST_S, ReadScheduler, Share
@@ -45,6 +46,9 @@ _OPENING_S: Final = 0.0002
 _HANDSHAKE_S: Final = 0.002
 """Estimated event loop time needed to open a TLS connection, in seconds."""
 _FIELD_COST_BYTES: Final = 32
+_MAX_SMALL_CALL_BYTES: Final = 16 << 10
+_MAX_HELD_BYTES: Final = 4 << 10
+"""Maximum size of an unfinished request that waits for the rest outside the memory limits, in bytes."""
 _HTTP1_IDLE_S: Final = 120
 """Keep-alive timeout between HTTP/1.1 requests, in seconds.
 
@@ -145,6 +149,8 @@ Direct = Callable[[Http2Connection, int, Headers, bool], Stream]
 
 It receives the connection, the stream ID, the headers, and a flag that is True if the request has no body.
 """
+SmallCall = Callable[[bytes, UnaryCall], None]
+"""Starts a unary gRPC call, given its request message. It must not raise an exception."""
 
 
 class Listener:
@@ -159,6 +165,7 @@ class Listener:
         config: ListenerConfig = ListenerConfig(),
         *,
         direct: Mapping[bytes, Direct] = MappingProxyType({}),
+        small_calls: Mapping[bytes, SmallCall] = MappingProxyType({}),
     ) -> None:
         """Bind the listening sockets.
 
@@ -169,12 +176,15 @@ class Listener:
             tls: The TLS context, which should offer `ALPN`, or None for plaintext.
             config: The limits, timeouts and authentication hooks.
             direct: Handlers, by path, for gRPC calls that bypass the application.
+            small_calls: Handlers, by path, for unary gRPC calls that bypass the application if the connection
+                is authenticated and the request is small. The application must serve these paths too.
 
         Raises:
             CannotListen: If the address cannot be bound.
         """
         self.application = application
         self.direct = direct
+        self.small_calls = small_calls
         self._tls = tls
         self.config = config
         self.scheduler = ReadScheduler()
@@ -371,27 +381,83 @@ class _Http2(Http2Connection):
             elif _header_list_bytes(headers) > self._listener.config.max_unauthenticated_header_bytes:
                 self._reject(stream_id, b"431", ended)
                 return None
-        if self._listener.direct:
-            named = dict(headers)
-            handler = self._listener.direct.get(named.get(b":path", b""))
-            if (
-                handler is not None
-                and named[b":method"] == b"POST"
-                and is_grpc(named.get(b"content-type", b""))
-            ):
+        named = dict(headers)
+        path = named.get(b":path", b"")
+        handler, begin = self._listener.direct.get(path), self._listener.small_calls.get(path)
+        if (handler or begin) and named[b":method"] == b"POST" and is_grpc(named.get(b"content-type", b"")):
+            if handler is not None:
                 return handler(self, stream_id, headers, ended)
+            if begin is not None and self.share.is_authenticated and not ended:
+                return _NewCall(self, stream_id, headers, begin)
         scope = build_scope(self._shared, headers)
-        if scope is not None:
-            request = Request(self._listener.application, scope, self, stream_id, ended)
-            self._listener.scheduler.read(request)
-            return request
-        self._reject(stream_id, b"400", ended)
-        return None
+        if scope is None:
+            self._reject(stream_id, b"400", ended)
+            return None
+        return self._start_request(scope, stream_id, ended)
+
+    def pass_to_application(self, stream_id: int, headers: Headers) -> Request:
+        """Let the application serve a call with a valid path whose body has not been read yet."""
+        scope = build_scope(self._shared, headers)
+        assert scope is not None
+        return self._start_request(scope, stream_id, ended=False)
+
+    def _start_request(self, scope: Scope, stream_id: int, ended: bool) -> Request:
+        request = Request(self._listener.application, scope, self, stream_id, ended)
+        self._listener.scheduler.read(request)
+        return request
 
     def _reject(self, stream_id: int, status: bytes, ended: bool, headers: Headers = ()) -> None:
         self.engine.respond(stream_id, ((b":status", status), *headers), end_stream=True)
         if not ended:
             self.mark_responded(stream_id)
+
+
+class _NewCall:
+    """A unary gRPC call that goes to its callback if the request is small, and to the application if not.
+
+    A large or compressed request needs the application's scheduling, flow control and memory limits.
+    """
+
+    __slots__ = ("_begin", "_connection", "_data", "_headers", "_stream_id")
+
+    def __init__(self, connection: _Http2, stream_id: int, headers: Headers, begin: SmallCall) -> None:
+        self._connection = connection
+        self._stream_id = stream_id
+        self._headers = headers
+        self._begin = begin
+        self._data = b""
+
+    def on_headers(self, headers: Headers, ended: bool) -> None:
+        self.on_data(b"", ended)
+
+    def on_data(self, data: bytes, ended: bool) -> None:
+        connection, data = self._connection, self._data + data
+        # The first byte of the prefix is the compression flag, so a compressed message counts as huge.
+        is_small = int.from_bytes(data[:5], "big") <= _MAX_SMALL_CALL_BYTES and not connection.is_congested
+        if is_small and not ended and len(data) <= _MAX_HELD_BYTES:
+            self._data = data
+            return
+        stream: Stream
+        if is_small and ended:
+            stream = UnaryCall(
+                *(connection, self._stream_id, self._headers),
+                ended=False,
+                begin=self._begin,
+                max_message_bytes=_MAX_SMALL_CALL_BYTES,
+            )
+        else:
+            stream = connection.pass_to_application(self._stream_id, self._headers)
+        connection.hand_over(self._stream_id, stream)
+        stream.on_data(data, ended)
+
+    def on_writable(self) -> None:
+        """Do nothing, because no response has started."""
+
+    def on_closed(self) -> int:
+        return len(self._data)
+
+    def stop(self) -> None:
+        self._connection.engine.reset(self._stream_id, REFUSED_STREAM)
 
 
 class _AcceptedSocket:

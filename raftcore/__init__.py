@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     )
     from raftcore.core.membership import decode_membership, encode_membership
     from raftcore.core.types import Entry, EntryKind, Index, Member, Membership, NodeId, Role, ShardId, Term
-    from raftcore.host.batching import OpenBatch
     from raftcore.host.cluster_time import STEP_US, ClockReading, HostClocks, agree
     from raftcore.host.config import FORMATION_WAIT_S, HostConfig, MemberPolicy
     from raftcore.host.context import FIRST_SHARD
@@ -75,7 +74,6 @@ _EXPORTS = {
     ),
     "raftcore.core.membership": "decode_membership encode_membership",
     "raftcore.core.types": "Entry EntryKind Index Member Membership NodeId Role ShardId Term",
-    "raftcore.host.batching": "OpenBatch",
     "raftcore.host.cluster_time": "ClockReading HostClocks STEP_US agree",
     "raftcore.host.config": "FORMATION_WAIT_S HostConfig MemberPolicy",
     "raftcore.host.context": "FIRST_SHARD",

@@ -12,7 +12,7 @@ Between iterations, the host reports completed work by calling ``persisted``, ``
 A leader may have at most ``max_rounds_in_flight`` uncommitted entries of its own. Whenever it has fewer, it
 combines the queued commands into one new log entry. An idle leader therefore proposes a command immediately.
 On a busy leader, each entry holds the commands that arrived while the previous entries were being replicated.
-This module has no batching timer, but `raftcore.host.batching` may delay commands before they reach it.
+There is no batching timer.
 
 Each command has exactly one of these outcomes:
 

@@ -16,7 +16,6 @@ import structlog
 from raftcore.core.errors import NotAccepted, NotLeader, OutcomeUnknown, ReadFailed
 from raftcore.core.types import Entry, Index, Member, Membership, NodeId, ShardId
 from raftcore.host.admission import HostAdmission
-from raftcore.host.batching import CommandBatcher
 from raftcore.host.cluster_time import ClockReading, ClusterTime
 from raftcore.host.compaction import Compactor
 from raftcore.host.config import HostConfig, MemberPolicy
@@ -70,7 +69,6 @@ class Host:
         members = self._members(FIRST_SHARD)
         self._admission = HostAdmission(context, members)
         self._contacts = Contacts(context, loop, self._replicas, members)
-        self._batcher = CommandBatcher(self.propose)
         context.transport.serve_snapshots(self._snapshots.outgoing)
 
     def set_policy(self, policy: MemberPolicy) -> None:
@@ -190,9 +188,6 @@ class Host:
     async def apply(self, command: bytes, timeout_s: float, shard: ShardId = FIRST_SHARD) -> bytes:
         """Replicate a command, and wait until this host has applied it.
 
-        While the event loop is busy, commands are delayed by a few milliseconds so that they share a round of
-        replication.
-
         Args:
             command: The command for the state machine.
             timeout_s: How long to wait, in seconds.
@@ -208,7 +203,7 @@ class Host:
                 or may be applied later.
         """
         applied: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self._batcher.add(command, resolver(applied), shard)
+        self.propose(command, resolver(applied), shard)
         try:
             async with asyncio.timeout(timeout_s):
                 return await applied
@@ -216,8 +211,6 @@ class Host:
             raise OutcomeUnknown(
                 f"the command was not applied within {timeout_s} s; it may still be applied later"
             ) from None
-        finally:
-            self._batcher.complete()
 
     async def create_shard(
         self, command: Callable[[Membership], bytes], shard: ShardId = FIRST_SHARD

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from h2rpc.grpc_app import GrpcApp
 from h2rpc.grpc_messages import MessageParser
-from h2rpc.listener import Listener
+from h2rpc.listener import Listener, ListenerConfig
 from tests.access.access_files import CONTENT, TOKEN, replace_file
 from tests.api_errors import raises_api_error
 from z4sql.access.users import (
@@ -360,7 +360,8 @@ async def test_unauthenticated_call_is_rejected_before_body_is_received(file: Pa
     application = GrpcApp(admit=make_admission_check(methods))
     application.add_generic_rpc_handlers((methods,))
     direct = direct_calls(methods) if is_direct else {}
-    listener = Listener(application, "127.0.0.1", 0, direct=direct)
+    config = ListenerConfig(is_authenticated=Guard(UserStore(file)).has_valid_token)
+    listener = Listener(application, "127.0.0.1", 0, config=config, small_calls=direct)
     await listener.start()
     data = pb.CreateTaskRequest(namespace="billing").SerializeToString()
     async with grpc.aio.insecure_channel(f"127.0.0.1:{listener.port}") as channel:
@@ -387,7 +388,7 @@ async def test_unauthenticated_request_is_not_decompressed(
     methods.unary_direct(_CREATE, lambda data, _headers, respond: respond(data))
     services, application = Services(methods), GrpcApp(admit=make_admission_check(methods))
     services.add_to(application)
-    listener = Listener(application, "127.0.0.1", 0, direct=direct_calls(methods) if is_direct else {})
+    listener = Listener(application, "127.0.0.1", 0, small_calls=direct_calls(methods) if is_direct else {})
     await listener.start()
     monkeypatch.setattr(MessageParser, "_decompress_inline", lambda *_: pytest.fail("unpacked"))
     packed = {"compression": grpc.Compression.Gzip, "timeout": 60}

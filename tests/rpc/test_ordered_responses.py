@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -12,6 +11,7 @@ import pytest
 
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError
+from z4sql.rpc.methods import LocalCall
 from z4sql.rpc.ordered_responses import STREAM_SHARE
 from z4sql.services import create_tasks
 from z4sql.services.create_tasks import STREAMS_WINDOW, TaskCreates
@@ -49,6 +49,9 @@ class Sender:
         if self._left % 16 == 0:  # Yield to other streams periodically, as the server does.
             await asyncio.sleep(0)
         return self._item if self._left >= 0 else grpc.aio.EOF
+
+    def invocation_metadata(self) -> tuple[()]:
+        return ()
 
     async def write(self, _answer: bytes) -> None:
         self.response_count += 1
@@ -140,8 +143,8 @@ async def test_new_stream_makes_progress_despite_many_flooding_streams(
 class Batches:
     """A fake creator that responds immediately, with responses as large as the requests."""
 
-    async def create_batch(self, data: bytes, _timeout_s: float) -> BatchResponse:
-        return BatchResponse(data, {})
+    def create_batch(self, data: bytes, done: Any, _forward_s: float) -> None:
+        asyncio.get_running_loop().call_soon(done, BatchResponse(data, {}))
 
 
 class StalledReader(Sender):
@@ -183,13 +186,13 @@ async def test_batch_streams_share_one_memory_limit(monkeypatch: pytest.MonkeyPa
     reader = Sender("reads", 100, payload=bytes(100_000))
     async with asyncio.timeout(60):
         await start_stream(reader)
-        assert await batches.create_tasks(
-            bytes(100_000),
-            SimpleNamespace(  # type: ignore[arg-type]
-                time_remaining=lambda: None, invocation_metadata=lambda: ()
-            ),
-        )
-    assert reader.response_count == 100 and not small.done()
+    assert not small.done()
+    responses: list[bytes | CallError] = []
+    for size in (100_000, 3_000_000, 100_000):
+        batches.create_tasks(bytes(size), LocalCall((), None), responses.append)
+        await run_pending_callbacks()
+    assert [isinstance(response, bytes) for response in responses] == [True, False, True]
+    assert reader.response_count == 100
     for stream in (small, *streams):
         stream.cancel()
     await asyncio.gather(small, *streams, return_exceptions=True)

@@ -20,7 +20,7 @@ from z4sql.proto.rpcs import DECLARATIONS
 from z4sql.rpc.audit_events import AuditEvent, build_event
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.forwarding import is_forwarded
-from z4sql.rpc.methods import AuthorizedContext, Context
+from z4sql.rpc.methods import AuthorizedHeaders, CallHeaders, Context
 
 _GATHER_S: Final = 1.0
 _EVENTS_PER_ITERATION: Final = 200
@@ -69,7 +69,7 @@ class AuditLog:
             event.count, event.details = None, {**event.details, "reason": end.message}
             _write_event(_caller(context), event, outcome="unknown")
 
-    def record_batch(self, counts: Mapping[str, int], context: Context) -> None:
+    def record_batch(self, counts: Mapping[str, int], context: CallHeaders) -> None:
         """Record the creation of a batch of tasks in the audit log. Batches of one task are not audited.
 
         `counts` holds the number of created tasks by namespace.
@@ -121,7 +121,7 @@ def _write_event(caller: _Caller, event: AuditEvent, outcome: str = "done") -> N
     )
 
 
-def _caller(context: Context) -> _Caller:
-    user = context.admitted.user_name if isinstance(context, AuthorizedContext) else None
+def _caller(context: CallHeaders) -> _Caller:
+    user = context.admitted.user_name if isinstance(context, AuthorizedHeaders) else None
     # grpcio prefixes the address with its family and percent-encodes it. Log the usual HOST:PORT form.
     return _Caller(user, unquote(context.peer().removeprefix("ipv4:").removeprefix("ipv6:")))

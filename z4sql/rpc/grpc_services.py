@@ -15,7 +15,6 @@ from h2rpc.engine import Headers
 from h2rpc.grpc_app import MAX_MESSAGE_BYTES, GrpcApp
 from h2rpc.grpc_direct import UnaryCall
 from h2rpc.grpc_messages import CONTENT_TYPE, CallEnded, status_fields
-from h2rpc.listener import Direct
 from z4sql.access.shares import Shares
 from z4sql.access.users import User
 from z4sql.proto import z4_pb2 as pb
@@ -101,24 +100,19 @@ def make_admission_check(methods: Methods) -> Callable[[str, Metadata, str], int
     return admit
 
 
-def direct_calls(methods: Methods) -> dict[bytes, Direct]:
-    """Return the handlers that `Listener` can call directly, without an asyncio task, keyed by RPC path."""
+def direct_calls(methods: Methods) -> dict[bytes, Callable[[bytes, UnaryCall], None]]:
+    """Return the handlers that `Listener` calls for small requests without an asyncio task, by RPC path."""
 
-    admit = make_admission_check(methods)
+    def respond(call: UnaryCall, result: bytes | CallError) -> None:
+        if isinstance(result, bytes):
+            call.respond(result)
+        else:
+            call.end(_end_with(result))
 
-    def handler(path: str, begin: DirectHandler) -> Direct:
-        def respond(call: UnaryCall, result: bytes | CallError) -> None:
-            if isinstance(result, bytes):
-                call.respond(result)
-            else:
-                call.end(_end_with(result))
+    def take(begin: DirectHandler, data: bytes, call: UnaryCall) -> None:
+        begin(data, call, partial(respond, call))
 
-        def take(data: bytes, call: UnaryCall) -> None:
-            begin(data, call, partial(respond, call))
-
-        return partial(UnaryCall, begin=take, max_message_bytes=MAX_MESSAGE_BYTES, admit=partial(admit, path))
-
-    return {path.encode(): handler(path, begin) for path, begin in methods.direct.items()}
+    return {path.encode(): partial(take, begin) for path, begin in methods.direct.items()}
 
 
 class UserConnections:

@@ -12,6 +12,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from itertools import count
 from typing import Final, Protocol, TypeVar, cast
 
@@ -20,11 +21,11 @@ import structlog
 from google.protobuf.message import Message
 from grpc import StatusCode
 
-from raftcore import RaftError, Stalled, StorageError, StoreClosed
+from raftcore import RaftError, Stalled, StorageError, StoreClosed, require
 from z4sql.access.shares import Shares
 from z4sql.access.users import PEER, User
 from z4sql.proto.message_types import get_request_type
-from z4sql.proto.rpcs import Rpc
+from z4sql.proto.rpcs import DECLARATIONS, Rpc
 from z4sql.proto.since import find_unsupported
 from z4sql.rpc.auth import AuthorizedCall, Guard, Metadata, OpenStreams
 from z4sql.rpc.errors import (
@@ -70,6 +71,7 @@ class LeaderRoute(Protocol):
     async def forward(self, rpc: Rpc, data: bytes, context: Context) -> bytes | None: ...
 
 
+T = TypeVar("T")
 Q = TypeVar("Q", bound=Message)
 UnaryHandler = Callable[[bytes, Context], Awaitable[bytes]]
 StreamHandler = Callable[[Context], Awaitable[None]]
@@ -288,44 +290,44 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
     def unary_direct(self, path: str, begin: DirectHandler) -> None:
         """Register a unary handler that responds through a callback.
 
-        On z4's own gRPC server, this avoids creating an asyncio task for each call.
+        The listener calls it without an asyncio task if a request is small and arrives in one piece.
         """
 
         def call(data: bytes, headers: CallHeaders, respond: ResponseCallback) -> None:
             started_s = time.perf_counter()
+            counted: User | None = None
 
             def ended(result: bytes | CallError) -> None:
-                self._on_ended(path, result.code.name if isinstance(result, CallError) else "OK")
-                self._on_duration(path, time.perf_counter() - started_s)
                 respond(result)
+                if counted is not None:
+                    self._shares.release(counted)
+                self._on_ended(path, "OK" if isinstance(result, bytes) else result.code.name)
+                self._on_duration(path, time.perf_counter() - started_s)
 
             try:
                 self._check_open(path, headers)
-                # The listener skips `admit` for a request that arrives in one piece.
-                self.check_cluster(headers.invocation_metadata() or ())
-                if self._guard is not None:
-                    admitted = self._guard.admit(path, headers.invocation_metadata() or (), headers.peer())
-                    if admitted is not None:
-                        admitted.check(data)
+                metadata = headers.invocation_metadata() or ()
+                self.check_cluster(metadata)
+                if self._guard is not None and (
+                    admitted := self._guard.admit(path, metadata, headers.peer())
+                ):
+                    admitted.check(data)
+                    headers, counted = (
+                        AuthorizedHeaders(headers, admitted),
+                        self._acquire_share(admitted.user),
+                    )
                 check_version(path, data, self._cluster_version())
                 begin(data, headers, ended)
             except Exception as problem:
                 self._reject(as_call_error(problem, path), headers, ended)
 
         async def wait(data: bytes, context: Context) -> bytes:
-            future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+            response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+            begin(data, context, partial(resolve, response))
+            return await response
 
-            def respond(result: bytes | CallError) -> None:
-                if future.done():
-                    return
-                if isinstance(result, CallError):
-                    future.set_exception(result)
-                else:
-                    future.set_result(result)
-
-            begin(data, context, respond)
-            return await future
-
+        declaration = DECLARATIONS[path]
+        require(not (declaration.audit or declaration.redacted), "a direct call is not audited or redacted")
         self.direct[path] = call
         self.unary(path, wait)
 
@@ -392,14 +394,25 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
 
     @contextmanager
     def _hold_share(self, user: User) -> Iterator[None]:
-        """Count a call or stream against its user's concurrency limit for the duration of a ``with`` block.
+        """Count a call or stream against its user's concurrency limit during a ``with`` block."""
+        counted = self._acquire_share(user)
+        try:
+            yield
+        finally:
+            if counted is not None:
+                self._shares.release(counted)
+
+    def _acquire_share(self, user: User) -> User | None:
+        """Count a call or stream against its user's concurrency limit.
+
+        Returns:
+            The user whose share must be released afterward, or None if the call is not counted.
 
         Raises:
             CallError: RESOURCE_EXHAUSTED if the user already holds its fair share of `MAX_OPEN_CALLS`.
         """
         if user is PEER:  # The peer that forwarded the call has counted it.
-            yield
-            return
+            return None
         if not self._shares.acquire(user, MAX_OPEN_CALLS):
             raise CallError(
                 StatusCode.RESOURCE_EXHAUSTED,
@@ -409,10 +422,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                 reason="TOO_MANY_CALLS",
                 retry_ms=_SHARE_RETRY_MS,
             )
-        try:
-            yield
-        finally:
-            self._shares.release(user)
+        return user
 
     def _check_open(self, path: str, headers: CallHeaders) -> None:
         if (rejection := self.find_rejection() or self.fault(path, headers)) is not None:
@@ -450,17 +460,24 @@ class LocalCall:
         return None if self._deadline_s is None else max(0.0, self._deadline_s - time.monotonic())
 
 
-class AuthorizedContext:
+class AuthorizedHeaders:
+    """The headers of an authenticated call, together with its caller."""
+
+    def __init__(self, headers: CallHeaders, admitted: AuthorizedCall) -> None:
+        self.admitted = admitted
+        self.invocation_metadata = headers.invocation_metadata
+        self.time_remaining = headers.time_remaining
+        self.peer = headers.peer
+
+
+class AuthorizedContext(AuthorizedHeaders):
     """The context of an authenticated call. It checks the caller's permissions for each streamed message."""
 
     def __init__(self, context: Context, admitted: AuthorizedCall) -> None:
+        super().__init__(context, admitted)
         self._context = context
-        self.admitted = admitted
         self.write = context.write
         self.abort_with_status = context.abort_with_status
-        self.invocation_metadata = context.invocation_metadata
-        self.time_remaining = context.time_remaining
-        self.peer = context.peer
 
     async def read(self) -> object:
         """Read and authorize the next message of the stream.
@@ -472,6 +489,16 @@ class AuthorizedContext:
         if isinstance(data, bytes):
             self.admitted.check(data)
         return data
+
+
+def resolve(future: asyncio.Future[T], result: T | CallError) -> None:
+    """Complete `future` with the result or error that a callback received, unless it was cancelled."""
+    if future.done():
+        return
+    if isinstance(result, CallError):
+        future.set_exception(result)
+    else:
+        future.set_result(result)
 
 
 def check_version(path: str, request: Message | bytes, cluster_version: int) -> None:

@@ -64,7 +64,6 @@ class OrderedResponses:
         self._capacity_available = asyncio.Event()
         self._changed = asyncio.Event()
         self._finished = False
-        self._failure: BaseException | None = None
 
     async def open(self, size: int) -> Slot:
         """Wait until the stream may start another request of `size` bytes.
@@ -114,11 +113,6 @@ class OrderedResponses:
         self._finished = True
         self._changed.set()
 
-    def fail(self, error: BaseException) -> None:
-        """Make `write` raise `error`, because a response will never be produced."""
-        self._failure = error
-        self._changed.set()
-
     async def write(self, context: Context, reading: Awaitable[None]) -> None:
         """Write responses to the stream in request order as they become ready.
 
@@ -127,8 +121,6 @@ class OrderedResponses:
         reader = call_task(reading)
         try:
             while True:
-                if self._failure is not None:
-                    raise self._failure
                 encoded = self._slots[0].response if self._slots else None
                 if encoded is not None:
                     size = self._slots.popleft().size

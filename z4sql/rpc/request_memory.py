@@ -37,6 +37,21 @@ class RequestMemory:
         finally:
             reservation.leave()
 
+    def reserve(self, size_bytes: int) -> bool:
+        """Add the memory of a request that cannot be aborted later. Release it with `count`.
+
+        Returns:
+            False if the request itself was chosen to free memory. Nothing is reserved in that case.
+        """
+        if self._held_bytes + size_bytes <= self._max_bytes:
+            self._held_bytes += size_bytes
+            return True
+        reservation = Reservation(self)
+        self.set_evictable(reservation, is_evictable=True)
+        reservation.hold(size_bytes)
+        self.set_evictable(reservation, is_evictable=False)
+        return not reservation.is_evicted
+
     def count(self, more_bytes: int) -> None:
         """Add `more_bytes` to the memory in use, or subtract it if it is negative.
 
@@ -80,7 +95,7 @@ class Reservation:
         """The `time.monotonic` time at which the request last made progress."""
         self.is_evicted = False
         self._is_released = False
-        self._timeout = asyncio.timeout(None)
+        self._timeout: asyncio.Timeout | None = None
 
     def hold(self, more_bytes: int) -> None:
         """Account for `more_bytes` of additional memory, or release memory if it is negative.
@@ -130,7 +145,7 @@ class Reservation:
         self.is_evicted = True
         self.leave()
         self.memory.set_evictable(self, is_evictable=False)
-        if not self._timeout.expired():
+        if self._timeout is not None and not self._timeout.expired():
             self._timeout.reschedule(0.0)
 
     def leave(self) -> None:

@@ -173,7 +173,7 @@ class Peer:
                 shares=UserConnections(guard) if guard is not None else None,
                 malformed=malformed_response(guarded=guard is not None),
             ),
-            direct=direct_calls(self._services.methods),
+            small_calls=direct_calls(self._services.methods),
         )
 
     def _bind_metrics_port(self) -> Listener:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
-from typing import Final, NamedTuple, TypeVar
+from functools import partial
+from typing import Final, NamedTuple
 
 import grpc
 from grpc import StatusCode
 
-from h2rpc.read_scheduler import call_task
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import MAX_REQUEST_ID_BYTES
 from z4sql.proto.rpcs import Rpc
@@ -24,14 +24,12 @@ from z4sql.rpc.errors import (
 )
 from z4sql.rpc.forwarding import TIMEOUT_S, is_forwarded, time_left_s
 from z4sql.rpc.messages import parse
-from z4sql.rpc.methods import CallHeaders, Context, Methods, ResponseCallback
+from z4sql.rpc.methods import CallHeaders, Context, Methods, ResponseCallback, as_call_error
 from z4sql.rpc.ordered_responses import OrderedResponses, Slot, Window
 from z4sql.rpc.request_memory import RequestMemory
 from z4sql.services.creation.creator import Creator
 from z4sql.services.creation.forwarder import CreateResult, QueuedCreate
-from z4sql.services.creation.responses import encode_created_task, rejected_result, task_field
-
-T = TypeVar("T")
+from z4sql.services.creation.responses import BatchResponse, encode_created_task, rejected_result, task_field
 
 STREAMS_WINDOW: Final = 768
 """Maximum number of task creation requests in flight on all streams together.
@@ -66,7 +64,7 @@ class TaskCreates:
         self,
         creator: Creator,
         on_created: Callable[[str, str, int], None],
-        on_batch: Callable[[Mapping[str, int], Context], None],
+        on_batch: Callable[[Mapping[str, int], CallHeaders], None],
         *,
         on_stream: Callable[[Context], Callable[[str], None]],
         clock_us: Callable[[], int],
@@ -93,7 +91,7 @@ class TaskCreates:
         methods.unary_direct(Rpc.CREATE_TASK_ASYNC, self.create_task)
         methods.stream(Rpc.CREATE_TASK_STREAM, self.create_task_stream)
         methods.stream(Rpc.CREATE_TASK_STREAM_ASYNC, self.create_task_stream)
-        methods.unary(Rpc.CREATE_TASKS, self.create_tasks)
+        methods.unary_direct(Rpc.CREATE_TASKS, self.create_tasks)
         methods.stream(Rpc.CREATE_TASKS_STREAM, self.create_tasks_stream)
 
     def create_task(self, data: bytes, headers: CallHeaders, respond: ResponseCallback) -> None:
@@ -230,66 +228,66 @@ class TaskCreates:
         except CallError as error:
             done(error)
 
-    async def create_tasks(self, data: bytes, context: Context) -> bytes:
-        with self._memory.holder() as holder:
-            async with holder.evictable(buffer_full()):  # A batch that has started is never evicted.
-                holder.hold(len(data))
-            if is_forwarded(context):
-                return await _wait_until_deadline(self._creator.lead_batch(data), context)
-            timeout_s = time_left_s(context)
-            response = await _wait_until_deadline(self._creator.create_batch(data, timeout_s), context)
-        self._count("CreateTasks", response.counts, context)
-        return response.data
+    def create_tasks(self, data: bytes, headers: CallHeaders, respond: ResponseCallback) -> None:
+        """Start creating a batch of tasks, and call `respond` with the response or the error."""
+        size_bytes = len(data)
+        if not self._memory.reserve(size_bytes):
+            raise buffer_full()
+
+        def release(result: bytes | CallError) -> None:
+            self._memory.count(-size_bytes)
+            respond(result)
+
+        self._start_batch(data, headers, "CreateTasks", time_left_s(headers), release)
 
     async def create_tasks_stream(self, context: Context) -> None:
         """Serve a stream of batches. Several batches run concurrently, and responses are sent in order."""
-        batches: set[asyncio.Task[None]] = set()
         async with self._open_responses(Window(_STREAM_BATCHES)) as responses:
-            try:
-                await responses.write(context, self._read_batches(context, responses, batches))
-            finally:
-                for batch in batches:
-                    batch.cancel()
+            await responses.write(context, self._read_batches(context, responses))
 
-    async def _read_batches(
-        self, context: Context, responses: OrderedResponses, batches: set[asyncio.Task[None]]
-    ) -> None:
-        """Read batches from the stream, and start an asyncio task to execute each one.
-
-        Running tasks are tracked in `batches`, and continue after this method returns.
-        """
-
-        def ended(batch: asyncio.Task[None]) -> None:
-            batches.discard(batch)
-            if not batch.cancelled() and (error := batch.exception()) is not None:
-                responses.fail(error)
+    async def _read_batches(self, context: Context, responses: OrderedResponses) -> None:
+        def respond(data: bytes, slot: Slot, result: bytes | CallError) -> None:
+            responses.fill(slot, result if isinstance(result, bytes) else _reject_batch(data, result))
 
         try:
             while (data := await context.read()) is not grpc.aio.EOF:
                 assert isinstance(data, bytes)
-                batch = call_task(self._run_batch(data, responses, await responses.open(len(data)), context))
-                batches.add(batch)
-                batch.add_done_callback(ended)
+                done = partial(respond, data, await responses.open(len(data)))
+                self._start_batch(data, context, "CreateTasksStream", TIMEOUT_S, done)
         finally:
             responses.finish()
 
-    async def _run_batch(
-        self, data: bytes, responses: OrderedResponses, slot: Slot, context: Context
+    def _start_batch(
+        self, data: bytes, headers: CallHeaders, method: str, timeout_s: float, respond: ResponseCallback
     ) -> None:
-        try:
-            async with asyncio.timeout(TIMEOUT_S):
-                response, counts = await self._creator.create_batch(data, TIMEOUT_S)
-            self._count("CreateTasksStream", counts, context)
-        except TimeoutError:
-            response = _reject_batch(data, outcome_unknown())
-        except CallError as error:
-            response = _reject_batch(data, error)
-        responses.fill(slot, response)
+        """Execute an encoded CreateTasksRequest, and call `respond` once with the response or the error."""
+        is_finished = False
 
-    def _count(self, method: str, counts: Mapping[str, int], context: Context) -> None:
-        self._on_batch(counts, context)
-        for namespace, count in counts.items():
-            self._on_created(method, namespace, count)
+        def finish(result: BatchResponse | CallError) -> None:
+            nonlocal is_finished
+            if is_finished:
+                return
+            is_finished = True
+            timer.cancel()
+            if isinstance(result, CallError):
+                respond(result)
+                return
+            if not is_from_peer:
+                self._on_batch(result.counts, headers)
+                for namespace, count in result.counts.items():
+                    self._on_created(method, namespace, count)
+            respond(result.data)
+
+        is_from_peer = is_forwarded(headers)
+        # The grace period lets the forwarder report its own timeout, which may guarantee that nothing was
+        # written.
+        timer = asyncio.get_running_loop().call_later(
+            timeout_s + _CLOSE_TIMEOUT_S, lambda: finish(outcome_unknown())
+        )
+        try:
+            self._creator.create_batch(data, finish, None if is_from_peer else timeout_s)
+        except Exception as problem:
+            finish(as_call_error(problem, method))
 
 
 def _reject_batch(data: bytes, error: CallError) -> bytes:
@@ -305,16 +303,3 @@ def _evicted_error() -> CallError:
         "tasks may have been created; retry them with the same request_id",
         reason=OUTCOME_UNKNOWN,
     )
-
-
-async def _wait_until_deadline(work: Awaitable[T], context: Context) -> T:
-    """Await `work`, and raise an "outcome unknown" error if it runs too far past the call's deadline.
-
-    The short grace period gives `work` time to raise its own timeout error. That error is more useful,
-    because it may guarantee that nothing was written.
-    """
-    try:
-        async with asyncio.timeout(time_left_s(context) + _CLOSE_TIMEOUT_S):
-            return await work
-    except TimeoutError:
-        raise outcome_unknown() from None

@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
-from functools import partial
+from functools import lru_cache, partial
 from hashlib import blake2b
 from itertools import compress
 
@@ -86,7 +86,9 @@ from z4sql.tasks.quotas import check_quota_result
 from z4sql.tasks.record import (
     ETAG_BYTES,
     FLAG_AWAITS_BATCH,
+    FLAG_BY_CLOCK,
     FLAG_IN_BATCH,
+    FLAGS_AT,
     MAX_LAST_ERROR_BYTES,
     MAX_LEASE_OWNER_BYTES,
     MAX_PAYLOAD_INLINE_BYTES,
@@ -102,6 +104,9 @@ from z4sql.tasks.unique_keys import OnExisting
 FINGERPRINT_BYTES = 16
 _ON_EXISTING = {kind.name.lower(): kind for kind in OnExisting}
 _DELAY = struct.Struct(">Q")
+_ONE_TASK = (1).to_bytes(4, "big")
+"""The task count at the start of a batch's fingerprint input."""
+_MAX_CACHED_SCOPES = 1_024
 
 CREATED = struct.Struct("<BQq")
 """The binary layout of a CreateTasks command's result.
@@ -149,6 +154,12 @@ class ItemOutcome(IntEnum):
     """The task was rejected because another task holds its unique key."""
     OVER_QUOTA = 4
     """The task was rejected because it would exceed a quota. See `ExceededLimits`."""
+    BATCH_CONFLICT = 5
+    """The request ID of the task's merged batch was already used for a different batch."""
+
+
+_KNOWN = int(ItemOutcome.KNOWN)
+BATCH_CONFLICT_ITEM = bytes((ItemOutcome.BATCH_CONFLICT,)).ljust(_ITEM_BYTES, b"\0")
 
 
 class ExceededLimits:
@@ -182,6 +193,26 @@ def item_outcomes(command: pb.CreateTasks, result: bytes) -> bytes:
     Return empty bytes unless the overall outcome is `CreateOutcome.MIXED`.
     """
     return result[CREATED.size :: _ITEM_BYTES][: len(command.records)]
+
+
+def repeat_item(stored: bytes, create: pb.CreateTasks, position: int, clock_us: int) -> bytes:
+    """Return the result entry for a task of a merged batch that was applied before.
+
+    Args:
+        stored: The original result of the batch, which had only this task.
+        create: The command that repeats the batch.
+        position: The position of the task in ``create``.
+        clock_us: The wall-clock time from which ``create`` measures delays.
+    """
+    outcome, sequence, original_clock_us = CREATED.unpack_from(stored)
+    if outcome == CreateOutcome.MIXED:
+        item = stored[CREATED.size :]
+        return bytes((item[0] or ItemOutcome.KNOWN,)) + item[1:]
+    suffix: bytes = sequence.to_bytes(SUFFIX_BYTES - TIME_BYTES, "big")
+    deliver_at_us, _ = decode_suffix(create.task_keys[position][-TIME_BYTES:] + suffix)
+    if not create.records[position][FLAGS_AT] & FLAG_BY_CLOCK:
+        deliver_at_us += original_clock_us - clock_us
+    return bytes((ItemOutcome.KNOWN,)) + time_bytes(deliver_at_us) + suffix
 
 
 def created_count(command: pb.CreateTasks, result: bytes) -> int:
@@ -315,7 +346,9 @@ class CreateCommand:
         for position in self._accepted:
             outcome, task_key = result[at], result[at + 1 : at + 17]
             task_id = format_task_id(*decode_suffix(task_key))
-            if outcome == ItemOutcome.CONFLICT:
+            if outcome <= _KNOWN:
+                ids[position] = task_id
+            elif outcome == ItemOutcome.CONFLICT:
                 problems[position] = Conflict(task_id)
             elif outcome == ItemOutcome.HELD:
                 problems[position] = UniqueKeyHeld(task_id)
@@ -324,7 +357,7 @@ class CreateCommand:
                 quota, limit_field, limit = limits[index]
                 problems[position] = QuotaExceeded(quota, limit_field, limit, used, added)
             else:
-                ids[position] = task_id
+                problems[position] = Conflict("")
             at += _ITEM_BYTES
 
 
@@ -414,6 +447,7 @@ class CommandBuilder:
         *,
         with_etags: bool = False,
         occurrence: pb.Occurrence | None = None,
+        batch_ids: Sequence[str] = (),
     ) -> CreateCommand:
         """Build one command that creates all valid tasks in ``tasks``.
 
@@ -426,6 +460,8 @@ class CommandBuilder:
             with_etags: Whether to compute the etags of the new tasks.
             occurrence: The schedule occurrence that the tasks belong to. If it is given, ``tasks`` may be
                 empty.
+            batch_ids: For each task, the valid request ID of the batch that had only this task, or an empty
+                string. This requires cluster version 5, and cannot be combined with ``request_id``.
         """
         try:
             validate_request_id(request_id)
@@ -495,7 +531,7 @@ class CommandBuilder:
             any_lanes = any_lanes or in_lane
             if unique is not None:
                 command.unique_tasks[len(records)].CopyFrom(unique)
-            if request_id and not by_clock:
+            if (request_id or batch_ids) and not by_clock:
                 delays[len(records)] = prefix + _delay(task)
             if len(task.payload) > MAX_PAYLOAD_INLINE_BYTES:
                 command.payloads[len(records)] = task.payload
@@ -509,23 +545,28 @@ class CommandBuilder:
         if occurrence is None and not records:
             return CreateCommand(None, tasks, accepted, invalid)
         command.by_clock = any_by_clock
-        if offset_us:
-            command.clock_us = clock_us
+        command.clock_us = clock_us if offset_us else 0
         _add_tasks(command, task_keys, records, occurrence, has_lanes=any_lanes)
         if request_id:
             envelope.fingerprint = _batch_fingerprint(command, task_keys, requested, delays)
             envelope.request_scope = _request_scope(envelope.version, prefixes.values())
+        if batch_ids:
+            timings = [*map(delays.get, range(len(task_keys)), task_keys)]
+            _add_batches(envelope, [batch_ids[at] for at in accepted], task_keys, timings, requested)
         data = envelope.SerializeToString()
         etags = [etag(record).hex() for record in records] if with_etags else ()
         return CreateCommand(data, tasks, accepted, invalid, prefixes, etags=etags, clock_us=clock_us)
 
-    def create_accelerated(self, batch: bytes, request_id: str, *, with_etags: bool) -> CreateCommand | None:
+    def create_accelerated(
+        self, batch: bytes, request_id: str, *, with_etags: bool, batch_ids: Sequence[str] = ()
+    ) -> CreateCommand | None:
         """Build the same command as `create_tasks` directly from an encoded request, with the accelerator.
 
         Args:
             batch: An encoded CreateTasksRequest that protobuf has accepted. Only its tasks are read.
             request_id: Makes the whole command idempotent.
             with_etags: Whether to compute the etags of the new tasks.
+            batch_ids: See `create_tasks`.
 
         Returns:
             The command, or None if the caller must use `create_tasks`. That is the case if the accelerator is
@@ -554,6 +595,8 @@ class CommandBuilder:
         if request_id:
             envelope.fingerprint = _batch_fingerprint(command, timings, records, {})
             envelope.request_scope = _request_scope(envelope.version, set(prefixes))
+        if batch_ids:
+            _add_batches(envelope, batch_ids, task_keys, timings, records)
         etags = [etag(record).hex() for record in records] if with_etags else ()
         data = envelope.SerializeToString()
         return _AcceleratedCreate(data, tasks, prefixes, etags=etags, clock_us=stamp + offset_us)
@@ -745,6 +788,33 @@ def _add_tasks(
         command.occurrence.CopyFrom(occurrence)
 
 
+def _add_batches(
+    envelope: pb.Command,
+    request_ids: Sequence[str],
+    task_keys: Sequence[bytes],
+    timings: Sequence[bytes],
+    records: Sequence[bytes],
+) -> None:
+    """Give each task the ID, scope and fingerprint of a batch that has only this task.
+
+    ``timings`` holds the key or the delay of each task, as in `_batch_fingerprint`.
+    """
+    require(envelope.version >= 5 and not envelope.request_id, "these batches cannot be merged")
+    command = envelope.create_tasks
+    contents = [record[REQUEST_FIELDS_OFFSET:] for record in records]
+    for position, payload in command.payloads.items():
+        contents[position] += payload
+    for position, unique in command.unique_tasks.items():
+        contents[position] += unique.SerializeToString()
+    scopes, fingerprints = [], []
+    for request_id, task_key, timing, content in zip(request_ids, task_keys, timings, contents, strict=True):
+        scopes.append(_namespace_scope(task_key[:-TIME_BYTES]) if request_id else b"")
+        fingerprints.append(digest(_ONE_TASK + timing + content) if request_id else b"")
+    command.batches.request_ids.extend(request_ids)
+    command.batches.scopes.extend(scopes)
+    command.batches.fingerprints.extend(fingerprints)
+
+
 def _unique_task(task: NewTask) -> pb.UniqueTask:
     """Validate and encode the unique key options of a task.
 
@@ -830,6 +900,12 @@ def _merge_origin(task: NewTask, metadata_text: bytes) -> bytes:
         return metadata_text
 
 
+@lru_cache(_MAX_CACHED_SCOPES)
+def _namespace_scope(ns_prefix: bytes) -> bytes:
+    """Return the `_request_scope` of a request for one namespace."""
+    return _request_scope(4, (ns_prefix,))
+
+
 def _delay(task: NewTask) -> bytes:
     """Encode a task's delay as input for the request hash that detects retries.
 
@@ -848,6 +924,7 @@ def _batch_fingerprint(
     times = list(task_keys)
     for position, delay in delays.items():
         times[position] = delay
+    # `_add_batches` must compute the same hash for a batch of one task.
     payloads = [command.payloads[position] for position in sorted(command.payloads)]
     unique = [command.unique_tasks[at].SerializeToString() for at in sorted(command.unique_tasks)]
     requested = [record[REQUEST_FIELDS_OFFSET:] for record in records]

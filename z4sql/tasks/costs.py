@@ -58,7 +58,7 @@ def estimate_cost_us(data: bytes) -> int:
 
 
 def _estimate_create_us(create: pb.CreateTasks) -> int:
-    if create.requests or create.unique_tasks or create.orders:
+    if create.requests or create.unique_tasks or create.orders or create.HasField("batches"):
         return len(create.task_keys) * _KEYED_TASK_US
     task_keys = create.task_keys[:]
     if len(task_keys) <= 1 or max(task_keys).startswith(min(task_keys)[:-TIME_BYTES]):

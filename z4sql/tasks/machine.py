@@ -47,12 +47,14 @@ from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.archives import ArchiveTable
 from z4sql.tasks.clock_steps import CLOCK_KEY, NEVER_SET, ClusterMoment, read_clock
 from z4sql.tasks.commands import (
+    BATCH_CONFLICT_ITEM,
     CREATED,
     CreateOutcome,
     ExceededLimits,
     ItemOutcome,
     created_count,
     item_outcomes,
+    repeat_item,
     settings_result,
 )
 from z4sql.tasks.costs import estimate_cost_us
@@ -115,6 +117,8 @@ from z4sql.versions import NEWEST, OLDEST, OLDEST_REPLAYED, describe_required_re
 _SEQUENCE = struct.Struct(">Q")
 _MAX_TASKS = 1 << SEQUENCE_BITS
 _CREATED = ItemOutcome.CREATED
+_MIXED = int(CreateOutcome.MIXED)
+_NO_BATCH = ("", b"", b"")
 _OVER_QUOTA = frozenset({ItemOutcome.OVER_QUOTA})
 _COMMANDS = int(EntryKind.COMMANDS)
 _LOOKUP_COMMANDS = frozenset({"lease", "settle", "change_task", "change_tasks", "retire", "set_quota"})
@@ -634,16 +638,19 @@ class _ApplyBatch:
             self._tasks.measure(quota)
         return b"\1" if quota.is_measuring else b"\0"
 
-    def _find_request(self, command: pb.Command) -> KnownRequest | None:
-        """Return the earlier request with the same request ID and namespaces as ``command``, or None."""
-        find, request_id = self._requests.find, command.request_id
-        known = find(requests.command_key(request_id, command.request_scope), self._clock_us)
-        if known is not None or not command.request_scope:
+    def _find_request(self, request_id: str, scope: bytes, fingerprint: bytes) -> KnownRequest | None:
+        """Return the earlier request with the same request ID and namespaces, or None."""
+        find = self._requests.find
+        known = find(requests.command_key(request_id, scope), self._clock_us)
+        if known is not None or not scope:
             return known
         # The original may have been applied at cluster version 3, when IDs had no scope. The fingerprint
         # covers the namespaces, so a request of another tenant never matches.
         known = find(requests.command_key(request_id), self._clock_us)
-        return known if known is not None and known.fingerprint == command.fingerprint else None
+        return known if known is not None and known.fingerprint == fingerprint else None
+
+    def _find_command(self, command: pb.Command) -> KnownRequest | None:
+        return self._find_request(command.request_id, command.request_scope, command.fingerprint)
 
     def _remember_request(self, command: pb.Command, result: bytes) -> None:
         key = requests.command_key(command.request_id, command.request_scope)
@@ -655,12 +662,13 @@ class _ApplyBatch:
         A larger ``command`` deletes more of them, so that cleanup keeps up with new requests.
         """
         create = command.create_tasks
+        request_ids = len(create.requests) + len(create.batches.request_ids)
         if self._has_expired and self._cluster_version >= 4:
             # The minimum applies once per entry, because an entry can hold a thousand small commands.
-            added = 1 + len(create.requests) + len(create.unique_tasks) + len(command.settle.task_keys)
+            added = 1 + request_ids + len(create.unique_tasks) + len(command.settle.task_keys)
             count = requests.EXPIRED_PER_REQUEST * added
         else:
-            count = max(requests.MIN_EXPIRED_PER_COMMAND, requests.EXPIRED_PER_REQUEST * len(create.requests))
+            count = max(requests.MIN_EXPIRED_PER_COMMAND, requests.EXPIRED_PER_REQUEST * request_ids)
         has_deleted = self._requests.expire(self._batch, self._clock_us, count)
         # Since version 5, an entry can be deleted early. Only some replicas then still consider it due.
         self._has_expired |= has_deleted or self._cluster_version < 5
@@ -675,7 +683,7 @@ class _ApplyBatch:
 
     def _set_once(self, command: pb.Command, now: ClusterMoment) -> bytes:
         """Change a namespace's settings. If the command is a retry, return the original result instead."""
-        if command.request_id and (known := self._find_request(command)) is not None:
+        if command.request_id and (known := self._find_command(command)) is not None:
             is_retry = known.fingerprint == command.fingerprint
             return known.result if is_retry else settings_result(None)
         name = namespace_prefix(command.set_namespace.namespace.encode())
@@ -747,7 +755,7 @@ class _ApplyBatch:
             return self._create_occurrence(command, first)
         if not command.request_id:
             return self._create(command, first)
-        known = self._find_request(command)
+        known = self._find_command(command)
         if known is not None:
             if known.fingerprint != command.fingerprint:
                 return CREATED.pack(CreateOutcome.CONFLICT, 0, _delay_base_us(command))
@@ -829,7 +837,7 @@ class _ApplyBatch:
         by_clock = command.version >= 3
         if not command.request_id:
             return change_task(self._tasks, command.change_task, now, by_clock=by_clock)
-        known = self._find_request(command)
+        known = self._find_command(command)
         if known is not None:
             is_retry = known.fingerprint == command.fingerprint
             return known.result if is_retry else change_result(ChangeResult(None, ChangeProblem.CONFLICT))
@@ -853,7 +861,7 @@ class _ApplyBatch:
         task_keys, records = list(create.task_keys), list(create.records)
         count = len(task_keys)
         first += self._take_sequences(count)
-        if create.requests or create.unique_tasks:
+        if create.requests or create.unique_tasks or create.HasField("batches"):
             return self._create_each_once(command, first)
         names = [task_key[:-8] for task_key in task_keys]
         # Hashing each of them costs more than comparing them with the first.
@@ -908,9 +916,11 @@ class _ApplyBatch:
                 index_keys.append(entry)
 
     def _create_each_once(self, command: pb.Command, first: int) -> bytes:
-        """Create tasks one by one, checking each task's request ID, unique key and quotas."""
+        """Create tasks one by one, checking each task's request IDs, unique key and quotas."""
         create, table, batch = command.create_tasks, self._requests, self._batch
-        parts = [CREATED.pack(CreateOutcome.MIXED, first, _delay_base_us(command))]
+        base_us, merged = _delay_base_us(command), create.batches
+        parts = [CREATED.pack(_MIXED, first, base_us)]
+        batches = [*zip(merged.request_ids[:], merged.scopes[:], merged.fingerprints[:], strict=True)]
         created: Counter[bytes] = Counter()
         has_quotas, exceeded = bool(self._quotas.by_name), ExceededLimits()
         # Every access to a protobuf field is a call, so each one is read only once.
@@ -919,6 +929,13 @@ class _ApplyBatch:
         # Plain tasks are written together at the end, unless a later task may look them up by unique key.
         is_deferred, deferred = not (orders or unique_tasks), dict[bytes, bytes]()
         for position, (task_key, record) in enumerate(zip(create.task_keys, create.records, strict=True)):
+            batch_id, scope, batch_fingerprint = batches[position] if batches else _NO_BATCH
+            if batch_id and (known := self._find_request(batch_id, scope, batch_fingerprint)):
+                is_retry = known.fingerprint == batch_fingerprint
+                parts.append(
+                    repeat_item(known.result, create, position, base_us) if is_retry else BATCH_CONFLICT_ITEM
+                )
+                continue
             suffix = _SEQUENCE.pack(first + position)
             result_id = task_key[-8:] + suffix
             outcome, key, fingerprint = _CREATED, b"", b""
@@ -936,10 +953,18 @@ class _ApplyBatch:
                     self._check_quotas(task_key[:-8], 1, task_size(record))
                     self._claim_records(create, position)
             except QuotaExceeded as violation:
-                outcome, result_id, key = ItemOutcome.OVER_QUOTA, exceeded.encode_item(violation), b""
+                # Nothing is remembered, so the request may be sent again later.
+                parts += (bytes((ItemOutcome.OVER_QUOTA,)), exceeded.encode_item(violation))
+                continue
             if key and outcome is not ItemOutcome.HELD:
                 table.remember(batch, key, self._clock_us, fingerprint, result_id)
-            parts += (bytes((outcome,)), result_id)
+            parts.append(item := bytes((outcome,)) + result_id)
+            if batch_id:
+                key, result = (
+                    requests.command_key(batch_id, scope),
+                    CREATED.pack(_MIXED, first + position, base_us),
+                )
+                table.remember(batch, key, self._clock_us, batch_fingerprint, result + item)
             if outcome is not _CREATED:
                 continue
             created[task_key[:-8]] += 1

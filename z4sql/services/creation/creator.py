@@ -3,52 +3,55 @@
 from __future__ import annotations
 
 import asyncio
+import time
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
+from itertools import groupby
 from operator import attrgetter
-from typing import Final
+from typing import ClassVar, Final
 
 from grpc import StatusCode
 
-from raftcore import NotAccepted, NotLeader, OpenBatch, OutcomeUnknown, PayloadTooLarge, RaftError
+from raftcore import NotLeader, OutcomeUnknown, PayloadTooLarge, RaftError
 from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.fields import MAX_METADATA_BYTES, MAX_METADATA_PAIRS, MAX_PAYLOAD_BYTES
+from z4sql.proto.fields import MAX_METADATA_BYTES, MAX_METADATA_PAIRS, MAX_PAYLOAD_BYTES, MAX_REQUEST_ID_BYTES
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import (
-    OUTCOME_UNKNOWN,
     QUOTA_EXCEEDED,
     TOO_LARGE,
     CallError,
     from_raft,
     invalid,
-    no_leader,
     outcome_unknown,
 )
 from z4sql.rpc.limits import MAX_BATCH_METADATA_BYTES
-from z4sql.rpc.messages import parse, timestamp_us
-from z4sql.rpc.methods import check_version
+from z4sql.rpc.messages import parse, timestamp_us, varint
+from z4sql.rpc.methods import as_call_error, check_version, resolve
 from z4sql.services.context import ServiceContext
+from z4sql.services.creation.batching import OpenBatch
 from z4sql.services.creation.forwarder import (
     GROUP_BYTES,
+    TASKS_TAG,
     CreateCallback,
     CreateResult,
     Forwarder,
     QueuedCreate,
-    batch_request,
 )
 from z4sql.services.creation.responses import (
     BatchResponse,
     count_created,
     encode_batch_response,
+    encode_single_response,
     rejection_error,
 )
+from z4sql.tasks import commands
 from z4sql.tasks.commands import CommandBuilder, CreateCommand
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.model import NewTask, check_sizes
 
-MAX_TASKS_PER_COMMAND: Final = 1_000
 MAX_GATHERED_TASKS: Final = 256
 """Number of buffered task creation requests at which the leader proposes a log command immediately.
 
@@ -62,44 +65,95 @@ A follower rejects larger requests itself, because forwarding one could fail the
 batch.
 """
 _MAX_SMALL_BATCH_BYTES: Final = 2 << 10
-"""Maximum size of a CreateTasks request that is buffered like a request for a single task, in bytes.
+"""Maximum size of a batch of several tasks that waits for the command in flight, in bytes.
 
-Buffered requests are proposed together, so they share one round of replication.
+A larger batch is worth its own round of replication.
 """
 _NOTHING_DONE = frozenset({StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED})
+_is_single, _get_batch_id, _needs_etags = map(attrgetter, ("is_single", "batch_id", "with_etags"))
 _read_copied_fields: Final = attrgetter(*NewTask.__match_args__[NewTask.__match_args__.index("tts_ms") :])
 
 
+BatchCallback = Callable[[BatchResponse | CallError], None]
+
+
 @dataclass(slots=True)
-class _PendingCreate:
-    """A request to create one task, which is buffered on the leader until the next log command is built."""
+class _PendingTask:
+    """A CreateTaskRequest that is buffered on the leader until the next log command is built."""
 
     data: bytes
     request: pb.CreateTaskRequest
     done: CreateCallback
+    batch_id: ClassVar[str] = ""
+    with_etags: ClassVar[bool] = True
+    is_single: ClassVar[bool] = True
+
+    @property
+    def tasks(self) -> Sequence[pb.CreateTaskRequest]:
+        return (self.request,)
+
+    def encode(self) -> bytes:
+        """Return the request as an encoded CreateTasksRequest."""
+        return TASKS_TAG + varint(len(self.data)) + self.data
+
+    def report(self, created: commands.CreateResult, position: int) -> None:
+        """Complete the request, whose task is at `position` in a command with the result `created`."""
+        problem = created.problems.get(position)
+        self.done(
+            rejection_error(problem)
+            if problem
+            else CreateResult(created.ids[position], "", created.etags[position])
+        )
+
+
+@dataclass(slots=True)
+class _PendingBatch:
+    """A CreateTasksRequest that is buffered on the leader until the next log command is built."""
+
+    data: bytes
+    tasks: Sequence[pb.CreateTaskRequest]
+    done: BatchCallback
+    batch_id: str
+    with_etags: bool
+    is_single: bool
+    """Whether the batch has one task and can share a command with other requests."""
+    deadline_s: float | None
+    """The `time.monotonic` time until which the batch may be forwarded, or None if it must not be."""
+
+    def encode(self) -> bytes:
+        return self.data
+
+    def report(self, created: commands.CreateResult, position: int) -> None:
+        """Complete a batch of one task. See `_PendingTask.report`."""
+        self.done(encode_single_response(created, position, self.tasks[0].namespace, self.with_etags))
+
+
+_Pending = _PendingTask | _PendingBatch
 
 
 class Creator:
     """Creates tasks by combining concurrent requests into Raft log entries.
 
-    Each request gets exactly one result, even if the leader changes.
+    Each log command has a high fixed cost. Requests are therefore buffered while a command is in flight, and
+    consecutive requests for one task share a command. Each request gets exactly one result, even if the
+    leader changes.
     """
 
     def __init__(self, context: ServiceContext, dispatcher: Dispatcher) -> None:
-        self._dispatcher = dispatcher
         self._builder = context.builder
         self._forwarding = context.forwarding
         self._reports = context.reports
-        self._forwarder = Forwarder(context.forwarding, self.lead_batch)
-        self._pending: list[_PendingCreate] = []
+        self._forwarder = Forwarder(context.forwarding, self._lead_batch)
+        self._forwarded_batches: set[asyncio.Task[BatchResponse]] = set()
+        self._pending: list[_Pending] = []
         self._pending_bytes = 0
-        self._pending_batches: list[tuple[bytes, Callable[[bytes | RaftError], None]]] = []
-        """The log commands of small CreateTasks calls, which are proposed together with the buffered
-        single tasks.
-        """
-        self._batch = OpenBatch(self._propose_pending)
+        self._batch = OpenBatch(dispatcher.propose_create, self._propose_pending)
+        context.host.on_apply(self._batch.on_apply)
 
     async def close(self) -> None:
+        for forwarding in self._forwarded_batches:
+            forwarding.cancel()
+        await asyncio.gather(*self._forwarded_batches, return_exceptions=True)
         await self._forwarder.close()
 
     def create(
@@ -107,13 +161,10 @@ class Creator:
     ) -> QueuedCreate | None:
         """Create one task, locally on the leader or by forwarding the request from a follower.
 
-        Each log command has a high fixed cost, so all requests that arrive in one event loop iteration share
-        a command. Under load, requests are collected for longer.
-
         Args:
             data: The encoded form of `request`.
             request: The task to create.
-            done: Called once with the result.
+            done: Called once with the result, possibly before this method returns.
             pipelined: True if the client sends further requests without waiting for the response.
 
         Returns:
@@ -127,143 +178,159 @@ class Creator:
         check_version(Rpc.CREATE_TASK, request, self._builder.cluster_version())
         if not self._forwarding.is_ready_leader:
             return self._forwarder.add(data, done)
-        self._reports.check_disk_space()
-        self._batch.add(pipelined=pipelined)
-        self._pending.append(_PendingCreate(data, request, done))
-        self._pending_bytes += len(data)
-        if len(self._pending) >= MAX_GATHERED_TASKS:
-            self._batch.end()
+        self._add(_PendingTask(data, request, done), pipelined=pipelined)
         return None
 
+    def create_batch(self, data: bytes, done: BatchCallback, forward_s: float | None) -> None:
+        """Execute a batch, locally on the leader or by forwarding it from a follower.
+
+        Args:
+            data: An encoded CreateTasksRequest.
+            done: Called once with the response or the error, possibly before this method returns.
+            forward_s: The time limit for forwarding, in seconds. It is None for a batch that another peer
+                forwarded, which is never forwarded a second time.
+
+        Raises:
+            CallError: If the batch is rejected immediately. In that case, `done` is not called.
+        """
+        request = parse(pb.CreateTasksRequest, data)
+        check_version(Rpc.CREATE_TASKS, request, self._builder.cluster_version())
+        _check_batch(request, len(data))
+        tasks, batch_id = request.tasks, request.request_id
+        is_single = (
+            len(tasks) == 1
+            and len(data) <= _MAX_TASK_BYTES
+            and len(batch_id.encode()) <= MAX_REQUEST_ID_BYTES
+            and self._builder.cluster_version() >= 5
+        )
+        deadline_s = None if forward_s is None else time.monotonic() + forward_s
+        batch = _PendingBatch(data, tasks, done, batch_id, request.with_etags, is_single, deadline_s)
+        if not self._forwarding.is_ready_leader:
+            self._retry_or_fail(batch, NotLeader())
+            return
+        self._add(batch, pipelined=False)
+        if not is_single and len(data) > _MAX_SMALL_BATCH_BYTES:
+            self._batch.end()
+
+    def _add(self, pending: _Pending, *, pipelined: bool) -> None:
+        self._reports.check_disk_space()
+        self._pending.append(pending)
+        self._pending_bytes += len(pending.data)
+        self._batch.add(pipelined=pipelined)
+        if len(self._pending) >= MAX_GATHERED_TASKS or self._pending_bytes >= GROUP_BYTES:
+            self._batch.end()
+
     def _propose_pending(self) -> None:
-        batches, self._pending_batches = self._pending_batches, []
-        for data, ended in batches:
-            self._submit(data, ended)
-        if not self._pending:
+        arrived, self._pending, self._pending_bytes = self._pending, [], 0
+        if not self._forwarding.is_ready_leader:
+            for pending in arrived:
+                self._retry_or_fail(pending, NotLeader())
             return
-        arrived, self._pending = self._pending, []
-        size, self._pending_bytes = self._pending_bytes, 0
-        if len(arrived) <= MAX_TASKS_PER_COMMAND and size <= GROUP_BYTES:
-            self._propose(arrived)
-            return
-        for lo, hi in split_into_commands([len(create.data) for create in arrived], MAX_TASKS_PER_COMMAND):
-            self._propose(arrived[lo:hi])
+        for is_single, consecutive in groupby(arrived, _is_single):
+            if is_single:
+                self._propose([*consecutive])
+            else:
+                for batch in consecutive:
+                    self._propose([batch])
 
-    def _propose(self, creates: list[_PendingCreate]) -> None:
-        batch = batch_request("", [create.data for create in creates])
-        command = build_command(self._builder, batch, (create.request for create in creates), with_etags=True)
+    def _propose(self, group: list[_Pending]) -> None:
+        """Propose one command for a single request, or for several requests that each have one task."""
+        first = group[0]
+        batch = first if len(group) == 1 and isinstance(first, _PendingBatch) else None
+        if batch is not None:
+            command = build_command(
+                self._builder, batch.data, batch.tasks, batch.batch_id, with_etags=batch.with_etags
+            )
+        else:
+            batch_ids = [*map(_get_batch_id, group)]
+            command = build_command(
+                self._builder,
+                # Concatenated messages form one message that has the tasks of all.
+                b"".join([pending.encode() for pending in group]),
+                (pending.tasks[0] for pending in group),
+                with_etags=any(map(_needs_etags, group)),
+                batch_ids=batch_ids if any(batch_ids) else (),
+            )
 
-        def ended(result: bytes | RaftError) -> None:
-            if isinstance(result, bytes):
-                self._batch.complete(len(creates))
-                _report_results(creates, command, result)
-                return
-            if isinstance(result, PayloadTooLarge) and len(creates) > 1:
+        def ended(result: bytes | RaftError | None) -> None:
+            if isinstance(result, PayloadTooLarge) and len(group) > 1:
                 # Metadata can take more space in the log than in the request.
-                middle = len(creates) // 2
-                self._propose(creates[:middle])
-                self._propose(creates[middle:])
-                return
-            self._batch.complete(len(creates))
-            for create in creates:
-                self._retry_or_fail(create, result)
+                middle = len(group) // 2
+                self._propose(group[:middle])
+                self._propose(group[middle:])
+            elif isinstance(result, RaftError):
+                for pending in group:
+                    self._retry_or_fail(pending, result)
+            elif batch is not None and not batch.is_single:
+                batch.done(encode_batch_response(command, result))
+            else:
+                created = command.outcome(result)
+                for position, pending in enumerate(group):
+                    pending.report(created, position)
 
+        self._submit(command, ended)
+
+    def _submit(self, command: CreateCommand, ended: Callable[[bytes | RaftError | None], None]) -> None:
+        """Propose `command`, and pass its result to `ended`. The result is None if no task is valid."""
         if command.data is None:
-            self._batch.complete(len(creates))
-            _report_results(creates, command, None)
-            return
-        self._submit(command.data, ended)
+            ended(None)
+        else:
+            self._batch.propose(command.data, ended)
 
-    def _submit(self, command: bytes, ended: Callable[[bytes | RaftError], None]) -> None:
-        try:
-            self._dispatcher.propose_create(command, ended)
-        except NotAccepted as error:
-            ended(error)
+    def _retry_or_fail(self, pending: _Pending, error: RaftError) -> None:
+        """Handle a request that this peer could not commit because of `error`.
 
-    def _retry_or_fail(self, create: _PendingCreate, error: RaftError) -> None:
-        """Handle a task creation request whose log command failed with `error`.
-
-        The request is resent to the current leader if that cannot create a duplicate: either the command was
+        The request is sent to the current leader if that cannot create a duplicate: either the command was
         never appended to the log, or the request has a request ID. Otherwise, the error is reported.
         """
         was_attempted = isinstance(error, OutcomeUnknown)
-        try:
-            if isinstance(error, NotLeader) or (was_attempted and create.request.request_id != ""):
-                self._forwarder.add(
-                    create.data, _wrap_for_retry(create.done) if was_attempted else create.done
-                )
+        if isinstance(pending, _PendingBatch):
+            problem = from_raft(error)
+            is_safe = bool(pending.batch_id) if was_attempted else problem.code is StatusCode.UNAVAILABLE
+            if is_safe and pending.deadline_s is not None:
+                self._start_forwarding(pending, pending.deadline_s, was_attempted=was_attempted)
             else:
-                create.done(from_raft(error))
-        except CallError as problem:
-            create.done(outcome_unknown() if was_attempted else problem)
-
-    async def create_batch(self, data: bytes, timeout_s: float) -> BatchResponse:
-        """Execute an encoded CreateTasksRequest, forwarding it to the leader if necessary.
-
-        Raises:
-            CallError: If the whole batch is rejected or its outcome is unknown.
-        """
-        check_version(Rpc.CREATE_TASKS, data, self._builder.cluster_version())
-        was_attempted = False
-        if self._forwarding.is_ready_leader:
+                pending.done(problem)
+        elif isinstance(error, NotLeader) or (was_attempted and pending.request.request_id):
             try:
-                return await self._lead(data)
-            except CallError as error:
-                was_attempted = error.reason == OUTCOME_UNKNOWN
-                if error.code is not StatusCode.UNAVAILABLE and not (
-                    was_attempted and parse(pb.CreateTasksRequest, data).request_id
-                ):
-                    raise
-        request = parse(pb.CreateTasksRequest, data)
-        _check_batch(request, len(data))
-        if not request.request_id:
-            # The ID makes resending safe. It is random because identical batches are distinct requests.
-            request.request_id = uuid.uuid4().hex
-            data = request.SerializeToString()
-        response, address = await self._forwarder.send(data, timeout_s, was_attempted=was_attempted)
-        return BatchResponse(
-            response + pb.CreateTasksResponse(forwarded_to=address).SerializeToString(),
-            count_created(request, response),
-        )
-
-    async def lead_batch(self, data: bytes) -> bytes:
-        """Execute a batch that another peer forwarded. It is never forwarded a second time."""
-        if not self._forwarding.is_ready_leader:
-            raise no_leader()
-        return (await self._lead(data)).data
-
-    def _lead(self, data: bytes) -> asyncio.Future[BatchResponse]:
-        """Propose an encoded CreateTasksRequest on this peer."""
-        request = parse(pb.CreateTasksRequest, data)
-        _check_batch(request, len(data))
-        self._reports.check_disk_space()
-        future: asyncio.Future[BatchResponse] = asyncio.get_running_loop().create_future()
-        command = build_command(
-            self._builder, data, request.tasks, request.request_id, with_etags=request.with_etags
-        )
-
-        is_small = len(data) <= _MAX_SMALL_BATCH_BYTES
-
-        def ended(result: bytes | RaftError) -> None:
-            if is_small:
-                self._batch.complete()
-            if future.done():
-                return
-            if isinstance(result, bytes):
-                future.set_result(encode_batch_response(command, result))
-            else:
-                future.set_exception(from_raft(result))
-
-        if command.data is None:
-            future.set_result(encode_batch_response(command, None))
-        elif is_small:
-            self._pending_batches.append((command.data, ended))
-            self._batch.add()
-            if len(self._pending_batches) >= MAX_GATHERED_TASKS:
-                self._batch.end()
+                self._forwarder.add(
+                    pending.data, _wrap_for_retry(pending.done) if was_attempted else pending.done
+                )
+            except CallError as problem:
+                pending.done(outcome_unknown() if was_attempted else problem)
         else:
-            self._submit(command.data, ended)
-        return future
+            pending.done(from_raft(error))
+
+    def _start_forwarding(self, batch: _PendingBatch, deadline_s: float, *, was_attempted: bool) -> None:
+        async def forward() -> BatchResponse:
+            data = batch.data
+            if not batch.batch_id:
+                # The ID makes resending safe. It is random because identical batches are distinct requests.
+                data += pb.CreateTasksRequest(request_id=uuid.uuid4().hex).SerializeToString()
+            timeout_s = deadline_s - time.monotonic()
+            response, address = await self._forwarder.send(data, timeout_s, was_attempted=was_attempted)
+            return BatchResponse(
+                response + pb.CreateTasksResponse(forwarded_to=address).SerializeToString(),
+                count_created(batch.tasks, response),
+            )
+
+        def ended(task: asyncio.Task[BatchResponse]) -> None:
+            self._forwarded_batches.discard(task)
+            try:
+                result: BatchResponse | CallError = outcome_unknown() if task.cancelled() else task.result()
+            except Exception as problem:
+                result = as_call_error(problem, Rpc.CREATE_TASKS)
+            batch.done(result)
+
+        task = asyncio.create_task(forward())
+        self._forwarded_batches.add(task)
+        task.add_done_callback(ended)
+
+    async def _lead_batch(self, data: bytes) -> bytes:
+        """Execute a batch that was about to be forwarded when this peer became the leader."""
+        response: asyncio.Future[BatchResponse] = asyncio.get_running_loop().create_future()
+        self.create_batch(data, partial(resolve, response), None)
+        return (await response).data
 
 
 def _too_large(request: pb.CreateTaskRequest) -> CallError:
@@ -328,18 +395,6 @@ def _wrap_for_retry(done: CreateCallback) -> CreateCallback:
     return ended
 
 
-def _report_results(creates: list[_PendingCreate], command: CreateCommand, result: bytes | None) -> None:
-    """Call the callback of each request in `creates` with its task ID or error, once `command` is applied."""
-    created = command.outcome(result)
-    for position, create in enumerate(creates):
-        problem = created.problems.get(position)
-        create.done(
-            rejection_error(problem)
-            if problem
-            else CreateResult(created.ids[position], "", created.etags[position])
-        )
-
-
 def build_command(
     builder: CommandBuilder,
     batch: bytes,
@@ -347,13 +402,17 @@ def build_command(
     request_id: str = "",
     *,
     with_etags: bool,
+    batch_ids: Sequence[str] = (),
 ) -> CreateCommand:
     """Build the log command that creates a batch of tasks.
 
-    `batch` is the encoded CreateTasksRequest, and `tasks` holds the same tasks in decoded form.
+    `batch` is the encoded CreateTasksRequest, and `tasks` holds the same tasks in decoded form. See
+    `CommandBuilder.create_tasks` for the other arguments.
     """
-    return builder.create_accelerated(batch, request_id, with_etags=with_etags) or builder.create_tasks(
-        [new_task(task) for task in tasks], request_id, with_etags=with_etags
+    return builder.create_accelerated(
+        batch, request_id, with_etags=with_etags, batch_ids=batch_ids
+    ) or builder.create_tasks(
+        [new_task(task) for task in tasks], request_id, with_etags=with_etags, batch_ids=batch_ids
     )
 
 
@@ -369,25 +428,3 @@ def new_task(request: pb.CreateTaskRequest) -> NewTask:
         timestamp_us(request.expire_at) if request.HasField("expire_at") else None,
         *_read_copied_fields(request),
     )
-
-
-def split_into_commands(sizes: Sequence[int], max_tasks: int) -> Iterator[tuple[int, int]]:
-    """Divide a list of tasks into groups that each fit into one log command.
-
-    A group is complete when it has `max_tasks` tasks or has reached `GROUP_BYTES`.
-
-    Args:
-        sizes: The encoded size of each task, in bytes.
-        max_tasks: The maximum number of tasks in one group.
-
-    Yields:
-        The start index (inclusive) and end index (exclusive) of each group.
-    """
-    lo = size = 0
-    for at, item_size in enumerate(sizes):
-        if at - lo >= max_tasks or size >= GROUP_BYTES:
-            yield lo, at
-            lo, size = at, 0
-        size += item_size
-    if lo < len(sizes):
-        yield lo, len(sizes)

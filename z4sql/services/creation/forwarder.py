@@ -43,7 +43,7 @@ _RETRYABLE: Final = frozenset({StatusCode.UNAVAILABLE, StatusCode.CANCELLED})
 _CODES = {code.value[0]: code for code in StatusCode}
 
 
-_TASKS_TAG = bytes([pb.CreateTasksRequest.DESCRIPTOR.fields_by_name["tasks"].number << 3 | 2])
+TASKS_TAG = bytes([pb.CreateTasksRequest.DESCRIPTOR.fields_by_name["tasks"].number << 3 | 2])
 
 
 @dataclass(slots=True)
@@ -236,5 +236,5 @@ def batch_request(request_id: str, requests: list[bytes]) -> bytes:
     """Build an encoded CreateTasksRequest from encoded CreateTaskRequests without decoding them."""
     parts = [pb.CreateTasksRequest(request_id=request_id, with_etags=True).SerializeToString()]
     for request in requests:
-        parts += (_TASKS_TAG, varint(len(request)), request)
+        parts += (TASKS_TAG, varint(len(request)), request)
     return b"".join(parts)

@@ -6,7 +6,7 @@ Most responses are built by concatenating bytes, which is faster than using the 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import compress
 from typing import NamedTuple
 
@@ -22,7 +22,7 @@ from z4sql.rpc.errors import (
     upgrade_incomplete,
 )
 from z4sql.rpc.messages import set_timestamp, timestamp_us, varint
-from z4sql.tasks.commands import CreateCommand, CreateError, UniqueKeyHeld
+from z4sql.tasks.commands import CreateCommand, CreateError, CreateResult, UniqueKeyHeld
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, UpgradeRequired
 from z4sql.tasks.keys import parse_id
 from z4sql.tasks.model import read_options
@@ -36,6 +36,7 @@ _ID_HEAD = bytes([pb.CreateTaskResult.DESCRIPTOR.fields_by_name["task_id"].numbe
 
 
 _RESULT_BYTES = 30
+_UNTAGGED_HEAD = _RESULT_HEAD + _ID_HEAD
 _TAGGED_HEAD = bytes([_RESULT_HEAD[0], 46]) + _ID_HEAD
 _ETAG_HEAD = pb.CreateTaskResult(etag="e" * 16).SerializeToString()[:-16]
 
@@ -148,18 +149,29 @@ def encode_batch_response(command: CreateCommand, result: bytes | None) -> Batch
         parts = [b"".join((_TAGGED_HEAD, item.encode(), _ETAG_HEAD, etag.encode())) for item, etag in pairs]
         return BatchResponse(b"".join(parts), counts)
     if not created.problems and not created.etags:
-        head = _RESULT_HEAD + _ID_HEAD
-        return BatchResponse(b"".join([head + task_id.encode() for task_id in created.ids]), counts)
-    response = pb.CreateTasksResponse()
-    for position, task_id in enumerate(created.ids):
-        problem = created.problems.get(position)
-        if problem is None:
-            response.results.add(task_id=task_id, etag=created.etags[position] if created.etags else "")
-        else:
-            rejected = rejected_result(rejection_error(problem))
-            rejected.task_id = problem.task_id if isinstance(problem, UniqueKeyHeld) else ""
-            response.results.append(rejected)
-    return BatchResponse(response.SerializeToString(), counts)
+        return BatchResponse(b"".join([_UNTAGGED_HEAD + task_id.encode() for task_id in created.ids]), counts)
+    results = [_build_result(created, position) for position in range(len(created.ids))]
+    return BatchResponse(pb.CreateTasksResponse(results=results).SerializeToString(), counts)
+
+
+def encode_single_response(
+    created: CreateResult, position: int, namespace: str, with_etag: bool
+) -> BatchResponse:
+    """Encode the CreateTasksResponse for a batch whose only task is at `position` in a command."""
+    if not (with_etag or position in created.problems):
+        return BatchResponse(_UNTAGGED_HEAD + created.ids[position].encode(), {namespace: 1})
+    response = pb.CreateTasksResponse(results=[_build_result(created, position)])
+    return BatchResponse(response.SerializeToString(), {} if position in created.problems else {namespace: 1})
+
+
+def _build_result(created: CreateResult, position: int) -> pb.CreateTaskResult:
+    problem = created.problems.get(position)
+    if problem is None:
+        etag = created.etags[position] if created.etags else ""
+        return pb.CreateTaskResult(task_id=created.ids[position], etag=etag)
+    rejected = rejected_result(rejection_error(problem))
+    rejected.task_id = problem.task_id if isinstance(problem, UniqueKeyHeld) else ""
+    return rejected
 
 
 def rejected_result(error: CallError) -> pb.CreateTaskResult:
@@ -169,11 +181,11 @@ def rejected_result(error: CallError) -> pb.CreateTaskResult:
     )
 
 
-def count_created(request: pb.CreateTasksRequest, response: bytes) -> Mapping[str, int]:
+def count_created(tasks: Iterable[pb.CreateTaskRequest], response: bytes) -> Mapping[str, int]:
     """Return the number of successfully created tasks per namespace, given a batch and its encoded
     response.
     """
-    namespaces = [task.namespace for task in request.tasks]
+    namespaces = [task.namespace for task in tasks]
     if len(response) != _RESULT_BYTES * len(namespaces):
         results = pb.CreateTasksResponse.FromString(response).results
         namespaces = [name for name, item in zip(namespaces, results, strict=True) if not item.status]

@@ -339,7 +339,7 @@ class Retire(_message.Message):
     def __init__(self, forget: _Optional[_Iterable[bytes]] = ..., expire: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class CreateTasks(_message.Message):
-    __slots__ = ("task_keys", "records", "payloads", "requests", "clock_us", "by_clock", "orders", "unique_tasks", "occurrence")
+    __slots__ = ("task_keys", "records", "payloads", "requests", "clock_us", "by_clock", "orders", "unique_tasks", "occurrence", "batches")
     class PayloadsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -370,6 +370,7 @@ class CreateTasks(_message.Message):
     ORDERS_FIELD_NUMBER: _ClassVar[int]
     UNIQUE_TASKS_FIELD_NUMBER: _ClassVar[int]
     OCCURRENCE_FIELD_NUMBER: _ClassVar[int]
+    BATCHES_FIELD_NUMBER: _ClassVar[int]
     task_keys: _containers.RepeatedScalarFieldContainer[bytes]
     records: _containers.RepeatedScalarFieldContainer[bytes]
     payloads: _containers.ScalarMap[int, bytes]
@@ -379,7 +380,18 @@ class CreateTasks(_message.Message):
     orders: _containers.RepeatedScalarFieldContainer[bytes]
     unique_tasks: _containers.MessageMap[int, UniqueTask]
     occurrence: Occurrence
-    def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., records: _Optional[_Iterable[bytes]] = ..., payloads: _Optional[_Mapping[int, bytes]] = ..., requests: _Optional[_Mapping[int, Request]] = ..., clock_us: _Optional[int] = ..., by_clock: _Optional[bool] = ..., orders: _Optional[_Iterable[bytes]] = ..., unique_tasks: _Optional[_Mapping[int, UniqueTask]] = ..., occurrence: _Optional[_Union[Occurrence, _Mapping]] = ...) -> None: ...
+    batches: MergedBatches
+    def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., records: _Optional[_Iterable[bytes]] = ..., payloads: _Optional[_Mapping[int, bytes]] = ..., requests: _Optional[_Mapping[int, Request]] = ..., clock_us: _Optional[int] = ..., by_clock: _Optional[bool] = ..., orders: _Optional[_Iterable[bytes]] = ..., unique_tasks: _Optional[_Mapping[int, UniqueTask]] = ..., occurrence: _Optional[_Union[Occurrence, _Mapping]] = ..., batches: _Optional[_Union[MergedBatches, _Mapping]] = ...) -> None: ...
+
+class MergedBatches(_message.Message):
+    __slots__ = ("request_ids", "scopes", "fingerprints")
+    REQUEST_IDS_FIELD_NUMBER: _ClassVar[int]
+    SCOPES_FIELD_NUMBER: _ClassVar[int]
+    FINGERPRINTS_FIELD_NUMBER: _ClassVar[int]
+    request_ids: _containers.RepeatedScalarFieldContainer[str]
+    scopes: _containers.RepeatedScalarFieldContainer[bytes]
+    fingerprints: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, request_ids: _Optional[_Iterable[str]] = ..., scopes: _Optional[_Iterable[bytes]] = ..., fingerprints: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Occurrence(_message.Message):
     __slots__ = ("namespace", "name", "due_us", "next_us", "last_us", "missed")

@@ -10,8 +10,9 @@ import grpc
 import pytest
 
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError
-from z4sql.rpc.methods import LocalCall
+from z4sql.rpc.methods import LocalCall, Methods
 from z4sql.rpc.ordered_responses import STREAM_SHARE
 from z4sql.services import create_tasks
 from z4sql.services.create_tasks import STREAMS_WINDOW, TaskCreates
@@ -186,13 +187,15 @@ async def test_batch_streams_share_one_memory_limit(monkeypatch: pytest.MonkeyPa
     reader = Sender("reads", 100, payload=bytes(100_000))
     async with asyncio.timeout(60):
         await start_stream(reader)
-    assert not small.done()
-    responses: list[bytes | CallError] = []
-    for size in (100_000, 3_000_000, 100_000):
-        batches.create_tasks(bytes(size), LocalCall((), None), responses.append)
-        await run_pending_callbacks()
-    assert [isinstance(response, bytes) for response in responses] == [True, False, True]
-    assert reader.response_count == 100
+    methods = Methods()
+    batches.register(methods)
+    create = methods.unary_calls[Rpc.CREATE_TASKS]
+    with pytest.raises(CallError) as rejected:
+        await create(bytes(3_000_000), LocalCall((), None))
+    assert rejected.value.code is grpc.StatusCode.RESOURCE_EXHAUSTED
+    for _ in range(30):
+        assert await create(bytes(100_000), LocalCall((), None))
+    assert reader.response_count == 100 and not small.done()
     for stream in (small, *streams):
         stream.cancel()
     await asyncio.gather(small, *streams, return_exceptions=True)

@@ -1,0 +1,175 @@
+"""Tests that a request has the same outcome whether or not it shares a command with other requests."""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+from unittest.mock import patch
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from tests.services.contexts import build_context
+from tests.tasks.task_log import START_US, TaskLog, opened
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import CallError
+from z4sql.services.creation.creator import Creator
+from z4sql.services.creation.forwarder import CreateResult
+from z4sql.services.creation.responses import BatchResponse
+from z4sql.tasks import accelerator
+from z4sql.tasks.keys import parse_id
+from z4sql.tasks.record import State
+from z4sql.tasks.requests import WINDOW_US
+
+pytestmark = pytest.mark.fast
+
+Task = pb.CreateTaskRequest
+TASKS = (
+    Task(namespace="a"),
+    Task(namespace="b", payload=b"p", metadata={"k": "v"}),
+    Task(namespace="a", tts_seconds=5),
+    Task(namespace="a", deliver_at={"seconds": START_US // 1_000_000 + 60}),
+    Task(namespace="a", payload=bytes(5_000), priority=3),
+    Task(namespace="a", request_id="own"),
+    Task(namespace="a", request_id="own", payload=b"different"),
+    Task(namespace="a", unique_key="k"),
+    Task(namespace="a", unique_key="k", on_existing="refuse"),
+    Task(namespace="a", unique_key="k", on_existing="replace", tts_seconds=9),
+    Task(namespace="full"),
+    Task(namespace="not valid*"),
+)
+
+
+class Call(NamedTuple):
+    """A CreateTasks call, or a CreateTask call if `batch_id` is None."""
+
+    tasks: tuple[int, ...]
+    batch_id: str | None
+    with_etags: bool = False
+
+
+class Round(NamedTuple):
+    """Concurrent calls, the time that passes before them, and whether the leader has the accelerator."""
+
+    calls: list[Call]
+    after_us: int = 1_000
+    is_accelerated: bool = True
+
+
+class Leader:
+    """A real `Creator` and state machine, joined by a log that commits when the test says so."""
+
+    def __init__(self, path: Path) -> None:
+        self.log, self.machine = TaskLog(cluster_version=4), opened(path)
+        self.log.execute_command(self.machine, self.log.builder.set_quota("full", max_tasks=2))
+        self.commands = 0
+        self._proposed: list[tuple[bytes, Callable[[bytes], None]]] = []
+        dispatcher: Any = SimpleNamespace(propose_create=lambda *item: self._proposed.append(item))
+        host = SimpleNamespace(on_apply=lambda _: None)
+        forwarding = SimpleNamespace(is_ready_leader=True)
+        self._creator = Creator(
+            build_context(host=host, builder=self.log.builder, forwarding=forwarding), dispatcher
+        )
+        self._numbers: dict[str, int] = {"": -1}
+
+    async def run(self, calls: Sequence[Call]) -> list[object]:
+        """Submit the calls concurrently, and return their outcomes in a form that is free of log indexes."""
+        results: dict[int, CreateResult | BatchResponse | CallError] = {}
+        for at, call in enumerate(calls):
+
+            def done(result: CreateResult | BatchResponse | CallError, at: int = at) -> None:
+                assert at not in results
+                results[at] = result
+
+            tasks = [TASKS[number] for number in call.tasks]
+            if call.batch_id is None:
+                self._creator.create(tasks[0].SerializeToString(), tasks[0], done)
+            else:
+                batch = pb.CreateTasksRequest(
+                    tasks=tasks, request_id=call.batch_id, with_etags=call.with_etags
+                )
+                self._creator.create_batch(batch.SerializeToString(), done, None)
+        async with asyncio.timeout(60):
+            while len(results) < len(calls):
+                await asyncio.sleep(0)
+                proposed, self._proposed = self._proposed, []
+                self.commands += len(proposed)
+                if proposed:
+                    (applied,) = self.machine.apply([self.log.add(*(command for command, _ in proposed))])
+                    for (_, ended), result in zip(proposed, applied, strict=True):
+                        ended(result)
+        return [self._describe(results[at]) for at in range(len(calls))]
+
+    def _describe(self, result: CreateResult | BatchResponse | CallError) -> object:
+        if isinstance(result, CallError):
+            return result.reason, result.field
+        if isinstance(result, CreateResult):
+            return self._number(result.task_id), result.etag
+        items = pb.CreateTasksResponse.FromString(result.data).results
+        counts = {name: count for name, count in result.counts.items() if count}
+        return [(self._number(item.task_id), item.reason, item.field) for item in items], counts
+
+    def _number(self, task_id: str) -> tuple[int, int]:
+        """Return how many different tasks appeared before this one, and its due time."""
+        return self._numbers.setdefault(task_id, len(self._numbers)), parse_id(task_id)[0] if task_id else 0
+
+
+async def compare(rounds: Sequence[Round], upgrade_at: int) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        merging, separate = Leader(Path(directory, "merging")), Leader(Path(directory, "separate"))
+        try:
+            for number, (calls, after_us, is_accelerated) in enumerate(rounds):
+                merging.log.cluster_version = 5 if number >= upgrade_at else 4
+                merging.log.now_us = separate.log.now_us = separate.log.now_us + after_us
+                expected = [outcome for call in calls for outcome in await separate.run([call])]
+                with patch.object(accelerator, "loops", accelerator.loops if is_accelerated else None):
+                    assert await merging.run(calls) == expected
+            for namespace in ("a", "b", "full"):
+                assert merging.machine.counts(namespace) == separate.machine.counts(namespace)
+        finally:
+            merging.machine.close()
+            separate.machine.close()
+
+
+@st.composite
+def draw_rounds(draw: st.DrawFn) -> list[Round]:
+    """Draw rounds from a few distinct calls, so that most calls are retries or conflicts."""
+    numbers = st.integers(0, len(TASKS) - 1)
+    tasks = st.tuples(numbers) | st.tuples(numbers) | st.tuples(numbers, numbers)
+    batch_ids = st.sampled_from(("x", "y", "z", "own", "", "l" * 2_000, None))
+    known = draw(st.lists(st.builds(Call, tasks, batch_ids, st.booleans()), min_size=2, max_size=6))
+    calls = st.lists(st.sampled_from(known), min_size=1, max_size=8)
+    delays = st.sampled_from((1_000, 7_000_000, WINDOW_US))
+    return draw(st.lists(st.builds(Round, calls, delays, st.booleans()), min_size=2, max_size=5))
+
+
+EVERY_TASK = [Call((number,), f"id {number}") for number in range(len(TASKS))]
+
+
+@given(draw_rounds(), st.integers(0, 2))
+@example([Round(EVERY_TASK), Round(EVERY_TASK), Round(EVERY_TASK[:4])], 1)
+@example([Round(EVERY_TASK * 2), *(Round([call]) for call in EVERY_TASK)], 0)
+@example([Round(EVERY_TASK[:4] * 2), Round(EVERY_TASK, is_accelerated=False)], 0)
+def test_concurrent_calls_have_the_outcomes_of_separate_version_4_commands(
+    rounds: list[Round], upgrade_at: int
+) -> None:
+    """Version 4 has one command per batch, as release 0.3.0 does, so it is the reference for every retry."""
+    asyncio.run(compare(rounds, upgrade_at))
+
+
+@pytest.mark.parametrize(("cluster_version", "commands"), [(4, 41), (5, 2)])
+async def test_batches_of_one_task_share_a_command_from_version_5(
+    tmp_path: Path, cluster_version: int, commands: int
+) -> None:
+    leader = Leader(tmp_path)
+    leader.log.cluster_version = cluster_version
+    outcomes = await leader.run([Call((1,), "first"), *[Call((0,), f"id {at // 2}") for at in range(40)]])
+    assert leader.commands == commands
+    assert outcomes[1::2] == outcomes[2::2]
+    assert leader.machine.counts("a")[State.SCHEDULED] == 20
+    leader.machine.close()

@@ -77,6 +77,7 @@ nav:
           - how-to/write-typed-tasks.md
           - how-to/run-django-tasks-on-z4.md
           - how-to/deploy-task-code.md
+          - how-to/encrypt-arguments.md
       - Create tasks:
           - how-to/run-a-development-server.md
           - how-to/connect-from-python.md

@@ -6,15 +6,18 @@ import asyncio
 import inspect
 import logging
 import re
+import sys
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import timedelta
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
 from z4sql.app import policies
 from z4sql.app.capture import CapturedTasks, MemoryStore
 from z4sql.app.cluster_store import ClusterStore
+from z4sql.app.encryption import Keyring
 from z4sql.app.functions import TaskFunction, TaskStore
 from z4sql.app.policies import DURATION_OPTIONS, SCHEDULE_OPTIONS, PolicyReconciler, TaskPolicy
 from z4sql.client import AccessDenied, Client, Task, Tls, TokenFile, Z4Error
@@ -63,6 +66,7 @@ class App:
         name: The name of the application.
         scope: The pattern of its namespaces, within which its tasks share groups and batches.
         functions: The registered functions, by namespace.
+        keyring: The encryption keys.
     """
 
     def __init__(
@@ -75,6 +79,7 @@ class App:
         middleware: Sequence[Middleware] = (),
         release: str = "",
         inherit_metadata: Sequence[str] = (),
+        encryption_keys: Mapping[str, bytes | str] | None = None,
     ) -> None:
         """Create an application without functions. It connects when it is first used.
 
@@ -89,9 +94,12 @@ class App:
                 worker (default: ``Z4_APP_RELEASE``, or else none).
             inherit_metadata: The metadata keys that are copied from a running task to the tasks that its
                 function enqueues (default: none).
+            encryption_keys: The keys for ``@app.task(encrypt=...)``, by an ID of your choice (default: none).
+                Each key has 32, 48 or 64 random bytes, and may be given in base64. The first key encrypts,
+                and all keys decrypt.
 
         Raises:
-            ValueError: `name` is invalid.
+            ValueError: `name` or a key is invalid.
             TypeError: `inherit_metadata` is a single string.
         """
         if isinstance(inherit_metadata, str):
@@ -102,6 +110,7 @@ class App:
         self.scope = f"{name}.*"
         self.functions: dict[str, TaskFunction[..., Any, Any]] = {}
         self._aliases: dict[str, str] = {}
+        self.keyring = Keyring(encryption_keys or {})
         self._release = release
         self._inherited_keys = tuple(inherit_metadata)
         self._middleware = (self._inherit_metadata, *middleware) if inherit_metadata else tuple(middleware)
@@ -128,6 +137,7 @@ class App:
         name: str = "",
         aliases: Sequence[str] = (),
         process: bool = False,
+        encrypt: Sequence[str] = (),
         **policy: Unpack[TaskPolicy],
     ) -> _Decorator: ...
 
@@ -139,6 +149,7 @@ class App:
         name: str = "",
         aliases: Sequence[str] = (),
         process: bool = False,
+        encrypt: Sequence[str] = (),
         **options: Any,
     ) -> Any:
         """Register a function as a task. Use this as ``@app.task`` or ``@app.task(OPTIONS)``.
@@ -149,14 +160,17 @@ class App:
             aliases: Former names of the task, whose remaining tasks the function also runs (default: none).
             process: Whether the function runs in a child process, which a timeout or a cancellation can kill
                 (default: False).
+            encrypt: The parameters whose arguments the client encrypts with the application's
+                ``encryption_keys``. The name ``return`` selects the result (default: none).
             **options: The retry policy, limits and schedule. See `TaskPolicy`.
 
         Returns:
             The `TaskFunction`, or a decorator that returns it.
 
         Raises:
-            TypeError: An option is unknown, a duration has the wrong type, the function is a generator or
-                an unbound method, or it has both a schedule and required parameters.
+            TypeError: An option or a name in `encrypt` is unknown, a duration has the wrong type, the
+                function is a generator or an unbound method, or it has both a schedule and required
+                parameters.
             ValueError: Another function has the same name.
         """
         for option in DURATION_OPTIONS.intersection(options):
@@ -164,7 +178,9 @@ class App:
                 options[option] = to_timedelta(options[option], option)
         policy = cast(TaskPolicy, options)
         if unknown := policy.keys() - TaskPolicy.__optional_keys__:
-            known = ", ".join(sorted({"name", "aliases", "process", *TaskPolicy.__optional_keys__}))
+            known = ", ".join(
+                sorted({"name", "aliases", "process", "encrypt", *TaskPolicy.__optional_keys__})
+            )
             raise TypeError(f"unknown option {min(unknown)!r} for @app.task; the options are {known}")
 
         def register(function: Callable[..., Any]) -> TaskFunction[..., Any, Any]:
@@ -179,8 +195,9 @@ class App:
                     f"two functions are named {min(taken)}; pass name= to @app.task for one of them"
                 )
             _check_function(function, namespace, policy)
+            _check_encrypted(function, namespace, encrypt)
             registered = self.functions[namespace] = TaskFunction(self, function, namespace, policy, process)
-            registered.aliases = former
+            registered.aliases, registered.encrypted = former, frozenset(encrypt)
             self._aliases.update(dict.fromkeys(former, namespace))
             return registered
 
@@ -357,3 +374,17 @@ def _check_function(function: Callable[..., Any], namespace: str, policy: TaskPo
             raise TypeError(
                 f"{namespace} has a schedule, so it must work without arguments: {error}"
             ) from None
+
+
+def _check_encrypted(function: Callable[..., Any], namespace: str, names: Sequence[str]) -> None:
+    if isinstance(names, str):
+        raise TypeError(f"encrypt of {namespace}: must be a list of parameter names, such as [{names!r}]")
+    if not names:
+        return
+    options: dict[str, Any] = {}
+    if sys.version_info >= (3, 14):
+        # The annotations may name types that do not exist yet.
+        options["annotation_format"] = import_module("annotationlib").Format.FORWARDREF
+    known = [*inspect.signature(function, **options).parameters, "return"]
+    if unknown := set(names).difference(known):
+        raise TypeError(f"encrypt of {namespace}: unknown name {min(unknown)!r}; use {', '.join(known)}")

@@ -71,7 +71,7 @@ class CapturedTask:
     @property
     def arguments(self) -> dict[str, Any]:
         """The arguments by parameter name, including defaults, as a worker would decode them."""
-        return dict(self.function.serializer.decode_arguments(self.options.payload).arguments)
+        return dict(self.function.decode_arguments(self.options.namespace, self.options.payload).arguments)
 
     def run(self) -> Any:
         """Run one attempt with the application's middleware. An exception propagates to the caller.
@@ -155,7 +155,7 @@ class CapturedTask:
 
         self.encoded_result = to_task_result(self.to_task(), result)
         self.state = "done"
-        return self.function.serializer.decode_result(self.encoded_result)
+        return self.function.decode_result(self.options.namespace, self.encoded_result)
 
 
 class CapturedTasks(list[CapturedTask]):

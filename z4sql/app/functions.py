@@ -12,9 +12,10 @@ from datetime import datetime, timedelta
 from functools import cached_property, update_wrapper
 from typing import Any, Generic, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack
 
+from z4sql.app.encryption import Keyring
 from z4sql.app.policies import TaskPolicy
 from z4sql.app.serialization import Serializer
-from z4sql.client import Dead, NewTask, NotFound, Task
+from z4sql.client import Conflict, Dead, NewTask, NotFound, Task
 from z4sql.client.model import to_timedelta
 from z4sql.client.origins import find_origin
 
@@ -77,6 +78,7 @@ class StoreOwner(Protocol):
 
     store: TaskStore
     scope: str
+    keyring: Keyring
 
 
 @dataclass(frozen=True)
@@ -91,7 +93,7 @@ class TaskHandle(Generic[ResultT]):
     namespace: str
     id: str
     _store: TaskStore
-    _serializer: Serializer
+    _function: TaskFunction[..., Any, ResultT]
 
     def __repr__(self) -> str:
         return f"<TaskHandle {self.namespace} {self.id}>"
@@ -109,17 +111,16 @@ class TaskHandle(Generic[ResultT]):
             TaskFailed: The task is dead, canceled or expired.
             WaitTimeout: The task did not finish within `timeout`.
             NotFound: The task does not exist, for example because its retention has expired.
-            ValueError: The result does not match this version of the function's return annotation.
+            ValueError: The result does not match this version of the function's return annotation, or its
+                encryption key is missing.
         """
         data = self._store.wait(self.namespace, self.id, _to_seconds(timeout))
-        result: ResultT = self._serializer.decode_result(data)
-        return result
+        return self._function.decode_result(self.namespace, data)
 
     async def wait_async(self, timeout: timedelta | float | None = None) -> ResultT:  # noqa: ASYNC109
         """Return the function's return value once the task is done. This is the async form of `wait`."""
         data = await self._store.wait_async(self.namespace, self.id, _to_seconds(timeout))
-        result: ResultT = self._serializer.decode_result(data)
-        return result
+        return self._function.decode_result(self.namespace, data)
 
     def cancel(self) -> None:
         """Cancel the task. If it is running, its worker cancels the attempt.
@@ -169,8 +170,18 @@ class PreparedTask(Generic[ResultT]):
         Raises:
             Z4Error: The cluster did not create the task. See `AsyncClient.create`.
         """
-        task_id = self._store.create(self.function, self.task)
-        return TaskHandle(self.task.namespace, task_id, self._store, self.function.serializer)
+        try:
+            task_id = self._store.create(self.function, self.task)
+        except Conflict as error:
+            task_id = self._repeat_with_other_keys(error)
+        return TaskHandle(self.task.namespace, task_id, self._store, self.function)
+
+    def _repeat_with_other_keys(self, error: Conflict) -> str:
+        """Return the task that a process with another first key has created with the same request ID."""
+        for task in self.function.reencrypt(self.task) if error.reason == "REQUEST_ID_REUSED" else ():
+            with suppress(Conflict):
+                return self._store.create(self.function, task)
+        raise error
 
 
 class TaskFunction(Generic[P, CallT, ResultT]):
@@ -179,6 +190,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
     Attributes:
         namespace: The namespace of its tasks, which is ``APP.FUNCTION``.
         aliases: The namespaces of the function's former names, which workers also serve.
+        encrypted: The names of the parameters that are encrypted, and ``return`` if the result is.
         policy: The declared retry policy and schedule.
         is_async: Whether the function is a coroutine function.
         runs_in_process: Whether workers run the function in a child process.
@@ -190,6 +202,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         update_wrapper(self, function)
         self.namespace = namespace
         self.aliases: tuple[str, ...] = ()
+        self.encrypted: frozenset[str] = frozenset()
         self.policy = policy
         self.is_async = inspect.iscoroutinefunction(function)
         self.runs_in_process = process
@@ -210,7 +223,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
 
         It is created on first use, so that forward references in the annotations can be resolved.
         """
-        return Serializer(self._function)
+        return Serializer(self._function, self.encrypted)
 
     @property
     def has_default_scope(self) -> bool:
@@ -250,6 +263,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
 
         Raises:
             TypeError: An argument is missing, unknown or invalid, or cannot be stored as JSON.
+            ValueError: An argument must be encrypted, but the application has no key.
             Z4Error: The cluster did not create the task. See `AsyncClient.create`.
         """
         return self._prepare(args, kwargs).enqueue()
@@ -283,12 +297,42 @@ class TaskFunction(Generic[P, CallT, ResultT]):
 
     def _prepare(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> PreparedTask[ResultT]:
         payload = self.serializer.encode_arguments(args, kwargs)
+        if self.encrypted:
+            request_id = self._options.get("request_id", "")
+            payload = self._app.keyring.encrypt_arguments(payload, self.namespace, self.encrypted, request_id)
         task = NewTask(self.namespace, payload=payload, **self._options)
         if (task.group or task.batch or task.after_batch) and self.has_default_scope:
             task = replace(task, scope=self._app.scope)
         if isinstance(task.metadata, Mapping):
             task = replace(task, metadata=dict(task.metadata))
         return PreparedTask(self, task, self._app.store)
+
+    def reencrypt(self, task: NewTask) -> Iterator[NewTask]:
+        """Yield a prepared task as it would be encrypted with each of the application's other keys."""
+        keyring, namespace = self._app.keyring, task.namespace
+        plain, names = keyring.decrypt_arguments(task.payload, namespace)
+        for key_id in keyring.key_ids[1:] if names else ():
+            yield replace(
+                task, payload=keyring.encrypt_arguments(plain, namespace, names, task.request_id, key_id)
+            )
+
+    def decode_arguments(self, namespace: str, payload: bytes) -> inspect.BoundArguments:
+        """Return the arguments in the payload of a task of `namespace`, which may be an alias.
+
+        Raises:
+            TypeError: The arguments do not match the signature.
+            ValueError: An argument is invalid or cannot be decrypted.
+        """
+        return self.serializer.decode_arguments(*self._app.keyring.decrypt_arguments(payload, namespace))
+
+    def decode_result(self, namespace: str, data: bytes) -> ResultT:
+        """Return the stored result of a task of `namespace`, which may be an alias.
+
+        Raises:
+            ValueError: The result is invalid or cannot be decrypted.
+        """
+        result: ResultT = self.serializer.decode_result(self._app.keyring.decrypt(data, namespace, "return"))
+        return result
 
     def get_handle(self, task_id: str) -> TaskHandle[ResultT]:
         """Return the handle of the task with the ID `task_id`, without checking that it exists.
@@ -298,8 +342,8 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         store = self._app.store
         for alias in self.aliases:
             with suppress(NotFound):
-                return TaskHandle(store.get(alias, task_id).namespace, task_id, store, self.serializer)
-        return TaskHandle(self.namespace, task_id, store, self.serializer)
+                return TaskHandle(store.get(alias, task_id).namespace, task_id, store, self)
+        return TaskHandle(self.namespace, task_id, store, self)
 
     def handle(self, task: Task) -> bytes | Awaitable[bytes]:
         """Run one attempt of a synchronous function.
@@ -311,24 +355,31 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         arguments = self._decode(task)
         result = self._function(*arguments.args, **arguments.kwargs)
         if inspect.isawaitable(result):
-            return self._encode_awaited(result)
-        with _failing_permanently():
-            return self.serializer.encode_result(result)
+            return self._encode_awaited(task, result)
+        return self._encode_result(task, result)
 
     async def handle_async(self, task: Task) -> bytes:
         """Run one attempt of an async function, and return its encoded result."""
         arguments = self._decode(task)
         running: Any = self._function(*arguments.args, **arguments.kwargs)
-        return await self._encode_awaited(running)
+        return await self._encode_awaited(task, running)
 
-    async def _encode_awaited(self, running: Awaitable[object]) -> bytes:
-        result = await running
+    async def _encode_awaited(self, task: Task, running: Awaitable[object]) -> bytes:
+        return self._encode_result(task, await running)
+
+    def _encode_result(self, task: Task, result: object) -> bytes:
         with _failing_permanently():
-            return self.serializer.encode_result(result)
+            data = self.serializer.encode_result(result)
+        return (
+            self._app.keyring.encrypt(data, task.namespace, "return") if "return" in self.encrypted else data
+        )
 
     def _decode(self, task: Task) -> inspect.BoundArguments:
         try:
-            return self.serializer.decode_arguments(task.payload)
+            arguments = self.decode_arguments(task.namespace, task.payload)
+            if self.encrypted:
+                self._app.keyring.check_can_encrypt()
+            return arguments
         except Exception as error:  # A validator may raise anything for data that it does not expect.
             from z4sql.client.workers.deploys import postpone_incompatible
 

@@ -7,13 +7,15 @@ import json
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property
 from types import GenericAlias
-from typing import Any, get_origin, get_type_hints
+from typing import Any, Final, get_origin, get_type_hints
 
 from z4sql.app.round_trip import find_change, find_missing_type, resolve_hints
 
+_PLAIN: Final[AbstractContextManager[None]] = nullcontext()
 _log = logging.getLogger(__name__)
 
 
@@ -29,6 +31,9 @@ class _PlainConverter:
         return value
 
     def dump(self, value: Any) -> Any:
+        return value
+
+    def dump_secrets(self, value: Any) -> Any:
         return value
 
     def load(self, value: Any) -> Any:
@@ -59,6 +64,11 @@ class _PydanticConverter(_PlainConverter):
             value, mode="json", by_alias=True, round_trip=True, warnings="error"
         )
         return _spell_nonfinite(dumped)
+
+    def dump_secrets(self, value: Any) -> Any:
+        """Return the same as `dump`, but with the content of each `SecretStr` instead of asterisks."""
+        dumped = self.dump(value)
+        return _reveal(dumped, self._adapter.dump_python(value, by_alias=True, round_trip=True))
 
     def load(self, value: Any) -> Any:
         # Strict models accept a timestamp or a UUID as a string only in JSON mode.
@@ -130,6 +140,37 @@ def _spell_nonfinite(value: Any) -> Any:
     return json.dumps(value) if isinstance(value, float) and not math.isfinite(value) else value
 
 
+def _reveal(dumped: Any, native: Any) -> Any:
+    """Return the JSON value `dumped` with the secrets of `native`, which has the same structure."""
+    if hasattr(native, "get_secret_value"):
+        from pydantic_core import to_jsonable_python
+
+        return to_jsonable_python(native.get_secret_value())
+    if isinstance(dumped, dict) and isinstance(native, dict) and len(dumped) == len(native):
+        return dict(zip(dumped, map(_reveal, dumped.values(), native.values()), strict=True))
+    if isinstance(dumped, list) and isinstance(native, list | tuple) and len(dumped) == len(native):
+        return list(map(_reveal, dumped, native))
+    return dumped
+
+
+@contextmanager
+def _concealing(name: str, kind: type[Exception]) -> Iterator[None]:
+    """Replace any error with one of type `kind` that cannot quote the value `name`, as a validator's may."""
+    try:
+        yield
+    except Exception as error:
+        cause: Any = error
+        while cause.__cause__ is not None:
+            cause = cause.__cause__
+        is_pydantic = type(cause).__module__.startswith("pydantic_core") and hasattr(cause, "errors")
+        codes = sorted({item["type"] for item in cause.errors()}) if is_pydantic else [type(cause).__name__]
+        raise kind(
+            f"invalid {'result' if name == 'return' else f'argument {name!r}'}: it does not match its "
+            f"annotation or cannot be stored as JSON ({', '.join(codes)}); the details are omitted because "
+            "the value is encrypted"
+        ) from None
+
+
 def _list_members(value: Any, path: tuple[str | None, ...] = ()) -> Iterator[tuple[tuple[Any, ...], type]]:
     """Yield the path and type of a JSON value and of its members. None stands for any index of an array."""
     yield path, float if type(value) is int else type(value)
@@ -152,8 +193,13 @@ class Serializer:
     The arguments are encoded as a JSON object whose keys are the parameter names.
     """
 
-    def __init__(self, function: Callable[..., object]) -> None:
+    def __init__(self, function: Callable[..., object], confidential: Collection[str] = ()) -> None:
         """Prepare the converters for the annotations of `function`.
+
+        Args:
+            function: The task function.
+            confidential: The parameters, or ``return``, whose values the caller encrypts. They may contain
+                pydantic's secret types, and errors never quote them.
 
         Raises:
             NameError: An annotation names a type that is not defined at run time.
@@ -163,6 +209,7 @@ class Serializer:
         self._hints = resolve_hints(function)
         self._name = getattr(function, "__qualname__", repr(function))
         self._has_warned = False
+        self._confidential = confidential
         try:
             self._converters = _build_pydantic_converters(function, self._signature)
         except ModuleNotFoundError as error:
@@ -180,32 +227,41 @@ class Serializer:
         """
         encoded = {}
         for name, value in self._signature.bind(*args, **kwargs).arguments.items():
-            converter, kind = self._converters[name], self._signature.parameters[name].kind
-            # An iterator can be read only once, but the check reads the argument again.
-            is_listed = kind is inspect.Parameter.VAR_POSITIONAL or (
-                isinstance(value, Iterator) and get_origin(self._hints.get(name)) is Iterable
-            )
-            argument = list(value) if is_listed else value
-            try:
-                valid = converter.validate(argument)
-            except (TypeError, ValueError) as error:
-                raise TypeError(f"invalid argument {name!r}: {error}") from error
-            try:
-                encoded[name] = converter.dump(valid)
-                if change := self._find_change(name, argument, valid, encoded[name]):
-                    raise ValueError(change)
-            except (TypeError, ValueError) as error:
-                raise TypeError(
-                    f"invalid argument {name!r}: it cannot be stored as JSON: {error}\n{converter.remedy}"
-                ) from error
-        return _to_json(encoded)
+            with _concealing(name, TypeError) if name in self._confidential else _PLAIN:
+                encoded[name] = self._encode_argument(name, value)
+        return to_json(encoded)
+
+    def _encode_argument(self, name: str, value: Any) -> Any:
+        converter, kind = self._converters[name], self._signature.parameters[name].kind
+        # An iterator can be read only once, but the check reads the argument again.
+        is_listed = kind is inspect.Parameter.VAR_POSITIONAL or (
+            isinstance(value, Iterator) and get_origin(self._hints.get(name)) is Iterable
+        )
+        argument = list(value) if is_listed else value
+        try:
+            valid = converter.validate(argument)
+        except (TypeError, ValueError) as error:
+            raise TypeError(f"invalid argument {name!r}: {error}") from error
+        try:
+            dumped = self._dump(name, valid)
+            if change := self._find_change(name, argument, valid, dumped):
+                raise ValueError(change)
+        except (TypeError, ValueError) as error:
+            raise TypeError(
+                f"invalid argument {name!r}: it cannot be stored as JSON: {error}\n{converter.remedy}"
+            ) from error
+        return dumped
+
+    def _dump(self, name: str, value: Any) -> Any:
+        converter = self._converters[name]
+        return converter.dump_secrets(value) if name in self._confidential else converter.dump(value)
 
     def _find_change(self, name: str, value: object, valid: object, dumped: object) -> str:
         """Return a description of what is lost if `value`, validated as `valid`, is stored as `dumped`.
 
         Serialization can silently lose data, such as a secret or the fields of a subclass.
         """
-        converter, hint, stored = self._converters[name], self._hints.get(name), json.loads(_to_json(dumped))
+        converter, hint, stored = self._converters[name], self._hints.get(name), json.loads(to_json(dumped))
         parameter = self._signature.parameters.get(name)
         if parameter is not None and parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
             hint = GenericAlias(list, hint)
@@ -214,8 +270,10 @@ class Serializer:
         # Dumping has consumed the lazy iterables of `valid`.
         return find_change(converter.validate(value), converter.load(stored), [hint], name)
 
-    def decode_arguments(self, payload: bytes) -> inspect.BoundArguments:
+    def decode_arguments(self, payload: bytes, decrypted: Collection[str] = ()) -> inspect.BoundArguments:
         """Return the arguments in `payload`. An empty payload has no arguments.
+
+        Errors do not quote the arguments that `decrypted` names.
 
         Raises:
             TypeError: The payload is not a JSON object, or its members do not match the signature.
@@ -228,10 +286,11 @@ class Serializer:
             raise TypeError(f"unknown argument {min(unknown)!r}")
         bound = self._signature.bind_partial()
         for name, value in members.items():
-            try:
-                bound.arguments[name] = self._converters[name].load_completely(value)
-            except ValueError as error:
-                raise ValueError(f"invalid argument {name!r}: {error}") from error
+            with _concealing(name, ValueError) if name in decrypted else _PLAIN:
+                try:
+                    bound.arguments[name] = self._converters[name].load_completely(value)
+                except ValueError as error:
+                    raise ValueError(f"invalid argument {name!r}: {error}") from error
         bound.apply_defaults()
         return self._signature.bind(*bound.args, **bound.kwargs)
 
@@ -242,9 +301,10 @@ class Serializer:
             TypeError: The result cannot be represented as JSON.
             ValueError: The result does not match the return annotation.
         """
-        converter = self._converters["return"]
-        valid = converter.validate(result)
-        value = converter.dump(valid)
+        is_confidential = "return" in self._confidential
+        with _concealing("return", ValueError) if is_confidential else _PLAIN:
+            valid = self._converters["return"].validate(result)
+            value = self._dump("return", valid)
         # The function has already run, so a result that loses data is reported but does not fail the task.
         try:
             change = "" if self._has_warned else self._find_change("return", result, valid, value)
@@ -252,8 +312,10 @@ class Serializer:
             change = f"it cannot be loaded again ({type(error).__name__})"
         if change:
             self._has_warned = True
-            _log.warning("result_changed function=%s: %s", self._name, change)
-        return b"" if value is None else _to_json(value)
+            _log.warning(
+                "result_changed function=%s: %s", self._name, "details omitted" if is_confidential else change
+            )
+        return b"" if value is None else to_json(value)
 
     def decode_result(self, data: bytes) -> Any:
         """Return the JSON result of a task as the function's return type.
@@ -262,7 +324,8 @@ class Serializer:
             ValueError: The result does not match the return annotation, or has an unknown field.
         """
         try:
-            return self._converters["return"].load_completely(json.loads(data or b"null"))
+            with _concealing("return", ValueError) if "return" in self._confidential else _PLAIN:
+                return self._converters["return"].load_completely(json.loads(data or b"null"))
         except ValueError as error:
             raise ValueError(
                 f"the task is done, but its result does not match the return annotation: {error}. Another "
@@ -297,5 +360,6 @@ def _list_annotations(hints: Mapping[str, Any], signature: inspect.Signature) ->
     return annotations
 
 
-def _to_json(value: object) -> bytes:
+def to_json(value: object) -> bytes:
+    """Return a JSON value as compact UTF-8 text."""
     return json.dumps(value, separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode()

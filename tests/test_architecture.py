@@ -89,14 +89,14 @@ LAYERS = {
     "web": "h2rpc raftcore raftcore.cluster versions times proto access tasks client diagnostics "
     "rpc cluster services",
     "server": "h2rpc raftcore raftcore.cluster versions times urls proto changefeed access tasks "
-    "grpc_defaults runtime delivery sql rpc cluster backup services web",
+    "grpc_defaults runtime diagnostics delivery sql rpc cluster backup services web",
     "testing": "proto grpc_defaults raftcore runtime client server",
     "cli.base": "h2rpc versions times urls proto client rpc",
-    "cli.tasks": "versions times urls proto client diagnostics archive server cli.base",
+    "cli.tasks": "versions times urls proto client archive server cli.base",
     "cli.cluster": "raftcore.kv times proto access client rpc backup server cli.base",
-    "cli.z4t": "cli.base cli.tasks cli.cluster",
+    "cli.z4t": "client cli.base cli.tasks cli.cluster",
     "cli.dev": "proto client server testing cli.base cli.z4t",
-    "cli.z4": "versions access tasks runtime server testing cli.base cli.tasks cli.cluster cli.dev",
+    "cli.z4": "versions access tasks runtime client server testing cli.base cli.tasks cli.cluster cli.dev",
     "cli": "grpc_defaults",
 }
 EXCEPTIONS = {

@@ -218,8 +218,11 @@ class FollowedPeer(Protocol):
         """Return the time since the peer last had contact with the cluster, in milliseconds."""
         ...
 
-    async def rows(self, table: str, patterns: Sequence[str]) -> str:
-        """Return the rows of a table that is not in the replicated state, for the namespaces in `patterns`.
+    async def rows(self, table: str, arguments: Sequence[str], /) -> str:
+        """Return the rows of a table that is not in the replicated state.
+
+        The arguments are the patterns of the namespaces to read. For ``alerts``, the user's name precedes
+        them. For ``task_explanations``, they are the namespace and the ID of each task.
 
         The result is a JSON array with two items: an array of objects, and whether rows were omitted.
         The result is an empty string if the rows are unavailable.

@@ -228,7 +228,9 @@ def test_explain_requires_read_access_to_namespace(port: int) -> None:
     )  # type: ignore[index]
     assert "No consumer of 'other' is connected" in content["lines"][1]  # type: ignore[index]
     assert send_http(port, path, headers=as_user(PARTIAL)).status == 403
-    assert send_http(port, path.replace("other", "mail_a"), headers=as_user(READER)).status == 404
+    assert (
+        send_http(port, path.replace("other", "mail_a"), headers=as_user(READER)).content["exists"] is False
+    )
 
 
 def test_concurrent_overview_requests_share_sql_queries(port: int) -> None:

@@ -36,6 +36,7 @@ from z4sql.cli.base.parser import Commands, Parser, create_common_flags, format_
 from z4sql.cli.base.terminal import escaped_output
 from z4sql.cli.cluster import backup
 from z4sql.cli.tasks import archive, push
+from z4sql.client.access import change_reason
 from z4sql.versions import RELEASE
 
 _TOPICS: Final = {
@@ -195,7 +196,7 @@ def _run(arguments: Sequence[str] | None) -> int:
             with escaped_output():
                 return push.run(options)
         case "archive":
-            with escaped_output():
+            with escaped_output(), change_reason(options.reason):
                 return archive.run(options)
         case "user":
             return _add_user(options)

@@ -17,6 +17,7 @@ from typing import Final
 from z4sql.cli.base.errors import FAILED, INTERRUPTED, OK, redact_stderr, report_error
 from z4sql.cli.base.parser import Parser, PrintVersion, create_common_flags, format_example
 from z4sql.cli.base.terminal import escaped_output
+from z4sql.client.access import change_reason
 
 _TOPICS: Final = {
     "tasks": ("task", "dead", "schedule", "produce", "consume", "export"),
@@ -44,7 +45,8 @@ def _run(arguments: Sequence[str] | None) -> int:
         options, rest = make_parser().parse_known_args(arguments)
         if rest:
             options.parser.reject_unrecognized(rest)
-        return options.run(options) or OK
+        with change_reason(options.reason):
+            return options.run(options) or OK
     except KeyboardInterrupt:
         return INTERRUPTED
     except BrokenPipeError:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 if TYPE_CHECKING:
-    from z4sql.client.access import Tls, TokenFile
+    from z4sql.client.access import Tls, TokenFile, change_reason
     from z4sql.client.async_client import AsyncClient
     from z4sql.client.client import Client
     from z4sql.client.consumer.blocking import BlockingConsumer, BlockingDelivery
@@ -114,6 +114,7 @@ __all__ = [
     "WaitTimeout",
     "Worker",
     "Z4Error",
+    "change_reason",
     "current_attempt",
     "current_traceparent",
     "is_lease_lost",

@@ -1,22 +1,50 @@
-"""The settings with which a client reaches a cluster: endpoints, a token and TLS."""
+"""The settings with which a client reaches a cluster: endpoints, a token, TLS and the reason for changes."""
 
 from __future__ import annotations
 
 import ipaddress
 import os
 import ssl
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
 from stat import S_ISREG
 from typing import Any, Final, Literal
+from urllib.parse import quote
 
+from z4sql.proto.fields import MAX_REASON_BYTES, REASON_HEADER
 from z4sql.urls import Redactor
 
 DEFAULT_ENDPOINT: Final = "127.0.0.1:6355"
 
 Metadata = tuple[tuple[str, str], ...]
+
+reason_headers: Final[ContextVar[Metadata]] = ContextVar("z4_reason_headers", default=())
+"""The headers that `change_reason` adds to the calls that change something."""
+
+
+@contextmanager
+def change_reason(reason: str) -> Iterator[None]:
+    """Record `reason` with every change that the current thread or asyncio task makes in a ``with`` block.
+
+    The reason appears in the SQL tables ``changes`` and ``task_events``. It applies to all clients,
+    including those of typed tasks and Celery.
+
+    Args:
+        reason: The reason, in at most 500 bytes. It is kept for 90 days, so do not include personal data.
+
+    Raises:
+        ValueError: The reason is too long.
+    """
+    if len(data := reason.encode(errors="replace")) > MAX_REASON_BYTES:
+        raise ValueError(f"reason: has {len(data)} bytes; the limit is {MAX_REASON_BYTES}")
+    token = reason_headers.set(((REASON_HEADER, quote(data)),) if data else ())
+    try:
+        yield
+    finally:
+        reason_headers.reset(token)
 
 
 @dataclass(slots=True, frozen=True)

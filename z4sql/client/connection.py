@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
-from z4sql.client.access import Access, Metadata, TokenFile
+from z4sql.client.access import Access, Metadata, TokenFile, reason_headers
 from z4sql.client.compatibility import UPGRADE_INCOMPLETE, find_upgrade_error
 from z4sql.client.discovery import Discovery, ProbeResult
 from z4sql.client.errors import (
@@ -311,6 +311,8 @@ class ClusterConnection(ABC):
     async def send(self, address: str, path: str, data: bytes, response: type[R], timeout_s: float) -> R:
         """Send one attempt, with the token, to a verified address. Raise `AttemptFailed` if it fails."""
         metadata = self.access.metadata(address, self.cluster_id)
+        if (reason := reason_headers.get()) and DECLARATIONS[path].audit:
+            metadata = (*(metadata or ()), *reason)
         return await self._exchange(address, path, data, response, timeout_s, metadata=metadata)
 
     async def _exchange(

@@ -84,6 +84,19 @@ class BlockingConnection(ClusterConnection):
             raise ClusterMismatch(mismatch)
         return search
 
+    def get_json(self, path: str, timeout_s: float) -> Any:
+        """Return the JSON response to a GET of `path`. It is retried, and fails, like a read-only `call`."""
+        retries = Retries(self.discovery, Rpc.GET_TASK, timeout_s)
+        while True:
+            endpoint = run_blocking(self.find_peer(retries))
+            headers = dict(self.access.metadata(endpoint, self.cluster_id) or ())
+            try:
+                with self._transport.request(endpoint, path, None, headers, retries.start_attempt()) as reply:
+                    return json.loads(reply.read())
+            except AttemptFailed as failure:
+                retries.on_failure(failure)
+                self.on_call_failed(endpoint, failure, has_response=False)
+
     def watch(self, prefix: str, timeout_s: float, shard: str = "") -> Generator[KeyChange, None, None]:
         """Yield the same events as `AsyncKeys.watch`, and resume after a failure or a leader change.
 

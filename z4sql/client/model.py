@@ -212,12 +212,16 @@ class TaskEvent:
         at: The time of the event.
         attempt: The number of the attempt to which the event belongs.
         detail: The lease owner, the error text or a description of the change, depending on `kind`.
+        user: The authenticated user that requested a change, or an empty string.
+        reason: The start of the reason that the user gave with `change_reason`, or an empty string.
     """
 
     kind: str
     at: datetime
     attempt: int
     detail: str
+    user: str = ""
+    reason: str = ""
 
 
 @dataclass(slots=True, frozen=True)
@@ -389,7 +393,9 @@ class Task:
             etag=message.etag,
             request_id=message.request_id,
             events=tuple(
-                TaskEvent(event.kind, to_datetime(event.at), event.attempt, event.detail)
+                TaskEvent(
+                    event.kind, to_datetime(event.at), event.attempt, event.detail, event.user, event.reason
+                )
                 for event in message.events
             ),
             blocked_by=message.blocked_by,

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
@@ -118,6 +118,11 @@ class Dispatcher:
     def total_credit(self) -> int:
         """The total number of additional tasks that the current consumers can accept."""
         return 0 if self._leadership is None else self._leadership.total_credit
+
+    @property
+    def overdue_us(self) -> Mapping[str, int]:
+        """A recent age of each namespace's oldest due task. See `Retention.overdue_us`."""
+        return {} if self._leadership is None else self._leadership.overdue_us
 
     def oldest_leases(self, max_count: int) -> list[TaskLease]:
         """Return up to ``max_count`` of the leases that this leader tracks, oldest first."""
@@ -277,6 +282,7 @@ class _Leadership:
         self._retention = Retention(
             context, self.leases, self.queues, DueCounter(context.state), self._attempts
         )
+        self.overdue_us = self._retention.overdue_us
         self._clock_steps = context.state.clock()
         self.between_calls: set[Consumer] = set()
         """The consumers that poll with unary RPCs and are between two polls, but still hold leases."""

@@ -92,6 +92,8 @@ class Retention:
 
         They are saved so that a change of the settings can be detected.
         """
+        self.overdue_us: dict[str, int] = {}
+        """The age of each namespace's oldest due task at its last survey. It is 0 during a pause."""
         self._loop = asyncio.get_running_loop()
         self._checked_s = self._loop.time()
         self._surveyed_s = self._checked_s
@@ -180,6 +182,7 @@ class Retention:
             await self._check_scopes()
         for ns_prefix in self._key_limits.keys() - existing:
             self._positions.pop(ns_prefix[1:].decode(), None)
+            self.overdue_us.pop(ns_prefix[1:].decode(), None)
             for saved in (self._floors, self._expiring, self._key_limits):
                 saved.pop(ns_prefix, None)
         if surveying:
@@ -358,6 +361,7 @@ class Retention:
                 waiting_us = context.due.first_waiting_us(name.encode())
                 first_us = min((us for us in (first_us, waiting_us) if us is not None), default=None)
         age_us = 0 if first_us is None else max(now_us - first_us, 0)
+        self.overdue_us[name] = age_us
         counts = {STATE_NAMES[state]: count for state, count in context.reader.counts(name).items()}
         due_tasks = self._due_counter.estimate(name, now_us, self._scan_start(name))
         context.observer.record_task_counts(name, counts, age_us / 1e6, due_tasks)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 
-from z4sql.times import format_duration, format_timestamp
+from z4sql.times import format_duration, format_rate, format_timestamp
 
 MIN_OVERDUE_TIME: Final = timedelta(seconds=60)
 """How long a task must be overdue to trigger an alert. A shorter delay is considered normal."""
@@ -65,6 +65,9 @@ class OverdueNamespace:
         consumers: The number of connected consumers, or None if it is unknown.
         credit: The number of additional tasks that the consumers would accept.
         is_counted: False if counting stopped early. In that case, `tasks` is only a lower bound.
+        running: The number of leased tasks.
+        max_concurrency: The namespace's concurrency limit, or None if it has none.
+        rate_limit: The namespace's rate limit in tasks per second, or None if it has none.
     """
 
     namespace: str
@@ -73,6 +76,9 @@ class OverdueNamespace:
     consumers: int | None
     credit: int
     is_counted: bool = True
+    running: int = 0
+    max_concurrency: int | None = None
+    rate_limit: float | None = None
 
 
 @dataclass(slots=True, frozen=True)
@@ -149,6 +155,19 @@ def _join_namespaces(namespaces: Iterable[str]) -> str:
     return ",".join(name.replace("%", "%25").replace(",", "%2C") for name in namespaces)
 
 
+def describe_cause(
+    consumers: int | None, credit: int, running: int, max_concurrency: int | None, rate_limit: float | None
+) -> str:
+    """Return why a namespace has overdue tasks, as the object of "has". See `OverdueNamespace`."""
+    if max_concurrency is not None and running >= max_concurrency:
+        return f"reached its concurrency limit of {max_concurrency}"
+    if consumers is None:
+        return "overdue tasks"
+    if credit:
+        return f"reached its rate limit of {format_rate(rate_limit)}" if rate_limit else "a backlog"
+    return "no consumer with free capacity" if consumers else "no consumer"
+
+
 def check_overdue(waiting: Iterable[OverdueNamespace], now: datetime) -> list[Alert]:
     """Return an alert for each namespace whose oldest task is overdue by at least `MIN_OVERDUE_TIME`."""
     alerts = []
@@ -156,15 +175,12 @@ def check_overdue(waiting: Iterable[OverdueNamespace], now: datetime) -> list[Al
         age = now - backlog.oldest
         if age < MIN_OVERDUE_TIME:
             continue
-        if backlog.consumers is None:
-            cause = "has overdue tasks"
-        elif not backlog.consumers:
-            cause = "has no consumer"
-        else:
-            cause = "has a backlog" if backlog.credit else "has no consumer with free capacity"
+        cause = describe_cause(
+            backlog.consumers, backlog.credit, backlog.running, backlog.max_concurrency, backlog.rate_limit
+        )
         count_text = "1 task is" if backlog.tasks == 1 else f"{backlog.tasks:,} tasks are"
         count_text = count_text if backlog.is_counted else f"more than {count_text}"
-        text = f"{cause}: {count_text} overdue, the oldest by {format_duration(age)}"
+        text = f"has {cause}: {count_text} overdue, the oldest by {format_duration(age)}"
         search = {
             "ns": _join_namespaces([backlog.namespace]),
             "from": f"-{age.days + 1}d",

@@ -1,4 +1,4 @@
-"""Explains why a task has or has not been delivered, for `z4t task explain` and the console."""
+"""Explains why a task has or has not been delivered, for `z4t task explain`, the console and SQL."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from z4sql.diagnostics.history import Change, explain_changes, explain_wait
 from z4sql.times import describe_time, format_duration, format_timestamp
 
 if TYPE_CHECKING:
@@ -30,6 +31,7 @@ def explain(
     namespace: Namespace | None,
     now: datetime,
     consumers: Sequence[ConnectedConsumer] | None = None,
+    history: Sequence[Change] = (),
 ) -> Explanation:
     """Explain a task's current state in plain sentences, and suggest a remedy if there is one.
 
@@ -38,7 +40,17 @@ def explain(
         namespace: The settings of its namespace, or None if the cluster's defaults apply.
         now: The current time.
         consumers: The consumers connected to the namespace, or None if they are unknown.
+        history: The changes that may have affected the task, oldest first.
     """
+    lines, remedy = _explain_state(task, namespace, now, consumers)
+    return Explanation(
+        [*lines, *explain_changes(task, history, now), *explain_wait(task, history, now)], remedy
+    )
+
+
+def _explain_state(
+    task: Task, namespace: Namespace | None, now: datetime, consumers: Sequence[ConnectedConsumer] | None
+) -> Explanation:
     redrive = f"z4t dead redrive {task.namespace} {task.id}"
     match task.state:
         case "scheduled":

@@ -29,6 +29,9 @@ MAX_PROGRESS_BYTES: Final = 1024
 MAX_TRACEBACK_BYTES: Final = 4096
 MAX_LOG_BYTES: Final = 2048
 FINGERPRINT_BYTES: Final = 16
+MAX_REASON_BYTES: Final = 500
+REASON_HEADER: Final = "z4-reason"
+"""The request header with the reason for a change, as percent-encoded UTF-8."""
 INCOMPATIBLE_PREFIX: Final = "waiting for a compatible worker: "
 """The start of the reason with which a worker snoozes a task that its code cannot understand."""
 

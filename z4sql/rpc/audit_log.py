@@ -11,16 +11,16 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from itertools import islice
 from typing import Final, NamedTuple
-from urllib.parse import unquote
 
 import structlog
 from grpc import StatusCode
 
 from z4sql.proto.rpcs import DECLARATIONS
 from z4sql.rpc.audit_events import AuditEvent, build_event
+from z4sql.rpc.authors import read_author
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.forwarding import is_forwarded
-from z4sql.rpc.methods import AuthorizedHeaders, CallHeaders, Context
+from z4sql.rpc.methods import CallHeaders, Context
 
 _GATHER_S: Final = 1.0
 _EVENTS_PER_ITERATION: Final = 200
@@ -34,6 +34,7 @@ class _Caller(NamedTuple):
     user: str | None
     """The user name, or None if authentication is disabled."""
     address: str
+    reason: str
 
 
 class AuditLog:
@@ -117,11 +118,11 @@ def _write_event(caller: _Caller, event: AuditEvent, outcome: str = "done") -> N
         namespace=event.namespace,
         count=event.count,
         outcome=outcome,
+        **({"client_reason": caller.reason} if caller.reason else {}),
         **event.details,
     )
 
 
 def _caller(context: CallHeaders) -> _Caller:
-    user = context.admitted.user_name if isinstance(context, AuthorizedHeaders) else None
-    # grpcio prefixes the address with its family and percent-encodes it. Log the usual HOST:PORT form.
-    return _Caller(user, unquote(context.peer().removeprefix("ipv4:").removeprefix("ipv6:")))
+    author = read_author(context, is_checked=False)
+    return _Caller(author.user or None, author.address, author.reason)

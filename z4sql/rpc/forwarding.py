@@ -1,7 +1,7 @@
 """Tracks which peer is the leader, and forwards the calls that only the leader can execute.
 
 A call is forwarded at most once. If the client specified a namespace in the call's gRPC metadata, that
-metadata is forwarded too.
+metadata is forwarded too, and so is the author of a change.
 
 If `Forwarding.unary` or `Forwarding.call_leader` fails, the error indicates whether the call was definitely
 not executed or may have been executed.
@@ -24,10 +24,12 @@ from h2rpc.read_scheduler import call_task
 from raftcore import Host, Member, NotAccepted, PeerAuthenticator, RaftError, ReplicaStatus, Role
 from z4sql.access.tls import TlsFiles, channel_credentials
 from z4sql.proto.message_types import get_response_type
-from z4sql.proto.rpcs import Rpc
+from z4sql.proto.rpcs import DECLARATIONS, Rpc
 from z4sql.rpc.auth import AUTHORIZATION, FORWARDED, NAMESPACE_KEYS, Metadata
+from z4sql.rpc.authors import encode_author, read_author
 from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, from_raft, no_leader, upgrade_incomplete
 from z4sql.rpc.methods import CLUSTER_ID, AuthorizedContext, CallHeaders, Context
+from z4sql.tasks._pb import command_pb2
 
 T = TypeVar("T")
 Q = TypeVar("Q", bound=Message)
@@ -320,8 +322,11 @@ class Forwarding:
         left_s = context.time_remaining()
         timeout_s = timeout_s if left_s is None else left_s
         user_name = context.admitted.user_name if isinstance(context, AuthorizedContext) else ""
+        metadata = _metadata(context)
+        if DECLARATIONS[path].audit:
+            metadata = (*metadata, *encode_author(read_author(context)))
         try:
-            return await self.call_leader(path, data, timeout_s, _metadata(context), user_name=user_name)
+            return await self.call_leader(path, data, timeout_s, metadata, user_name=user_name)
         except CallError as problem:
             raise change_outcome_unknown() if problem.is_lost else problem from None
 
@@ -442,6 +447,17 @@ class Forwarding:
             await self._host.barrier(time_left_s(context))
         except RaftError as error:
             raise from_raft(error) from None
+
+    async def execute_change(self, make: Callable[[], bytes], context: Context, call: bytes = b"") -> bytes:
+        """Execute a command that a client has requested, so that the history names its author.
+
+        ``call`` identifies a bulk call, whose commands share one row. See `execute` for the rest.
+        """
+        author = read_author(context)
+        author.call = call
+        # Concatenating two encoded messages merges their fields.
+        suffix = command_pb2.Command(author=author).SerializeToString()
+        return await self.execute(lambda: make() + suffix, time_left_s(context))
 
     async def execute(self, make: Callable[[], bytes], timeout_s: float) -> bytes:
         """Propose a command on this peer, which must be the leader, and wait until it is applied.

@@ -113,7 +113,11 @@ def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
             message.failures.add(**fields)
         for event in task.events:
             added = message.events.add(
-                kind=EVENT_NAMES[event.kind], attempt=event.attempt, detail=event.detail
+                kind=EVENT_NAMES[event.kind],
+                attempt=event.attempt,
+                detail=event.detail,
+                user=event.user,
+                reason=event.reason,
             )
             set_timestamp(added.at, event.at_us)
     return message

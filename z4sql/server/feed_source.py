@@ -7,19 +7,27 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from raftcore import Entry, Host, Index
+from raftcore import Entry, Host, Index, RaftError
+from z4sql.access.users import Grant
 from z4sql.cluster.peer_state import PeerState
+from z4sql.rpc.errors import CallError
 from z4sql.services.live_tables import LiveTables
 from z4sql.tasks.machine import TaskMachine
+from z4sql.web.explanations import Explainer
+from z4sql.web.overview import Overview
 
 
 class FeedSource:
     """Implements `z4sql.changefeed.FollowedPeer` for the task shard of this peer."""
 
-    def __init__(self, host: Host, state: PeerState, live: LiveTables) -> None:
+    def __init__(
+        self, host: Host, state: PeerState, live: LiveTables, overview: Overview, explainer: Explainer
+    ) -> None:
         self._host = host
         self._state = state
         self._live = live
+        self._overview = overview
+        self._explainer = explainer
         self._last_contact_s = 0.0
 
     @property
@@ -61,6 +69,14 @@ class FeedSource:
         written_at_us = self._state.clock().to_wall_clock(newest_us)
         return max(0, self._host.time.clocks.wall_us() - written_at_us) // 1000 if newest_us else 0
 
-    async def rows(self, table: str, patterns: Sequence[str]) -> str:
-        found = await self._live.rows(table, patterns)
+    async def rows(self, table: str, arguments: Sequence[str]) -> str:
+        try:
+            if table == "alerts":
+                return json.dumps(await self._overview.list_rows(arguments[0], Grant(tuple(arguments[1:]))))
+            if table == "task_explanations":
+                tasks = list(zip(arguments[::2], arguments[1::2], strict=True))
+                return json.dumps(await self._explainer.list_rows(tasks))
+        except (CallError, RaftError):
+            return ""
+        found = await self._live.rows(table, arguments)
         return "" if found is None else json.dumps(found)

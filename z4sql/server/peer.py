@@ -22,6 +22,7 @@ from z4sql.rpc.methods import peer_starting, removed
 from z4sql.runtime.memory import limit_stores
 from z4sql.server.config import PREFIX, Settings, is_loopback
 from z4sql.server.feed_source import FeedSource
+from z4sql.server.history_keeper import HistoryKeeper
 from z4sql.server.metrics_publisher import MetricsPublisher
 from z4sql.server.peer_trust import PeerTrust
 from z4sql.server.security import Security
@@ -67,7 +68,9 @@ class Peer:
         )
         socket_path = cluster.sql.options.feed_socket
         self._feed = ChangeFeed(
-            FeedSource(host, cluster.state, services.live), socket_path, socket_path.parent
+            FeedSource(host, cluster.state, services.live, self._web.overview, self._web.explainer),
+            socket_path,
+            socket_path.parent,
         )
         self._service_listener: Listener | None = None
         self._metrics_listener: Listener | None = None
@@ -226,6 +229,7 @@ class Peer:
             MetricsPublisher(cluster, self._security, settings.db_data_dir).run(),
             cluster.reports.run(),
             self._web.history.run(),
+            HistoryKeeper(cluster, cluster.dispatcher).run(),
         )
         self._background_tasks.extend(map(asyncio.create_task, jobs))
 

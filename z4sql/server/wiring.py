@@ -61,7 +61,7 @@ from z4sql.versions import NEWEST
 from z4sql.web.app import ServiceApp
 from z4sql.web.bodies import BodyReader
 from z4sql.web.cluster_history import ClusterHistory
-from z4sql.web.explanations import ExplainEndpoint
+from z4sql.web.explanations import Explainer
 from z4sql.web.kv import KeyValueEndpoints
 from z4sql.web.overview import Overview
 from z4sql.web.sql import SqlQueries
@@ -96,7 +96,6 @@ class ServiceComponents:
     backups: Backups
     creator: Creator
     live: LiveTables
-    reads: TaskReads
 
 
 @dataclass(slots=True, frozen=True, kw_only=True)
@@ -106,6 +105,8 @@ class WebComponents:
     app: ServiceApp
     grpc_services: Services
     history: ClusterHistory
+    overview: Overview
+    explainer: Explainer
 
 
 def build_cluster(
@@ -266,7 +267,6 @@ def build_services(settings: Settings, guard: Guard | None, cluster: ClusterComp
         backups=backups,
         creator=creator,
         live=live,
-        reads=reads,
     )
 
 
@@ -280,6 +280,8 @@ def build_web(
     cluster.health.on_change = lambda state: grpc_services.set_serving(state is Readiness.READY)
     queries = SqlQueries(cluster.sql.options.json_socket if settings.sql_enabled else None, guard, bodies)
     history = ClusterHistory(cluster, services.admin, guard)
+    overview = Overview(cluster, services.live, queries, history, guard)
+    explainer = Explainer(cluster, services.live, guard)
     app = ServiceApp(
         grpc,
         methods,
@@ -290,12 +292,14 @@ def build_web(
         name=settings.peer_id,
         cluster_name=settings.cluster_name,
         handlers={
-            OVERVIEW: Overview(cluster, services.live, queries, history, guard).respond,
-            EXPLAIN: ExplainEndpoint(cluster, services.reads, services.live, guard).respond,
+            OVERVIEW: overview.respond,
+            EXPLAIN: explainer.respond,
             HISTORY: history.respond,
         },
         routes=KeyValueEndpoints(methods, bodies).routes(),
         hosts=(settings.advertise_host,),
         origins=settings.http_origins,
     )
-    return WebComponents(app=app, grpc_services=grpc_services, history=history)
+    return WebComponents(
+        app=app, grpc_services=grpc_services, history=history, overview=overview, explainer=explainer
+    )

@@ -11,7 +11,6 @@ from z4sql.delivery.consumer import Delivery
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError, invalid, namespace_not_found
-from z4sql.rpc.forwarding import time_left_s
 from z4sql.rpc.messages import encode_task, varint
 from z4sql.rpc.methods import Context, Methods, require_open
 from z4sql.rpc.paging import page_limit
@@ -74,7 +73,7 @@ class Archives:
 
         if require_open(self._state.reader()).settings(update.namespace) is None:
             raise namespace_not_found(update.namespace)
-        if await self._forwarding.execute(build_command, time_left_s(context)) != SET:
+        if await self._forwarding.execute_change(build_command, context) != SET:
             raise CallError(
                 StatusCode.FAILED_PRECONDITION,
                 f"cannot update the archive of namespace {update.namespace!r}: another archiver has changed "

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple, assert_never
 
@@ -13,6 +15,7 @@ from grpc import StatusCode
 
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
+from z4sql.rpc.authors import read_author
 from z4sql.rpc.errors import (
     OUTCOME_UNKNOWN,
     CallError,
@@ -77,6 +80,8 @@ _FROM_START: Final = "start"
 
 The token holds no position, because the next call simply starts with the first remaining task.
 """
+_CALL_BYTES: Final = 8
+_MAX_PARTIAL_CALLS: Final = 1_000
 _RANGE_KINDS: Final = {kind.name.lower(): kind for kind in RangeKind}
 _KINDS: Final = {kind.name.lower(): kind for kind in ChangeKind}
 
@@ -152,6 +157,11 @@ class TaskChanges:
         self._reports = context.reports
         self._metrics = context.metrics
         self._commands = LifecycleCommands(context.builder)
+        self._partial_calls: dict[tuple[str, str, str], bytes] = {}
+        """The bulk call that each page token continues, by user, namespace and token.
+
+        All parts of a call share one row of the history, unless the leader changes between them.
+        """
 
     def register(self, methods: Methods) -> None:
         methods.add(Rpc.CHANGE_TASK, self.change_task)
@@ -166,7 +176,7 @@ class TaskChanges:
         before = lookup_task(self._open_reader(), request)
 
         build_command = partial(self._commands.change_task, change, request.request_id)
-        changed = change_outcome(await self._forwarding.execute(build_command, time_left_s(context)))
+        changed = change_outcome(await self._forwarding.execute_change(build_command, context))
         if changed.problem is ChangeProblem.UNIQUE_KEY_HELD and changed.task_key is not None:
             holder_id = format_id(*decode_suffix(changed.task_key[-SUFFIX_BYTES:]))
             raise unique_key_held(holder_id, StatusCode.FAILED_PRECONDITION)
@@ -207,21 +217,27 @@ class TaskChanges:
         reject_pattern(self._open_reader(), request.namespace)
         if not states_to_change:
             return pb.ChangeTasksResponse()
+        caller = read_author(context).user, request.namespace
+        call = self._partial_calls.pop((*caller, request.page_token), None) or os.urandom(_CALL_BYTES)
         if request.task_ids:
-            steps = self._change_by_ids(request, kind, states_to_change, context)
+            steps = self._change_by_ids(request, kind, states_to_change, context, call)
         elif request.dry_run or any(wanted):
-            steps = self._change_pages(request, kind, states_to_change, context)
+            steps = self._change_pages(request, kind, states_to_change, context, call)
         else:
             if request.page_token:
                 lo = max(lo, id_key(request.namespace, request.page_token))
             # Tasks that enter the range meanwhile are changed too, so only the deadline bounds the work.
-            steps = self._change_range(lo, hi, kind, states_to_change, context)
+            steps = self._change_range(RangeChange(lo, hi, kind, states_to_change), context, call)
         run = _BulkRun(context, allow_partial=request.allow_partial, dry_run=request.dry_run)
         try:
             next_page_token = await run.take_steps(steps)
         finally:
             if kind is RangeKind.PURGE and not request.dry_run:
                 self._metrics.record_removed("ChangeTasks", request.namespace, run.count)
+        if next_page_token:
+            self._partial_calls[*caller, next_page_token] = call
+            if len(self._partial_calls) > _MAX_PARTIAL_CALLS:
+                del self._partial_calls[next(iter(self._partial_calls))]
         return pb.ChangeTasksResponse(changed=run.count, next_page_token=next_page_token)
 
     async def cancel_batch(self, request: pb.CancelBatchRequest, context: Context) -> pb.CancelBatchResponse:
@@ -231,6 +247,8 @@ class TaskChanges:
         name = batch_lane(validate_name("batch", request.batch), scope.encode())
         # After an empty command, the local state contains every member that was confirmed before the call.
         await self._forwarding.execute(partial(self._commands.refresh_lanes, ()), time_left_s(context))
+
+        call = os.urandom(_CALL_BYTES)
 
         def is_complete(flag: int) -> bool:
             lane = self._open_reader().lane(request.namespace, name)
@@ -247,7 +265,7 @@ class TaskChanges:
         async def cancel(task: Task, flag: int) -> bool:
             # A task that has just started would otherwise run until the search has read every other task.
             for _ in range(_CANCEL_ATTEMPTS):
-                if await self._change_unmodified(task, ChangeKind.CANCEL, context):
+                if await self._change_unmodified(task, ChangeKind.CANCEL, context, call):
                     return True
                 current = self._open_reader().get(task.namespace, task.id, with_payload=False)
                 if current is None or not is_selected(current, flag):
@@ -294,11 +312,11 @@ class TaskChanges:
                     searches.append((name, position))
             yield tasks
 
-    async def _change_unmodified(self, task: Task, kind: ChangeKind, context: Context) -> bool:
+    async def _change_unmodified(self, task: Task, kind: ChangeKind, context: Context, call: bytes) -> bool:
         """Change a task unless it was modified since it was read. Return True if it was changed."""
         change = TaskChange(id_key(task.namespace, task.id), kind, task.etag)
-        result = await self._forwarding.execute(
-            partial(self._commands.change_task, change), time_left_s(context)
+        result = await self._forwarding.execute_change(
+            partial(self._commands.change_task, change), context, call
         )
         return change_outcome(result).problem is None
 
@@ -312,14 +330,16 @@ class TaskChanges:
 
         build_command()
         lo, hi = task_key_range(request.namespace, MIN_DELIVER_AT_US, MAX_DELIVER_AT_US + 1)
-        if self._open_reader().settings(request.namespace) is None:
+        if (settings := self._open_reader().settings(request.namespace)) is None:
             raise namespace_not_found(request.namespace)
+        # Every part of a partial deletion computes the same value.
+        call = b"%d %b" % (settings.created_at_us, read_author(context).user.encode())
 
         async def delete_in_steps() -> AsyncIterator[_Step]:
             # The command deletes schedules first. Otherwise a backlog could add tasks faster than the purge.
-            while (result := await self._forwarding.execute(build_command, time_left_s(context))) != b"\1":
+            while (result := await self._forwarding.execute_change(build_command, context, call)) != b"\1":
                 if result != b"\2":
-                    async for step in self._change_range(lo, hi, RangeKind.PURGE, frozenset(State), context):
+                    async for step in self._change_range(RangeChange(lo, hi, RangeKind.PURGE), context, call):
                         yield _Step(step.changed, _FROM_START)
                 yield _Step(0, _FROM_START)
 
@@ -330,26 +350,16 @@ class TaskChanges:
             self._metrics.record_removed("DeleteNamespace", request.namespace, run.count)
         return pb.DeleteNamespaceResponse(tasks=run.count, is_partial=is_partial)
 
-    async def _change_range(
-        self,
-        lo: bytes,
-        hi: bytes,
-        kind: RangeKind,
-        states: frozenset[State],
-        context: Context,
-        *,
-        suffixes: Sequence[bytes] = (),
-    ) -> AsyncIterator[_Step]:
-        """Change the tasks whose keys are between `lo` and `hi`, and yield the result of each log command.
+    async def _change_range(self, change: RangeChange, context: Context, call: bytes) -> AsyncIterator[_Step]:
+        """Change the tasks in a range of keys, and yield the result of each log command.
 
-        Each command processes a limited number of tasks. See `RangeChange` for `suffixes`.
+        Each command processes a limited number of tasks.
         """
-        task_key: bytes | None = lo
+        task_key: bytes | None = change.from_key
         while task_key is not None:
-            step = RangeChange(task_key, hi, kind, states, MAX_RANGE_LIMIT, suffixes)
-            result = await self._forwarding.execute(
-                lambda step=step: self._commands.change_tasks(step),  # type: ignore[misc]  # bound early
-                time_left_s(context),
+            step = replace(change, from_key=task_key, limit=MAX_RANGE_LIMIT)
+            result = await self._forwarding.execute_change(
+                partial(self._commands.change_tasks, step), context, call
             )
             outcome = range_outcome(result)
             task_key = outcome.next_key
@@ -358,7 +368,12 @@ class TaskChanges:
             )
 
     async def _change_by_ids(
-        self, request: pb.ChangeTasksRequest, kind: RangeKind, states: frozenset[State], context: Context
+        self,
+        request: pb.ChangeTasksRequest,
+        kind: RangeKind,
+        states: frozenset[State],
+        context: Context,
+        call: bytes,
     ) -> AsyncIterator[_Step]:
         """Change the tasks in ``task_ids`` that are in one of `states`, or only count them in a dry run.
 
@@ -366,7 +381,9 @@ class TaskChanges:
         """
 
         async def changed(task: Task) -> bool:
-            return request.dry_run or await self._change_unmodified(task, CHANGE_OF_RANGE[kind], context)
+            return request.dry_run or await self._change_unmodified(
+                task, CHANGE_OF_RANGE[kind], context, call
+            )
 
         ids = sorted(
             task_id for task_id in set(map(str.upper, request.task_ids)) if task_id > request.page_token
@@ -385,7 +402,12 @@ class TaskChanges:
                 raise error
 
     async def _change_pages(
-        self, request: pb.ChangeTasksRequest, kind: RangeKind, states: frozenset[State], context: Context
+        self,
+        request: pb.ChangeTasksRequest,
+        kind: RangeKind,
+        states: frozenset[State],
+        context: Context,
+        call: bytes,
     ) -> AsyncIterator[_Step]:
         """Change the tasks that match a request's filter one page at a time, or count them in a dry run."""
         bounds, wanted, after = time_range(request), parse_filter(request), request.page_token or None
@@ -404,9 +426,8 @@ class TaskChanges:
             if page.tasks and not request.dry_run:
                 keys = [task.task_key for task in page.tasks]
                 suffixes = [key[-SUFFIX_BYTES:] for key in keys]
-                async for step in self._change_range(
-                    keys[0], keys[-1] + b"\0", kind, states, context, suffixes=suffixes
-                ):
+                change = RangeChange(keys[0], keys[-1] + b"\0", kind, states, suffixes=suffixes)
+                async for step in self._change_range(change, context, call):
                     yield _Step(step.changed, "")
             yield _Step(len(page.tasks) if request.dry_run else 0, page.after or "")
             if (after := page.after) is None:

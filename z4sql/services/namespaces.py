@@ -19,7 +19,6 @@ from z4sql.rpc.errors import (
     invalid,
     namespace_not_found,
 )
-from z4sql.rpc.forwarding import time_left_s
 from z4sql.rpc.messages import namespace_message, set_timestamp, timestamp_us
 from z4sql.rpc.methods import Context, Methods, can_access, reject_pattern, require_open
 from z4sql.rpc.paging import build_page, page_limit
@@ -99,7 +98,7 @@ class Namespaces:
         self, name: str, change: SettingsChange, context: Context, request_id: str, targets: Sequence[str]
     ) -> NamespaceSettings:
         command = partial(self._builder.set_namespace, name, change, request_id, targets)
-        return settings_outcome(await self._forwarding.execute(command, time_left_s(context)))
+        return settings_outcome(await self._forwarding.execute_change(command, context))
 
     async def _set_in_steps(self, pattern: str, change: SettingsChange, context: Context) -> None:
         names = await self._find_matches(pattern)
@@ -137,7 +136,7 @@ class Namespaces:
                 burst=request.burst if request.HasField("burst") else None,
             )
 
-        check_quota_result(await self._forwarding.execute(build_command, time_left_s(context)))
+        check_quota_result(await self._forwarding.execute_change(build_command, context))
         return self._limit(request.namespace, request.limit_key)
 
     async def list_limits(self, request: pb.ListLimitsRequest, _context: Context) -> pb.ListLimitsResponse:

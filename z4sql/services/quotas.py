@@ -18,11 +18,13 @@ from z4sql.cluster.kv_stores import KvStores
 from z4sql.cluster.shards import KEYS
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
+from z4sql.rpc.authors import read_author
 from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.forwarding import time_left_s
 from z4sql.rpc.methods import Context, Methods, can_access, require_open
 from z4sql.rpc.paging import build_page, page_limit
 from z4sql.services.context import ServiceContext
+from z4sql.tasks.history import compare
 from z4sql.tasks.model import validate_namespace, validate_new_namespace
 from z4sql.tasks.namespaces import ANY, compile_patterns
 from z4sql.tasks.quotas import NO_LIMIT, Quota
@@ -91,7 +93,9 @@ class Quotas:
         self, name: str, limits: Mapping[str, int], context: Context, deadline_s: float
     ) -> None:
         execute = self._forwarding.execute
-        result = await execute(lambda: self._builder.set_quota(name, **limits), time_left_s(context))
+        result = await self._forwarding.execute_change(
+            lambda: self._builder.set_quota(name, **limits), context
+        )
         # The limits are in force now, so a failure to measure must not be reported as "not executed".
         with suppress(CallError):
             while result == b"\1" and time.monotonic() < deadline_s:
@@ -105,7 +109,15 @@ class Quotas:
             result = await self._bus.propose(KEYS, command.SerializeToString(), time_left_s(context))
             return kv.WriteResult.FromString(result).done
 
+        read_author(context)  # An invalid reason must be rejected before anything is changed.
+        before = {field.name: n for field, n in self.read_all().get(name, pb.Quota()).ListFields()}
         is_measured = await execute(**limits)
+        changed = compare(before, {field: None if n == NO_LIMIT else n for field, n in limits.items()})
+        if changed and self._builder.cluster_version() >= 5:
+            # These limits are in another shard than the history, so the two writes cannot be atomic.
+            rows = [(name, "quota_changed", changed)]
+            with suppress(CallError):
+                await self._forwarding.execute_change(lambda: self._builder.record_changes(rows), context)
         with suppress(RaftError):
             while not is_measured and time.monotonic() < deadline_s:
                 is_measured = await execute()

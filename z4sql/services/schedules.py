@@ -136,8 +136,8 @@ class Schedules:
         async with self._lock_for(namespace, name):
             if kind == "delete":
                 schedule = self._require_schedule(namespace, name)
-                await self._forwarding.execute(
-                    lambda: self._commands.set(namespace, name, None), time_left_s(context)
+                await self._forwarding.execute_change(
+                    lambda: self._commands.set(namespace, name, None), context
                 )
                 return pb.ChangeScheduleResponse(schedule=self._message(schedule))
             now_us = await self._create_overdue_tasks(namespace, name, context)
@@ -146,7 +146,7 @@ class Schedules:
                 task_id = await self._run_now(schedule, request.request_id, context)
                 return pb.ChangeScheduleResponse(schedule=self._message(schedule), task_id=task_id)
             if kind == "pause":
-                await self._forwarding.execute(lambda: self._commands.pause(schedule), time_left_s(context))
+                await self._forwarding.execute_change(lambda: self._commands.pause(schedule), context)
             else:
                 schedule.plan.paused = False
                 await self._store(namespace, name, schedule.plan, now_us, context)
@@ -163,9 +163,8 @@ class Schedules:
         """
         previous = self._read(namespace, name)
         keep_next = previous is not None and previous.is_due(now_us) and has_same_times(plan, previous.plan)
-        result = await self._forwarding.execute(
-            lambda: self._commands.set(namespace, name, plan, now_us, keep_next=keep_next),
-            time_left_s(context),
+        result = await self._forwarding.execute_change(
+            lambda: self._commands.set(namespace, name, plan, now_us, keep_next=keep_next), context
         )
         check_quota_result(result)
 
@@ -178,7 +177,7 @@ class Schedules:
         command = self._builder.create_tasks([build_manual_task(schedule)], request_id)
         result = None
         if (data := command.data) is not None:
-            result = await self._forwarding.execute(lambda: data, time_left_s(context))
+            result = await self._forwarding.execute_change(lambda: data, context)
         created = command.outcome(result)
         for problem in created.problems.values():
             if isinstance(problem, UniqueKeyHeld):

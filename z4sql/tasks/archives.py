@@ -126,6 +126,10 @@ class ArchiveTable:
             self.delete_namespace(ns_prefix)
         return SET
 
+    def get_location(self, ns_prefix: bytes) -> str | None:
+        """Return the location of a namespace's archive, or None if it has none."""
+        return self._archives[ns_prefix].location if ns_prefix in self._archives else None
+
     def delete_namespace(self, ns_prefix: bytes) -> None:
         """Delete a namespace's archiving progress, and the task copies that were waiting to be archived."""
         if (archive := self._archives.pop(ns_prefix, None)) is not None:

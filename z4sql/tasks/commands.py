@@ -730,6 +730,23 @@ class CommandBuilder:
             version=self.cluster_version(), stamp_us=self.stamp_us(), set_quota=quota
         ).SerializeToString()
 
+    def record_changes(
+        self, rows: Iterable[tuple[str, str, Mapping[str, object]]] = (), expired: Sequence[bytes] = ()
+    ) -> bytes:
+        """Return a command that adds rows to the history and deletes the rows with the keys ``expired``.
+
+        Each of ``rows`` consists of a namespace (empty for the whole cluster), a kind and the details.
+        """
+        require(self.cluster_version() >= 5, "the history requires cluster version 5")
+        command = pb.RecordChanges(expired=expired)
+        for name, kind, detail in rows:
+            command.entries.add(
+                ns_prefix=namespace_prefix(name.encode()), kind=kind, detail=json.dumps(detail)
+            )
+        return pb.Command(
+            version=self.cluster_version(), stamp_us=self.stamp_us(), record_changes=command
+        ).SerializeToString()
+
     def raise_cluster_version(self, version: int) -> bytes:
         """Return a command that raises the cluster version.
 

@@ -44,6 +44,8 @@ def estimate_cost_us(data: bytes) -> int:
             items = len(command.settle.task_keys)
         case "retire":
             items = len(command.retire.forget) + len(command.retire.expire)
+        case "record_changes":
+            items = len(command.record_changes.entries) + len(command.record_changes.expired)
         case "refresh_lanes":
             items = len(command.refresh_lanes.lanes)
         case "change_task" if command.change_task.kind == pb.ChangeTask.REDRIVE:

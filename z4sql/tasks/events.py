@@ -3,10 +3,13 @@
 Events are stored oldest first. Each has these little-endian fields: kind (u8), time in microseconds (i64),
 attempt (u32), detail length (u8) and detail. The creation event is not stored, because it can be derived from
 the record.
+
+The detail of a requested change can be followed by its user and its reason, each preceded by a null byte.
 """
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -44,6 +47,8 @@ class EventKind(IntEnum):
 
 
 _EXTENDED: Final = EventKind.EXTENDED.value
+_CHANGES: Final = range(EventKind.CANCELED, EventKind.REDRIVEN + 1)
+_REPLACED: Final = re.compile(r"replaced(?: (\d+) times)?")
 EVENT_NAMES: Final = tuple(kind.name.lower() for kind in EventKind)
 
 
@@ -52,13 +57,15 @@ class TaskEvent:
     """One event in the history of a task.
 
     ``at_us`` is the time of the event, in microseconds since the epoch (UTC). ``attempt`` is the number of
-    attempts that had started by then.
+    attempts that had started by then. ``user`` and ``reason`` describe the request for a change.
     """
 
     kind: EventKind
     at_us: int
     attempt: int
     detail: str
+    user: str = ""
+    reason: str = ""
 
 
 def truncate_utf8(data: bytes, length: int) -> bytes:
@@ -85,13 +92,28 @@ def append_event(events: bytes, kind: int, at_us: int, attempt: int, detail: byt
     return events + EVENT.pack(kind, at_us, attempt, len(detail)) + detail
 
 
+def append_replacement(events: bytes, at_us: int) -> bytes:
+    """Append the event for a create that replaced the task. Consecutive replacements share one event."""
+    detail = b"replaced"
+    for last in decode_events(events)[-1:]:
+        if last.kind is EventKind.UPDATED and (found := _REPLACED.fullmatch(last.detail)):
+            events, detail = events[: _starts(events)[-1]], b"replaced %d times" % (int(found[1] or 1) + 1)
+    return append_event(events, EventKind.UPDATED, at_us, 0, detail)
+
+
+def encode_author(user: str, reason: str) -> bytes:
+    """Return the bytes to append to the detail of a change. `append_event` truncates a long reason."""
+    return f"\0{user}\0{reason}".encode() if user or reason else b""
+
+
 def decode_events(events: bytes) -> tuple[TaskEvent, ...]:
     """Decode the event history of a record, oldest first."""
     found = []
     for start in _starts(events):
         kind, at_us, attempt, length = EVENT.unpack_from(events, start)
         detail = events[start + _DETAIL_AT : start + _DETAIL_AT + length].decode()
-        found.append(TaskEvent(EventKind(kind), at_us, attempt, detail))
+        texts = detail.split("\0", 2) if kind in _CHANGES else (detail,)
+        found.append(TaskEvent(EventKind(kind), at_us, attempt, *texts))
     return tuple(found)
 
 

@@ -29,6 +29,8 @@ name or a big-endian number. Each row below shows the first byte, the purpose, a
 ``e``  Grants whose leases have ended: last lease token -> tasks
 ``z``  Revoked leases: lease token -> lease (`z4sql.tasks.leases.revoked`)
 ``x``  Request IDs and unique keys by age: timestamp | ``r``, ``u`` or ``e`` key -> empty
+``i``  History of changes: namespace | kind | number -> row (`z4sql.tasks.history`)
+``I``  Counters and indexes that bound the history and merge its rows
 ``m``  Metadata: name -> applied index, leader clock or member addresses
 0xff   Column cache and search index of the SQL process (not replicated or hashed)
 =====  ==========================================================================
@@ -89,6 +91,8 @@ EXPIRY = b"x"
 GRANT = b"g"
 ENDED_GRANT = b"e"
 REVOKED = b"z"
+HISTORY = b"i"
+HISTORY_INDEX = b"I"
 META = b"m"
 COLUMNS = b"\xff"
 SEARCH_INDEX = COLUMNS + b"\xff"

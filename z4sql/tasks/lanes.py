@@ -1136,6 +1136,11 @@ class LaneTable:
         lane.is_counted = not lane.is_counted
         self._quotas.count_records(lane.key, 1 if lane.is_counted else -1)
 
+    def read_limits(self, ns_prefix: bytes, name: bytes) -> dict[str, float | None]:
+        """Return the limits that a limit key has in place of the namespace's defaults, by setting."""
+        lane = self._cache.get(ns_prefix + name) or self._load(ns_prefix, name)
+        return {"max_concurrency": lane.max_concurrency, "rate_limit": lane.rate_limit, "burst": lane.burst}
+
     def set_limits(
         self,
         ns_prefix: bytes,

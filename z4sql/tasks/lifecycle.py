@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import IntEnum
+from itertools import groupby, islice
 from typing import Final, NamedTuple, TypeVar, assert_never
 
 from raftcore import require
@@ -25,8 +26,9 @@ from z4sql.tasks import accelerator
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.errors import QuotaExceeded, UnsupportedCommand
-from z4sql.tasks.events import EventKind, truncate_utf8
-from z4sql.tasks.keys import DUE, FINISH, SUFFIX_BYTES, index_key, resolve_new_key, time_bytes
+from z4sql.tasks.events import EventKind, append_replacement, encode_author, truncate_utf8
+from z4sql.tasks.history import DAY_US, MAX_LISTED_IDS, format_time_us
+from z4sql.tasks.keys import DUE, FINISH, SUFFIX_BYTES, decode_suffix, index_key, resolve_new_key, time_bytes
 from z4sql.tasks.leases.failures import add_failure
 from z4sql.tasks.quotas import find_violation
 from z4sql.tasks.record import (
@@ -196,6 +198,16 @@ CHANGE_OF_RANGE: Final[Mapping[RangeKind, ChangeKind]] = {
     RangeKind.REDRIVE: ChangeKind.REDRIVE,
 }
 """A mapping from each kind of bulk change to the equivalent change of a single task."""
+
+
+_HISTORY_KINDS: Final[Mapping[ChangeKind, str]] = {
+    ChangeKind.CANCEL: "canceled",
+    ChangeKind.RESCHEDULE: "rescheduled",
+    ChangeKind.RUN_NOW: "run_now",
+    ChangeKind.UPDATE: "updated",
+    ChangeKind.REDRIVE: "redriven",
+    ChangeKind.REMOVE: "deleted",
+}
 
 
 class ChangeProblem(IntEnum):
@@ -672,7 +684,19 @@ def change_task(table: TaskTable, command: pb.ChangeTask, now: ClusterMoment, *,
             return OVER_QUOTA_RESULT + json.dumps(violation.args).encode()
         table.quotas.count(task_key, 0, added_bytes)
     changed = _change(table, task_key, record, kind, now, requested=command, by_clock=by_clock)
+    detail: dict[str, object] = {}
+    if kind is ChangeKind.RESCHEDULE:
+        old_us = decode_suffix(task_key[-SUFFIX_BYTES:])[0]
+        detail["deliver_at"] = {"old": format_time_us(old_us), "new": format_time_us(command.deliver_at_us)}
+    elif kind is ChangeKind.UPDATE:
+        detail["fields"] = _list_updated_fields(command)
+    name = "purged" if kind is ChangeKind.REMOVE and table.history.author.call else _HISTORY_KINDS[kind]
+    table.history.record_tasks(name, [task_key], [id_key], [record.was_state], detail=detail)
     return change_result(ChangeResult(changed, None))
+
+
+def _list_updated_fields(update: pb.ChangeTask) -> list[str]:
+    return [name for name in ("metadata", "payload") if update.HasField(name)]
 
 
 def _makes_counted_copy(table: TaskTable, task_key: bytes, record: Record, kind: ChangeKind) -> bool:
@@ -702,7 +726,8 @@ def change_tasks(table: TaskTable, command: pb.ChangeTasks, now: ClusterMoment) 
     states = {state for state in ALLOWED_STATES[kind] if not command.states or command.states >> state & 1}
     limit = max(1, min(command.limit, MAX_RANGE_LIMIT))
     found = table.walk(command.from_key, command.to_key, limit + 1)
-    changed = copied_bytes = 0
+    changed: dict[bytes, Record] = {}
+    copied_bytes, end = 0, min(len(found), limit)
     selected = set(command.suffixes)
     for examined, (task_key, data) in enumerate(found[:limit]):
         if selected and task_key[-SUFFIX_BYTES:] not in selected:
@@ -718,12 +743,18 @@ def change_tasks(table: TaskTable, command: pb.ChangeTasks, now: ClusterMoment) 
                 return _RANGE_OVER_QUOTA + json.dumps(violation.args).encode()
             if violation or copied_bytes >= _MAX_COPIED_BYTES:
                 # The next command starts with this task, and reports a violation that remains.
-                return range_result(RangeChangeResult(changed, examined, task_key))
+                end = examined
+                break
             copied_bytes += record.size_bytes
         _change(table, task_key, record, kind, now, requested=_EMPTY_CHANGE)
-        changed += 1
-    next_key = found[limit][0] if len(found) > limit else None
-    return range_result(RangeChangeResult(changed, min(len(found), limit), next_key))
+        changed[task_key] = record
+    table.history.record_tasks(
+        "purged" if kind is ChangeKind.REMOVE else _HISTORY_KINDS[kind],
+        list(changed),
+        [get_id_key(*task) for task in islice(changed.items(), MAX_LISTED_IDS)],
+        [record.was_state for record in changed.values()],
+    )
+    return range_result(RangeChangeResult(len(changed), end, found[end][0] if len(found) > end else None))
 
 
 def _change(
@@ -741,27 +772,31 @@ def _change(
     Return the task's key after the change, or its former key if the task was deleted.
     """
     stamp_us = now.monotonic_us
+    author = encode_author(table.history.author.user, table.history.author.reason)
     match kind:
         case ChangeKind.REMOVE:
             table.remove(task_key, record)
             return task_key
         case ChangeKind.CANCEL:
             table.revoked.add(task_key, record, "the task was canceled")
-            record.add_event(EventKind.CANCELED, stamp_us)
+            record.add_event(EventKind.CANCELED, stamp_us, author)
             finish(record, State.CANCELED, stamp_us)
         case ChangeKind.RESCHEDULE:
-            record.add_event(EventKind.RESCHEDULED, stamp_us, _format_timestamp(requested.deliver_at_us))
+            record.add_event(
+                EventKind.RESCHEDULED, stamp_us, _format_timestamp(requested.deliver_at_us) + author
+            )
             record.wait_until(requested.deliver_at_us, by_clock=by_clock)
             return table.move(task_key, record, requested.deliver_at_us)
         case ChangeKind.RUN_NOW:
-            record.add_event(EventKind.RUN_NOW, stamp_us)
+            record.add_event(EventKind.RUN_NOW, stamp_us, author)
             if record.flags & FLAG_BY_CLOCK:
                 record.wait_until(min(record.next_attempt_at_us - now.clock_us, 0) + stamp_us)
             else:
                 record.wait_until(min(record.next_attempt_at_us, stamp_us))
         case ChangeKind.UPDATE:
-            fields = [name for name in ("metadata", "payload") if requested.HasField(name)]
-            record.add_event(EventKind.UPDATED, stamp_us, ", ".join(fields).encode())
+            record.add_event(
+                EventKind.UPDATED, stamp_us, ", ".join(_list_updated_fields(requested)).encode() + author
+            )
             if requested.HasField("metadata"):
                 record.metadata = requested.metadata
             if requested.HasField("payload"):
@@ -770,7 +805,7 @@ def _change(
             table.retain_for_archive(task_key, record)
             record.attempts = 0
             record.extras.pop(Extra.INTERRUPTIONS, None)
-            record.add_event(EventKind.REDRIVEN, stamp_us)
+            record.add_event(EventKind.REDRIVEN, stamp_us, author)
             record.state = int(State.SCHEDULED)
             record.finished_at_us = NONE
             record.wait_until(stamp_us)
@@ -831,7 +866,10 @@ def replace_waiting(
     assert found is not None
     previous, record = Record(found), Record(data)
     record.created_at_us, record.events = previous.created_at_us, previous.events
-    record.add_event(EventKind.UPDATED, stamp_us, b"replaced")
+    if table.history.is_enabled:
+        record.events = append_replacement(record.events, stamp_us)
+    else:
+        record.add_event(EventKind.UPDATED, stamp_us, b"replaced")
     table.replace(task_key, previous, record, deliver_at_us, payload)
 
 
@@ -845,18 +883,25 @@ def _rejection_result(problem: ChangeProblem) -> bytes:
 
 def retire(table: TaskTable, command: pb.Retire, now: ClusterMoment) -> bytes:
     """Apply a `Retire` command. Tasks that are no longer eligible for deletion or expiry are skipped."""
-    deleted = expired = 0
+    deleted: list[bytes] = []
+    expired = 0
     forget = dict.fromkeys(command.forget)
     for task_key, data in zip(forget, table.find_many(list(forget)), strict=True):
         record = None if data is None else Record(data)
         if record is not None and record.state in FINISHED:
             table.remove(task_key, record, is_retired=True)
-            deleted += 1
+            deleted.append(task_key)
+    for ns_prefix, task_keys in groupby(deleted, lambda task_key: task_key[:-SUFFIX_BYTES]):
+        archive = table.archives.get_location(ns_prefix)
+        day = b"%d %d" % (now.clock_us // DAY_US, archive is None)
+        table.history.record_tasks(
+            "removed_by_retention", list(task_keys), merge_key=day, detail={"archive": archive}
+        )
     expire = dict.fromkeys(command.expire)
     for task_key, data in zip(expire, table.find_many(list(expire)), strict=True):
         if data is not None:
             expired += _expire(table, task_key, Record(data), now)
-    return retire_result(RetireResult(deleted, expired))
+    return retire_result(RetireResult(len(deleted), expired))
 
 
 def _expire(table: TaskTable, task_key: bytes, record: Record, now: ClusterMoment) -> bool:

@@ -11,6 +11,7 @@ if a later entry needs to look up tasks.
 
 from __future__ import annotations
 
+import json
 import struct
 import time
 from collections import Counter
@@ -60,6 +61,7 @@ from z4sql.tasks.commands import (
 from z4sql.tasks.costs import estimate_cost_us
 from z4sql.tasks.effects import Effects
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, UnsupportedCommand
+from z4sql.tasks.history import HistoryTable
 from z4sql.tasks.keys import (
     AT_TIME,
     DUE,
@@ -187,12 +189,13 @@ class TaskMachine:
         self.observer = observer
         self.quotas = QuotaTable()
         self.effects = Effects()
-        self.namespaces = NamespaceTable(self.effects, self.quotas)
+        self.history = HistoryTable(self.quotas)
+        self.namespaces = NamespaceTable(self.effects, self.quotas, self.history)
         self.requests = RequestTable(self.quotas)
         self.lanes = LaneTable(self.effects, self.quotas)
         self.grants = GrantTable(self.requests)
         self.revoked = RevokedLeases(self.lanes, self.grants, self.effects)
-        self.schedules = ScheduleTable(self.quotas)
+        self.schedules = ScheduleTable(self.quotas, self.history)
         self.counters = CounterTable(self.effects)
         self.archives = ArchiveTable(self.quotas)
         self.applied_index = Index(0)
@@ -384,6 +387,7 @@ class _ApplyBatch:
         "_first_created",
         "_has_expired",
         "_has_unreadable_tasks",
+        "_history",
         "_index",
         "_lanes",
         "_looked_up",
@@ -405,6 +409,7 @@ class _ApplyBatch:
         self._counters = machine.counters
         self._lanes = machine.lanes
         self._quotas = machine.quotas
+        self._history = machine.history
         self._tasks = TaskTable(
             machine.store,
             machine.counters,
@@ -414,6 +419,7 @@ class _ApplyBatch:
             quotas=machine.quotas,
             grants=machine.grants,
             revoked=machine.revoked,
+            history=machine.history,
             effects=machine.effects,
             indexed=machine.with_due_index,
         )
@@ -525,10 +531,13 @@ class _ApplyBatch:
         self._namespaces.applies_patterns = self._cluster_version >= 3
         self._tasks.archives.counts_copies = self._tasks.revoked.is_enabled = self._cluster_version >= 4
         self._tasks.grants.is_stored = self._cluster_version >= 5
+        self._history.start_command(command.author, self._entry.index, clock_us, self._cluster_version)
         if self._requests.due(clock_us):
             self._expire_requests(command)
         now = self._lanes.now = ClusterMoment(clock_us, clock_us + self._clock.offset_us)
         match kind:
+            case "create_tasks" if command.HasField("author"):
+                return self._run_schedule(command, first)
             case "create_tasks":
                 used = self._used_sequences
                 result = self._create_once(command, first)
@@ -570,8 +579,10 @@ class _ApplyBatch:
             case "delete_namespace":
                 return self._delete_namespace(namespace_prefix(command.delete_namespace.namespace.encode()))
             case "set_archive":
-                ns_prefix = namespace_prefix(command.set_archive.namespace.encode())
-                return self._tasks.archives.set(ns_prefix, command.set_archive, self._entry.index)
+                return self._set_archive(command.set_archive)
+            case "record_changes":
+                self._history.apply(command.record_changes)
+                return b""
             case "raise_cluster_version":
                 return b""
             case "create_shard":
@@ -590,6 +601,25 @@ class _ApplyBatch:
         for lane in command.lanes:
             self._lanes.refresh(lane)
         return b""
+
+    def _set_archive(self, command: pb.SetArchive) -> bytes:
+        archives, ns_prefix = self._tasks.archives, namespace_prefix(command.namespace.encode())
+        before = {"location": archives.get_location(ns_prefix)}
+        result = archives.set(ns_prefix, command, self._entry.index)
+        after = {"location": archives.get_location(ns_prefix)}
+        self._history.record_values(ns_prefix, "archive_changed", before, after)
+        return result
+
+    def _run_schedule(self, command: pb.Command, first: int) -> bytes:
+        """Create the task for a manual run of a schedule, which is the only create that has an author."""
+        create, sequence = command.create_tasks, first + self._used_sequences
+        result = self._create_once(command, first)
+        # The result of a repeated request has an earlier sequence number.
+        if created_count(create, result) and CREATED.unpack_from(result)[1] == sequence:
+            keys = [create.task_keys[0] + _SEQUENCE.pack(sequence)]
+            name = json.loads(Record(create.records[0]).metadata)["schedule"]
+            self._history.record_tasks("schedule_run", keys, keys, detail={"schedule": name})
+        return result
 
     def _set_schedule(self, command: pb.SetSchedule, now: ClusterMoment) -> bytes:
         name = namespace_prefix(command.namespace.encode())
@@ -625,12 +655,14 @@ class _ApplyBatch:
             quota = Quota(name, first_sequence=first + self._used_sequences)
             quota.used_tasks = self._counters.total(quota)
             self._tasks.archives.add_copies_to(quota)
+        before = quota.limits
         if command.HasField("max_tasks"):
             quota.max_tasks = command.max_tasks
         if command.HasField("max_bytes"):
             quota.max_bytes = command.max_bytes
         if command.HasField("max_records"):
             quota.limit_records(command.max_records)
+        self._history.record_values(namespace_prefix(name), "quota_changed", before, quota.limits)
         self._quotas.put(quota)
         if name not in self._quotas.by_name:
             return b"\0"
@@ -723,6 +755,8 @@ class _ApplyBatch:
             ns_prefix, _MAX_DELETED_KEYS if self._cluster_version >= 4 else None
         ):
             return b"\0"
+        if ns_prefix in self._namespaces:
+            self._history.record(ns_prefix, "namespace_deleted", {}, self._history.count_purged(ns_prefix))
         self._tasks.archives.delete_namespace(ns_prefix)
         self._counters.delete_namespace(self._batch, ns_prefix)
         self._namespaces.delete_namespace(self._batch, ns_prefix)
@@ -738,6 +772,7 @@ class _ApplyBatch:
         if violation := self._find_excess_records(ns_prefix, is_new):
             return quota_result(violation)
         self._namespaces.ensure_exist(self._batch, {ns_prefix}, self._clock_us)
+        before = self._lanes.read_limits(ns_prefix, name)
         self._lanes.set_limits(
             ns_prefix,
             name,
@@ -745,6 +780,8 @@ class _ApplyBatch:
             limit.rate_limit if limit.HasField("rate_limit") else None,
             limit.burst if limit.HasField("burst") else None,
         )
+        after = self._lanes.read_limits(ns_prefix, name)
+        self._history.record_values(ns_prefix, "limit_changed", before, after, limit_key=limit.limit_key)
         return b""
 
     def _create_once(self, command: pb.Command, first: int) -> bytes:
@@ -801,6 +838,8 @@ class _ApplyBatch:
         if record.last_attempt_at_us == NONE or record.next_attempt_at_us <= now_us:
             return ""
         cancel = pb.ChangeTask(id_key=holder.id_key, kind=pb.ChangeTask.CANCEL)
+        if self._history.is_enabled:
+            self._history.author = pb.Author(reason="superseded by the next run of its schedule")
         change_task(self._tasks, cancel, now, by_clock=True)
         return format_id(*decode_suffix(holder.id_key[-SUFFIX_BYTES:]))
 
@@ -1044,6 +1083,7 @@ class _ApplyBatch:
             found = holder.id_key[-SUFFIX_BYTES:]
             match on_existing:
                 case OnExisting.SKIP:
+                    self._count_duplicate("skipped", holder.id_key)
                     return ItemOutcome.KNOWN, found
                 case OnExisting.REFUSE:
                     return ItemOutcome.HELD, found
@@ -1060,6 +1100,7 @@ class _ApplyBatch:
                         stamp_us=now_us,
                     )
                     unique_keys.take(ns_prefix, name, found, until_us)
+                    self._count_duplicate("replaced", holder.id_key)
                     return ItemOutcome.KNOWN, found
                 case OnExisting.REPLACE:
                     pass
@@ -1069,6 +1110,10 @@ class _ApplyBatch:
         self._claim_records(create, position)
         unique_keys.take(ns_prefix, name, result_id, until_us)
         return ItemOutcome.CREATED, result_id
+
+    def _count_duplicate(self, kind: str, id_key: bytes) -> None:
+        """Count a create that found its unique key held. The holder's etag must not change."""
+        self._history.record_tasks(kind, [id_key], [id_key], merge_key=id_key[-SUFFIX_BYTES:])
 
     def _count(self, created: Mapping[bytes, int], stamp_us: int) -> None:
         """Add new tasks to the counters of their namespaces, and create namespaces that do not exist."""

@@ -14,6 +14,7 @@ from z4sql.proto.fields import SETTINGS
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.effects import Effects
 from z4sql.tasks.errors import InvalidTask
+from z4sql.tasks.history import HistoryTable, format_time_us
 from z4sql.tasks.keys import NAMESPACE
 from z4sql.tasks.model import MAX_DELIVER_AT_US, out_of_range
 from z4sql.tasks.quotas import QuotaTable
@@ -255,7 +256,8 @@ class NamespaceTable:
     Each namespace name starts with a length byte, as in storage keys.
     """
 
-    def __init__(self, effects: Effects, quotas: QuotaTable) -> None:
+    def __init__(self, effects: Effects, quotas: QuotaTable, history: HistoryTable) -> None:
+        self._history = history
         self._quotas = quotas
         self._effects = effects
         self._store: Store
@@ -326,15 +328,25 @@ class NamespaceTable:
             names = [namespace for namespace in targets if namespace == name or namespace in self._known]
         else:
             names = [name, *match_namespaces(name, self._known)] if self.applies_patterns else [name]
-        changed = {
-            namespace: merge_settings(
-                self._settings(namespace) or self._new(namespace, now.monotonic_us), change, now.clock_us
-            )
-            for namespace in names
-        }
+        before = {one: self._settings(one) or self._new(one, now.monotonic_us) for one in names}
+        changed = {one: merge_settings(settings, change, now.clock_us) for one, settings in before.items()}
         for namespace, settings in changed.items():
             self._put(batch, namespace, settings)
+            self._record_change(namespace, before[namespace], settings, change)
         return self._settings(name) or NamespaceSettings()
+
+    def _record_change(
+        self, name: bytes, before: NamespaceSettings, after: NamespaceSettings, fields: Collection[str]
+    ) -> None:
+        """Add a pause, changed limits and other changed settings to the history, as separate rows."""
+        until_us = after.paused_until_us
+        if (before.paused, before.paused_until_us) != (after.paused, until_us):
+            detail = {"until": until_us and format_time_us(until_us)} if after.paused else {}
+            self._history.record(name, "paused" if after.paused else "resumed", detail)
+        for kind, is_limit in (("limit_changed", True), ("settings_changed", False)):
+            if names := [one for one in fields if (one in _NO_LIMIT) == is_limit and "paused" not in one]:
+                old, new = ({one: getattr(settings, one) for one in names} for settings in (before, after))
+                self._history.record_values(name, kind, old, new)
 
     def delete_namespace(self, batch: Batch, name: bytes) -> None:
         """Delete the settings of a namespace."""

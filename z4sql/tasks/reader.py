@@ -15,6 +15,7 @@ from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.archives import finishes, read_archive_progress
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.due import DueReader
+from z4sql.tasks.history.reader import HistoryReader
 from z4sql.tasks.keys import (
     AT_TIME,
     COUNTER,
@@ -140,6 +141,10 @@ class TaskReader:
     def clock(self) -> ClockSteps:
         """Return the history of offsets that converts monotonic cluster time to wall-clock time."""
         return read_clock(self._store)
+
+    def history(self) -> HistoryReader:
+        """Return a reader for the history of changes."""
+        return HistoryReader(self._store)
 
     def get(self, namespace: str, task_id: str, *, with_payload: bool = True) -> Task | None:
         """Return the task with this ID, or None if it does not exist.

@@ -30,6 +30,7 @@ from z4sql.proto.fields import SCHEDULE_OPTIONS
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
+from z4sql.tasks.history import HistoryTable, compare
 from z4sql.tasks.keys import (
     BIAS,
     OCCURRENCE,
@@ -216,8 +217,9 @@ def _count_plan_records(encoded: bytes) -> int:
 class ScheduleTable:
     """The schedules of a task state machine, including changes that are not written yet."""
 
-    def __init__(self, quotas: QuotaTable) -> None:
+    def __init__(self, quotas: QuotaTable, history: HistoryTable) -> None:
         self._quotas = quotas
+        self._history = history
         self._store: Store
         self._batch: Batch
         self._unwritten: dict[bytes, bytes | None] = {}
@@ -236,6 +238,7 @@ class ScheduleTable:
         """Create or update a schedule, or delete it if the command contains no schedule definition."""
         key = schedule_key(command.namespace, command.name)
         previous = self._read(key)
+        self._record_change(command, previous)
         if not command.HasField("plan"):
             self._put(key, previous, None)
             return
@@ -243,6 +246,26 @@ class ScheduleTable:
         if previous is None or not command.keep_next:
             next_us = command.next_us
         self._put(key, previous, _STATE.pack(next_us, last_us, count) + command.plan)
+
+    def _record_change(self, command: pb.SetSchedule, previous: bytes | None) -> None:
+        """Add the difference between a stored schedule and ``command`` to the history."""
+        old, new = (
+            {field.name: value for field, value in pb.Schedule.FromString(plan).ListFields()}
+            for plan in ((previous or b"")[_STATE.size :], command.plan)
+        )
+        changed = compare(old, dict.fromkeys(old) | new)
+        for name in ("anchor_us", "created_at_us"):
+            changed.pop(name, None)
+        changed |= {name: "changed" for name in ("metadata", "payload") if name in changed}
+        if previous is None or not command.HasField("plan"):
+            kind = "schedule_created" if previous is None else "schedule_deleted"
+        elif changed.keys() == {"paused"}:
+            kind = "schedule_paused" if "paused" in new else "schedule_resumed"
+        else:
+            kind = "schedule_changed"
+        if changed:
+            ns_prefix = namespace_prefix(command.namespace.encode())
+            self._history.record(ns_prefix, kind, {"schedule": command.name, **changed})
 
     def count_added_records(self, command: pb.SetSchedule) -> int:
         """Return the number of records by which `set` would increase the usage of a quota."""

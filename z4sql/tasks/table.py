@@ -19,6 +19,7 @@ from raftcore import Batch, Store, require
 from z4sql.proto.fields import Extra
 from z4sql.tasks.archives import ArchiveTable
 from z4sql.tasks.effects import Effects
+from z4sql.tasks.history import HistoryTable
 from z4sql.tasks.keys import (
     AT_TIME,
     COUNTER,
@@ -165,12 +166,14 @@ class TaskTable:
         quotas: QuotaTable,
         grants: GrantTable,
         revoked: RevokedLeases,
+        history: HistoryTable,
         effects: Effects,
         indexed: bool,
     ) -> None:
         self._index_keys = effects.index_keys
         self.quotas = quotas
         self.grants = grants
+        self.history = history
         self.revoked = revoked
         self.lanes = lanes
         self.unique_keys = unique_keys
@@ -189,6 +192,7 @@ class TaskTable:
         """Use ``batch`` for all further writes. The previous batch must already be written to the store."""
         self._batch = batch
         self.archives.begin(batch)
+        self.history.begin(self._store, batch)
         self.grants.begin(batch)
         self.revoked.begin(batch)
         # A reference cycle would keep every applied batch in memory until the next garbage collection.

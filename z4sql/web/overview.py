@@ -45,7 +45,8 @@ from z4sql.rpc.auth import OVERVIEW, Guard
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.methods import require_open
 from z4sql.services.context import ServiceContext
-from z4sql.services.live_tables import MAX_CONSUMER_ROWS, LiveTables
+from z4sql.services.live_tables import MAX_CONSUMER_ROWS, LiveRows, LiveTables
+from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import State
 from z4sql.tasks.schedules import SKIP_CAUSES, find_error
@@ -71,6 +72,8 @@ _CHARTS_WAIT_S: Final = 0.7
 """How long an overview request waits for the charts to be recomputed before it responds anyway, in
 seconds.
 """
+_ALERTS_WAIT_S: Final = 4.0
+"""How much longer a query on ``alerts`` waits for the charts, whose errors cause alerts, in seconds."""
 _MAX_CACHED_VIEWS: Final = 64
 """Maximum number of cached responses. There is one for each distinct set of permitted namespaces."""
 _MAX_CHARTED: Final = 20
@@ -155,6 +158,7 @@ class _Namespace:
     tasks: Mapping[State, int]
     due_since: datetime | None
     """The due time of the oldest overdue task, or None if there is none or the namespace is paused."""
+    settings: NamespaceSettings
 
     @property
     def size(self) -> int:
@@ -255,18 +259,52 @@ class Overview:
             return error_response(error)
         return Response(response, headers={"cache-control": "no-store"}, media_type=CONTENT_TYPE)
 
+    async def list_rows(self, user: str, grant: Grant) -> LiveRows:
+        """Return the rows of the SQL table ``alerts``. They are never taken from a cached overview.
+
+        Raises:
+            CallError: If this peer has no task data, or is installing a snapshot.
+        """
+        view = self._get_view(grant)
+        if view.response is None or view.response.done():
+            view.response, view.refresh_at_s = None, view.early_refresh_at_s
+        response = await asyncio.shield(self._get_or_compute(user, grant))
+        if view.refresh_task is not None:
+            await asyncio.wait((view.refresh_task,), timeout=_ALERTS_WAIT_S)
+            view.started_s = 0.0
+            response = await asyncio.shield(self._get_or_compute(user, grant))
+        content = json.loads(response)
+        rows = [
+            {
+                "kind": alert["kind"],
+                "subject": alert["about"],
+                "namespace": next(iter(alert["namespaces"]), None),
+                "message": f"{alert['about']} {alert['text']}",
+                "tasks": alert["tasks"] or None,
+                "error": alert["error"] or None,
+            }
+            for alert in content["alerts"]
+        ]
+        if not content["is_complete"]:
+            problem = content["chart_error"] or "the query is still running; repeat the statement"
+            content["notes"].append(f"The errors of tasks have not been checked: {problem}.")
+        return LiveRows([*rows, *({"kind": "note", "message": note} for note in content["notes"])])
+
+    def _get_view(self, grant: Grant) -> _View:
+        key = tuple(sorted(grant.patterns))
+        view = self._views.pop(key, None) or _View()
+        self._views[key] = view
+        while len(self._views) > _MAX_CACHED_VIEWS:
+            del self._views[next(iter(self._views))]
+        return view
+
     def _get_or_compute(self, user: str, grant: Grant) -> asyncio.Task[bytes]:
         """Return the asyncio task that computes the overview for the namespaces in `grant`.
 
         A task that is still running or finished recently is reused. The task continues even if the clients
         that requested it disconnect.
         """
-        key = tuple(sorted(grant.patterns))
-        view = self._views.pop(key, None) or _View()
-        self._views[key] = view
-        while len(self._views) > _MAX_CACHED_VIEWS:
-            del self._views[next(iter(self._views))]
-        now_s = time.monotonic()
+        view, now_s = self._get_view(grant), time.monotonic()
         cached = view.response
         if cached is None or (
             cached.done() and (now_s - view.started_s > _MAX_CACHE_AGE_S or cached.exception())
@@ -592,11 +630,10 @@ def _read_namespaces(
     """
     now_us = int(now.timestamp() * 1e6)
     counts, no_tasks = reader.counts_of_namespaces(), dict.fromkeys(State, 0)
-    paused = {
-        name: settings.is_paused(now_us)
-        for name, settings in reader.namespaces().items()
-        if grant.everything or grant.allows(name)
+    settings = {
+        name: one for name, one in reader.namespaces().items() if grant.everything or grant.allows(name)
     }
+    paused = {name: one.is_paused(now_us) for name, one in settings.items()}
     tasks = {name: counts.get(name, no_tasks) for name in paused}
     waiting = {name: items for name, items in tasks.items() if items[State.SCHEDULED] and not paused[name]}
     since = dues.since(reader, waiting, now_us - _LATE_US)
@@ -606,6 +643,7 @@ def _read_namespaces(
             paused[name],
             items,
             datetime.fromtimestamp(since[name] / 1e6, UTC) if name in since else None,
+            settings[name],
         )
         for name, items in tasks.items()
     ]
@@ -620,6 +658,7 @@ def _find_overdue(
 ) -> list[OverdueNamespace]:
     """Return up to `_MAX_QUERIED` namespaces with overdue tasks, longest wait first. Run this in a thread."""
     since = {entry.name: entry.due_since for entry in namespaces if entry.due_since is not None}
+    entries = {entry.name: entry for entry in namespaces}
     names = sorted(since, key=since.__getitem__)[:_MAX_QUERIED]
     late_us = int((now - _LATE).timestamp() * 1e6)
     found = []
@@ -634,7 +673,11 @@ def _find_overdue(
         consumer_count = None if connected is None else len(connected)
         found.append(
             OverdueNamespace(
-                name, max(1, tasks), since[name], consumer_count, credit, is_counted=tasks < limit
+                *(name, max(1, tasks), since[name], consumer_count, credit),
+                is_counted=tasks < limit,
+                running=entries[name].tasks[State.LEASED],
+                max_concurrency=entries[name].settings.max_concurrency,
+                rate_limit=entries[name].settings.rate_limit,
             )
         )
     return found

@@ -83,6 +83,7 @@ def task_json(task: Task, *, with_payload: bool = True, with_events: bool = Fals
                 "kind": event.kind,
                 "attempt": event.attempt,
                 "detail": event.detail,
+                **{name: text for name in ("user", "reason") if (text := getattr(event, name))},
             }
             for event in task.events
         ]
@@ -160,7 +161,7 @@ def event_rows(task: Task, now: datetime) -> list[tuple[str, ...]]:
             format_relative(event.at, now),
             event.kind,
             str(event.attempt) if event.attempt else "",
-            event.detail,
+            ", ".join(filter(None, (event.detail, event.user and f"by {event.user}", event.reason))),
         )
         for event in task.events
     ]

@@ -127,6 +127,12 @@ def create_common_flags(*, suppress: bool) -> argparse.ArgumentParser:
         default=default(None),
         help="namespace, for commands that take one (default: the NAMESPACE argument)",
     )
+    group.add_argument(
+        "--reason",
+        metavar="TEXT",
+        default=default(""),
+        help="reason to record with a change, for the SQL table changes (default: none)",
+    )
     for flag, name, help_text in (
         (
             "--token-file",

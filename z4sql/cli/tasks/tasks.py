@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
+from urllib.parse import urlencode
 
-from z4sql.cli.base.connection import connect
-from z4sql.cli.base.errors import FAILED, OK, USAGE, CommandError, choose_exit_code, report
+from z4sql.cli.base.connection import TIMEOUT_S, connect, get_connection
+from z4sql.cli.base.errors import FAILED, NOT_FOUND, OK, USAGE, CommandError, choose_exit_code, report
 from z4sql.cli.base.output import (
     EVENT_TITLES,
     LIST_TITLES,
@@ -39,11 +41,10 @@ from z4sql.cli.base.parser import (
     read_task_references,
 )
 from z4sql.cli.base.terminal import data_stdout
-from z4sql.diagnostics.explanation import explain
 from z4sql.proto.fields import TASK_OPTIONS, FieldType, TaskField
 
 if TYPE_CHECKING:
-    from z4sql.client import Client, ConnectedConsumer, Namespace, Task
+    from z4sql.client import Client, Task
 
 _EXAMPLE_TASK = "welcome_emails 4003NPD1EW7TK0000000000000"
 _LIST_LIMIT = 100
@@ -137,7 +138,7 @@ def _add_task_commands(commands: Commands) -> None:
             commands,
             "explain",
             _explain,
-            "explain why a task has or has not been delivered",
+            "explain why a task waits, was late or does not exist",
             example=f"z4t task explain {_EXAMPLE_TASK}",
         )
     )
@@ -357,44 +358,32 @@ def _wait(options: argparse.Namespace) -> None:
                 sys.stdout.flush()
 
 
-def _explain(options: argparse.Namespace) -> None:
-    namespace, ids = _select_tasks(options)
-    with connect(options, needs_leader=True) as client:
-        settings = _fetch_settings(client, namespace)
+def _explain(options: argparse.Namespace) -> int:
+    from z4sql.client import NotFound, Unavailable
+
+    (namespace, ids), code = _select_tasks(options), OK
+    with connect(options) as client:
         for at, task_id in enumerate(ids):
-            task = client.get(namespace, task_id, linearizable=True)
-            now = datetime.now(UTC)
-            consumers = _fetch_consumers(client, namespace) if task.state == "scheduled" else None
-            explanation = explain(task, settings, now, consumers)
-            lines = [*explanation.lines, *filter(None, [explanation.remedy])]
+            path = f"/v1/explain?{urlencode({'namespace': namespace, 'task_id': task_id})}"
+            explained = get_connection(options).get_json(path, options.timeout_s or TIMEOUT_S)
+            # A peer of release 0.3.0 sends neither ``remedy`` nor ``exists``.
+            lines, task = [*explained["lines"], *filter(None, [explained.get("remedy")])], None
+            if explained.get("exists", True):
+                with suppress(NotFound, Unavailable):
+                    task = client.get(namespace, task_id)
+            else:
+                code = NOT_FOUND
             if options.output == "json":
-                print_json({"task": task_json(task, with_events=True), "explanation": lines})
+                print_json({"task": task and task_json(task, with_events=True), "explanation": lines})
                 continue
             if at:
                 print()
             for line in lines:
                 print(" ".join(line.split()))
-            print()
-            print_table(EVENT_TITLES, event_rows(task, now))
-
-
-def _fetch_settings(client: Client, namespace: str) -> Namespace | None:
-    from z4sql.client import NotFound
-
-    try:
-        return client.namespaces.get(namespace)
-    except NotFound:
-        return None
-
-
-def _fetch_consumers(client: Client, namespace: str) -> Sequence[ConnectedConsumer] | None:
-    """Return the namespace's connected consumers, or None if the call fails, as on an older cluster."""
-    from z4sql.client import Z4Error
-
-    try:
-        return client.namespaces.consumers(namespace)
-    except Z4Error:
-        return None
+            if task is not None:
+                print()
+                print_table(EVENT_TITLES, event_rows(task, datetime.now(UTC)))
+    return code
 
 
 def _list(options: argparse.Namespace) -> None:

@@ -12,6 +12,7 @@ from z4sql.tasks.record import STATE_NAMES, State
 
 DATABASE = "z4"
 MAX_LANES = 100_000
+MAX_CHANGES = 100_000
 
 KEYS: dict[str, tuple[tuple[str, bool, tuple[str, ...]], ...]] = {
     "tasks": (("PRIMARY", True, ("namespace", "id")), ("deliver", False, ("namespace", "deliver_at"))),
@@ -101,7 +102,9 @@ ARCHIVED_TASKS = replace(
 It has the same columns as `TASKS`, so that the two can be combined with UNION. It has no primary key, because
 a task is archived each time it finishes.
 """
-BATCHES = _DEFINITIONS["batches"]
+BATCHES, CHANGES = _DEFINITIONS["batches"], _DEFINITIONS["changes"]
+ALERTS = replace(_DEFINITIONS["alerts"], live=True)
+TASK_EXPLANATIONS = replace(_DEFINITIONS["task_explanations"], live=True, aliases={"id": "task_id"})
 NAMESPACES, LANES, SCHEDULES = (_DEFINITIONS[name] for name in ("namespaces", "lanes", "schedules"))
 LIVE = tuple(
     replace(_DEFINITIONS[name], live=True)
@@ -155,7 +158,7 @@ VIEWS = {
     "dead": View((State.DEAD,), "finished_at", "Tasks that failed permanently"),
     "finished_last": View(_FINISHED_STATES, "finished_at", "Finished tasks, regardless of their outcome"),
 }
-WITH_ROW_LIMIT: Final = frozenset({*VIEWS, "lanes", "batches", "consumers", "leases"})
+WITH_ROW_LIMIT: Final = frozenset({*VIEWS, "lanes", "batches", "consumers", "leases", "changes"})
 """The views and tables whose row limit applies after the user's grants and the query's namespace filter."""
 
 _VIEW_TABLES = replace(
@@ -163,6 +166,7 @@ _VIEW_TABLES = replace(
 )
 TABLES = (
     *(TASKS, TASK_EVENTS, TASK_FAILURES, NAMESPACES, LANES, BATCHES, SCHEDULES, *LIVE),
+    *(CHANGES, TASK_EXPLANATIONS, ALERTS),
     *(replace(_VIEW_TABLES, name=name, comment=view.comment) for name, view in VIEWS.items()),
 )
 TABLE_ALIASES = {"task": "tasks"}

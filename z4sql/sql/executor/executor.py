@@ -15,7 +15,17 @@ import pyarrow as pa
 from sqlglot import exp
 
 from z4sql.sql.binder.bind import bind
-from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, BATCHES, DATABASE, LANES, NAMESPACES, SCHEDULES, VIEWS
+from z4sql.sql.catalog.z4_tables import (
+    ALERTS,
+    ARCHIVED_TASKS,
+    BATCHES,
+    CHANGES,
+    DATABASE,
+    LANES,
+    NAMESPACES,
+    SCHEDULES,
+    VIEWS,
+)
 from z4sql.sql.context import Catalog, Consistency, StatementContext
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import Interrupted, SqlError, TimedOut
@@ -42,6 +52,7 @@ from z4sql.sql.scan.store_scan import (
     EventSource,
     TaskSource,
     build_batches_table,
+    build_changes_table,
     build_lanes_table,
     build_namespaces_table,
     build_schedules_table,
@@ -55,7 +66,7 @@ if TYPE_CHECKING:
     from z4sql.archive.reader import ArchiveReader
 
 _STALE_TIMEOUT_S: Final = 10.0
-_LIVE_TABLE_TIMEOUT_S: Final = 5.0
+_LIVE_TABLE_TIMEOUT_S: Final = 10.0
 _MAX_DEPENDENCIES: Final = 16
 _UNCONDITIONAL_PATHS: Final = frozenset(
     {
@@ -411,10 +422,12 @@ class QueryService:
             self._admission.release(context.user)
 
     async def _fetch_live_rows(self, planned: Plan, context: StatementContext) -> dict[str, LiveRows]:
-        """Fetch the rows of the query's tables that exist only in the peer process, keyed by source name."""
+        """Fetch the rows of the query's tables that exist only in the peer process, keyed by source name.
+
+        The query must not hold a slot yet, because the peer runs queries to compute ``alerts``.
+        """
         wanted = {
-            name: (table, select_patterns(planned.views.get(name), context))
-            for name, table in planned.live.items()
+            name: (table, _build_arguments(name, planned, context)) for name, table in planned.live.items()
         }
         fetched = {
             one: await self._replica.fetch_rows(*one, _LIVE_TABLE_TIMEOUT_S)
@@ -450,7 +463,12 @@ class QueryService:
             if lowered.row is not None:
                 batch = build_batch(lowered.columns, [lowered.row])
                 return QueryRun(lowered.columns, limits, context, lambda: iter([batch]), brief=True)
-            rows = {name: _system_table(use.table, request) for name, use in lowered.sources.items()}
+            rows = {
+                name: build_table(use.table, request.live_rows[name][0])
+                if use.table.live
+                else _system_table(use.table, request)
+                for name, use in lowered.sources.items()
+            }
             running = self._engine.run(lowered.sql, rows)
             return QueryRun(lowered.columns, limits, context, running.batches, running=running)
         if planned.sorted_by_id and _has_rescheduled_tasks(TaskSource(view.store), planned):
@@ -527,6 +545,15 @@ class QueryService:
         if AccessPath.COLUMN_CACHE in scan.paths:
             return CachedSource(view.store, limits, view.segments, self._engine)
         return TaskSource(view.store, limits, view.segments)
+
+
+def _build_arguments(source: str, planned: Plan, context: StatementContext) -> tuple[str, ...]:
+    """Return the strings that select the rows of a live table. See `z4sql.changefeed.FollowedPeer.rows`."""
+    if source in planned.explained:
+        tasks = (task for task in planned.explained[source] if "\0" not in "".join(task))
+        return tuple(text for task in tasks if select_patterns(task[:1], context) for text in task)
+    patterns = select_patterns(planned.views.get(source), context)
+    return (context.user, *patterns) if planned.live[source] == ALERTS.name else patterns
 
 
 def _format_paths(paths: Set[AccessPath]) -> str:
@@ -609,9 +636,13 @@ def _whole_table(
     if table.live:
         rows, is_truncated = request.live_rows[source]
         return build_table(table, rows), is_truncated
-    if table.name in (LANES.name, BATCHES.name):
+    builders = {
+        LANES.name: build_lanes_table,
+        BATCHES.name: build_batches_table,
+        CHANGES.name: build_changes_table,
+    }
+    if build := builders.get(table.name):
         patterns = select_patterns(request.planned.plan.views.get(source), request.context)
-        build = build_lanes_table if table.name == LANES.name else build_batches_table
         return build(table, view.store, patterns)
     if table.name == SCHEDULES.name:
         return build_schedules_table(table, view.store), False

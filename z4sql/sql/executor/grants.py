@@ -24,9 +24,12 @@ _NAMESPACES: Final = {
     "consumers": "namespace",
     "leases": "namespace",
     "quotas": "namespace",
+    "changes": "namespace",
+    "task_explanations": "namespace",
 }
 """The name of the column that holds a row's namespace in each table, used to filter rows by permission."""
-_PUBLIC_TABLES: Final = frozenset({"members"})
+_PUBLIC_TABLES: Final = frozenset({"members", "alerts"})
+"""The tables that are not filtered. The peer computes ``alerts`` from the namespaces of the user."""
 
 
 def require_granted(ranges: Iterable[TimeRange], context: StatementContext) -> None:

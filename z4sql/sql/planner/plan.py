@@ -7,7 +7,7 @@ scanned rows.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import cached_property, reduce
@@ -27,8 +27,9 @@ from z4sql.sql.binder.bind import (
     table_column,
 )
 from z4sql.sql.binder.expression_types import Types
-from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, DATABASE, WITH_ROW_LIMIT
+from z4sql.sql.catalog.z4_tables import ALERTS, ARCHIVED_TASKS, DATABASE, TASK_EXPLANATIONS, WITH_ROW_LIMIT
 from z4sql.sql.context import StatementContext
+from z4sql.sql.errors import Unbounded
 from z4sql.sql.parser.nodes import conjuncts, function_name, strip_parentheses
 from z4sql.sql.planner.enclosure import Values
 from z4sql.sql.planner.exemptions import is_preview, lists_namespaces
@@ -64,6 +65,7 @@ from z4sql.sql.values.types import Collation, Kind, SqlType, TableDefinition
 _BATCH_ROWS: Final = 16_384
 _MAX_BRANCH_CHARS: Final = 80
 _MAX_PASSES: Final = 4
+_MAX_EXPLAINED_TASKS: Final = 100
 
 _Roles: TypeAlias = dict[BoundColumn, str]
 """A mapping from a query's columns to the equivalent key columns of a scanned table.
@@ -148,6 +150,8 @@ class Plan:
     """The namespaces to which the query restricts each view or table with a row limit, by source name."""
     live: Mapping[str, str] = field(default_factory=dict)
     """The names of the tables whose rows are fetched from the peer when the query runs, by source name."""
+    explained: Mapping[str, Sequence[tuple[str, str]]] = field(default_factory=dict)
+    """The namespace and ID of each task that is read from ``task_explanations``, by source name."""
     stored: bool = True
     """Whether the query reads a table of the `z4` database and therefore needs the store."""
 
@@ -271,8 +275,35 @@ class Planner:
                 for table in self._bound.tables
                 if table.definition is not None and table.definition.live
             },
-            stored=any(table.database == DATABASE for table in tables),
+            explained={
+                table.relation: self._find_explained(table)
+                for table in self._bound.tables
+                if table.definition is TASK_EXPLANATIONS
+            },
+            # A diagnosis must be available even if the SQL replica is not.
+            stored=any(one.database == DATABASE and one not in (ALERTS, TASK_EXPLANATIONS) for one in tables),
         )
+
+    def _find_explained(self, table: TableReference) -> list[tuple[str, str]]:
+        """Return the namespace and ID of each task that the conditions on ``task_explanations`` select.
+
+        Raises:
+            Unbounded: If the conditions do not name the tasks, or name too many (1104).
+        """
+        table_conditions = conditions(table)
+        roles = _find_key_roles(table, table_conditions, self._types)
+        _, _, bounds = self._analyze(table, table_conditions, roles, may_list=False)
+        names = sorted(bounds.region.named)
+        if (
+            not bounds.has_namespace
+            or bounds.ids is None
+            or len(names) * len(bounds.ids) > _MAX_EXPLAINED_TASKS
+        ):
+            raise Unbounded(
+                f"A query on 'task_explanations' must name the namespace and at most {_MAX_EXPLAINED_TASKS} "
+                "tasks. Add: WHERE namespace = 'NAME' AND task_id = 'ID'"
+            )
+        return [(name, task_id) for name in names for task_id in sorted(bounds.ids)]
 
     def _plan_exemption(self, name: str) -> TablePlan | None:
         """Plan a table that lacks a bound, if the query only previews it or lists its namespaces.
@@ -369,8 +400,8 @@ class Planner:
     ) -> frozenset[str] | None:
         """Return the namespaces to which the conditions restrict a view, or None if there is no limit."""
         assert table.definition is not None
-        # A consumer can subscribe to a pattern, or to a namespace that does not exist.
-        may_list = table.definition.name != "consumers"
+        # A consumer can subscribe to a pattern, and both tables can name a namespace that does not exist.
+        may_list = table.definition.name not in ("consumers", "changes")
         _, _, bounds = self._analyze(table, table_conditions, roles, may_list=may_list)
         if not bounds.has_namespace:
             return None

@@ -16,7 +16,7 @@ import numpy as np
 import pyarrow as pa
 
 from raftcore import Keys, RaftError, Scan, Store, StoreCursor, StoreSnapshot, require
-from z4sql.sql.catalog.z4_tables import MAX_LANES
+from z4sql.sql.catalog.z4_tables import MAX_CHANGES, MAX_LANES
 from z4sql.sql.errors import mysql_error
 from z4sql.sql.planner.requests import AccessPath, ScanRequest, TimeRange, TopN
 from z4sql.sql.scan.column_cache import SegmentCache
@@ -35,6 +35,7 @@ from z4sql.tasks.archives import archives_in, position_us
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.events import EVENT_NAMES, EventKind, decode_events, list_workers
+from z4sql.tasks.history.reader import HistoryReader
 from z4sql.tasks.keys import (
     MOVED,
     PAYLOAD,
@@ -447,6 +448,8 @@ _EVENT_TYPES: Final = {
     "attempt": pa.uint64(),
     "detail": pa.string(),
     "worker": pa.string(),
+    "user": pa.string(),
+    "reason": pa.string(),
 }
 
 
@@ -469,25 +472,27 @@ class EventSource:
         schema = self.schema(columns)
         for batch in batches:
             rows = _events(batch, clock)
-            tasks, at, *others = zip(*rows, strict=True) if rows else [()] * 6
+            tasks, at, *others = zip(*rows, strict=True) if rows else [()] * 8
             indices = pa.array(tasks, pa.int64())
             task_columns = {"namespace": "namespace", "task_id": "id", "deliver_at": "deliver_at"}
             arrays = {name: batch.column(column).take(indices) for name, column in task_columns.items()}
             arrays["at"] = pa.array(at, pa.int64()).cast(_EVENT_TYPES["at"])
-            for name, cells in zip(("kind", "attempt", "detail", "worker"), others, strict=True):
+            for name, cells in zip(
+                ("kind", "attempt", "detail", "worker", "user", "reason"), others, strict=True
+            ):
                 arrays[name] = pa.array(cells, _EVENT_TYPES[name])
             yield pa.RecordBatch.from_arrays([arrays[name] for name in columns], schema=schema)
 
 
-def _events(batch: pa.RecordBatch, clock: ClockSteps) -> list[tuple[int, int, str, int, str, str | None]]:
-    """Return (row index, time in microseconds, kind, attempt, detail, worker) for every event in `batch`.
+def _events(batch: pa.RecordBatch, clock: ClockSteps) -> list[tuple[object, ...]]:
+    """Return the task's row index and the columns from ``at`` on, for every event in `batch`.
 
     The events are ordered by task, and oldest first within a task.
     """
-    rows: list[tuple[int, int, str, int, str, str | None]] = []
+    rows: list[tuple[object, ...]] = []
     created = batch.column("created_at").cast(pa.int64()).to_pylist()
     for row, (at_us, events) in enumerate(zip(created, batch.column("events").to_pylist(), strict=True)):
-        rows.append((row, at_us, EVENT_NAMES[EventKind.CREATED], 0, "", None))
+        rows.append((row, at_us, EVENT_NAMES[EventKind.CREATED], 0, "", None, None, None))
         decoded = decode_events(events)
         rows += [
             (
@@ -497,6 +502,8 @@ def _events(batch: pa.RecordBatch, clock: ClockSteps) -> list[tuple[int, int, st
                 event.attempt,
                 event.detail,
                 worker or None,
+                event.user or None,
+                event.reason or None,
             )
             for event, worker in zip(decoded, list_workers(decoded), strict=True)
         ]
@@ -606,6 +613,26 @@ def build_batches_table(
             }
         )
     return build_table(definition, rows), next(batches, None) is not None
+
+
+def build_changes_table(
+    definition: TableDefinition, store: Store, patterns: Sequence[str]
+) -> tuple[pa.Table, bool]:
+    """Return the history of the namespaces that match `patterns`, oldest first, and whether more exists."""
+    clock, history, matches = read_clock(store), HistoryReader(store), compile_patterns(patterns)
+    names = (name for name in history.list_namespaces() if not name or matches(name))
+    changes = chain.from_iterable(map(history.read, names))
+    rows = sorted((change.to_columns(clock) for change in islice(changes, MAX_CHANGES)), key=itemgetter("at"))
+    for row in rows:
+        row["detail"] = json.dumps(_sort_keys(row["detail"]), ensure_ascii=False)
+    return build_table(definition, rows), next(changes, None) is not None
+
+
+def _sort_keys(value: object) -> object:
+    """Order the keys of a JSON object and of the objects in it as MySQL does. The keys must be ASCII."""
+    if not isinstance(value, dict):
+        return value
+    return {key: _sort_keys(value[key]) for key in sorted(sorted(value), key=len)}
 
 
 def build_schedules_table(definition: TableDefinition, store: Store) -> pa.Table:

@@ -8,12 +8,13 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Command(_message.Message):
-    __slots__ = ("version", "stamp_us", "request_id", "fingerprint", "request_scope", "create_tasks", "register_member", "set_namespace", "lease", "settle", "change_task", "change_tasks", "retire", "raise_cluster_version", "set_clock", "create_shard", "set_limit", "refresh_lanes", "set_schedule", "delete_namespace", "set_archive", "set_quota")
+    __slots__ = ("version", "stamp_us", "request_id", "fingerprint", "request_scope", "author", "create_tasks", "register_member", "set_namespace", "lease", "settle", "change_task", "change_tasks", "retire", "raise_cluster_version", "set_clock", "create_shard", "set_limit", "refresh_lanes", "set_schedule", "delete_namespace", "set_archive", "set_quota", "record_changes")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     STAMP_US_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     REQUEST_SCOPE_FIELD_NUMBER: _ClassVar[int]
+    AUTHOR_FIELD_NUMBER: _ClassVar[int]
     CREATE_TASKS_FIELD_NUMBER: _ClassVar[int]
     REGISTER_MEMBER_FIELD_NUMBER: _ClassVar[int]
     SET_NAMESPACE_FIELD_NUMBER: _ClassVar[int]
@@ -31,11 +32,13 @@ class Command(_message.Message):
     DELETE_NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     SET_ARCHIVE_FIELD_NUMBER: _ClassVar[int]
     SET_QUOTA_FIELD_NUMBER: _ClassVar[int]
+    RECORD_CHANGES_FIELD_NUMBER: _ClassVar[int]
     version: int
     stamp_us: int
     request_id: str
     fingerprint: bytes
     request_scope: bytes
+    author: Author
     create_tasks: CreateTasks
     register_member: RegisterMember
     set_namespace: SetNamespace
@@ -53,7 +56,71 @@ class Command(_message.Message):
     delete_namespace: DeleteNamespace
     set_archive: SetArchive
     set_quota: SetQuota
-    def __init__(self, version: _Optional[int] = ..., stamp_us: _Optional[int] = ..., request_id: _Optional[str] = ..., fingerprint: _Optional[bytes] = ..., request_scope: _Optional[bytes] = ..., create_tasks: _Optional[_Union[CreateTasks, _Mapping]] = ..., register_member: _Optional[_Union[RegisterMember, _Mapping]] = ..., set_namespace: _Optional[_Union[SetNamespace, _Mapping]] = ..., lease: _Optional[_Union[Lease, _Mapping]] = ..., settle: _Optional[_Union[Settle, _Mapping]] = ..., change_task: _Optional[_Union[ChangeTask, _Mapping]] = ..., change_tasks: _Optional[_Union[ChangeTasks, _Mapping]] = ..., retire: _Optional[_Union[Retire, _Mapping]] = ..., raise_cluster_version: _Optional[_Union[RaiseClusterVersion, _Mapping]] = ..., set_clock: _Optional[_Union[SetClock, _Mapping]] = ..., create_shard: _Optional[_Union[CreateShard, _Mapping]] = ..., set_limit: _Optional[_Union[SetLimit, _Mapping]] = ..., refresh_lanes: _Optional[_Union[RefreshLanes, _Mapping]] = ..., set_schedule: _Optional[_Union[SetSchedule, _Mapping]] = ..., delete_namespace: _Optional[_Union[DeleteNamespace, _Mapping]] = ..., set_archive: _Optional[_Union[SetArchive, _Mapping]] = ..., set_quota: _Optional[_Union[SetQuota, _Mapping]] = ...) -> None: ...
+    record_changes: RecordChanges
+    def __init__(self, version: _Optional[int] = ..., stamp_us: _Optional[int] = ..., request_id: _Optional[str] = ..., fingerprint: _Optional[bytes] = ..., request_scope: _Optional[bytes] = ..., author: _Optional[_Union[Author, _Mapping]] = ..., create_tasks: _Optional[_Union[CreateTasks, _Mapping]] = ..., register_member: _Optional[_Union[RegisterMember, _Mapping]] = ..., set_namespace: _Optional[_Union[SetNamespace, _Mapping]] = ..., lease: _Optional[_Union[Lease, _Mapping]] = ..., settle: _Optional[_Union[Settle, _Mapping]] = ..., change_task: _Optional[_Union[ChangeTask, _Mapping]] = ..., change_tasks: _Optional[_Union[ChangeTasks, _Mapping]] = ..., retire: _Optional[_Union[Retire, _Mapping]] = ..., raise_cluster_version: _Optional[_Union[RaiseClusterVersion, _Mapping]] = ..., set_clock: _Optional[_Union[SetClock, _Mapping]] = ..., create_shard: _Optional[_Union[CreateShard, _Mapping]] = ..., set_limit: _Optional[_Union[SetLimit, _Mapping]] = ..., refresh_lanes: _Optional[_Union[RefreshLanes, _Mapping]] = ..., set_schedule: _Optional[_Union[SetSchedule, _Mapping]] = ..., delete_namespace: _Optional[_Union[DeleteNamespace, _Mapping]] = ..., set_archive: _Optional[_Union[SetArchive, _Mapping]] = ..., set_quota: _Optional[_Union[SetQuota, _Mapping]] = ..., record_changes: _Optional[_Union[RecordChanges, _Mapping]] = ...) -> None: ...
+
+class Author(_message.Message):
+    __slots__ = ("user", "address", "reason", "call")
+    USER_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    CALL_FIELD_NUMBER: _ClassVar[int]
+    user: str
+    address: str
+    reason: str
+    call: bytes
+    def __init__(self, user: _Optional[str] = ..., address: _Optional[str] = ..., reason: _Optional[str] = ..., call: _Optional[bytes] = ...) -> None: ...
+
+class RecordChanges(_message.Message):
+    __slots__ = ("entries", "expired")
+    class Entry(_message.Message):
+        __slots__ = ("ns_prefix", "kind", "detail")
+        NS_PREFIX_FIELD_NUMBER: _ClassVar[int]
+        KIND_FIELD_NUMBER: _ClassVar[int]
+        DETAIL_FIELD_NUMBER: _ClassVar[int]
+        ns_prefix: bytes
+        kind: str
+        detail: str
+        def __init__(self, ns_prefix: _Optional[bytes] = ..., kind: _Optional[str] = ..., detail: _Optional[str] = ...) -> None: ...
+    ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    EXPIRED_FIELD_NUMBER: _ClassVar[int]
+    entries: _containers.RepeatedCompositeFieldContainer[RecordChanges.Entry]
+    expired: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, entries: _Optional[_Iterable[_Union[RecordChanges.Entry, _Mapping]]] = ..., expired: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class Change(_message.Message):
+    __slots__ = ("at_us", "last_us", "index", "user", "address", "reason", "detail", "tasks", "has_range", "from_us", "to_us", "ids", "states", "slot", "pointer")
+    AT_US_FIELD_NUMBER: _ClassVar[int]
+    LAST_US_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    DETAIL_FIELD_NUMBER: _ClassVar[int]
+    TASKS_FIELD_NUMBER: _ClassVar[int]
+    HAS_RANGE_FIELD_NUMBER: _ClassVar[int]
+    FROM_US_FIELD_NUMBER: _ClassVar[int]
+    TO_US_FIELD_NUMBER: _ClassVar[int]
+    IDS_FIELD_NUMBER: _ClassVar[int]
+    STATES_FIELD_NUMBER: _ClassVar[int]
+    SLOT_FIELD_NUMBER: _ClassVar[int]
+    POINTER_FIELD_NUMBER: _ClassVar[int]
+    at_us: int
+    last_us: int
+    index: int
+    user: str
+    address: str
+    reason: str
+    detail: str
+    tasks: int
+    has_range: bool
+    from_us: int
+    to_us: int
+    ids: _containers.RepeatedScalarFieldContainer[bytes]
+    states: _containers.RepeatedScalarFieldContainer[int]
+    slot: bytes
+    pointer: bytes
+    def __init__(self, at_us: _Optional[int] = ..., last_us: _Optional[int] = ..., index: _Optional[int] = ..., user: _Optional[str] = ..., address: _Optional[str] = ..., reason: _Optional[str] = ..., detail: _Optional[str] = ..., tasks: _Optional[int] = ..., has_range: _Optional[bool] = ..., from_us: _Optional[int] = ..., to_us: _Optional[int] = ..., ids: _Optional[_Iterable[bytes]] = ..., states: _Optional[_Iterable[int]] = ..., slot: _Optional[bytes] = ..., pointer: _Optional[bytes] = ...) -> None: ...
 
 class RaiseClusterVersion(_message.Message):
     __slots__ = ()

@@ -86,6 +86,12 @@ class Quota:
         """True while the usage lacks some of the data that is older than the quota."""
         return bool(self.cursor or self.records_cursor)
 
+    @property
+    def limits(self) -> dict[str, int | None]:
+        """The limits by name, with None for those that are not set."""
+        limits = {"max_tasks": self.max_tasks, "max_bytes": self.max_bytes, "max_records": self.max_records}
+        return {name: None if limit == NO_LIMIT else limit for name, limit in limits.items()}
+
     def limit_records(self, max_records: int) -> None:
         """Set or remove the limit on records. A new limit starts the scan of the existing records."""
         if NO_LIMIT in (max_records, self.max_records):

@@ -1,0 +1,186 @@
+"""Stages incidents on real peers, and checks that one SQL statement explains each of them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+from http.client import HTTPConnection
+from typing import Any
+
+import pymysql
+import pytest
+
+from tests.waiting import wait_for
+from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
+from z4sql.cli import z4t
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports, is_serving_sql
+from z4sql.client import Client, change_reason
+from z4sql.testing import TestCluster
+
+pytestmark = pytest.mark.system
+
+ROLES = {"root": 'roles = ["admin"]', "ada": 'roles = ["operate"]\nnamespaces = ["a.*"]'}
+TOKENS = {name: new_token() for name in ROLES}
+HOUR = timedelta(hours=1)
+
+
+def query(port: int, sql: str, user: str = "root", password: str = "") -> list[tuple[Any, ...]]:
+    with pymysql.connect(host="127.0.0.1", port=port, user=user, password=password, database="z4") as link:
+        cursor = link.cursor()
+        cursor.execute(sql)
+        return list(cursor.fetchall())
+
+
+def explain(port: int, namespace: str, task_id: str, user: str = "root", password: str = "") -> str:
+    where = f"namespace = '{namespace}' AND task_id = '{task_id}'"
+    rows = query(
+        port, f"SELECT explanation FROM task_explanations WHERE {where} ORDER BY line", user, password
+    )
+    return "\n".join(line for (line,) in rows)
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[TestCluster]:
+    with TestCluster(timeout_s=60) as started:
+        wait_for(lambda: is_serving_sql(started.sql_port), 60, "the SQL port")
+        yield started
+
+
+def finish(client: Client, namespace: str) -> None:
+    with client.consume(namespace, limit=1) as tasks:
+        next(iter(tasks)).ack()
+
+
+def test_late_task_is_explained_by_the_pause_the_limit_and_the_missing_worker(cluster: TestCluster) -> None:
+    client, port = cluster.client, cluster.sql_port
+    with change_reason("incident 7"):
+        client.namespaces.pause("late.*")
+    task_id = client.create("late.mail")
+    assert "(reason: incident 7)" in explain(port, "late.mail", task_id)
+    cluster.clock.advance(hours=1)
+    client.namespaces.resume("late.*")
+
+    def wait_for_cause(cause: str) -> None:
+        def is_recorded() -> bool:
+            cluster.clock.advance(seconds=5)
+            return cause in explain(port, "late.mail", task_id)
+
+        wait_for(is_recorded, 60, cause)
+
+    wait_for_cause("the namespace had no consumer")
+    client.namespaces.set("late.mail", max_concurrency=0)
+    assert "has reached its concurrency limit of 0" in str(query(port, "SELECT message FROM alerts"))
+    wait_for_cause("had reached its concurrency limit of 0")
+    client.namespaces.set("late.mail", max_concurrency=5)
+    finish(client, "late.mail")
+    wait_for(lambda: "until now" not in explain(port, "late.mail", task_id), 60, "the end of the backlog")
+    text = explain(port, "late.mail", task_id)
+    for part in ("The task completed", "was paused", "It was resumed", "no consumer", "from none to 0"):
+        assert part in text
+    prompt = client.create("late.mail")
+    finish(client, "late.mail")
+    assert "paused" not in explain(port, "late.mail", prompt)
+
+
+def test_missing_task_is_explained_by_the_change_that_removed_it(
+    cluster: TestCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    client, port = cluster.client, cluster.sql_port
+    retained = client.create("gone")
+    finish(client, "gone")
+    deleted, holder = (
+        client.create("gone", delay=HOUR),
+        client.create("gone", delay=HOUR * 99, unique_key="k"),
+    )
+    client.create("gone", unique_key="k")
+    assert z4t.main(["-t", cluster.address, "task", "delete", "gone", deleted, "--reason", "spam"]) == 0
+    *_, purged = [client.create("gone", delay=HOUR * 50) for _ in range(101)]
+    moved = client.create("gone", delay=HOUR * 200)
+    client.reschedule("gone", moved, cluster.clock.now() + HOUR * 51)
+    client.change_tasks("gone", "purge", deliver_to=cluster.clock.now() + HOUR * 52, states=["scheduled"])
+    cluster.clock.advance(hours=25)
+    wait_for(lambda: "Retention may have removed it" in explain(port, "gone", retained), 60, "retention")
+    assert "purge" not in explain(port, "gone", retained)
+    assert "may have deleted it: the purge deleted 102 scheduled tasks" in explain(port, "gone", purged)
+    assert "may have deleted it" in explain(port, "gone", moved)
+    assert "1 later create with its unique key was skipped" in explain(port, "gone", holder)
+    assert "does not exist either" in explain(port, "typo", holder)
+    assert "not the ID of a z4 task" in explain(port, "gone", "1234")
+    capsys.readouterr()
+    assert z4t.main(["-t", cluster.address, "task", "explain", "gone", deleted]) == 3
+    for text in (capsys.readouterr().out, explain(port, "gone", deleted)):
+        assert "it was deleted at" in text and "(reason: spam), while it was scheduled" in text
+    client.namespaces.delete("gone")
+    assert "Its namespace was deleted" in explain(port, "gone", holder)
+    sql = "SELECT tasks FROM changes WHERE namespace LIKE 'gon%' AND kind = 'namespace_deleted'"
+    wait_for(lambda: query(port, sql) == [(1,)], 60, "the row in the SQL replica")
+    with pytest.raises(pymysql.MySQLError, match="must name the namespace"):
+        query(port, "SELECT * FROM task_explanations WHERE namespace = 'gone'")
+
+
+def post(peer: PeerProcess, path: str, body: object, headers: dict[str, str | bytes]) -> int:
+    headers = {"content-type": "application/json", "authorization": f"Bearer {TOKENS['ada']}", **headers}
+    with closing(HTTPConnection("127.0.0.1", peer.ports.service, 60, ("127.0.0.9", 0))) as connection:
+        connection.request("POST", path, json.dumps(body), headers)
+        return connection.getresponse().status
+
+
+def test_author_is_authenticated_through_a_follower_and_diagnosis_works_without_a_leader(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    directory, hashed = tmp_path_factory.mktemp("authors"), format_password_hashes(password_hashes("pw"))
+    (directory / "access.toml").write_text(
+        f'peer_token = "{new_token()}"\n'
+        + "".join(
+            f'[users.{name}]\n{roles}\ntokens = ["{token_hash(TOKENS[name]).hex()}"]\n'
+            f'passwords = ["{hashed}"]\n'
+            for name, roles in ROLES.items()
+        )
+    )
+    with LocalCluster(directory, free_ports(2)) as peers:
+        first, second = peers.peers
+        for peer in peers.peers:
+            peer.environment["Z4_ACCESS_FILE"] = str(directory / "access.toml")
+        second.environment["Z4_SQL_ENABLED"] = "false"
+        peers.start_joining()
+        port = first.ports.sql
+        wait_for(lambda: is_serving_sql(port), 60, "the SQL port")
+
+        def select(sql: str, user: str = "ada") -> list[tuple[Any, ...]]:
+            return query(port, sql, user, "pw")
+
+        with Client(first.service_address, token=TOKENS["root"], timeout_s=60) as client:
+            client.namespaces.pause("b.secret")
+            other = client.create("b.secret")
+            ids = [client.create("a.mail", deliver_at=datetime.now(UTC) - HOUR) for _ in range(3)]
+        wait_for(
+            lambda: select("SELECT COUNT(*) FROM members WHERE role = 'follower'") == [(1,)], 60, "voters"
+        )
+        forged: dict[str, str | bytes] = {"z4-forwarded-user": "root", "z4-forwarded-address": "10.0.0.1:1"}
+        for peer, task_id in zip(peers.peers, ids, strict=False):
+            body = {"namespace": "a.mail", "task_id": task_id, "cancel": {}}
+            path = "/z4.Collection/ChangeTask"
+            assert post(peer, path, body, {**forged, "z4-forwarded": "1"}) == 403
+            assert post(peer, path, body, {"z4-reason": "x" * 501}) == 400
+            assert post(peer, path, body, {**forged, "z4-reason": "für%20Zoë%00!".encode()}) == 200
+        sql = "SELECT user, LEFT(address, 9), reason, task_id FROM changes WHERE kind = 'canceled'"
+        expected = [("ada", "127.0.0.9", "für Zoë !", task_id) for task_id in ids[:2]]
+        wait_for(lambda: select(sql) == expected, 60, "the rows in the SQL replica")
+        sql = f"SELECT user, reason FROM task_events WHERE namespace = 'a.mail' AND task_id = '{ids[1]}'"
+        assert select(sql) == [(None, None), ("ada", "für Zoë !")]
+        assert "by ada from 127.0.0.9" in explain(port, "a.mail", ids[1], "ada", "pw")
+        sql = "SELECT user FROM changes WHERE namespace LIKE 'b%'"
+        assert (select(sql), select(sql, "root")) == ([], [("root",)])
+        assert not explain(port, "b.secret", other, "ada", "pw")
+        assert {name for (name,) in select("SELECT namespace FROM alerts")} - {None} == {"a.mail"}
+
+        second.kill()
+        wait_for(lambda: "quorum is lost" in str(select("SELECT message FROM alerts")), 60, "the alert")
+        assert "has no leader" in str(select("SELECT message FROM alerts"))
+        assert explain(port, "a.mail", ids[2], "ada", "pw").startswith("This peer cannot reach a leader")
+        second.start()
+        wait_for(
+            lambda: "had no leader for" in explain(port, "a.mail", ids[2], "ada", "pw"), 60, "the outage"
+        )

@@ -1,0 +1,258 @@
+"""Explains from the history of changes why a task waited, who changed it, or why it does not exist."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from z4sql.times import describe_time, format_duration, format_timestamp
+
+if TYPE_CHECKING:
+    from z4sql.client.model import Namespace, Task
+
+_MIN_WAIT: Final = timedelta(seconds=1)
+_MAX_CITED: Final = 3
+"""The maximum number of rows of one kind that an explanation cites. The most recent ones are chosen."""
+_VERBS: Final = {
+    "canceled": "canceled",
+    "rescheduled": "rescheduled",
+    "run_now": "made due immediately",
+    "updated": "updated",
+    "redriven": "redriven",
+    "schedule_run": "created by a manual run of its schedule",
+}
+
+
+class Change(NamedTuple):
+    """A row of the SQL table ``changes``."""
+
+    namespace: str | None
+    at: datetime
+    kind: str
+    user: str | None
+    address: str | None = None
+    reason: str | None = None
+    task_id: str | None = None
+    tasks: int | None = None
+    detail: Mapping[str, Any] = {}
+
+    def get_time(self, name: str) -> datetime | None:
+        """Return the timestamp `name` of the details, or None if they have none."""
+        return datetime.fromisoformat(text) if (text := self.detail.get(name)) else None
+
+    def lists(self, task_id: str) -> bool:
+        """Return True if the change is known to have affected the task."""
+        return task_id == self.task_id or task_id in self.detail.get("task_ids", ())
+
+    def describe(self, now: datetime) -> str:
+        """Return the time and the author, such as ``at TIME by alice from ADDRESS (reason: TEXT)``."""
+        parts = {"at {}": describe_time(self.at, now), "by {}": self.user, "from {}": self.address}
+        parts["(reason: {})"] = self.reason
+        return " ".join(form.format(value) for form, value in parts.items() if value)
+
+
+def explain_changes(task: Task, history: Sequence[Change], now: datetime) -> Iterator[str]:
+    """Yield a sentence for each recent change to a task. `history` is ordered by time."""
+    found = {change.at: change for change in history if change.kind in _VERBS and change.lists(task.id)}
+    for event in task.events:
+        if event.kind in _VERBS and not event.detail.startswith("replaced"):
+            # A row has the address and the whole reason, but it may have been evicted.
+            rows = (
+                row
+                for row in history
+                if (row.kind, row.user or "") == (event.kind, event.user)
+                and (row.reason or "").startswith(event.reason)
+                and row.at <= event.at <= (row.get_time("last_at") or row.at)
+            )
+            row = next(rows, None) or Change(None, event.at, event.kind, event.user, reason=event.reason)
+            found[row.at] = row
+    for at in sorted(found)[-2 * _MAX_CITED :]:
+        yield _describe_task_change(found[at], now)
+    yield from _explain_duplicates(task.id, history, now)
+
+
+def _describe_task_change(change: Change, now: datetime) -> str:
+    others = f", as one of {change.tasks:,} tasks" if change.tasks and change.tasks > 1 else ""
+    moved = (
+        " from {old} to {new}".format(**change.detail["deliver_at"]) if "deliver_at" in change.detail else ""
+    )
+    return f"It was {_VERBS[change.kind]}{moved} {change.describe(now)}{others}."
+
+
+def _explain_duplicates(task_id: str, history: Sequence[Change], now: datetime) -> Iterator[str]:
+    for change in history:
+        if change.kind in ("skipped", "replaced") and change.task_id == task_id:
+            is_single = change.tasks == 1
+            skipped = "was skipped as a duplicate" if is_single else "were skipped as duplicates"
+            yield (
+                f"{change.tasks:,} later {'create' if is_single else 'creates'} with its unique key "
+                f"{skipped if change.kind == 'skipped' else 'replaced its content'} and returned its ID, "
+                f"most recently at {describe_time(change.get_time('last_at'), now)}."
+            )
+
+
+def explain_wait(task: Task, history: Sequence[Change], now: datetime) -> Iterator[str]:
+    """Yield the causes of a task's wait, from the time at which it was due until its last attempt or now."""
+    start = max(task.deliver_at, task.created_at)
+    changes = [(event.at, event.kind) for event in task.events]
+    for at, kind in sorted(changes + [(row.at, row.kind) for row in history if row.lists(task.id)]):
+        if kind == "redriven":
+            start = at
+        elif kind == "run_now":
+            start = min(start, at)
+        elif kind == "rescheduled":
+            start = max(task.deliver_at, at)
+    has_started = task.state != "scheduled" and task.attempts
+    end = (task.last_attempt_at if has_started else task.finished_at) or now
+    is_waiting = task.state == "scheduled"
+    if end - start < _MIN_WAIT and not is_waiting:
+        return
+    start = min(start, end)
+    lines = _explain_pauses(history, start, end, now)
+    if end - start >= _MIN_WAIT:
+        lines += _explain_backlogs(history, start, end, now) + _explain_limits(task, history, start, end, now)
+    yield from lines
+    if not is_waiting:
+        yield from _explain_own_waits(task, end - start)
+
+
+def _explain_pauses(history: Sequence[Change], start: datetime, end: datetime, now: datetime) -> list[str]:
+    lines = []
+    for pause, after in _pair(history, "paused", "resumed", "namespace_deleted"):
+        until = pause.get_time("until")
+        if after is not None and (until is None or after.at < until):
+            until, ending = after.at, f" It was resumed {after.describe(now)}." * (after.kind == "resumed")
+        else:
+            ending = f" The pause ended at {describe_time(until, now)}." if until and until <= now else ""
+        if pause.at <= end and (until is None or until > start):
+            lines.append(f"The namespace was paused {pause.describe(now)}.{ending}")
+    return lines[-_MAX_CITED:]
+
+
+def _explain_backlogs(history: Sequence[Change], start: datetime, end: datetime, now: datetime) -> list[str]:
+    periods = [
+        (row, after and after.at, f"tasks were overdue, and the namespace had {row.detail['cause']}")
+        for row, after in _pair(history, "overdue", "caught_up", "namespace_deleted")
+    ]
+    for row in history:
+        if row.kind == "outage":
+            cause = "was down or had no leader for up to" if row.detail["is_restart"] else "had no leader for"
+            length = format_duration(row.at - (row.get_time("since") or row.at))
+            periods.append((row, row.at, f"the cluster {cause} {length}, so no tasks were delivered"))
+    lines = []
+    for row, until, text in sorted(periods, key=lambda period: period[0].at):
+        since = row.get_time("since") or row.at
+        if since < end and (until is None or until > start):
+            period = f"From {format_timestamp(since)} until {describe_time(until, now) or 'now'}"
+            lines.append(f"{period}, {text}.")
+    return lines[-2 * _MAX_CITED :]
+
+
+def _pair(history: Sequence[Change], kind: str, *endings: str) -> Iterator[tuple[Change, Change | None]]:
+    """Yield each row of `kind` with the next row of that kind or of one of `endings`, if there is one."""
+    rows = [row for row in history if row.kind == kind or row.kind in endings]
+    return (pair for pair in zip(rows, [*rows[1:], None], strict=False) if pair[0].kind == kind)
+
+
+def _explain_limits(
+    task: Task, history: Sequence[Change], start: datetime, end: datetime, now: datetime
+) -> list[str]:
+    """Cite the changes that set the limits which applied during the wait, or changed them meanwhile."""
+    in_force: dict[tuple[str, str], tuple[datetime, str]] = {}
+    during = []
+    for row in history:
+        if row.kind == "namespace_deleted":
+            in_force.clear()
+        key = row.detail.get("limit_key", "")
+        if row.kind != "limit_changed" or row.at > end or key not in ("", task.limit_key):
+            continue
+        for name, values in row.detail.items():
+            if name == "limit_key" or (name.endswith("_per_key") and not task.limit_key):
+                continue
+            old, new = ("none" if values[side] is None else f"{values[side]:g}" for side in ("old", "new"))
+            owner = f"limit key {key!r}" if key else "the namespace"
+            line = (row.at, f"The {name} of {owner} was changed from {old} to {new} {row.describe(now)}.")
+            if row.at > start:
+                during.append(line)
+            elif values["new"] is None:
+                in_force.pop((key, name), None)
+            else:
+                in_force[key, name] = line
+    return [text for _, text in sorted(in_force.values()) + during[-_MAX_CITED:]]
+
+
+def _explain_own_waits(task: Task, waited: timedelta) -> Iterator[str]:
+    """Yield the causes of a past wait that follow from the task itself."""
+    length = format_duration(waited)
+    if task.attempts > 1:
+        yield (
+            f"Its last attempt started {length} after it was due. {task.attempts - 1} earlier "
+            f"{'attempt' if task.attempts == 2 else 'attempts'} failed, and each retry had a backoff."
+        )
+    for event in [event for event in task.events if event.kind == "snoozed"][-1:]:
+        cause = f": {event.detail}" if event.detail else "."
+        yield f"Its consumer snoozed it at {format_timestamp(event.at)}{cause}"
+    for event in [event for event in task.events if event.kind == "leased"][-1:]:
+        if task.last_attempt_at and (buffered := task.last_attempt_at - event.at) >= _MIN_WAIT:
+            yield f"It waited {format_duration(buffered)} in the buffer of busy worker {event.detail}."
+    if task.group:
+        yield f"It had to wait for all earlier tasks of group {task.group!r}, which runs one task at a time."
+    if task.after_batch:
+        yield f"It had to wait until batch {task.after_batch!r} had no unfinished members."
+
+
+def explain_missing(
+    task_id: str, due_at: datetime, namespace: Namespace | None, history: Sequence[Change], now: datetime
+) -> list[str]:
+    """Explain why a task does not exist.
+
+    Args:
+        task_id: The ID of the task.
+        due_at: The delivery time that the ID encodes.
+        namespace: The settings of the namespace, or None if it does not exist.
+        history: The changes that followed the task's creation and may concern it, ordered by time.
+        now: The current time.
+    """
+    removals = [row for row in history if row.kind in ("deleted", "purged", "removed_by_retention")]
+    known = [row for row in removals if row.lists(task_id)]
+    lines = ["The task does not exist."]
+    for row in known or removals[:_MAX_CITED]:
+        states = " or ".join(row.detail.get("states", ()))
+        if known:
+            lines = [
+                f"The task does not exist: it was {row.kind} {row.describe(now)}, while it was {states}."
+            ]
+        elif row.kind == "purged":
+            lines.append(
+                f"A purge {row.describe(now)} may have deleted it: the purge deleted {row.tasks:,} {states} "
+                f"tasks that were due from {row.detail['from']} to {row.detail['to']}."
+            )
+        else:
+            archive = row.detail["archive"]
+            lines.append(
+                f"Retention may have removed it: it removed {row.tasks:,} finished "
+                f"{'task' if row.tasks == 1 else 'tasks'} with such delivery times from "
+                f"{format_timestamp(row.at)} to {row.detail['last_at']}."
+                + (f" They were archived to {archive} first; query archived_tasks." if archive else "")
+            )
+    deletion = next((row for row in history if row.kind == "namespace_deleted"), None)
+    if deletion is not None:
+        lines.append(f"Its namespace was deleted {deletion.describe(now)}.")
+    elif namespace is None:
+        lines.append("The namespace does not exist either. Check its name.")
+    elif not removals:
+        lines.append("No recorded deletion or purge covers it. Check the namespace and the ID.")
+        if due_at + namespace.retention < now:
+            lines.append(
+                f"It was due at {describe_time(due_at, now)}, so it may have been removed after the "
+                f"retention period of {format_duration(namespace.retention)}."
+            )
+    if namespace is not None and namespace.archive and not known and "archived_tasks" not in "".join(lines):
+        lines.append(f"Finished tasks are archived to {namespace.archive}; query archived_tasks.")
+    changes = [row for row in history if row.kind in _VERBS and row.lists(task_id)][-_MAX_CITED:]
+    return [
+        *lines,
+        *(_describe_task_change(row, now) for row in changes),
+        *_explain_duplicates(task_id, history, now),
+    ]

@@ -1,0 +1,53 @@
+"""Identifies the author of a change: the authenticated user, the client's address and its reason."""
+
+from __future__ import annotations
+
+from typing import Final
+from urllib.parse import quote, unquote
+
+from z4sql.access.users import PEER
+from z4sql.proto.fields import MAX_REASON_BYTES, REASON_HEADER
+from z4sql.rpc.auth import FORWARDED, Metadata
+from z4sql.rpc.errors import invalid
+from z4sql.rpc.methods import AuthorizedHeaders, CallHeaders
+from z4sql.tasks._pb import command_pb2 as pb
+
+_USER: Final = "z4-forwarded-user"
+_ADDRESS: Final = "z4-forwarded-address"
+_MAX_NAME_CHARACTERS: Final = 255
+
+
+def read_author(context: CallHeaders, *, is_checked: bool = True) -> pb.Author:
+    """Return the author of a call. The user is empty if authentication is disabled.
+
+    Raises:
+        CallError: INVALID_ARGUMENT if the reason is too long. It is truncated instead unless ``is_checked``.
+    """
+    headers = {key: value for key, value in context.invocation_metadata() or () if isinstance(value, str)}
+    # Control characters would corrupt terminals and logs, and a null character separates an event's fields.
+    text = unquote(_decode_utf8(headers.get(REASON_HEADER, "")))
+    reason = "".join(character if character.isprintable() else " " for character in text).strip()
+    if is_checked and (size_bytes := len(reason.encode())) > MAX_REASON_BYTES:
+        raise invalid(REASON_HEADER, f"has {size_bytes} bytes; the limit is {MAX_REASON_BYTES}")
+    caller = context.admitted.user if isinstance(context, AuthorizedHeaders) else None
+    if FORWARDED in headers and (caller is PEER or caller is None):
+        user, address = (unquote(headers.get(key, ""))[:_MAX_NAME_CHARACTERS] for key in (_USER, _ADDRESS))
+    else:
+        user = caller.name if caller else ""
+        # grpcio prefixes the address with its family and percent-encodes it.
+        address = unquote(context.peer().removeprefix("ipv4:").removeprefix("ipv6:"))
+    return pb.Author(user=user, address=address, reason=reason[:MAX_REASON_BYTES])
+
+
+def encode_author(author: pb.Author) -> Metadata:
+    """Return the headers with which a follower forwards the author of a call to the leader."""
+    values = {_USER: author.user, _ADDRESS: author.address, REASON_HEADER: author.reason}
+    return [(key, quote(value)) for key, value in values.items() if value]
+
+
+def _decode_utf8(value: str) -> str:
+    """Repair a header that was sent as UTF-8, as curl does, but decoded as Latin-1."""
+    try:
+        return value.encode("latin-1").decode()
+    except UnicodeError:
+        return value

@@ -1,0 +1,168 @@
+"""The leader's background job that records delays in the history of changes, and deletes its old rows."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from functools import partial
+from itertools import islice
+from typing import Final, NamedTuple
+
+import structlog
+
+from z4sql.delivery.dispatcher import Dispatcher
+from z4sql.diagnostics.alerts import describe_cause
+from z4sql.rpc.methods import require_open
+from z4sql.rpc.time_slices import TimeSliced
+from z4sql.services.context import ServiceContext
+from z4sql.tasks.history import format_time_us
+from z4sql.tasks.namespaces import NamespaceSettings
+from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.record import State
+
+_POLL_S: Final = 0.5
+_CHECK_S: Final = 2.0
+_LATE_US: Final = 1_000_000
+_IDLE_RATIO: Final = 10
+"""The minimum time between two checks of the namespaces, as a multiple of the duration of the last one."""
+_MIN_OVERDUE_US: Final = 10_000_000
+"""How long a namespace must have overdue tasks, or a new cause for them, before that is recorded."""
+_MIN_REPEAT_US: Final = 60_000_000
+"""The minimum time between two rows with the same cause, so that a namespace's rows cover a whole night."""
+_MIN_OUTAGE_US: Final = 3_000_000
+_EXPIRY_US: Final = 3_600_000_000
+_ROWS_PER_COMMAND: Final = 200
+_COMMIT_TIMEOUT_S: Final = 5.0
+
+_Row = tuple[str, str, Mapping[str, object]]
+_log = structlog.get_logger()
+
+
+class _Delay(NamedTuple):
+    """How often each cause of a namespace's overdue tasks was observed since a wall-clock time."""
+
+    since_us: int
+    causes: Counter[str]
+
+
+class HistoryKeeper:
+    """Records outages and the periods in which a namespace had overdue tasks, and expires old changes.
+
+    A new leader reads the periods that have not ended from the history, and continues them.
+    """
+
+    def __init__(self, context: ServiceContext, dispatcher: Dispatcher) -> None:
+        self._context = context
+        self._dispatcher = dispatcher
+        self._delays: dict[str, _Delay] = {}
+
+    async def run(self) -> None:
+        """Record delays whenever this peer is the leader, until canceled."""
+        context = self._context
+        # After a restart, it is only known that the cluster still worked at its last write.
+        led_at_us, is_restart = context.state.clock_us(), True
+        while True:
+            try:
+                if self._can_record():
+                    if led_at_us and context.builder.monotonic_us() - led_at_us >= _MIN_OUTAGE_US:
+                        since = format_time_us(context.state.clock().to_wall_clock(led_at_us))
+                        await self._record([("", "outage", {"since": since, "is_restart": is_restart})])
+                    try:
+                        await self._lead()
+                    finally:
+                        led_at_us, is_restart = context.builder.monotonic_us(), False
+                elif context.forwarding.is_ready_leader or (
+                    context.host.leader() and not context.leadership.is_elected
+                ):
+                    gap_us = context.host.contact_gap_us() or 0
+                    led_at_us, is_restart = context.builder.monotonic_us() - gap_us, False
+            except Exception as error:
+                # The leader can change, and a snapshot can replace the state. No error may stop this loop.
+                _log.debug("history_not_recorded", reason=f"{type(error).__name__}: {error}")
+            await asyncio.sleep(_POLL_S)
+
+    def _can_record(self) -> bool:
+        return self._context.forwarding.is_ready_leader and self._context.state.cluster_version() >= 5
+
+    async def _lead(self) -> None:
+        """Keep the history up to date until this peer is no longer the leader."""
+        reader, check_at_s, expire_at_us = require_open(self._context.state.reader()), 0.0, 0
+        recorded, self._delays = await asyncio.to_thread(_read_open_periods, reader), {}
+        while self._can_record():
+            if (started_s := time.monotonic()) >= check_at_s:
+                rows = await self._check(reader, recorded)
+                check_at_s = started_s + max(_CHECK_S, (time.monotonic() - started_s) * _IDLE_RATIO)
+                for at in range(0, len(rows), _ROWS_PER_COMMAND):
+                    await self._record(rows[at : at + _ROWS_PER_COMMAND])
+            if (now_us := self._context.builder.monotonic_us()) >= expire_at_us:
+                expired = islice(reader.history().find_expired(now_us), _ROWS_PER_COMMAND)
+                if keys := await asyncio.to_thread(list[bytes], expired):
+                    await self._record((), keys)
+                else:
+                    expire_at_us = now_us + _EXPIRY_US
+            await asyncio.sleep(_POLL_S)
+
+    async def _check(self, reader: TaskReader, recorded: dict[str, str]) -> list[_Row]:
+        """Return the rows for the periods that have started or ended, and update ``recorded`` with them."""
+        now_us, ages_us = self._context.clock.now_us(), self._dispatcher.overdue_us
+        overdue = {name for name, age_us in ages_us.items() if age_us >= _LATE_US}
+        rows: list[_Row] = []
+        async for name in TimeSliced(sorted(recorded.keys() - overdue)):
+            if (settings := reader.settings(name)) is None:
+                del recorded[name]
+            elif name in ages_us:  # A new leader may not have surveyed the namespace yet.
+                del recorded[name]
+                rows.append((name, "caught_up", {"is_paused": settings.is_paused(now_us)}))
+        consumers, credit = Counter[str](), Counter[str]()
+        async for consumer in TimeSliced(self._dispatcher.consumers if overdue else []):
+            for name in overdue.intersection(consumer.namespaces.list_names()):
+                consumers[name] += 1
+                credit[name] += 0 if consumer.draining else consumer.credit
+        previous, self._delays = self._delays, {}
+        async for name in TimeSliced(sorted(overdue)):
+            settings, running = (
+                reader.settings(name) or NamespaceSettings(),
+                reader.counts(name)[State.LEASED],
+            )
+            cause = describe_cause(
+                consumers[name], credit[name], running, settings.max_concurrency, settings.rate_limit
+            )
+            delay = self._delays[name] = previous.get(name) or _Delay(now_us, Counter())
+            delay.causes[cause] += 1
+            if now_us - delay.since_us < _MIN_OVERDUE_US:
+                continue
+            # The cause of a busy namespace alternates, for example between a backlog and full consumers.
+            ((cause, _),) = delay.causes.most_common(1)
+            if recorded.get(name) != cause:
+                if _is_recent(reader, name, cause, now_us):
+                    continue
+                rows.append((name, "overdue", {"cause": cause, "since": format_time_us(delay.since_us)}))
+                recorded[name] = cause
+            self._delays[name] = _Delay(now_us, Counter())
+        return rows
+
+    async def _record(self, rows: Sequence[_Row], expired: Sequence[bytes] = ()) -> None:
+        command = partial(self._context.builder.record_changes, rows, expired)
+        await self._context.forwarding.execute(command, _COMMIT_TIMEOUT_S)
+
+
+def _is_recent(reader: TaskReader, name: str, cause: str, now_us: int) -> bool:
+    """Return True if a namespace's last row has the same cause and is younger than `_MIN_REPEAT_US`."""
+    latest = reader.history().read_latest(name, "overdue")
+    if latest is None or json.loads(latest.detail)["cause"] != cause:
+        return False
+    return now_us - reader.clock().to_wall_clock(latest.at_us) < _MIN_REPEAT_US
+
+
+def _read_open_periods(reader: TaskReader) -> dict[str, str]:
+    """Return the cause of each recorded period of overdue tasks that has not ended, by namespace."""
+    history, found = reader.history(), {}
+    for name in history.list_namespaces():
+        if start := history.read_latest(name, "overdue"):
+            ends = (history.read_latest(name, kind) for kind in ("caught_up", "namespace_deleted"))
+            if all(end is None or end.index < start.index for end in ends):
+                found[name] = json.loads(start.detail)["cause"]
+    return found

@@ -5,9 +5,10 @@ This module performs no I/O. Instead, the host drives a `Replica` by repeating t
 1. Set the current time with ``observe``.
 2. Pass each incoming message to ``step``.
 3. Run the timers that are due with ``expire``.
-4. Call ``actions`` until it returns None, to get the work that the host must perform.
+4. Call ``take_actions`` until it returns None, to get the work that the host must perform.
 
 Between iterations, the host reports completed work by calling ``persisted``, ``applied`` and ``loaded``.
+It may skip the next iteration if ``is_idle`` is then true.
 
 A leader may have at most ``max_rounds_in_flight`` uncommitted entries of its own. Whenever it has fewer, it
 combines the queued commands into one new log entry. An idle leader therefore proposes a command immediately.
@@ -67,7 +68,10 @@ from raftcore.core.types import (
     Token,
 )
 
-_LEADER = Role.LEADER
+_LEADER, _FOLLOWER = Role.LEADER, Role.FOLLOWER
+
+_MAX_DELAYED_ENTRIES = 64
+"""The number of committed entries at which a follower applies them without waiting for more."""
 
 Done = Callable[[bytes | RaftError], None]
 """A callback that receives a command's result, or a `NotAccepted` or `OutcomeUnknown` error.
@@ -197,9 +201,17 @@ class Replica:
 
     It is not thread-safe. Callbacks run synchronously in the method that determines their outcome, and they
     may call the replica again.
+
+    Args:
+        core: The Raft algorithm of the replica.
+        limits: The limits of its queues and batches.
+        apply_delay_us: How long a follower may delay committed entries to apply them in batches, in
+            microseconds. It never delays them while a read or a command waits for them.
     """
 
-    def __init__(self, core: RaftCore, limits: ReplicaLimits = ReplicaLimits()) -> None:
+    def __init__(
+        self, core: RaftCore, limits: ReplicaLimits = ReplicaLimits(), *, apply_delay_us: int = 0
+    ) -> None:
         self.core = core
         self.state = core.state
         """The Raft state of the core. Callers must not modify it."""
@@ -209,6 +221,11 @@ class Replica:
         self._pending = PendingTable(limits.undecided_wait_us)
         self._reads = ReadTable(limits.undecided_wait_us, limits.max_reads)
         self._applier = Applier(core.state, limits.max_apply_bytes)
+        self._apply_delay_us = apply_delay_us
+        self._apply_by: Instant | None = None
+        """The latest time at which the delayed entries are applied, or None if none are delayed."""
+        self._next_batch_at = Instant(0)
+        """The time from which the delayed entries are applied as soon as no log write is in flight."""
         self._stopped = False
 
     # Time and messages
@@ -228,9 +245,12 @@ class Replica:
     def deadline(self) -> Instant:
         """Return the latest time at which `expire` must next be called."""
         deadline = self.core.deadline()
-        for at in (self._pending.timeout_at(), self._reads.timeout_at()):
-            if at is not None and at < deadline:
-                deadline = at
+        if self._apply_by is not None and self._apply_by < deadline:
+            deadline = self._apply_by
+        if self._pending.orphans or self._reads.by_age:
+            for at in (self._pending.timeout_at(), self._reads.timeout_at()):
+                if at is not None and at < deadline:
+                    deadline = at
         return deadline
 
     def step(self, message: Message) -> None:
@@ -333,19 +353,18 @@ class Replica:
                 without commands may be omitted.
         """
         entries = self._applier.applied(last)
-        if last > self.state.applied:
-            self.core.applied_to(last)
-        at = 0
-        for entry in entries:
-            index = entry.index
-            while at < len(results) and results[at][0] < index:
-                at += 1
-            winner, losers = self._pending.decided(index, entry.term)
-            if winner is not None:
-                winner.succeed(results[at][1] if at < len(results) and results[at][0] == index else ())
-            for loser in losers:
-                loser.fail(self._not_leader)
-        self._reads.release(self.state.applied)
+        self.core.applied_to(last)
+        pending = self._pending
+        if pending.own or pending.orphans:
+            by_index = dict(results)
+            for entry in entries:
+                winner, losers = pending.decided(entry.index, entry.term)
+                if winner is not None:
+                    winner.succeed(by_index.get(entry.index, ()))
+                for loser in losers:
+                    loser.fail(self._not_leader)
+        if self._reads.count:
+            self._reads.release(self.state.applied)
 
     def snapshot_ready(self, peer: NodeId, meta: SnapshotMeta | None) -> None:
         """Deliver the snapshot that was requested for ``peer``, or None if no snapshot is available now."""
@@ -391,15 +410,42 @@ class Replica:
 
     # Output
 
+    def is_idle(self) -> bool:
+        """Return True if `take_actions` would have no effect, so that the host need not call it.
+
+        The result is conservative: False does not imply that there is work. The simulator checks it before
+        every call of `take_actions`.
+        """
+        log = self.state.log
+        if log.applying < log.commit and (self._apply_by is None or self._is_apply_due()):
+            return False
+        return self.core.is_idle() and not (
+            self._queue.commands
+            or self._reads.arriving
+            or self._applier.next < self._applier.committed_end
+            or (self._pending.own and self.state.role is not _LEADER)
+        )
+
     def take_actions(self) -> Actions | None:
         """Propose queued commands and return the actions for the host, or None if there is nothing to do."""
-        self._check_leadership()
-        if self._queue:
-            self._propose_queued()
-        self._reads.start_request(self.core.read, self._now)
-        ready = self.core.ready()
+        state, applier = self.state, self._applier
+        if self._pending.own or self._queue.commands:
+            self._check_leadership()
+            if self._queue.commands:
+                self._propose_queued()
+        if self._reads.arriving:
+            self._reads.start_request(self.core.read, self._now)
+        if state.log.applying >= state.log.commit:
+            self._apply_by = None
+        elif self._is_apply_due():
+            self._apply_by, self._next_batch_at = None, Instant(self._now + self._apply_delay_us)
+        elif self._apply_by is None:
+            self._apply_by = Instant(self._now + self._apply_delay_us)
+        ready = self.core.ready(may_apply=self._apply_by is None)
         actions = None if ready is None else self._route(ready)
-        entries, load = self._applier.take()
+        if applier.next >= applier.committed_end:
+            return actions
+        entries, load = applier.take()
         if actions is None:
             if not entries and load is None:
                 return None
@@ -426,9 +472,9 @@ class Replica:
             membership=state.membership,
             membership_index=state.membership_index,
             match={node: progress.match for node, progress in state.progress.items()},
-            queued_commands=len(self._queue),
+            queued_commands=len(self._queue.commands),
             pending_commands=self._pending.command_count(),
-            pending_reads=len(self._reads),
+            pending_reads=self._reads.count,
         )
 
     def stop(self) -> None:
@@ -438,6 +484,23 @@ class Replica:
         for entry in self._pending.take_all():
             entry.fail(unknown_outcome)
         self._reads.fail_all()
+
+    def _is_apply_due(self) -> bool:
+        """Return True if the committed entries must be applied now.
+
+        A follower applies one batch per ``apply_delay_us``, which costs much less than applying each entry
+        separately. It also lets a log write finish first, because the leader waits for that write.
+        """
+        log = self.state.log
+        return (
+            self.state.role is not _FOLLOWER
+            or (log.durable == log.last and self._now >= self._next_batch_at)
+            or (self._apply_by is not None and self._now >= self._apply_by)
+            or not self._apply_delay_us
+            or self._reads.count > 0
+            or bool(self._pending.orphans)
+            or log.commit - log.applying >= _MAX_DELAYED_ENTRIES
+        )
 
     def _skip_applied(self, entries: Sequence[Entry]) -> Sequence[Entry]:
         """Return ``entries`` without those that the state machine had already applied at startup.
@@ -452,15 +515,15 @@ class Replica:
         is_leader = self.state.role is _LEADER
         leader_term: Term | None = self.state.term if is_leader else None
         self._pending.lose_leadership(leader_term, self._now)
-        if not is_leader and self._queue:
+        if not is_leader:
             self._queue.fail_all(self._not_leader)
 
     def _propose_queued(self) -> None:
         """Batch queued commands into log entries, until too many entries are uncommitted or unapplied."""
         limits, pending = self._limits, self._pending
-        rounds = pending.uncommitted_rounds(self.state.commit)
+        rounds = pending.uncommitted_rounds(self.state.commit) if pending.own else 0
         while (
-            self._queue
+            self._queue.commands
             and rounds < limits.max_rounds_in_flight
             and pending.own_bytes < limits.max_unapplied_bytes
         ):
@@ -489,11 +552,11 @@ class Replica:
     def _route(self, ready: Ready) -> Actions:
         if ready.committed is not None:
             self._applier.committed(ready.committed)
-        for read in ready.reads:
-            self._reads.confirmed(read.id, read.index)
-        for id in ready.failed_reads:
-            self._reads.failed(id, self._read_failed())
-        if ready.reads:
+        if ready.reads or ready.failed_reads:
+            for read in ready.reads:
+                self._reads.confirmed(read.id, read.index)
+            for id in ready.failed_reads:
+                self._reads.failed(id, self._read_failed())
             self._reads.release(self.state.applied)
         return Actions(
             messages=ready.messages,
@@ -523,8 +586,8 @@ class Applier:
     def __init__(self, raft: RaftState, max_bytes: int) -> None:
         self._raft = raft
         self._max_bytes = max_bytes
-        self._next = Index(raft.applied + 1)
-        self._committed_end = self._next
+        self.next = Index(raft.applied + 1)
+        self.committed_end = self.next
         self._applying_batches: deque[Entry] = deque()
         self._applying_bytes = 0
         self._load: LoadEntries | None = None
@@ -534,22 +597,22 @@ class Applier:
     def committed(self, committed: Range) -> None:
         """Make another range of committed entries available to `take`."""
         require(
-            committed.lo <= self._committed_end <= committed.hi,
+            committed.lo <= self.committed_end <= committed.hi,
             "committed ranges must be contiguous",
             committed=committed,
-            committed_end=self._committed_end,
+            committed_end=self.committed_end,
         )
-        self._committed_end = committed.hi
+        self.committed_end = committed.hi
 
     def take(self) -> tuple[Sequence[Entry], LoadEntries | None]:
         """Return the next entries to apply, and a request to load them first if they are not in memory.
 
         At most one of the two is present. The result is ``((), None)`` if there is nothing to do now.
         """
-        lo = self._next
-        if lo >= self._committed_end or self._applying_bytes >= self._max_bytes or self._load is not None:
+        lo = self.next
+        if lo >= self.committed_end or self._applying_bytes >= self._max_bytes or self._load is not None:
             return (), None
-        entries: Sequence[Entry] | None = self._loaded or self._raft.log.slice(lo, self._committed_end)
+        entries: Sequence[Entry] | None = self._loaded or self._raft.log.slice(lo, self.committed_end)
         self._loaded = []
         if entries is None:
             self._loads_count += 1
@@ -557,18 +620,18 @@ class Applier:
                 id=-self._loads_count,
                 peer=self._raft.node,
                 lo=lo,
-                hi=self._committed_end,
+                hi=self.committed_end,
                 max_bytes=self._max_bytes,
             )
             return (), self._load
         taken = self._within_bound(entries)
         require(
-            taken and taken[0].index == lo and taken[-1].index < self._committed_end,
+            taken and taken[0].index == lo and taken[-1].index < self.committed_end,
             "entries must be committed before they are applied, and applied in order",
             wanted=lo,
-            committed_end=self._committed_end,
+            committed_end=self.committed_end,
         )
-        self._next = Index(lo + len(taken))
+        self.next = Index(lo + len(taken))
         self._applying_batches.extend(taken)
         return taken, None
 
@@ -588,16 +651,16 @@ class Applier:
             return
         self._load = None
         require(entries, "unapplied entries must not be compacted", request=request)
-        self._loaded = [entry for entry in entries or () if entry.index < self._committed_end]
+        self._loaded = [entry for entry in entries or () if entry.index < self.committed_end]
 
     def applied(self, last: Index) -> list[Entry]:
         """Remove and return the outstanding entries up to ``last``, which the state machine has applied."""
         applying = self._applying_batches
         require(
-            not applying or last < self._next,
+            not applying or last < self.next,
             "only dispatched entries can be applied",
             last=last,
-            next=self._next,
+            next=self.next,
         )
         back: list[Entry] = []
         while applying and applying[0].index <= last:
@@ -608,14 +671,14 @@ class Applier:
 
     def installed(self, last: Index) -> None:
         """Skip the entries up to ``last``, because an installed snapshot includes them."""
-        if last < self._next and not self._applying_batches:
+        if last < self.next and not self._applying_batches:
             return
         self._applying_batches.clear()
         self._applying_bytes = 0
         self._load = None
         self._loaded = []
-        self._next = Index(last + 1)
-        self._committed_end = max(self._committed_end, self._next)
+        self.next = Index(last + 1)
+        self.committed_end = max(self.committed_end, self.next)
 
 
 @dataclass(slots=True)
@@ -663,13 +726,10 @@ class CommandQueue:
     def __init__(self, max_bytes: int, max_commands: int) -> None:
         self._max_bytes = max_bytes
         self._max_commands = max_commands
-        self._commands: deque[bytes] = deque()
+        self.commands: deque[bytes] = deque()
         self._dones: deque[Done] = deque()
         self._costs_us: deque[int] = deque()
         self._bytes = 0
-
-    def __len__(self) -> int:
-        return len(self._commands)
 
     def push(self, command: bytes, done: Done, cost_us: int) -> None:
         """Add a command to the queue. An empty queue accepts a command of any size.
@@ -678,13 +738,13 @@ class CommandQueue:
             Busy: If the size or count limit would be exceeded.
         """
         size = self._bytes + len(command)
-        if self._commands and (size > self._max_bytes or len(self._commands) >= self._max_commands):
+        if self.commands and (size > self._max_bytes or len(self.commands) >= self._max_commands):
             raise Busy(
-                f"the command queue is full ({len(self._commands)} commands, {self._bytes} bytes); retry "
+                f"the command queue is full ({len(self.commands)} commands, {self._bytes} bytes); retry "
                 "after a delay"
             )
         self._bytes = size
-        self._commands.append(command)
+        self.commands.append(command)
         self._dones.append(done)
         self._costs_us.append(cost_us)
 
@@ -696,7 +756,7 @@ class CommandQueue:
         """
         group: list[bytes] = []
         size = total_us = 0
-        for command, cost_us in zip(self._commands, self._costs_us, strict=True):
+        for command, cost_us in zip(self.commands, self._costs_us, strict=True):
             size += len(command)
             total_us += cost_us
             if group and (size > max_bytes or len(group) >= max_commands or total_us > max_cost_us):
@@ -706,12 +766,12 @@ class CommandQueue:
 
     def take(self, count: int) -> Sequence[Done]:
         """Remove the first ``count`` commands, and return their callbacks."""
-        if count == len(self._commands):
+        if count == len(self.commands):
             dones = self._dones
-            self._commands, self._dones, self._bytes = deque(), deque(), 0
+            self.commands, self._dones, self._bytes = deque(), deque(), 0
             self._costs_us.clear()
             return dones
-        pop = self._commands.popleft
+        pop = self.commands.popleft
         self._bytes -= sum(len(pop()) for _ in range(count))
         for _ in range(count):
             self._costs_us.popleft()
@@ -720,7 +780,7 @@ class CommandQueue:
 
     def fail_all(self, make_error: Callable[[], RaftError]) -> None:
         """Remove all commands, and call each callback with a new error from ``make_error``."""
-        for done in self.take(len(self._commands)):
+        for done in self.take(len(self.commands)):
             done(make_error())
 
 
@@ -729,38 +789,34 @@ class PendingTable:
 
     def __init__(self, undecided_wait_us: int) -> None:
         self._undecided_wait_us = undecided_wait_us
-        self._own: deque[PendingEntry] = deque()
+        self.own: deque[PendingEntry] = deque()
         """The pending entries that this replica proposed in its current term as leader, in index order."""
-        self._orphans: deque[PendingEntry] = deque()
+        self.orphans: deque[PendingEntry] = deque()
         """The pending entries that this replica proposed before it lost leadership, ordered by their
         timeout.
         """
-        self._own_bytes = 0
-
-    @property
-    def own_bytes(self) -> int:
-        """The size in bytes of the unapplied entries that this leader has proposed in its current term."""
-        return self._own_bytes
+        self.own_bytes = 0
+        """The size in bytes of the entries in `own`."""
 
     def add(self, entry: PendingEntry) -> None:
         """Track an entry that this replica has just proposed."""
         require(
-            not self._own or (self._own[-1].term == entry.term and self._own[-1].index < entry.index),
+            not self.own or (self.own[-1].term == entry.term and self.own[-1].index < entry.index),
             "the leader must append entries in order",
             index=entry.index,
             term=entry.term,
         )
-        self._own.append(entry)
-        self._own_bytes += entry.size
+        self.own.append(entry)
+        self.own_bytes += entry.size
 
     def command_count(self) -> int:
         """The number of commands whose outcome is not yet known."""
-        return sum(len(entry.dones) for entry in chain(self._own, self._orphans))
+        return sum(len(entry.dones) for entry in chain(self.own, self.orphans))
 
     def uncommitted_rounds(self, commit: Index) -> int:
         """Return the number of entries that this leader proposed in its current term after ``commit``."""
         count = 0
-        for entry in reversed(self._own):
+        for entry in reversed(self.own):
             if entry.index <= commit:
                 break
             count += 1
@@ -777,12 +833,12 @@ class PendingTable:
             leader_term: The term in which this replica is the leader, or None if it is not the leader.
             now: The current time.
         """
-        if self._own and self._own[0].term != leader_term:
-            for entry in self._own:
+        if self.own and self.own[0].term != leader_term:
+            for entry in self.own:
                 entry.timeout_at = Instant(now + self._undecided_wait_us)
-            self._orphans.extend(self._own)
-            self._own.clear()
-            self._own_bytes = 0
+            self.orphans.extend(self.own)
+            self.own.clear()
+            self.own_bytes = 0
 
     def decided(self, index: Index, term: Term) -> tuple[PendingEntry | None, list[PendingEntry]]:
         """Remove and return the pending entries whose outcome is known once (``index``, ``term``) is applied.
@@ -795,23 +851,23 @@ class PendingTable:
         """
         winner: PendingEntry | None = None
         losers: list[PendingEntry] = []
-        while self._own and self._own[0].index <= index:
-            entry = self._own.popleft()
-            self._own_bytes -= entry.size
+        while self.own and self.own[0].index <= index:
+            entry = self.own.popleft()
+            self.own_bytes -= entry.size
             if entry.index == index and entry.term == term:
                 winner = entry
             else:
                 losers.append(entry)
-        if self._orphans:
+        if self.orphans:
             undecided: deque[PendingEntry] = deque()
-            for entry in self._orphans:
+            for entry in self.orphans:
                 if entry.index > index:
                     undecided.append(entry)
                 elif entry.index == index and entry.term == term:
                     winner = entry
                 else:
                     losers.append(entry)
-            self._orphans = undecided
+            self.orphans = undecided
         return winner, losers
 
     def covered_by_snapshot(self, last: Index) -> list[PendingEntry]:
@@ -819,29 +875,29 @@ class PendingTable:
 
         Their outcome is unknown, because a snapshot does not show which entries it was built from.
         """
-        expired = [entry for entry in chain(self._own, self._orphans) if entry.index <= last]
-        self._own = deque(entry for entry in self._own if entry.index > last)
-        self._orphans = deque(entry for entry in self._orphans if entry.index > last)
-        self._own_bytes = sum(entry.size for entry in self._own)
+        expired = [entry for entry in chain(self.own, self.orphans) if entry.index <= last]
+        self.own = deque(entry for entry in self.own if entry.index > last)
+        self.orphans = deque(entry for entry in self.orphans if entry.index > last)
+        self.own_bytes = sum(entry.size for entry in self.own)
         return expired
 
     def timeout_at(self) -> Instant | None:
         """Return the time at which the next pending entry times out, or None if none has a timeout."""
-        return self._orphans[0].timeout_at if self._orphans else None
+        return self.orphans[0].timeout_at if self.orphans else None
 
     def expire(self, now: Instant) -> list[PendingEntry]:
         """Remove and return the pending entries that have timed out."""
         expired_entries: list[PendingEntry] = []
-        while self._orphans and (self._orphans[0].timeout_at or 0) <= now:
-            expired_entries.append(self._orphans.popleft())
+        while self.orphans and (self.orphans[0].timeout_at or 0) <= now:
+            expired_entries.append(self.orphans.popleft())
         return expired_entries
 
     def take_all(self) -> list[PendingEntry]:
         """Remove and return all pending entries."""
-        entries = [*self._orphans, *self._own]
-        self._own.clear()
-        self._orphans.clear()
-        self._own_bytes = 0
+        entries = [*self.orphans, *self.own]
+        self.own.clear()
+        self.orphans.clear()
+        self.own_bytes = 0
         return entries
 
 
@@ -871,7 +927,7 @@ class ReadTable:
     def __init__(self, wait_us: int, max_reads: int) -> None:
         self._wait_us = wait_us
         self._max_reads = max_reads
-        self._arriving: list[ReadDone] = []
+        self.arriving: list[ReadDone] = []
         self._unconfirmed: dict[int, _ReadBatch] = {}
         self._confirmed: list[tuple[Index, int, _ReadBatch]] = []
         """The confirmed batches of reads that wait for their read index to be applied.
@@ -880,11 +936,8 @@ class ReadTable:
         equal indexes in order.
         """
         self._confirmed_count = 0
-        self._by_age: deque[_ReadBatch] = deque()
-        self._count = 0
-
-    def __len__(self) -> int:
-        return self._count
+        self.by_age: deque[_ReadBatch] = deque()
+        self.count = 0
 
     def add(self, done: ReadDone) -> None:
         """Add a read, to be started by the next call of `start_request`.
@@ -892,24 +945,22 @@ class ReadTable:
         Raises:
             Busy: If too many reads are pending.
         """
-        if self._count >= self._max_reads:
-            raise Busy(f"too many reads ({self._count}) are waiting for confirmation; retry after a delay")
-        self._count += 1
-        self._arriving.append(done)
+        if self.count >= self._max_reads:
+            raise Busy(f"too many reads ({self.count}) are waiting for confirmation; retry after a delay")
+        self.count += 1
+        self.arriving.append(done)
 
     def start_request(self, read: Callable[[], int], now: Instant) -> None:
         """Call ``read`` to request one confirmation for all reads that arrived since the last call."""
-        if not self._arriving:
-            return
-        waiting = _ReadBatch(self._arriving, Instant(now + self._wait_us))
-        self._arriving = []
+        waiting = _ReadBatch(self.arriving, Instant(now + self._wait_us))
+        self.arriving = []
         try:
             waiting.id = read()
         except RaftError as error:
             self._finish(waiting, error)
             return
         self._unconfirmed[waiting.id] = waiting
-        self._by_age.append(waiting)
+        self.by_age.append(waiting)
 
     def confirmed(self, id: int, index: Index) -> None:
         """Record the read index of the request ``id``. Its reads complete once that index is applied."""
@@ -932,7 +983,7 @@ class ReadTable:
 
     def timeout_at(self) -> Instant | None:
         """Return the time at which the oldest pending read times out, or None if there is none."""
-        by_age = self._by_age
+        by_age = self.by_age
         while by_age and by_age[0].is_completed:
             by_age.popleft()
         return by_age[0].timeout_at if by_age else None
@@ -941,18 +992,18 @@ class ReadTable:
         """Fail the reads that have timed out, so that a lost message cannot block a client forever."""
         at = self.timeout_at()
         while at is not None and at <= now:
-            waiting = self._by_age.popleft()
+            waiting = self.by_age.popleft()
             self._unconfirmed.pop(waiting.id, None)
             self._finish(waiting, ReadFailed("the read timed out before a leader confirmed it"))
             at = self.timeout_at()
 
     def fail_all(self) -> None:
         """Fail all pending reads, because the replica is stopping."""
-        arriving, self._arriving = self._arriving, []
+        arriving, self.arriving = self.arriving, []
         waiting = [*self._unconfirmed.values(), *(row[2] for row in self._confirmed)]
         self._unconfirmed.clear()
         self._confirmed.clear()
-        self._by_age.clear()
+        self.by_age.clear()
         for row in (*waiting, _ReadBatch(arriving, Instant(0))):
             self._finish(row, ReadFailed("the replica stopped"))
 
@@ -960,6 +1011,6 @@ class ReadTable:
         if waiting.is_completed:
             return
         waiting.is_completed = True
-        self._count -= len(waiting.dones)
+        self.count -= len(waiting.dones)
         for done in waiting.dones:
             done(outcome)

@@ -15,6 +15,7 @@ class CoreConfig:
         shard: The id of the shard that the replica belongs to.
         election_timeout_us: The minimum time without contact with a leader before an election starts.
         heartbeat_interval_us: The time between the leader's heartbeats.
+        commit_delay_us: How long a new commit index may wait to be sent or stored together with new entries.
         max_inflight_messages: The maximum number of unacknowledged `Append` messages per follower.
         max_inflight_bytes: The unacknowledged bytes per follower at which the leader stops sending entries.
         max_append_bytes: The soft size limit of one `Append` message.
@@ -26,14 +27,20 @@ class CoreConfig:
         max_promote_lag: The maximum replication lag, in entries, of a learner that is promoted.
 
     Raises:
-        ValueError: If a field is not positive, or if the heartbeat interval exceeds half of the election
-            timeout. The message names every invalid field.
+        ValueError: If a field other than ``commit_delay_us`` is not positive, or if the heartbeat interval
+            exceeds half of the election timeout. The message names every invalid field.
     """
 
     shard: int = 1
     election_timeout_us: int = 600_000
     """The minimum election timeout. Each actual timeout is random in [minimum, 2 * minimum). Thesis §9.3."""
     heartbeat_interval_us: int = 100_000
+    commit_delay_us: int = 10_000
+    """How long a new commit index may wait for the next entry, or 0 to send and store it immediately.
+
+    With the default, a client that writes sequentially causes one message per follower and one log write for
+    each command.
+    """
     max_inflight_messages: int = 64
     max_inflight_bytes: int = 8 << 20
     max_append_bytes: int = 1 << 20
@@ -52,7 +59,7 @@ class CoreConfig:
         problems = [
             f"{name} must be positive, got {getattr(self, name)}"
             for name in self.__slots__
-            if getattr(self, name) <= 0
+            if getattr(self, name) <= 0 and name != "commit_delay_us"
         ]
         if self.heartbeat_interval_us * 2 > self.election_timeout_us:
             problems.append("heartbeat_interval_us must be at most half of election_timeout_us")

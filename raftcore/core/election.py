@@ -101,6 +101,10 @@ class Candidate:
     def expire(self) -> Role | None:
         return on_election_timeout(self._raft)
 
+    def is_idle(self) -> bool:
+        """Return True, because a candidate defers no work to `finish_iteration`."""
+        return True
+
     def finish_iteration(self) -> Role | None:
         return None
 

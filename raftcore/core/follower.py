@@ -75,11 +75,15 @@ class Follower:
                 raft.reply(acknowledgement)
             else:
                 raft.out.messages_after_persist.append(acknowledgement)
-        if raft.leader:
+        if raft.forwarded_reads.count and raft.leader:
             request = raft.forwarded_reads.start_request(Instant(raft.now + raft.config.election_timeout_us))
             if request is not None:
                 raft.reply(ReadRequest(*raft.route_to(raft.leader), request))
         return None
+
+    def is_idle(self) -> bool:
+        """Return True if `finish_iteration` would not send a message."""
+        return self._acknowledgement is None and not self._raft.forwarded_reads.count
 
     # The log
 
@@ -175,7 +179,7 @@ class Follower:
             match = max(match, pending.match)
             read_position = max(read_position, pending.read_position)
         self._acknowledgement = AppendReply(
-            *raft.route_to(raft.leader), match=match, read_position=read_position
+            raft.shard, raft.node, raft.leader, raft.term, match=match, read_position=read_position
         )
 
     # Heartbeats and reads

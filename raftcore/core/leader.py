@@ -77,6 +77,8 @@ class Leader:
         self._transfer_target = NO_NODE
         self._transfer_deadline = Instant(0)
         self._next_load = 0
+        self._notify_at: Instant | None = None
+        """The time at which to send the commit index in an empty `Append`, or None if all peers have it."""
         self._track_members()
         raft.append_own(EntryKind.NOOP, b"")
 
@@ -103,10 +105,11 @@ class Leader:
     # Time
 
     def deadline(self) -> Instant:
-        """Return the time of the next heartbeat, or the leadership transfer's deadline if that is earlier."""
-        if self._transfer_target:
-            return min(self._heartbeat_deadline, self._transfer_deadline)
-        return self._heartbeat_deadline
+        """Return the time of the next heartbeat, commit notification or leadership transfer timeout."""
+        deadline = self._heartbeat_deadline
+        if self._notify_at is not None and self._notify_at < deadline:
+            deadline = self._notify_at
+        return min(deadline, self._transfer_deadline) if self._transfer_target else deadline
 
     def expire(self) -> Role | None:
         """Run the timers that are due, and return the next role or None to remain the leader.
@@ -146,18 +149,35 @@ class Leader:
             FOLLOWER if this leader's removal from the voters is committed, otherwise None.
         """
         raft = self._raft
-        if raft.configs.index <= raft.log.commit:
-            if raft.membership.outgoing:
-                if self._has_committed():
-                    self._leave_joint()
-            elif raft.node not in raft.membership.voters:
+        if self._is_membership_transitional and raft.configs.index <= raft.log.commit:
+            if not raft.membership.outgoing:
                 self._transfer_after_removal()
                 return Role.FOLLOWER
-        if self.reads.close():
+            if self._has_committed():
+                self._leave_joint()
+        if self.reads.is_open:
+            self.reads.close()
             self._send_heartbeats()
             self._confirm_reads()
         self._replicate()
         return None
+
+    def is_idle(self) -> bool:
+        """Return True if `finish_iteration` would neither send a message nor set a timer."""
+        if self._is_membership_transitional or self.reads.is_open:
+            return False
+        raft = self._raft
+        last = raft.log.last
+        has_timer = self._notify_at is not None and raft.now < self._notify_at
+        min_sent_commit = 0 if has_timer else raft.log.commit
+        for progress in raft.progress.values():
+            if not progress.paused and (
+                progress.next <= last
+                or progress.state is not _REPLICATE
+                or progress.sent_commit < min_sent_commit
+            ):
+                return False
+        return True
 
     # Proposals
 
@@ -173,7 +193,7 @@ class Leader:
             raise PayloadTooLarge(
                 f"the entry has {len(data)} bytes, which exceeds the limit of {raft.config.max_entry_bytes}"
             )
-        uncommitted = self._uncommitted_bytes()
+        uncommitted = self._uncommitted_bytes() if raft.log.commit < raft.log.last else 0
         if uncommitted and uncommitted + len(data) > raft.config.max_uncommitted_bytes:
             raise Busy(f"too much uncommitted data ({uncommitted} bytes); retry after a delay")
         return raft.append_own(_COMMANDS, data)
@@ -188,25 +208,31 @@ class Leader:
     def _replicate(self) -> None:
         """Send each peer the entries that it is missing, within its flow-control window.
 
-        Thesis §3.5, §10.2.1.
+        Every `Append` carries the commit index. A peer that needs no entries receives a new commit index only
+        after ``commit_delay_us``, because the next entry usually delivers it sooner. Thesis §3.5, §10.2.1.
         """
-        log = self._raft.log
+        raft = self._raft
+        log = raft.log
         last, commit = log.last, log.commit
-        for peer, progress in self._raft.progress.items():
-            state = progress.state
-            if progress.loading or progress.paused or state is _SNAPSHOT:
+        notify_at, self._notify_at = self._notify_at, None
+        for peer, progress in raft.progress.items():
+            if progress.paused or progress.loading or progress.state is _SNAPSHOT:
                 continue
             if progress.next < log.first:
                 self._request_snapshot(peer, progress)
-            elif state is _REPLICATE:
-                sent_to = progress.next
+            elif progress.state is _PROBE:
+                self._send_next(peer, progress)
+            else:
                 while progress.next <= last and not progress.inflights.is_full:
                     if not self._send_next(peer, progress):
                         break
-                if progress.next == sent_to and progress.sent_commit < min(commit, sent_to - 1):
-                    self._send(peer, progress, [])
-            else:
-                self._send_next(peer, progress)
+                if progress.sent_commit < commit and progress.sent_commit < progress.next - 1:
+                    if notify_at is None:
+                        notify_at = Instant(raft.now + raft.config.commit_delay_us)
+                    if notify_at <= raft.now:
+                        self._send(peer, progress, [])
+                    else:
+                        self._notify_at = notify_at
 
     def _send_next(self, peer: NodeId, progress: Progress) -> bool:
         """Send a peer its next entries. If they are not in memory, request them from the log store.
@@ -216,35 +242,34 @@ class Leader:
         """
         raft = self._raft
         log, lo = raft.log, progress.next
-        hi = Index(log.last + 1)
-        if lo == hi:
-            self._send(peer, progress, [])
-            return True
-        max_bytes = raft.config.max_append_bytes
-        if lo < log.tail_first:
+        entries = log.read(lo, raft.config.max_append_bytes)
+        if entries is None:
             self._next_load += 1
             progress.loading = self._next_load
-            raft.out.loads.append(LoadEntries(progress.loading, peer, lo, min(hi, log.tail_first), max_bytes))
+            raft.out.loads.append(
+                LoadEntries(progress.loading, peer, lo, log.tail_first, raft.config.max_append_bytes)
+            )
             return False
-        entries = log.slice(lo, log.reach(lo, hi, max_bytes))
-        self._send(peer, progress, entries or [])
+        self._send(peer, progress, entries)
         return True
 
     def _send(self, peer: NodeId, progress: Progress, entries: list[Entry]) -> None:
         raft = self._raft
         prev_index = Index(progress.next - 1)
-        prev_term, commit = raft.log.known_term(prev_index), raft.log.commit
+        prev_term, commit, position = raft.log.known_term(prev_index), raft.log.commit, self.reads.position
         raft.out.messages.append(
-            Append(*raft.route_to(peer), prev_index, prev_term, commit, self.reads.position, entries)
+            Append(raft.shard, raft.node, peer, raft.term, prev_index, prev_term, commit, position, entries)
         )
         if progress.state is _PROBE:
             progress.paused = True
             return
         progress.sent_commit = commit
         if entries:
-            last = entries[-1].index
-            progress.next = Index(last + 1)
-            progress.inflights.add(last, sum(len(entry.data) for entry in entries))
+            size = 0
+            for entry in entries:
+                size += len(entry.data)
+            progress.next = Index(entry.index + 1)
+            progress.inflights.add(entry.index, size)
 
     def entries_loaded(self, request: LoadEntries, entries: Sequence[Entry] | None) -> None:
         """Send entries that were loaded from the log store to the peer that needs them.
@@ -302,8 +327,10 @@ class Leader:
             # The peer has caught up. Do not wait for `snapshot_sent`, which may be lost (etcd-io/raft #110).
             progress.become_replicate()
         if has_advanced:
-            self.advance_commit()
-            self._send_timeout_now_if_ready()
+            if match > log.commit:
+                self.advance_commit()
+            if self._transfer_target:
+                self._send_timeout_now_if_ready()
 
     def _on_heartbeat_reply(self, reply: HeartbeatReply) -> None:
         """Record that a peer is reachable, and retry any probe, append or snapshot offer that may be lost.
@@ -503,6 +530,10 @@ class Leader:
 
     def _track_members(self) -> None:
         raft = self._raft
+        self._is_membership_transitional = (
+            bool(raft.membership.outgoing) or raft.node not in raft.membership.voters
+        )
+        """Whether this leader must leave a joint configuration or step down once the membership commits."""
         members = all_members(raft.membership) - {raft.node}
         for peer in raft.progress.keys() - members:
             del raft.progress[peer]
@@ -527,6 +558,7 @@ class Leader:
         The leader did not count toward the quorum that committed the removal. Thesis §4.2.2.
         """
         raft = self._raft
+        self._notify_at = raft.now
         self._replicate()
         voters = sorted(raft.membership.voters & raft.progress.keys())
         best = max(voters, key=lambda voter: raft.progress[voter].match)
@@ -616,6 +648,8 @@ class Leader:
         """
         raft = self._raft
         if read.origin != LOCAL:
+            # The follower cannot serve the read until it learns the commit index.
+            self._notify_at = raft.now
             raft.reply(ReadReply(*raft.route_to(read.origin), read.id, index))
         elif index:
             raft.out.reads.append(ReadConfirmed(read.id, index))

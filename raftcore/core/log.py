@@ -26,6 +26,8 @@ ENTRY_OVERHEAD_BYTES = 32
 sizes.
 """
 
+_NO_INDEX = Index(0)
+
 _MAX_APPLY_BATCHES = 2
 """The maximum number of full batches of committed entries that may be waiting to be applied."""
 
@@ -216,6 +218,18 @@ class RaftLog:
             return None
         return self._tail[offset : hi - self._tail_first]
 
+    def read(self, lo: Index, max_bytes: int) -> list[Entry] | None:
+        """Return the entries from ``lo`` on that fit in ``max_bytes``, or None if they are not in memory.
+
+        The result has at least one entry, unless ``lo`` is ``last + 1``.
+        """
+        offset = lo - self._tail_first
+        if offset < 0:
+            return None
+        if lo >= self.last:
+            return self._tail[offset:]
+        return self.slice(lo, self.reach(lo, Index(self.last + 1), max_bytes))
+
     def reach(self, lo: Index, hi: Index, max_bytes: int) -> Index:
         """Return the exclusive end index of the longest prefix of ``[lo, hi)`` that fits in ``max_bytes``.
 
@@ -250,7 +264,8 @@ class RaftLog:
             last=self.last,
         )
         self.durable = max(self.durable, index)
-        self._evict()
+        if self._ends and self._ends[-1] - self._dropped_bytes > self._max_tail_bytes:
+            self._evict()
 
     def next_apply_range(self, max_bytes: int) -> Range | None:
         """Return the index range of the next batch of entries to apply, and advance ``applying`` past it.
@@ -354,16 +369,12 @@ class RaftLog:
         self._tail.extend(entries)
 
     def _evict(self) -> None:
-        """Evict the oldest cached entries if the cache exceeds its size limit.
+        """Evict the oldest cached entries, because the cache exceeds its size limit.
 
         Entries are evicted in bulk, because deleting from the front of a list moves all other items. An entry
         stays cached until it is both durable and committed, since it could not be reloaded reliably before.
         """
-        if not self._ends:
-            return
         end = self._ends[-1]
-        if end - self._dropped_bytes <= self._max_tail_bytes:
-            return
         keep_bytes = self._max_tail_bytes - self._max_tail_bytes // 8
         count = min(bisect_left(self._ends, end - keep_bytes) + 1, len(self._tail) - 1)
         settled = min(self.durable, self.commit) + 1 - self._tail_first
@@ -410,16 +421,12 @@ class WriteQueue:
     def __init__(self, state: HardState, log: RaftLog) -> None:
         self._log = log
         self._written = state
-        self._durable_vote = (state.term, state.vote)
+        self.durable_vote = (state.term, state.vote)
+        """The newest term and vote that are known to be durable."""
         self._next_token = Token(1)
         self._next_index = Index(log.last + 1)
         self._truncate_from = Index(0)
         self._issued: deque[_PendingWrite] = deque()
-
-    @property
-    def durable_vote(self) -> tuple[Term, NodeId]:
-        """The newest term and vote that are known to be durable."""
-        return self._durable_vote
 
     def truncated(self, truncate_from: Index) -> None:
         """Record that the entries at or above ``truncate_from`` were deleted from the log."""
@@ -437,10 +444,25 @@ class WriteQueue:
         self._next_index = Index(self._log.last + 1)
         self._written = HardState(self._written.term, self._written.vote, commit)
 
-    def take(
-        self, term: Term, vote: NodeId, configs: ConfigHistory, *, commit_may_wait: bool
-    ) -> WriteSet | None:
-        """Return all changes since the last call as one atomic write, or None if there is nothing to write.
+    def has_changes(self, term: Term, vote: NodeId, *, commit_may_wait: bool) -> bool:
+        """Return True if the log or the hard state has changed since the last call of `take`.
+
+        Args:
+            term: The replica's current term.
+            vote: The replica's vote in that term.
+            commit_may_wait: Whether to ignore a change of the commit index.
+        """
+        written = self._written
+        return (
+            self._log.last >= self._next_index
+            or term != written.term
+            or vote != written.vote
+            or self._truncate_from > 0
+            or not (commit_may_wait or self._log.commit == written.commit)
+        )
+
+    def take(self, term: Term, vote: NodeId, configs: ConfigHistory) -> WriteSet:
+        """Return all changes since the last call as one atomic write.
 
         A write that changes only the commit index does not need a sync. Thesis §3.8.
 
@@ -448,32 +470,20 @@ class WriteQueue:
             term: The replica's current term.
             vote: The replica's vote in that term.
             configs: The membership history, from which the memberships of the new entries are taken.
-            commit_may_wait: Whether to omit a write that would change only the commit index. Messages that
-                wait for an earlier write would otherwise wait for this one too, and it is never synced.
         """
         log, written = self._log, self._written
+        lo, hi, token = self._next_index, Index(log.last + 1), self._next_token
         has_promised = term != written.term or vote != written.vote
-        has_committed = log.commit != written.commit
-        has_entries = log.last >= self._next_index
-        must_sync = has_promised or has_entries or self._truncate_from > 0
-        if not must_sync and (commit_may_wait or not has_committed):
-            return None
-        entries = log.slice(self._next_index, Index(log.last + 1)) if has_entries else []
-        require(entries is not None, "unwritten entries must be in memory", next_index=self._next_index)
-        if has_promised or has_committed:
-            self._written = HardState(term, vote, log.commit)
-        write = WriteSet(
-            token=self._next_token,
-            hard_state=self._written if has_promised or has_committed else None,
-            truncate_from=self._truncate_from,
-            entries=entries or [],
-            configs=configs.since(self._next_index),
-            must_sync=must_sync,
-        )
-        self._issued.append(_PendingWrite(write.token, log.last if has_entries else Index(0), term, vote))
-        self._next_token = Token(self._next_token + 1)
-        self._next_index = Index(log.last + 1)
-        self._truncate_from = Index(0)
+        entries = log.slice(lo, hi) if lo < hi else []
+        if entries is None:
+            raise InvariantViolation(f"unwritten entries must be in memory next_index={lo}")
+        hard_state = None
+        if has_promised or log.commit != written.commit:
+            hard_state = self._written = HardState(term, vote, log.commit)
+        must_sync = lo < hi or has_promised or self._truncate_from > 0
+        write = WriteSet(token, hard_state, self._truncate_from, entries, configs.since(lo), must_sync)
+        self._issued.append(_PendingWrite(token, log.last if entries else _NO_INDEX, term, vote))
+        self._next_token, self._next_index, self._truncate_from = Token(token + 1), hi, _NO_INDEX
         return write
 
     def persisted(self, token: Token) -> Index:
@@ -484,9 +494,9 @@ class WriteQueue:
         """
         require(token < self._next_token, "only an issued write can become durable", token=token)
         issued = self._issued
-        last = Index(0)
+        last = _NO_INDEX
         while issued and issued[0].token <= token:
             write = issued.popleft()
             last = max(last, write.last)
-            self._durable_vote = (write.term, write.vote)
+            self.durable_vote = (write.term, write.vote)
         return last

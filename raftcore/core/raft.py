@@ -22,6 +22,7 @@ Design rules:
 2. Only `RaftCore` changes the role, term and leader. It checks a message's term before any role sees the
    message.
 3. ``finish_iteration`` sends the batched messages: appends, acknowledgements and read requests.
+   `RaftCore.is_idle` lets the host skip an iteration that would have no effect.
 4. A message is sent only after the term, vote and entries that it confirms are durable. See `RaftState.reply`
    and ``Ready.messages_after_persist``.
 """
@@ -52,6 +53,7 @@ from raftcore.core.reads import LOCAL, PendingRead
 from raftcore.core.ready import LoadEntries, Ready, RoleChange
 from raftcore.core.state import RaftState
 from raftcore.core.types import (
+    NO_LOG,
     NO_NODE,
     ConfigChange,
     Entry,
@@ -70,6 +72,7 @@ if TYPE_CHECKING:
     from random import Random
 
 _FROM_LEADER = (Append, Heartbeat, Snapshot)
+_FOLLOWER = Role.FOLLOWER
 
 
 class RaftCore:
@@ -91,6 +94,11 @@ class RaftCore:
         self._role: Follower | Candidate | Leader = Follower(self.state)
         self._has_started = False
         self._next_read = 0
+        self._store_commit_at = 0
+        """The time from which a new commit index is stored even if there is nothing else to write.
+
+        It needs no timer, because heartbeats cause regular iterations.
+        """
         self._reported_role = (self.state.role, self.state.term, self.state.leader)
 
     # Time
@@ -109,9 +117,8 @@ class RaftCore:
         """Return the time at which `expire` must next be called. Any new input may change it."""
         if not self._has_started:
             return self.state.now
-        own = self._role.deadline()
-        reads = self.state.forwarded_reads.deadline
-        return own if reads is None else min(own, reads)
+        own, reads = self._role.deadline(), self.state.forwarded_reads
+        return min(own, reads.deadline or own) if reads.count else own
 
     def expire(self) -> None:
         """Fire the timers that are due."""
@@ -144,8 +151,11 @@ class RaftCore:
         if message.term != state.term and not self._handle_term_mismatch(message):
             return
         if isinstance(message, _FROM_LEADER):
-            self._on_leader_message(message.src)
-        self._become(self._role.step(message))
+            if state.leader != message.src or state.role is not _FOLLOWER:
+                self._follow(message.src)
+            state.record_leader_contact()
+        if (role := self._role.step(message)) is not None:
+            self._become(role)
 
     def _handle_term_mismatch(self, message: Message) -> bool:
         """Handle a message whose term is not the current term, and return False if it must be dropped.
@@ -176,8 +186,8 @@ class RaftCore:
                 pass
         return False
 
-    def _on_leader_message(self, src: NodeId) -> None:
-        """Record ``src`` as the leader of the current term, and restart the election timer. Thesis §3.4.
+    def _follow(self, src: NodeId) -> None:
+        """Become a follower of ``src``, the leader of the current term. Thesis §3.4.
 
         Raises:
             InvariantViolation: If another replica is already the leader of this term.
@@ -190,9 +200,7 @@ class RaftCore:
             known=state.leader,
             other=src,
         )
-        if state.role is not Role.FOLLOWER or state.leader != src:
-            self._become_follower(state.term, src)
-        state.record_leader_contact()
+        self._become_follower(state.term, src)
 
     def reply_while_installing(self, message: Message) -> HeartbeatReply | None:
         """Return the reply to a heartbeat while a snapshot is being installed and `step` cannot be called.
@@ -387,16 +395,41 @@ class RaftCore:
 
     # Output
 
-    def ready(self) -> Ready | None:
-        """Return the actions that the host must perform since the last call, or None if there are none."""
-        self._become(self._role.finish_iteration())
+    def is_idle(self) -> bool:
+        """Return True if `ready` has nothing to return but entries to apply, and would set no timer."""
         state, out = self.state, self.state.out
-        if state.is_repairing:
-            state.finish_repair_if_complete()
-        out.write = state.writes.take(
-            state.term, state.vote, state.configs, commit_may_wait=bool(out.messages_after_persist)
+        return self._role.is_idle() and not (
+            out.messages
+            or out.messages_after_persist
+            or out.reads
+            or out.failed_reads
+            or out.loads
+            or out.membership
+            or state.snapshot_requests
+            or state.repair_target != NO_LOG
+            or (state.role, state.term, state.leader) != self._reported_role
+            or state.writes.has_changes(
+                state.term, state.vote, commit_may_wait=state.now < self._store_commit_at
+            )
         )
-        out.committed = state.log.next_apply_range(state.config.max_committed_bytes)
+
+    def ready(self, *, may_apply: bool = True) -> Ready | None:
+        """Return the actions that the host must perform since the last call, or None if there are none.
+
+        If ``may_apply`` is false, committed entries are left for a later call.
+        """
+        if (next_role := self._role.finish_iteration()) is not None:
+            self._become(next_role)
+        state, out = self.state, self.state.out
+        if state.repair_target != NO_LOG:
+            state.finish_repair_if_complete()
+        # Messages that wait for an earlier write must not also wait for one that is never synced.
+        commit_may_wait = state.now < self._store_commit_at or bool(out.messages_after_persist)
+        if state.writes.has_changes(state.term, state.vote, commit_may_wait=commit_may_wait):
+            out.write = state.writes.take(state.term, state.vote, state.configs)
+            self._store_commit_at = state.now + state.config.commit_delay_us
+        if may_apply and state.log.applying < state.log.commit:
+            out.committed = state.log.next_apply_range(state.config.max_committed_bytes)
         if state.snapshot_requests:
             out.snapshot = state.snapshot_requests.popleft()
         role = (state.role, state.term, state.leader)

@@ -42,7 +42,8 @@ class ReadQueue:
         self._count = 0
         self._parked: list[PendingRead] = []
         self._batches: deque[_Batch] = deque()
-        self._is_open = False
+        self.is_open = False
+        """Whether the newest batch still accepts reads. Its position has then not been sent to the peers."""
 
     def __len__(self) -> int:
         return self._count
@@ -72,25 +73,19 @@ class ReadQueue:
         All reads that are added between two calls of `close` form one batch, which the same round of
         heartbeats confirms.
         """
-        if self._is_open:
+        if self.is_open:
             batch = self._batches[-1]
             batch.index = commit
             batch.reads.append(read)
         else:
             self.position += 1
-            self._is_open = True
+            self.is_open = True
             self._batches.append(_Batch(self.position, commit, [read]))
         self._count += 1
 
-    def close(self) -> bool:
-        """Stop adding reads to the current batch, because the leader is about to send its messages.
-
-        Returns:
-            True if there was a batch. The leader must then send the batch's sequence number to its peers for
-            confirmation.
-        """
-        was_open, self._is_open = self._is_open, False
-        return was_open
+    def close(self) -> None:
+        """Stop adding reads to the current batch, because the leader is about to send its position."""
+        self.is_open = False
 
     def confirm(self, position: int) -> Iterator[tuple[PendingRead, Index]]:
         """Remove and yield the reads of all batches up to sequence number ``position``.
@@ -104,7 +99,7 @@ class ReadQueue:
             for read in batch.reads:
                 yield read, batch.index
         if not batches:
-            self._is_open = False
+            self.is_open = False
 
     def fail(self) -> list[PendingRead]:
         """Remove and return all reads, so that they can be failed when the leader steps down."""
@@ -128,16 +123,14 @@ class ForwardedReads:
     def __init__(self, first_id: int, max_reads: int) -> None:
         self._next_request = first_id
         self._max_reads = max_reads
-        self._count = 0
+        self.count = 0
+        """The number of reads that are unsent or wait for the leader's reply."""
         self._unsent: list[int] = []
         self._in_flight: dict[int, tuple[Instant, list[int]]] = {}
 
-    def __len__(self) -> int:
-        return self._count
-
     @property
     def is_full(self) -> bool:
-        return self._count >= self._max_reads
+        return self.count >= self._max_reads
 
     @property
     def deadline(self) -> Instant | None:
@@ -148,7 +141,7 @@ class ForwardedReads:
 
     def add(self, id: int) -> None:
         self._unsent.append(id)
-        self._count += 1
+        self.count += 1
 
     def start_request(self, deadline: Instant) -> int | None:
         """Group all new reads into one request that times out at ``deadline``.
@@ -166,7 +159,7 @@ class ForwardedReads:
     def complete_request(self, request: int) -> list[int]:
         """Remove and return the ids of the reads that belong to ``request``."""
         _, ids = self._in_flight.pop(request, (None, []))
-        self._count -= len(ids)
+        self.count -= len(ids)
         return ids
 
     def expire(self, now: Instant) -> list[int]:
@@ -180,5 +173,5 @@ class ForwardedReads:
         """Remove and return the ids of all reads, so that they can be failed when the leader changes."""
         failed = [id for _, ids in self._in_flight.values() for id in ids] + self._unsent
         self._in_flight.clear()
-        self._unsent, self._count = [], 0
+        self._unsent, self.count = [], 0
         return failed

@@ -89,8 +89,7 @@ class Range:
     hi: Index
 
 
-@dataclass(slots=True, frozen=True)
-class HardState:
+class HardState(NamedTuple):
     """The persistent Raft state of a replica: its term, its vote in that term and its commit index.
 
     The term and vote must be durable before the replica sends a message that depends on them. Thesis §3.8.

@@ -20,6 +20,7 @@ import structlog
 from raftcore.core.errors import DiskFull, Stalled, StorageError
 from raftcore.core.messages import Message
 from raftcore.core.ready import WriteSet
+from raftcore.core.types import NodeId, ShardId
 from raftcore.host.runner import ReplicaRunner
 from raftcore.storage.log_store import RocksLogStore
 from raftcore.storage.watermark import Watermarks
@@ -36,8 +37,8 @@ class _Round:
     """One write batch: each replica's changes, and the messages to send once they are durable."""
 
     parts: list[tuple[ReplicaRunner, WriteSet | None, list[Message]]] = field(default_factory=list)
+    writes: list[tuple[ShardId, NodeId, WriteSet]] = field(default_factory=list)
     must_sync: bool = False
-    has_entries: bool = False
     waiter: asyncio.Future[None] | None = None
 
 
@@ -88,6 +89,8 @@ class LogWriter:
         self._retry_s = retry_s
         self._flusher = Flusher(store.sync, self._synced, name)
         self._gathered = _Round()
+        self.has_gathered = False
+        """Whether changes have been added that are not yet written to the store."""
         self._rounds: deque[_Round] = deque()
         self._syncing = 0
         self._retry: asyncio.TimerHandle | None = None
@@ -137,10 +140,11 @@ class LogWriter:
 
     def add(self, runner: ReplicaRunner, write: WriteSet | None, after_persist: list[Message]) -> None:
         """Add one replica's changes to the next batch, with the messages to send once they are durable."""
-        self._gathered.parts.append((runner, write, after_persist))
+        gathered, self.has_gathered = self._gathered, True
+        gathered.parts.append((runner, write, after_persist))
         if write is not None:
-            self._gathered.must_sync |= write.must_sync
-            self._gathered.has_entries |= bool(write.entries)
+            gathered.writes.append((runner.shard, runner.node, write))
+            gathered.must_sync |= write.must_sync
 
     def hold(self, *, held: bool) -> None:
         """Pause or resume log writes. During a pause, new entries and any changes after them stay queued."""
@@ -158,12 +162,11 @@ class LogWriter:
             StorageError: If the write fails. The process must stop.
         """
         gathered = self._gathered
-        if not gathered.parts or (self._is_paused and gathered.has_entries):
+        if not gathered.parts or (self._is_paused and any(write.entries for _, _, write in gathered.writes)):
             return
-        writes = [(each.shard, each.node, write) for each, write, _ in gathered.parts if write is not None]
         try:
-            if writes:
-                self._store.write(writes)
+            if gathered.writes:
+                self._store.write(gathered.writes)
         except Stalled as error:
             self._postpone(error)
             return
@@ -171,7 +174,7 @@ class LogWriter:
         if self._is_stalled:
             self._is_stalled = False
             log.info("log_write_resumed")
-        self._gathered = _Round()
+        self._gathered, self.has_gathered = _Round(), False
         self._rounds.append(gathered)
         self._advance()
 
@@ -244,7 +247,8 @@ class LogWriter:
             finished, self._syncing = self._syncing, 0
             for _ in range(finished):
                 self._finish(self._rounds.popleft())
-            self._advance()
+            if self._rounds:
+                self._advance()
         except Exception as failure:
             self._listener.on_log_failed(failure)
             return

@@ -1,8 +1,12 @@
 """Drives all replicas of a host, with one log write per iteration and one shared timer.
 
 An iteration is called a *turn*. It updates the replicas' clocks, delivers incoming messages, fires expired
-timers, and executes the actions that the replicas request. It writes one batch for all shards. Messages that
-depend on the write are sent once it is durable.
+timers, and executes the actions that the replicas request. It first sends messages, so that followers write
+their logs concurrently with the leader (thesis §10.2.1), and then writes one batch for all shards. Messages
+that depend on the write are sent once it is durable.
+
+Acknowledgements, finished syncs and applied entries often leave a replica with nothing to do. They are
+therefore reported immediately, and cause a turn only if `Replica.is_idle` is false.
 
 Entries are applied between turns, in time slices of bounded length. This module does no work per command, and
 an idle shard does not slow down the others.
@@ -18,14 +22,14 @@ from dataclasses import dataclass, field
 import structlog
 
 from raftcore.core.errors import Corrupt, DataLost, RemoteError, Stalled
-from raftcore.core.messages import Append, Message
+from raftcore.core.messages import AppendReply, Message
 from raftcore.core.ready import CreateSnapshot, InstallSnapshot, LoadEntries, WriteSet
 from raftcore.core.types import Entry, Index, Instant, Role, ShardId
 from raftcore.host.context import FIRST_SHARD, HostContext, now
 from raftcore.host.log_writer import LogWriter
 from raftcore.host.runner import ReplicaRunner
 from raftcore.host.shard_creation import get_created_shards
-from raftcore.replica import ReplicaStatus
+from raftcore.replica import Actions, ReplicaStatus
 
 log = structlog.get_logger()
 
@@ -92,25 +96,29 @@ class HostLoop:
 
     def wake(self, runner: ReplicaRunner | None = None) -> None:
         """Schedule a loop iteration to process new input of ``runner``, or of all replicas if it is None."""
-        for woken in self._context.runners.values() if runner is None else (runner,):
-            woken.is_awake = True
-        self._schedule_iteration()
-
-    def _schedule_iteration(self) -> None:
+        if runner is None:
+            for each in self._context.runners.values():
+                each.is_awake = True
+        else:
+            runner.is_awake = True
         if not self._iteration_pending:
             self._iteration_pending = True
             self._asyncio_loop.call_soon(self._run_iteration)
 
     def wake_applier(self) -> None:
         """Schedule committed entries to be applied, if any replica is ready to apply them."""
-        if not self._apply_pending and any(runner.can_apply for runner in self._context.runners.values()):
+        if any(runner.can_apply for runner in self._context.runners.values()):
+            self._schedule_apply()
+
+    def _schedule_apply(self) -> None:
+        if not self._apply_pending:
             self._apply_pending = True
             self._asyncio_loop.call_soon(self._apply)
 
     # -- input from other hosts
 
     def receive(self, messages: Sequence[Message], source: str) -> None:
-        """Queue messages from the host at ``source`` for delivery in the next loop iteration.
+        """Deliver acknowledgements from the host at ``source``, and queue other messages for the next turn.
 
         Messages for replicas that this host does not run are dropped.
         """
@@ -119,10 +127,21 @@ class HostLoop:
             if runner is None or message.dst != runner.node:
                 self._context.transport.counts.messages_dropped += 1
                 continue
-            runner.learn(message, source)
-            runner.is_awake = True
-            self._inbox.append(message)
-        self._schedule_iteration()
+            if message.src not in runner.routes:
+                runner.learn(message.src, source)
+            replica = runner.replica
+            # Only a turn may change the role or the log, and a reply in the current term changes neither.
+            if type(message) is AppendReply and message.term == replica.state.term and not runner.suspended:
+                try:
+                    replica.observe(now())
+                    replica.step(message)
+                except Exception as error:
+                    self._context.fail(error)
+                if replica.is_idle():
+                    continue
+            else:
+                self._inbox.append(message)
+            self.wake(runner)
 
     def unreachable(self, address: str) -> None:
         """Record that a message to ``address`` was lost. The next loop iteration notifies the replicas."""
@@ -192,48 +211,62 @@ class HostLoop:
     def _run_replicas(self) -> None:
         time_us = now()
         context, writer = self._context, self.writer
-        runners = [each for each in context.runners.values() if each.is_awake or each.due_at <= time_us]
-        for runner in runners:
-            runner.is_awake = False
-            runner.replica.observe(time_us)
-            if runner.shard == FIRST_SHARD and not runner.suspended:
-                # Measure only one shard, because an unreachable host is unreachable in all of them.
-                context.saturation.record_contact_gap(runner.replica.state)
+        runners = []
+        for runner in context.runners.values():
+            if runner.is_awake or runner.due_at <= time_us:
+                runners.append(runner)
+                runner.is_awake = False
+                runner.replica.observe(time_us)
+                if runner.shard == FIRST_SHARD and not runner.suspended:
+                    # Measure only one shard, because an unreachable host is unreachable in all of them.
+                    context.saturation.record_contact_gap(runner.replica.state)
         if self._inbox:
             self._step_inbox()
         if self._lost:
             self._report_unreachable()
+        is_timer_late = self._timer is None
         for runner in runners:
             if runner.suspended:
                 continue
-            runner.replica.expire()
-            actions = runner.replica.take_actions()
-            runner.due_at = runner.replica.deadline()
-            if runner.is_repairing != runner.replica.state.is_repairing:
+            replica = runner.replica
+            if runner.due_at <= time_us:
+                replica.expire()
+            actions = replica.take_actions()
+            runner.due_at = replica.deadline()
+            is_timer_late |= runner.due_at < self._timer_at
+            if runner.is_repairing != replica.state.is_repairing:
                 self._log_repair_change(runner)
-            if actions is None:
-                continue
-            # There may be more to do.
-            runner.is_awake = True
-            if actions.membership_changed:
-                self.follow_membership(runner)
-            self._send(runner, actions.messages)
-            if actions.write is not None or actions.after_persist:
-                writer.add(runner, actions.write, actions.after_persist)
-            if actions.apply:
-                runner.enqueue(actions.apply)
-            for request in actions.loads:
-                self._load(runner, request)
-            if actions.snapshot is not None:
-                self.on_snapshot_request(runner, actions.snapshot)
-                # A turn carries only one snapshot request, and there may be more.
-                self.wake()
-            if actions.role_changed:
-                self._notify_role_change(runner)
-        writer.write()
+            if actions is not None:
+                self._execute(runner, actions)
+            if runner.can_apply:
+                self._schedule_apply()
         context.transport.flush()
-        self.wake_applier()
-        self._arm_timer(time_us)
+        if writer.has_gathered:
+            writer.write()
+            # A write that needs no sync releases its messages immediately.
+            context.transport.flush()
+        if is_timer_late:
+            self._arm_timer(time_us)
+
+    def _execute(self, runner: ReplicaRunner, actions: Actions) -> None:
+        if actions.membership_changed:
+            self.follow_membership(runner)
+        if actions.messages:
+            self._send(runner, actions.messages)
+        if actions.write is not None or actions.after_persist:
+            self.writer.add(runner, actions.write, actions.after_persist)
+        if actions.apply:
+            runner.enqueue(actions.apply)
+        for request in actions.loads:
+            self._load(runner, request)
+        if actions.snapshot is not None:
+            self.on_snapshot_request(runner, actions.snapshot)
+            # A turn carries only one snapshot request, and there may be more.
+            self.wake()
+        if actions.role_changed:
+            self._notify_role_change(runner)
+            # A leader that has just stepped down has yet to fail its queued commands.
+            self.wake(runner)
 
     def _step_inbox(self) -> None:
         inbox, self._inbox = self._inbox, []
@@ -268,9 +301,7 @@ class HostLoop:
             if address is None:
                 transport.counts.messages_dropped += 1
             else:
-                # An empty Append only advances the commit index. Sending it alone would double the frames.
-                urgent = type(message) is not Append or bool(message.entries)
-                transport.send(address, message, urgent=urgent)
+                transport.send(address, message)
 
     def _load(self, runner: ReplicaRunner, request: LoadEntries) -> None:
         store = self._context.store
@@ -357,22 +388,26 @@ class HostLoop:
         if len(leaders) > 1 and any(runner.due_at <= time_us for runner in leaders):
             for runner in leaders:
                 runner.replica.core.advance_heartbeat(time_us)
-                runner.is_awake = True
+                runner.due_at = runner.replica.deadline()
 
     # -- the log
 
     def on_durable(self, runner: ReplicaRunner, write: WriteSet | None, messages: list[Message]) -> None:
-        self._send(runner, messages)
+        if messages:
+            self._send(runner, messages)
         if write is not None:
             runner.replica.persisted(write.token)
-        self.wake(runner)
+            if not runner.replica.is_idle():
+                self.wake(runner)
 
     def on_log_failed(self, error: BaseException) -> None:
         self._context.fail(error)
 
     def on_log_advanced(self) -> None:
-        if not self._iteration_pending:
-            self._run_iteration()
+        if self._context.is_live:
+            self._context.transport.flush()
+            if self.writer.has_gathered:
+                self.wake()
 
     # -- applying
 
@@ -387,7 +422,6 @@ class HostLoop:
             for runner in context.runners.values():
                 if runner.can_apply:
                     entries = runner.apply(until_s, context.config.apply_chunk_bytes)
-                    runner.is_awake = True
                     if runner.stalled:
                         self._asyncio_loop.call_later(
                             context.config.write_retry_ms / 1000, self._retry_apply, runner
@@ -395,12 +429,14 @@ class HostLoop:
                     if entries:
                         self._check_created_shards(runner)
                         self._notify_applied(runner, entries)
+                    if not runner.replica.is_idle():
+                        self.wake(runner)
+                    if runner.can_apply:
+                        self._schedule_apply()
         except Exception as error:
             context.fail(error)
             return
         context.saturation.applying_s += time.perf_counter() - started_s
-        if not self._iteration_pending:
-            self._run_iteration()
 
     def _notify_applied(self, runner: ReplicaRunner, entries: Sequence[Entry]) -> None:
         try:

@@ -92,6 +92,16 @@ class StateMachine(Protocol):
         ...
 
 
+def get_apply_delay_us(machine: StateMachine) -> int:
+    """Return how long a follower may delay committed entries to apply them in batches, in microseconds.
+
+    A state machine opts in by setting its ``apply_delay_us`` attribute. Batches save CPU time, but reads that
+    are not linearizable see older data. Linearizable reads are not delayed.
+    """
+    delay_us: int = getattr(machine, "apply_delay_us", 0)
+    return delay_us
+
+
 def syncs_while_applying(machine: StateMachine) -> bool:
     """Return True if entries may be applied while the state machine syncs in another thread.
 

@@ -39,7 +39,7 @@ from raftcore.core.types import (
 )
 from raftcore.host.context import FIRST_SHARD, HostContext, now
 from raftcore.host.loop import HostLoop
-from raftcore.host.machine import NewShardMachine, StateMachine, TableMachine
+from raftcore.host.machine import NewShardMachine, StateMachine, TableMachine, get_apply_delay_us
 from raftcore.host.runner import ReplicaRunner
 from raftcore.host.shard_creation import CreatedShard, get_created_shards, is_due, with_replica
 from raftcore.host.snapshots import Snapshots
@@ -385,7 +385,8 @@ class Replicas:
         await asyncio.to_thread(remove_old_states, machine, shard, node)
         core = RaftCore(core_config, recovered, random.Random(secrets.randbits(64)))  # noqa: S311
         limits = replace(config.limits, undecided_wait_us=3 * core_config.election_timeout_us)
-        runner = ReplicaRunner(shard, node, Replica(core, limits), machine, applied)
+        replica = Replica(core, limits, apply_delay_us=get_apply_delay_us(machine))
+        runner = ReplicaRunner(shard, node, replica, machine, applied)
         runner.replica.observe(now())
         runner.set_membership(core.state.membership)
         self._context.runners[shard] = runner

@@ -244,16 +244,20 @@ class ReplicaRunner:
         done: list[Entry] = []
         results: list[tuple[Index, Sequence[bytes]]] = []
         while self._queue and not self.stalled:
-            for entry, command_results in self._apply_chunk(self._take_chunk(chunk_bytes)):
+            chunk = self._take_chunk(chunk_bytes)
+            for entry, command_results in zip(chunk, self._apply_chunk(chunk), strict=False):
                 done.append(entry)
                 results.append((entry.index, command_results))
+                self.applied_bytes += len(entry.data)
+                self._total_bytes += len(entry.data)
             if time.perf_counter() >= until_s:
                 break
         if done:
             self.applied = done[-1].index
             self.log_sizes.note(self.applied, self._total_bytes)
             self.replica.applied(self.applied, results)
-            self._wake_waiters()
+            if self._waiting:
+                self._wake_waiters()
         return done
 
     async def until_applied(self, index: Index, timeout_s: float) -> bool:
@@ -319,15 +323,14 @@ class ReplicaRunner:
             if (address := self.routes.get(member.id, member.address)) != member.address
         ]
 
-    def learn(self, message: Message, source: str) -> None:
-        """Remember ``source`` as the address of a message's sender, unless the sender is a known member.
+    def learn(self, node: NodeId, address: str) -> None:
+        """Remember the address of ``node``, which has sent a message but is not a known member.
 
         A new replica needs this address to respond to the leader, because the replica has no membership yet.
         """
-        if message.src not in self.routes:
-            if len(self._learned) >= _MAX_LEARNED_ADDRESSES:
-                self._learned.clear()
-            self._learned[message.src] = source
+        if len(self._learned) >= _MAX_LEARNED_ADDRESSES:
+            self._learned.clear()
+        self._learned[node] = address
 
     def defer(self, message: Message) -> bool:
         """Queue a message for a suspended replica, and return False if it was dropped instead.
@@ -566,8 +569,8 @@ class ReplicaRunner:
         commands = decode_group(entry.data) if entry.kind == EntryKind.COMMANDS else ()
         return sum([self.estimate_cost_us(bytes(command)) for command in commands])
 
-    def _apply_chunk(self, chunk: list[Entry]) -> list[tuple[Entry, Sequence[bytes]]]:
-        """Apply the entries in ``chunk``, and return each applied entry with its results.
+    def _apply_chunk(self, chunk: list[Entry]) -> Sequence[Sequence[bytes]]:
+        """Apply the entries in ``chunk``, and return the results of each entry that was applied.
 
         Entries that could not be applied are put back at the front of the queue.
         """
@@ -587,8 +590,4 @@ class ReplicaRunner:
         if len(results) < len(chunk):
             self.stalled = True
             self._queue.extendleft(reversed(chunk[len(results) :]))
-        taken = list(zip(chunk, results, strict=False))
-        size = sum(len(entry.data) for entry, _ in taken)
-        self.applied_bytes += size
-        self._total_bytes += size
-        return taken
+        return results

@@ -9,7 +9,7 @@ from enum import Enum
 from random import Random
 from typing import Protocol
 
-from raftcore.core.errors import RemoteError
+from raftcore.core.errors import RemoteError, require
 from raftcore.core.messages import Message
 from raftcore.core.raft import RaftCore
 from raftcore.core.ready import CreateSnapshot, InstallSnapshot, LoadEntries
@@ -155,7 +155,7 @@ class SimHost:
         world = self._world
         recovered = self.recover()
         core = RaftCore(world.swarm.core, recovered, Random(world.rng.getrandbits(64)))
-        self.replica = Replica(core, world.swarm.limits)
+        self.replica = Replica(core, world.swarm.limits, apply_delay_us=world.swarm.apply_delay_us)
         self.replica.observe(self.local_time())
         world.invariants.started(self, core.state)
         world.trace.note(world.now, "start", self.node)
@@ -274,7 +274,7 @@ class SimHost:
         replica = self.replica
         if replica is None:
             return
-        while (actions := replica.take_actions()) is not None:
+        while (actions := self._take_actions(replica)) is not None:
             self.execute_actions(actions)
             if self._world.swarm.faults.single_iterations:
                 self.schedule_iteration()
@@ -287,6 +287,18 @@ class SimHost:
             self._traced_state = state
             self._world.trace.note(self._world.now, "state", self.node, state)
         self._set_alarm(replica)
+
+    def _take_actions(self, replica: Replica) -> Actions | None:
+        """Return the replica's next actions, and check that a real host would not have skipped them."""
+        was_idle, deadline = replica.is_idle(), replica.deadline()
+        actions = replica.take_actions()
+        require(
+            not was_idle or (actions is None and replica.deadline() >= deadline),
+            "an idle replica must have no actions and set no timer",
+            node=self.node,
+            actions=actions,
+        )
+        return actions
 
     def _set_alarm(self, replica: Replica) -> None:
         at = max(self._world.now + 1, self._true_time(replica.deadline()))

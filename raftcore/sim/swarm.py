@@ -104,6 +104,7 @@ class Swarm:
     limits: ReplicaLimits
     duration_us: int
     command_interval_us: int
+    apply_delay_us: int = 0
 
 
 def choose(rng: Random, duration_us: int, *, damages_logs: bool = False) -> Swarm:
@@ -158,6 +159,7 @@ def choose(rng: Random, duration_us: int, *, damages_logs: bool = False) -> Swar
         max_tail_bytes=rng.choice((1, 300, 3_000)) if small else 64 << 20,
         max_committed_bytes=rng.choice((1, 300, 3_000)) if small else 8 << 20,
         max_promote_lag=rng.choice((1, 20)),
+        commit_delay_us=rng.choice((0, 1_000, 10_000, 10_000)),
     )
     limits = ReplicaLimits(
         max_queued_commands=20 if small else 100_000,
@@ -174,4 +176,5 @@ def choose(rng: Random, duration_us: int, *, damages_logs: bool = False) -> Swar
         limits=limits,
         duration_us=duration_us,
         command_interval_us=rng.choice((5_000, 20_000, 50_000)),
+        apply_delay_us=rng.choice((0, 2_000, 20_000, 20_000)),
     )

@@ -93,7 +93,7 @@ _LOG_OPTIONS = StoreOptions(
 )
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Log:
     """The keys and cached bounds of one replica's log."""
 
@@ -296,8 +296,11 @@ class RocksLogStore:
         if self._header is None:
             self._header = self._generation(), self.identity()
         generation, identity = self._header
-        replicas = () if identity is None else identity.replicas
-        return Watermarks(generation, identity, {replica: self.watermark(*replica) for replica in replicas})
+        logs = {}
+        for replica in () if identity is None else identity.replicas:
+            log = self._logs.get(replica)
+            logs[replica] = (log and log.watermark) or self.watermark(*replica)
+        return Watermarks(generation, identity, logs)
 
     def start_repair(
         self, generation: int, identity: HostIdentity | None, repairs: Mapping[ReplicaId, Repair]
@@ -327,33 +330,31 @@ class RocksLogStore:
         self._write(Batch(), writes)
 
     def _write(self, batch: Batch, writes: Sequence[tuple[ShardId, NodeId, WriteSet]]) -> None:
-        last_indexes: dict[tuple[int, int], int] = {}
-        watermarks: dict[tuple[int, int], Watermark | None] = {}
+        positions: dict[_Log, tuple[int, Watermark | None]] = {}
         for shard, node, write in writes:
             log = self._log(shard, node)
-            last_index = last_indexes.get((shard, node), log.last_index)
+            last_index, watermark = positions.get(log) or (log.last_index, log.watermark)
             if write.truncate_from:
                 last_index = self._truncate(batch, log, write.truncate_from, last_index)
                 self._put_generation(batch, self._generation() + 1)
-            if write.entries:
+            watermark = _advance(watermark, write)
+            if entries := write.entries:
                 require(
-                    write.entries[0].index == last_index + 1,
+                    entries[0].index == last_index + 1,
                     "the log must have no gaps",
                     last_index=last_index,
-                    first_written=write.entries[0].index,
+                    first_written=entries[0].index,
                 )
-                last_index = write.entries[-1].index
-            self._put_entries(batch, log, write.entries, write.configs)
+                last_index = entries[-1].index
+                if watermark is None:
+                    self._finish_repair(batch, log, LogEnd(entries[-1].term, last_index))
+            self._put_entries(batch, log, entries, write.configs)
             if write.hard_state is not None:
                 _put_hard_state(batch, log, write.hard_state)
-            last_indexes[shard, node] = last_index
-            watermarks[shard, node] = _advance(watermarks.get((shard, node), log.watermark), write)
-            if watermarks[shard, node] is None and write.entries:
-                self._finish_repair(batch, log, LogEnd(write.entries[-1].term, Index(last_index)))
+            positions[log] = last_index, watermark
         self._commit(batch)
-        for replica, last_index in last_indexes.items():
-            log = self._logs[replica]
-            log.last_index, log.watermark = last_index, watermarks[replica]
+        for log, position in positions.items():
+            log.last_index, log.watermark = position
 
     def _commit(self, batch: Batch) -> None:
         """Write a batch to the store. If an earlier write found the disk full, reopen the store first.

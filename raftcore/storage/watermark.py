@@ -13,7 +13,7 @@ This module also decides how a host repairs a loss. Both the real log store and 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from raftcore.core.types import NO_LOG, HardState, Index, LogEnd, Membership, NodeId, ShardId
@@ -136,7 +136,7 @@ def make_watermark(
         repair_target = NO_LOG
     # The newest membership of a log that is being repaired may be outdated.
     voters = configs[-1][1].voters | configs[-1][1].outgoing if configs and repair_target == NO_LOG else None
-    return Watermark(replace(hard_state, commit=commit), end, repair_target, voters == frozenset((node,)))
+    return Watermark(hard_state._replace(commit=commit), end, repair_target, voters == frozenset((node,)))
 
 
 def _plan_repair(

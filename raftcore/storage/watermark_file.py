@@ -11,6 +11,7 @@ import os
 import shutil
 import struct
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from zlib import crc32
 
@@ -21,7 +22,7 @@ from raftcore.core.types import NO_LOG, HardState, Index, LogEnd
 from raftcore.storage.base import HostIdentity, decode_identity, encode_identity
 from raftcore.storage.directory import PRIVATE, sync_directory
 from raftcore.storage.log_store import RocksLogStore
-from raftcore.storage.watermark import Watermark, Watermarks, reconcile
+from raftcore.storage.watermark import ReplicaId, Watermark, Watermarks, reconcile
 
 log = structlog.get_logger()
 
@@ -73,18 +74,16 @@ class WatermarkFile:
         Raises:
             OSError: If the file cannot be written.
         """
-        if watermarks.identity is None:
+        identity, logs = watermarks.identity, watermarks.logs
+        if identity is None:
             return
-        if watermarks.identity is not self._identity:
-            self._identity, self._encoded_identity = watermarks.identity, encode_identity(watermarks.identity)
+        if identity is not self._identity:
+            self._identity, self._encoded_identity = identity, encode_identity(identity)
         if self._descriptor is None:
             self.path.parent.mkdir(mode=PRIVATE, parents=True, exist_ok=True)
             self._descriptor = os.open(self.path, os.O_WRONLY | os.O_CREAT, 0o600)
-        parts = [_HEADER.pack(watermarks.generation, len(watermarks.logs), len(self._encoded_identity))]
-        for replica, (state, end, target, is_sole_voter) in watermarks.logs.items():
-            parts.append(_RECORD.pack(*replica, state.term, state.vote, *end, *target, is_sole_voter))
-        parts.append(self._encoded_identity)
-        body = b"".join(parts)
+        header = _HEADER.pack(watermarks.generation, len(logs), len(self._encoded_identity))
+        body = b"".join((header, *map(_encode_record, logs, logs.values()), self._encoded_identity))
         os.pwrite(self._descriptor, _CRC.pack(crc32(body)) + body, 0)
 
     def sync(self) -> None:
@@ -217,6 +216,13 @@ def _preserve_files(path: Path) -> None:
 def _list_store_files(path: Path) -> list[Path]:
     """Return the files that hold a RocksDB store. The application may have others in the same directory."""
     return [file for pattern in _STORE_FILES for file in path.glob(pattern)]
+
+
+@lru_cache(maxsize=256)
+def _encode_record(replica: ReplicaId, watermark: Watermark) -> bytes:
+    """Encode the record of one replica. The result is cached, because a sync changes few of the records."""
+    state, end, target, is_sole_voter = watermark
+    return _RECORD.pack(*replica, state.term, state.vote, *end, *target, is_sole_voter)
 
 
 def _decode(data: bytes) -> Watermarks | None:

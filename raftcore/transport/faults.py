@@ -48,14 +48,14 @@ class LinkFaults:
         fault = self._links.get(address, self._rest)
         return fault is not None and fault.is_cut
 
-    def deliver(self, address: str, act: Callable[[], None]) -> None:
-        """Run ``act``, which delivers a message to or from ``address``, subject to any injected fault.
+    def deliver(self, address: str, act: Callable[[bytes], None], frame: bytes) -> None:
+        """Pass a frame that travels to or from ``address`` to ``act``, subject to any injected fault.
 
         Without a fault, ``act`` is called immediately. A delay postpones the call, and a fault that drops
         traffic skips it.
         """
         fault = self._links.get(address, self._rest)
         if fault is None:
-            act()
+            act(frame)
         elif not fault.is_cut:
-            asyncio.get_running_loop().call_later(fault.delay_s, act)
+            asyncio.get_running_loop().call_later(fault.delay_s, act, frame)

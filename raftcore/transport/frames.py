@@ -63,6 +63,7 @@ _FIXED: dict[type[Any], tuple[int, str, tuple[str, ...]]] = {
 
 _APPEND = struct.Struct("<BQQQQQQQQI")
 _APPEND_TYPE = 5
+_read_append_fields = attrgetter(*_ROUTE, "prev_index", "prev_term", "commit", "read_position")
 _SNAPSHOT = struct.Struct("<BQQQQQQQHI")
 _SNAPSHOT_TYPE = 9
 
@@ -75,7 +76,7 @@ def _fixed_encoder(number: int, formats: str, names: tuple[str, ...]) -> _Encode
 
 _ENCODERS = {kind: _fixed_encoder(*spec) for kind, spec in _FIXED.items()}
 _DECODERS = {
-    number: (kind, struct.Struct("<BQQQQ" + formats)) for kind, (number, formats, _) in _FIXED.items()
+    number: (kind, struct.Struct("<xQQQQ" + formats)) for kind, (number, formats, _) in _FIXED.items()
 }
 
 
@@ -89,13 +90,13 @@ def encode_frame(messages: Sequence[Message]) -> bytes:
             number, pack, fields = encoder
             heads.append(pack(number, *fields(message)))
         elif isinstance(message, Append):
-            heads.append(_append_head(message))
-            bodies.extend([entry.encoded or encode_entry(entry) for entry in message.entries])
+            heads.append(_APPEND.pack(_APPEND_TYPE, *_read_append_fields(message), len(message.entries)))
+            bodies += map(encode_entry, message.entries)
         elif isinstance(message, Snapshot):
             heads.append(_snapshot_head(message))
         else:
             raise InvariantViolation(f"cannot encode a message of type {type(message).__name__}")
-    head = heads[0] if len(heads) == 1 else b"".join(heads)
+    head = b"".join(heads)
     return b"".join((_HEADER.pack(VERSION, 0, len(heads), len(head), crc32(head)), head, *bodies))
 
 
@@ -124,13 +125,14 @@ def decode_frame(data: bytes) -> list[Message]:
             decoder = _DECODERS.get(number)
             if decoder is not None:
                 kind, layout = decoder
-                messages.append(kind(*layout.unpack_from(heads, at)[1:]))
+                messages.append(kind(*layout.unpack_from(heads, at)))
                 at += layout.size
             elif number == _APPEND_TYPE:
-                *fields, entry_count = _APPEND.unpack_from(heads, at)
+                _, shard, src, dst, term, prev_index, prev_term, commit, position, entry_count = (
+                    _APPEND.unpack_from(heads, at)
+                )
                 at += _APPEND.size
                 entries, body_at = decode_entries(view, body_at, entry_count)
-                _, shard, src, dst, term, prev_index, prev_term, commit, position = fields
                 messages.append(
                     Append(shard, src, dst, term, prev_index, prev_term, commit, position, entries)
                 )
@@ -144,21 +146,6 @@ def decode_frame(data: bytes) -> list[Message]:
     if at != heads_length or body_at != len(data):
         raise BadFrame(f"invalid frame: expected {body_at} bytes, got {len(data)}")
     return messages
-
-
-def _append_head(message: Append) -> bytes:
-    return _APPEND.pack(
-        _APPEND_TYPE,
-        message.shard,
-        message.src,
-        message.dst,
-        message.term,
-        message.prev_index,
-        message.prev_term,
-        message.commit,
-        message.read_position,
-        len(message.entries),
-    )
 
 
 def _snapshot_head(message: Snapshot) -> bytes:

@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from functools import partial
@@ -37,7 +37,7 @@ from h2rpc.grpc_messages import CallEnded, decode_metadata
 from h2rpc.listener import Listener, ListenerConfig
 from raftcore.core.codec import ENTRY_HEADER_BYTES
 from raftcore.core.errors import BadFrame, OutcomeUnknown
-from raftcore.core.messages import Append, AppendReply, Message, ReadReply, Snapshot
+from raftcore.core.messages import Append, AppendReply, Message, Snapshot
 from raftcore.core.types import NodeId, ShardId
 from raftcore.transport.authentication import (
     AUTHENTICATE_PATH,
@@ -135,13 +135,6 @@ class GrpcTransportConfig:
 
     A received batch of messages may exceed this limit by up to ``max_frame_bytes``.
     """
-    linger_s: float = 0.01
-    """How long a non-urgent message is held so that it can be batched with other messages to the same
-    peer, in seconds.
-
-    The default is long enough that, if a client writes sequentially, the new commit index is usually sent
-    together with the client's next write.
-    """
     initial_backoff_s: float = 0.02
     max_backoff_s: float = 0.5
     """The maximum delay between attempts to reconnect to a host, in seconds."""
@@ -173,9 +166,7 @@ class GrpcTransport:
         self._receiver: Receiver
         self._listener: Listener | None = None
         self._peers: dict[str, tuple[_PeerStream, _PeerStream]] = {}
-        self._urgent: set[_PeerStream] = set()
-        self._lingering: set[_PeerStream] = set()
-        self._linger_timer: asyncio.TimerHandle | None = None
+        self._unflushed: set[_PeerStream] = set()
         self._closing: dict[str, asyncio.TimerHandle] = {}
         self._call_channels: dict[str, tuple[Channel, asyncio.TimerHandle]] = {}
         self._snapshots = SnapshotService(self._admit)
@@ -223,44 +214,19 @@ class GrpcTransport:
         self._revocation_timer = loop.call_later(_REVOCATION_CHECK_S, self._close_revoked)
         self.authenticator.close_revoked()
 
-    def send(self, address: str, message: Message, *, urgent: bool = True) -> None:
+    def send(self, address: str, message: Message) -> None:
         """Queue a message for ``address``, to be sent by the next `flush`.
 
-        This method never blocks. If the outbox is full, the message is dropped. A message that is not
-        ``urgent`` is sent with the next urgent one on the same stream, or after ``linger_s`` seconds.
+        This method never blocks. If the outbox is full, the message is dropped.
         """
-        streams = self._peers.get(address)
-        if streams is None:
-            streams = self._dial(address)
-        stream = streams[1] if isinstance(message, _BULK) else streams[0]
+        stream = (self._peers.get(address) or self._dial(address))[type(message) in _BULK]
         stream.push(message)
-        if urgent:
-            self._urgent.add(stream)
-        else:
-            self._lingering.add(stream)
-        if type(message) is ReadReply and streams[1] in self._lingering:
-            # The follower cannot serve the read until it learns the commit index.
-            self._urgent.add(streams[1])
+        self._unflushed.add(stream)
 
     def flush(self) -> None:
         """Send the messages that were queued since the last call, batched into frames per peer and stream."""
-        for stream in self._urgent:
-            stream.write()
-        self._lingering -= self._urgent
-        self._urgent.clear()
-        if self._lingering and self._linger_timer is None:
-            loop = asyncio.get_running_loop()
-            self._linger_timer = loop.call_later(self._config.linger_s, self._stop_lingering)
-        elif not self._lingering and self._linger_timer is not None:
-            # Cancel the timer, or it would send the next non-urgent message too early.
-            self._linger_timer.cancel()
-            self._linger_timer = None
-
-    def _stop_lingering(self) -> None:
-        self._linger_timer = None
-        for stream in self._lingering:
-            stream.write()
-        self._lingering.clear()
+        while self._unflushed:
+            self._unflushed.pop().write()
 
     def retain(self, addresses: Iterable[str]) -> None:
         """Schedule the connections to all peers that are not in ``addresses`` to be closed.
@@ -390,9 +356,8 @@ class GrpcTransport:
             timer.cancel()
             channel.close()
         self._call_channels.clear()
-        for pending in (self._linger_timer, self._revocation_timer):
-            if pending is not None:
-                pending.cancel()
+        if self._revocation_timer is not None:
+            self._revocation_timer.cancel()
         streams = [stream for pair in self._peers.values() for stream in pair]
         self._peers.clear()
         await asyncio.gather(*(stream.close() for stream in streams))
@@ -435,8 +400,7 @@ class GrpcTransport:
     def _disconnect(self, address: str) -> None:
         self._closing.pop(address, None)
         for stream in self._peers.pop(address, ()):
-            self._urgent.discard(stream)
-            self._lingering.discard(stream)
+            self._unflushed.discard(stream)
             stream.cancel()
 
     async def _request(
@@ -533,13 +497,13 @@ class GrpcTransport:
     ) -> SinkCall:
         def admit(handshake: dict[str, Any]) -> Callable[[bytes], None]:
             source = self._source(handshake)
-            return lambda frame: self.faults.deliver(source, partial(self._receive, frame, source))
+            return partial(self.faults.deliver, source, partial(self._receive, source))
 
         return SinkCall(
             connection, number, headers, ended, admit=admit, max_message_bytes=self._max_message_bytes
         )
 
-    def _receive(self, frame: bytes, source: str) -> None:
+    def _receive(self, source: str, frame: bytes) -> None:
         """Decode a batch of Raft messages and pass them to the host. Raise `CallEnded` if it is corrupt."""
         self.counts.frames_received += 1
         self.counts.bytes_received += len(frame)
@@ -635,6 +599,15 @@ class GrpcTransport:
                 f"the request has {len(request)} bytes, which exceeds the limit of {_MAX_REQUEST_BYTES}"
             )
         return bytes(request)
+
+
+def _measure_message(message: Message) -> int:
+    """Return the approximate size of an encoded message, in bytes."""
+    size = _HEAD_BYTES
+    if type(message) is Append:
+        for entry in message.entries:
+            size += len(entry.data) + ENTRY_HEADER_BYTES
+    return size
 
 
 def _metadata_strings(handshake: dict[str, Any], *keys: str) -> tuple[str, ...]:
@@ -748,7 +721,7 @@ class _PeerStream:
         self._method = method
         self._config = config
         self._receiver = receiver
-        self._outbox: deque[tuple[Message, int]] = deque()
+        self._outbox: deque[Message] = deque()
         self._outbox_bytes = 0
         self._call: ClientCall | None = None
         self._wanted = asyncio.Event()
@@ -756,15 +729,12 @@ class _PeerStream:
 
     def push(self, message: Message) -> None:
         """Add a message to the outbox. If that is full, drop it and report the peer as unreachable."""
-        size = _HEAD_BYTES
-        if isinstance(message, Append):
-            for entry in message.entries:
-                size += len(entry.data) + ENTRY_HEADER_BYTES
+        size = _measure_message(message)
         if self._outbox and self._outbox_bytes + size > self._config.max_outbox_bytes:
             self._counts.messages_dropped += 1
             self._receiver.unreachable(self._address)
             return
-        self._outbox.append((message, size))
+        self._outbox.append(message)
         self._outbox_bytes += size
 
     def write(self) -> None:
@@ -777,7 +747,7 @@ class _PeerStream:
             frame = encode_frame(self._take())
             self._counts.frames_sent += 1
             self._counts.bytes_sent += len(frame)
-            self._transport.faults.deliver(self._address, partial(call.write, frame))
+            self._transport.faults.deliver(self._address, call.write, frame)
 
     def cancel(self) -> None:
         self._task.cancel()
@@ -824,14 +794,16 @@ class _PeerStream:
             await asyncio.sleep(backoff_s)
             backoff_s = min(backoff_s * 2, config.max_backoff_s)
 
-    def _take(self) -> list[Message]:
+    def _take(self) -> Sequence[Message]:
         outbox = self._outbox
+        if self._outbox_bytes <= self._config.max_frame_bytes:
+            self._outbox, self._outbox_bytes = deque(), 0
+            return outbox
         messages = []
         taken_bytes = 0
-        while outbox and taken_bytes < self._config.max_frame_bytes:
-            message, size = outbox.popleft()
-            messages.append(message)
-            taken_bytes += size
+        while taken_bytes < self._config.max_frame_bytes:
+            messages.append(outbox.popleft())
+            taken_bytes += _measure_message(messages[-1])
         self._outbox_bytes -= taken_bytes
         return messages
 

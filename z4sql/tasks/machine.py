@@ -178,6 +178,7 @@ class TaskMachine:
     """
 
     syncs_while_applying = True
+    apply_delay_us = 20_000
     estimate_cost_us = staticmethod(estimate_cost_us)
 
     def __init__(

@@ -35,7 +35,7 @@ from raftcore.core.types import (
 from raftcore.storage.memory import LogImage, MemoryLogStore
 from tests.raftcore.golden.printing import entry_text
 
-CONFIG = CoreConfig(election_timeout_us=1000, heartbeat_interval_us=100)
+CONFIG = CoreConfig(election_timeout_us=1000, heartbeat_interval_us=100, commit_delay_us=0)
 START = 1_000_000
 SHARD = ShardId(1)
 

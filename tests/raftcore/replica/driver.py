@@ -20,7 +20,7 @@ from raftcore.storage.memory import MemoryLogStore
 from tests.raftcore.core.cluster import membership_of
 
 SHARD = ShardId(1)
-CONFIG = CoreConfig()
+CONFIG = CoreConfig(commit_delay_us=0)
 
 
 class DrivenReplica:

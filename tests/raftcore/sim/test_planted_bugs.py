@@ -53,7 +53,7 @@ class LosesVote(SimHost):
 
     def recover(self) -> Recovered:
         recovered = super().recover()
-        return replace(recovered, hard_state=replace(recovered.hard_state, vote=NO_NODE))
+        return replace(recovered, hard_state=recovered.hard_state._replace(vote=NO_NODE))
 
 
 class RepliesBeforeSync(SimHost):
@@ -150,7 +150,7 @@ def reused_read_position(patch: pytest.MonkeyPatch) -> None:
     original = ReadQueue.add
 
     def add(self: ReadQueue, read: PendingRead, commit: Index) -> None:
-        if not self._is_open and self.position:
+        if not self.is_open and self.position:
             self.position -= 1
         original(self, read, commit)
 
@@ -307,7 +307,7 @@ def reject_pending_proposals(patch: pytest.MonkeyPatch) -> None:
     """
 
     def lose_leadership(self: PendingTable, leader_term: Term | None, now: int) -> None:
-        if self._own and self._own[0].term != leader_term:
+        if self.own and self.own[0].term != leader_term:
             for entry in self.take_all():
                 entry.fail(NotLeader)
 
@@ -321,7 +321,7 @@ def match_proposals_by_index_only(patch: pytest.MonkeyPatch) -> None:
     def decided(
         self: PendingTable, index: Index, term: Term
     ) -> tuple[PendingEntry | None, list[PendingEntry]]:
-        for entry in (*self._own, *self._orphans):
+        for entry in (*self.own, *self.orphans):
             if entry.index == index:
                 term = entry.term
         return original(self, index, term)

@@ -55,7 +55,7 @@ def write_randomly(store: RocksLogStore, rng: Random) -> None:
         case "vote":
             write = write_of(hard_state=HardState(state.term + 1, rng.randint(1, 3), state.commit))
         case "commit":
-            write = write_of(hard_state=replace(state, commit=rng.randint(state.commit, last)))
+            write = write_of(hard_state=state._replace(commit=rng.randint(state.commit, last)))
         case "replace" if state.commit < last:
             first, term = rng.randint(state.commit + 1, last), state.term + 1
             entries = entries_in(first, first + rng.randint(1, 3), term, size=size)
@@ -152,7 +152,7 @@ def test_damaged_store_keeps_its_promises_or_awaits_repair(tmp_path: Path, damag
                 assert store.identity() == IDENTITY
                 for replica, found in read_logs(store).items():
                     synced = crashed.synced[replica]
-                    assert replace(found.hard_state, commit=0) == replace(synced.hard_state, commit=0)
+                    assert found.hard_state._replace(commit=0) == synced.hard_state._replace(commit=0)
                     assert found.tail == synced.tail[: len(found.tail)]
                     is_whole = found.tail == synced.tail
                     assert found.repair_target == (

@@ -11,8 +11,8 @@ import grpc
 import pytest
 from structlog.testing import capture_logs
 
-from raftcore.core.messages import Append, Heartbeat, Message, ReadReply
-from raftcore.core.types import Entry, EntryKind, Index
+from raftcore.core.messages import Append, Heartbeat, Message
+from raftcore.core.types import Entry, EntryKind
 from raftcore.transport import grpc_transport
 from raftcore.transport.base import HostInfo, Invitation, MembershipClaim, PeerRejected, Unreachable
 from raftcore.transport.frames import decode_frame
@@ -106,41 +106,6 @@ async def test_one_flush_sends_one_frame() -> None:
         one.flush()
         await until(lambda: len(remote.received) == 100)
         assert two.counts.frames_received == 1
-
-
-async def test_non_urgent_message_lingers_briefly_to_share_a_frame() -> None:
-    async with (
-        station("c", "peer1", linger_s=0.5) as (one, _, _),
-        station("c", "peer2") as (two, remote, address),
-    ):
-        one.send(address, append(1))
-        one.flush()
-        await until(lambda: len(remote.received) == 1)
-        one.send(address, append(2), urgent=False)
-        one.flush()
-        await asyncio.sleep(0)
-        one.send(address, append(3))
-        one.flush()
-        await until(lambda: len(remote.received) == 3)
-        assert two.counts.frames_received == 2
-        one.send(address, append(4), urgent=False)
-        one.flush()
-        await until(lambda: len(remote.received) == 4)
-
-
-async def test_read_reply_sends_lingering_commit_index_immediately() -> None:
-    async with (
-        station("c", "peer1", linger_s=3_600) as (one, _, _),
-        station("c", "peer2") as (_, there, address),
-    ):
-        one.send(address, first := append(1))
-        one.flush()
-        await until(lambda: len(there.received) == 1)
-        one.send(address, append(2), urgent=False)
-        one.flush()
-        one.send(address, ReadReply(first.shard, first.src, first.dst, first.term, 1, Index(2)))
-        one.flush()
-        await until(lambda: len(there.received) == 3)
 
 
 async def test_heartbeats_overtake_appends() -> None:

@@ -5,6 +5,9 @@ its last applied index. The peer sends the entries after that index. If the log 
 peer provides a checkpoint, which is a hard-linked copy of its state. If a subscriber falls behind, the peer
 rereads the entries from the log instead of buffering them, so its memory use stays bounded.
 
+Each frame wakes the subscriber's process, so entries are sent in batches if they are applied at a high rate.
+A linearizable read sends the batch immediately.
+
 A subscriber that is not using its copy can pause the feed. It then receives only heartbeats, and later
 resumes from a new checkpoint. During the pause, the peer records the namespaces and time ranges (*buckets*)
 in which tasks change, so that the subscriber can keep its cached data for all other ranges.
@@ -173,6 +176,14 @@ def decode_numbers(layout: struct.Struct, body: bytes) -> tuple[int, ...]:
 
 _MAX_BUFFER_BYTES: Final = 8 << 20
 _READ_BYTES: Final = 1 << 20
+_BATCH_INTERVAL_S: Final = 0.02
+"""The time between frames of entries under sustained load, and thus the longest delay of an entry."""
+_BURST_S: Final = 1.0
+"""How long unused frames accumulate, in seconds. After a quiet period, 50 frames are sent without a delay.
+
+A query that follows a few writes therefore does not miss them because of batching.
+"""
+_MAX_BATCH_BYTES: Final = 256 << 10
 _READ_TIMEOUT_S: Final = 5.0
 _MAX_READS: Final = 1024
 _HELLO_TIMEOUT_S: Final = 5.0
@@ -279,13 +290,9 @@ class ChangeFeed:
 
     def applied(self, entries: Sequence[Entry]) -> None:
         """Send newly applied entries to the subscribers. Entries must be passed in log order."""
-        if not entries or all(subscriber.is_paused for subscriber in self._subscribers):
-            return
-        first, last = entries[0].index, entries[-1].index
-        data = _entries_frame(last, entries)
-        identity = self._source.identity()
         for subscriber in self._subscribers:
-            subscriber.offer(identity, first, last + 1, data)
+            if entries and not subscriber.is_paused:
+                subscriber.offer(entries)
 
     def replaced(self, _index: Index) -> None:
         """Disconnect all subscribers because a Raft snapshot has replaced the peer's state.
@@ -335,7 +342,7 @@ class ChangeFeed:
                     continue
                 if kind is FrameType.READ:
                     (number,) = decode_numbers(READ, body)
-                    rejection, handler = READ_INDEX.pack(number, 0), self._handle_read(writer, number)
+                    rejection, handler = READ_INDEX.pack(number, 0), self._handle_read(subscriber, number)
                 elif kind is FrameType.FETCH_ROWS:
                     (number,) = decode_numbers(READ, body[: READ.size])
                     rejection, handler = READ.pack(number), self._handle_rows(writer, number, body)
@@ -437,12 +444,12 @@ class ChangeFeed:
         found = self._source.entries(Index(hello.index), 1)
         return bool(found) and found is not None and found[0].term == hello.term
 
-    async def _handle_read(self, writer: asyncio.StreamWriter, number: int) -> None:
+    async def _handle_read(self, subscriber: _Subscriber, number: int) -> None:
         try:
             index = await self._source.barrier(_READ_TIMEOUT_S)
         except RaftError:
             index = Index(0)
-        _send(writer, frame(FrameType.READ_INDEX, READ_INDEX.pack(number, index)))
+        subscriber.send_read_index(number, index)
 
     async def _handle_rows(self, writer: asyncio.StreamWriter, number: int, body: bytes) -> None:
         # The name of the table and the patterns are separated by null characters.
@@ -596,8 +603,8 @@ class _ChangedBuckets:
 class _Subscriber:
     """The peer's side of the connection to one change feed subscriber.
 
-    Log entries are normally sent as soon as they are applied. If the subscriber falls behind, a background
-    task reads the missed entries from the log and sends them until the subscriber has caught up.
+    Log entries are normally sent within `_BATCH_INTERVAL_S` of being applied. If the subscriber falls behind,
+    a background task reads the missed entries from the log and sends them until the subscriber has caught up.
     """
 
     def __init__(
@@ -613,6 +620,12 @@ class _Subscriber:
         self._writer = writer
         self._next = next_index
         self._max_buffer_bytes = max_buffer_bytes
+        self._batch: list[Entry] = []
+        """The entries before `_next` that have not been sent yet."""
+        self._batch_bytes = 0
+        self._batch_timer: asyncio.TimerHandle | None = None
+        self._next_frame_at_s = 0.0
+        """The time from which the rate limit allows another frame, in `time.monotonic` seconds."""
         self._catching_up: asyncio.Task[None] | None = None
         self._changes: _ChangedBuckets | None = None
         self.is_paused = False
@@ -654,27 +667,53 @@ class _Subscriber:
         self.is_paused, self._next = False, index + 1
         self.start()
 
-    def offer(self, identity: tuple[str, int], first: int, after: int, data: bytes) -> None:
-        """Send newly applied log entries to the subscriber, if it is ready for them.
+    def offer(self, entries: Sequence[Entry]) -> None:
+        """Send newly applied log entries to the subscriber, or add them to the next batch.
 
         If the subscriber is behind, the entries are not sent now, but are read from the log later.
-
-        Args:
-            identity: The cluster ID and the ID of the replica that applied the entries.
-            first: The index of the first entry.
-            after: The index that follows the last entry.
-            data: The encoded frame that contains the entries.
         """
-        if identity != self._identity:
+        if self._source.identity() != self._identity:
             # The peer's replica was replaced, so new entries may belong to a different history.
             self._writer.close()
-        elif self.is_paused or self._catching_up is not None or self._writer.is_closing():
+        elif self._catching_up is not None or self._writer.is_closing():
             return
-        elif first != self._next or self._writer.transport.get_write_buffer_size() > self._max_buffer_bytes:
+        elif (
+            entries[0].index != self._next
+            or self._writer.transport.get_write_buffer_size() > self._max_buffer_bytes
+        ):
             self._start_catch_up()
         else:
-            _send(self._writer, data)
-            self._next = after
+            self._add_to_batch(entries)
+
+    def send_read_index(self, number: int, index: int) -> None:
+        """Respond to the read request `number`, after the entries that the read waits for."""
+        self._send_batch()
+        _send(self._writer, frame(FrameType.READ_INDEX, READ_INDEX.pack(number, index)))
+
+    def _add_to_batch(self, entries: Sequence[Entry]) -> None:
+        self._batch += entries
+        self._next += len(entries)
+        for entry in entries:
+            self._batch_bytes += len(entry.data)
+        if self._batch_bytes >= _MAX_BATCH_BYTES:
+            self._send_batch()
+        elif self._batch_timer is None:
+            now_s = time.monotonic()
+            # Frames that were sent early must not lengthen the delay, and a quiet period allows one burst.
+            wait_s = min(max(self._next_frame_at_s - now_s, -_BURST_S), _BATCH_INTERVAL_S)
+            self._next_frame_at_s = now_s + wait_s + _BATCH_INTERVAL_S
+            if wait_s > 0:
+                self._batch_timer = asyncio.get_running_loop().call_later(wait_s, self._send_batch)
+            else:
+                self._send_batch()
+
+    def _send_batch(self) -> None:
+        if self._batch_timer is not None:
+            self._batch_timer.cancel()
+            self._batch_timer = None
+        if self._batch:
+            _send(self._writer, _entries_frame(self._next - 1, self._batch))
+            self._batch, self._batch_bytes = [], 0
 
     def send_heartbeat(self, since_contact_ms: int) -> None:
         """Send the time since the peer's last cluster contact, unless the subscriber's buffer is full."""
@@ -688,6 +727,7 @@ class _Subscriber:
         self._writer.close()
 
     def _stop_background_work(self) -> None:
+        self._send_batch()
         if self._catching_up is not None:
             self._catching_up.cancel()
         if self._changes is not None:
@@ -695,6 +735,7 @@ class _Subscriber:
         self._catching_up = self._changes = None
 
     def _start_catch_up(self) -> None:
+        self._send_batch()
         self._catching_up = asyncio.create_task(self._catch_up())
 
     async def _catch_up(self) -> None:
@@ -718,5 +759,4 @@ class _Subscriber:
 
 
 def _entries_frame(applied: int, entries: Iterable[Entry]) -> bytes:
-    encoded = [entry.encoded or encode_entry(entry) for entry in entries]
-    return frame(FrameType.ENTRIES, APPLIED.pack(applied), *encoded)
+    return frame(FrameType.ENTRIES, APPLIED.pack(applied), *map(encode_entry, entries))

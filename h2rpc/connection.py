@@ -343,7 +343,10 @@ class Http2Connection(asyncio.Protocol):
             self._close_all()
             return False
         self._unread = self._unread[size:]
-        self.flush_soon()
+        # Most data on a one-way stream needs no reply, and `flush` would do nothing.
+        is_draining = self._end is _ShutdownStage.DRAINING
+        if not self.engine.is_waiting_for_input or self._full or self._postponed or is_draining:
+            self.flush_soon()
         return bool(self._unread)
 
     def on_input_drained(self) -> None:

@@ -177,8 +177,10 @@ class Http2Engine:
 
         Report the bytes of closed streams too, because they count against the connection's window.
         """
-        with suppress(ngh2.ConnectionStateError):  # The connection is closed.
+        try:
             self._connection.acknowledge_received_data(size, stream)
+        except ngh2.ConnectionStateError:
+            return  # The connection is closed.
 
     def end(self) -> None:
         """Send a GOAWAY frame that names the last accepted stream, and accept no new streams."""
@@ -209,6 +211,8 @@ class Http2Engine:
         long to process as kilobytes of body data.
         """
         held = len(self._head)
+        if not (held or self._frame_left_bytes) and len(data) == _FRAME_HEAD_BYTES + int.from_bytes(data[:3]):
+            return len(data)  # The data is exactly one frame.
         text = self._head + data if held else data
         at, size, cost = self._frame_left_bytes, len(text), 0
         while at + _FRAME_HEAD_BYTES <= size and cost < _PART_BYTES:
@@ -227,9 +231,10 @@ class Http2Engine:
 
     def take(self) -> bytes:
         """Return the next bytes to send. More may be pending if the length reaches `MAX_OUTPUT_BYTES`."""
-        data = b""
-        with suppress(ngh2.ConnectionStateError):  # The connection is already closed.
+        try:
             data = self._connection.data_to_send(MAX_OUTPUT_BYTES)
+        except ngh2.ConnectionStateError:  # The connection is already closed.
+            data = b""
         self._dispatch_events()
         return data
 
@@ -267,6 +272,11 @@ class Http2Engine:
     def is_finished(self) -> bool:
         """True if the connection has nothing more to read or write."""
         return not (self._connection.want_read or self._connection.want_write)
+
+    @property
+    def is_waiting_for_input(self) -> bool:
+        """True if the connection is open and has nothing to write."""
+        return self._connection.want_read and not self._connection.want_write
 
     def _dispatch_events(self) -> None:
         observer = self._observer

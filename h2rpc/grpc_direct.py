@@ -148,6 +148,19 @@ class SinkCall(DirectCall):
         except CallEnded as error:
             self.end(error)
 
+    def on_data(self, data: bytes, ended: bool) -> None:
+        size = len(data) - 5
+        is_one_message = int.from_bytes(data[:5]) == size <= self._max_message_bytes
+        if not is_one_message or ended or self.has_ended or self._messages.is_truncated:
+            super().on_data(data, ended)
+            return
+        # Most frames hold one uncompressed message, which needs no parser.
+        self._connection.engine.consumed(len(data), self._stream_id)
+        try:
+            self._receive(data[5:])
+        except CallEnded as error:
+            self.end(error)
+
     def _process_messages(self) -> None:
         while self._messages.complete:
             message = self._messages.complete.popleft()

@@ -20,7 +20,7 @@ TYPESCRIPT := clients/typescript/node_modules
 SYSTEM_TOOLS := $(SYSTEM_STAMP) $(MYSQL) .tools $(TYPESCRIPT)
 
 .PHONY: help setup accelerator fuzz-accelerator upgrade-deps demo test test-system test-compose test-fast test-long coverage lint sim sql-corpus test-clients \
-	test-console fuzz bench bench-reads bench-queues bench-single bench-consensus bench-backups bench-stalls screenshots proto \
+	test-console fuzz bench bench-reads bench-queues bench-apps rivals bench-consensus bench-backups bench-stalls screenshots proto \
 	soak bench-bytecodes bench-archive test-celery test-apps test-engines bench-celery docs settings-doc compose_up compose_down clean
 
 ## List the targets.
@@ -226,9 +226,22 @@ bench-consensus: $(STAMP)
 bench-queues: $(STAMP)
 	$(BIN)/python -m benchmarks.queues $(ARGS)
 
-## Benchmark one producer and one worker, over gRPC and JSON, against Redis.
-bench-single: $(STAMP)
-	$(BIN)/python -m benchmarks.single_client $(ARGS)
+## Benchmark typed tasks and Celery against PgQueuer, Procrastinate and RabbitMQ.
+bench-apps: rivals
+	$(BIN)/python -m benchmarks.apps $(ARGS)
+
+## Install the systems that `bench` and `bench-apps` compare with. The servers need micromamba.
+rivals: .rivals/.installed $(VENV)/.rivals-installed
+
+# If this fails, the benchmarks report these servers as skipped.
+.rivals/.installed:
+	rm -rf .rivals
+	-MAMBA_REGISTER_ENVS=false micromamba create --yes --quiet --prefix $(CURDIR)/.rivals \
+		--override-channels --channel conda-forge postgresql=18 rabbitmq-server=4.2 etcd=3.4 && touch $@
+
+$(VENV)/.rivals-installed: $(STAMP)
+	$(PIP_INSTALL) -e '.[rivals]'
+	touch $@
 
 ## Benchmark the same Celery application on z4 and on Redis.
 bench-celery: $(STAMP)

@@ -1,19 +1,51 @@
-"""The three z4 peers that the benchmarks run against."""
+"""The z4 peers that the benchmarks run against."""
 
 from __future__ import annotations
 
+import argparse
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout
+from dataclasses import dataclass
 from pathlib import Path
 
 import pymysql
 
 from benchmarks.processes import CpuMeter, list_children
+from benchmarks.releases import CURRENT, Release, add_release_argument
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 
-CONFIGURATIONS = {"z4, one peer queried": 1, "z4, all peers queried": 3}
-"""The number of peers that receive SQL queries, by the name under which the results are reported."""
+
+@dataclass(frozen=True)
+class Configuration:
+    """A variant of z4 that is reported as a separate system.
+
+    Attributes:
+        name: The name under which the results are reported.
+        queried: The number of peers that receive SQL queries.
+        release: The code of the peers and the client.
+    """
+
+    name: str
+    queried: int = 1
+    release: Release = CURRENT
+
+
+ONE_QUERIED = Configuration("z4, one peer queried")
+ALL_QUERIED = Configuration("z4, all peers queried", queried=3)
+
+
+def add_comparison_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options that `list_configurations` reads, and ``--json``."""
+    add_release_argument(parser)
+    parser.add_argument("--one-queried", action="store_true", help="omit z4 with all peers queried")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="file to which all samples are written")
+
+
+def list_configurations(options: argparse.Namespace) -> list[Configuration]:
+    """Return the variants of z4 that the command line selects. Other releases have one peer queried."""
+    others = [Configuration(release.name, release=release) for release in options.releases]
+    return [ONE_QUERIED, *others, *([] if options.one_queried else [ALL_QUERIED])]
 
 
 class BenchmarkCluster:
@@ -29,7 +61,7 @@ class BenchmarkCluster:
         self.address = peers[0].service_address
         self._queried = peers[-queried:]
         self.pids: dict[str, int] = {}
-        for name, peer in zip(("leader", "follower1", "follower2"), peers, strict=True):
+        for name, peer in zip(("leader", "follower1", "follower2"), peers, strict=False):
             assert peer.pid is not None
             self.pids[name] = peer.pid
             self.pids |= {f"{name} SQL": child for child in list_children(peer.pid)}
@@ -42,21 +74,27 @@ class BenchmarkCluster:
 
 
 @contextmanager
-def start_cluster(queried: int = 1) -> Iterator[BenchmarkCluster]:
-    """Run three peers with SQL enabled in a temporary directory.
+def start_cluster(
+    queried: int = 1, release: Release = CURRENT, *, size: int = 3
+) -> Iterator[BenchmarkCluster]:
+    """Run `size` peers with SQL enabled in a temporary directory.
 
     The SQL processes of the last `queried` peers follow every write. The others become idle after one second
     instead of ten minutes, so that the benchmark sees their steady state.
     """
     with (
         tempfile.TemporaryDirectory(prefix="z4-bench-") as directory,
-        LocalCluster(Path(directory), free_ports(3)) as local,
+        LocalCluster(Path(directory), free_ports(size)) as local,
     ):
         for peer in local.peers[:-queried]:
             peer.environment["Z4_SQL_IDLE_SECONDS"] = "1"
         for peer in local.peers[-queried:]:
             peer.environment["Z4_SQL_IDLE_SECONDS"] = "0"
-        local.form()
+        for peer in local.peers:
+            peer.environment |= release.environment
+            peer.exits_with_parent = True
+        with redirect_stdout(None):
+            local.form()
         cluster = BenchmarkCluster(local.peers, queried)
         # The first query loads the SQL engine, which is not part of any measurement.
         cluster.count_tasks("none")

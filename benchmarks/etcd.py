@@ -13,15 +13,17 @@ from typing import Self
 
 import grpc
 
+from benchmarks.releases import RIVALS
 from z4sql.testing.ports import free_ports
 
 PUT = "/etcdserverpb.KV/Put"
 TRANSACTION = "/etcdserverpb.KV/Txn"
 STATUS = "/etcdserverpb.Maintenance/Status"
+PROGRAM = shutil.which("etcd") or str(RIVALS / "bin" / "etcd")
 
 
 def is_installed() -> bool:
-    return shutil.which("etcd") is not None
+    return Path(PROGRAM).exists()
 
 
 class EtcdCluster:
@@ -33,7 +35,7 @@ class EtcdCluster:
         peers = [f"http://127.0.0.1:{port}" for port in ports[3:]]
         initial = ",".join(f"e{n}={peer}" for n, peer in enumerate(peers))
         self._commands = [
-            ["etcd", "--name", f"e{n}", "--data-dir", str(directory / f"e{n}")]
+            [PROGRAM, "--name", f"e{n}", "--data-dir", str(directory / f"e{n}")]
             + ["--listen-client-urls", f"http://{endpoint}", "--advertise-client-urls", f"http://{endpoint}"]
             + ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
             + ["--initial-cluster", initial, "--initial-cluster-state", "new", "--log-level", "error"]

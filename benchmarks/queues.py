@@ -12,7 +12,7 @@ import asyncio
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -23,10 +23,16 @@ import uvloop
 
 from benchmarks import http2
 from benchmarks.beanstalkd import BeanstalkdQueue
-from benchmarks.cluster import CONFIGURATIONS, BenchmarkCluster, start_cluster
+from benchmarks.cluster import (
+    BenchmarkCluster,
+    Configuration,
+    add_comparison_arguments,
+    list_configurations,
+    start_cluster,
+)
 from benchmarks.processes import CpuMeter, read_resident_mib
 from benchmarks.redis_queue import RedisQueue
-from benchmarks.report import Report, format_range, print_environment
+from benchmarks.report import Report, alternate, describe_latencies, print_environment
 from benchmarks.workload import build_tasks, encode_value, split
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -154,30 +160,31 @@ def _measure_lateness_s(address: str, per_second: int, seconds: int) -> list[flo
     return sorted(uvloop.run(_consume(address, "steady", len(tasks))))
 
 
-def _print_lateness(passes: Sequence[Sequence[float]], per_second: int) -> None:
-    print(f"\nLateness at {per_second:,} tasks per second, one peer queried")
-    for percent in (50, 90, 99, 99.9):
-        values_ms = [ordered[int(len(ordered) * percent / 100)] * 1000 for ordered in passes]
-        print(f"  p{percent:<5g} {format_range(values_ms, '.1f')} ms")
+def _measure_configuration(report: Report, system: Configuration, options: argparse.Namespace) -> None:
+    with start_cluster(system.queried, system.release) as cluster:
+        _measure_z4(report, system.name, cluster, options.tasks)
+        if system.queried == 1:
+            cluster.cpu.wait_until_idle()
+            lateness_s = _measure_lateness_s(cluster.address, options.rate, options.seconds)
+            figures = describe_latencies("Lateness", lateness_s, 50, 90, 99, 99.9)
+            report.record(f"Lateness at {options.rate:,} tasks per second", system.name, figures)
 
 
 def _compare_systems(options: argparse.Namespace) -> None:
-    others = [system for system, (program, _) in _OTHER_SYSTEMS.items() if shutil.which(program)]
+    wanted = {} if options.only_z4 else _OTHER_SYSTEMS
+    others = [system for system, (program, _) in wanted.items() if shutil.which(program)]
     print_environment(*([("redis-server", "--version")] if _REPLICATED_REDIS in others else []))
-    for system in _OTHER_SYSTEMS.keys() - others:
+    for system in wanted.keys() - others:
         print(f"Skipping {system}, because it is not installed.")
-    report, lateness = Report(), []
-    for _ in range(options.passes):
-        for system, queried in CONFIGURATIONS.items():
-            with start_cluster(queried) as cluster:
-                _measure_z4(report, system, cluster, options.tasks)
-                if queried == 1:
-                    cluster.cpu.wait_until_idle()
-                    lateness.append(_measure_lateness_s(cluster.address, options.rate, options.seconds))
-        for system in others:
-            _measure_other(report, system, options.tasks)
-    report.print_summary(_REPLICATED_REDIS)
-    _print_lateness(lateness, options.rate)
+    report = Report()
+    runs = [
+        partial(_measure_configuration, report, system, options) for system in list_configurations(options)
+    ]
+    runs += [partial(_measure_other, report, system, options.tasks) for system in others]
+    for run in alternate(runs, options.passes):
+        run()
+    report.print_summary(_REPLICATED_REDIS, *(release.name for release in options.releases))
+    report.save(options.json)
 
 
 def _compare_lanes(options: argparse.Namespace) -> None:
@@ -192,6 +199,7 @@ def _compare_lanes(options: argparse.Namespace) -> None:
             ):
                 _measure_z4(report, system, cluster, options.tasks, lane)
     report.print_summary("plain tasks")
+    report.save(options.json)
 
 
 def _compare_backlog(options: argparse.Namespace) -> None:
@@ -205,6 +213,7 @@ def _compare_backlog(options: argparse.Namespace) -> None:
             print(f"Resident memory in MiB: {', '.join(memory)}", flush=True)
             _measure_z4(report, f"backlog of {options.backlog:,}", cluster, options.tasks)
     report.print_summary("no backlog")
+    report.save(options.json)
 
 
 def main() -> None:
@@ -215,12 +224,16 @@ def main() -> None:
         "--rate", type=int, default=1_000, help="tasks per second for lateness (default: 1000)"
     )
     parser.add_argument("--seconds", type=int, default=8, help="duration of the lateness test (default: 8)")
+    parser.add_argument("--only-z4", action="store_true", help="omit Redis and beanstalkd")
+    add_comparison_arguments(parser)
     instead = parser.add_mutually_exclusive_group()
     instead.add_argument(
         "--lanes", action="store_true", help="compare groups and limit keys with plain tasks"
     )
     instead.add_argument("--backlog", type=int, help="compare z4 with and without this many future tasks")
     options = parser.parse_args()
+    if options.releases and (options.lanes or options.backlog):
+        parser.error("--release cannot be combined with --lanes or --backlog")
     if options.lanes:
         _compare_lanes(options)
     elif options.backlog:

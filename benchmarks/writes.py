@@ -1,8 +1,8 @@
 """Compares durable creates on three z4 peers with puts on three etcd servers.
 
-Both systems get the same load client, batch size and data, and every write has a new key. Each pass starts
-new clusters, one at a time, so that neither system's background work slows the other. Every acknowledged task
-is counted again through SQL.
+Both systems get the same load client, batch size and data, and every write has a new key. The exception is
+the load of `Client.create`, in which z4 has its real client. Each pass starts new clusters, one at a time, so
+that neither system's background work slows the other. Every acknowledged task is counted again through SQL.
 """
 
 from __future__ import annotations
@@ -12,16 +12,19 @@ import asyncio
 import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import grpc
 import uvloop
 
 from benchmarks import etcd, http2
-from benchmarks.cluster import CONFIGURATIONS, start_cluster
+from benchmarks.blocking_load import GrpcCaller, HttpCaller, run_blocking_load
+from benchmarks.cluster import Configuration, add_comparison_arguments, list_configurations, start_cluster
 from benchmarks.load import Measurement, run_closed_loop
+from benchmarks.one_client import run_one_client
 from benchmarks.processes import CpuMeter
-from benchmarks.report import Report, print_environment
+from benchmarks.report import Report, alternate, describe_latencies, print_environment
 from benchmarks.workload import UNIQUE_ID, build_tasks, encode_value, repeat_with_fresh_ids, split
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -41,6 +44,8 @@ class Load:
         callers: The number of concurrent calls, or of streams.
         batch_size: The number of tasks or puts in each call.
         has_request_ids: True if each task has its own request ID.
+        is_blocking: True if each caller has its own connection, which uses HTTP/1.1 for z4.
+        arrivals_per_second: The mean rate of random arrivals, or 0 if the blocking callers never pause.
     """
 
     name: str
@@ -48,12 +53,21 @@ class Load:
     callers: int
     batch_size: int = 1
     has_request_ids: bool = False
+    is_blocking: bool = False
+    arrivals_per_second: int = 0
 
 
 BATCHES = Load("Batches of 500, 16 callers", Rpc.CREATE_TASKS, 16, BATCH_SIZE)
 SINGLE_CREATES = Load("Single creates, 64 callers, no request IDs", Rpc.CREATE_TASK, 64)
 STREAMS = Load("16 streams, against etcd's puts from 64 callers", Rpc.CREATE_TASK_STREAM, 16)
+REAL_CLIENT = Load("Client.create, one caller", Rpc.CREATE_TASKS, 1)
 LOADS = (
+    REAL_CLIENT,
+    Load("64 blocking clients", Rpc.CREATE_TASKS, 64, is_blocking=True),
+    Load("Random arrivals, 300 per second", Rpc.CREATE_TASKS, 64, is_blocking=True, arrivals_per_second=300),
+    Load(
+        "Random arrivals, 1,000 per second", Rpc.CREATE_TASKS, 64, is_blocking=True, arrivals_per_second=1000
+    ),
     Load("Single creates, one caller", Rpc.CREATE_TASK, 1),
     SINGLE_CREATES,
     Load("Single creates, 64 callers, with request IDs", Rpc.CREATE_TASK, 64, has_request_ids=True),
@@ -93,6 +107,15 @@ def _build_puts(load: Load) -> Iterator[bytes]:
 async def _run_load(
     load: Load, address: str, path: str, requests: Iterator[bytes], seconds: float
 ) -> Measurement:
+    if load.is_blocking:
+        connect = partial(GrpcCaller.connect if path == etcd.PUT else HttpCaller.connect, address, path)
+        return await run_blocking_load(
+            connect,
+            requests,
+            callers=load.callers,
+            seconds=seconds,
+            arrivals_per_second=load.arrivals_per_second,
+        )
     if path == Rpc.CREATE_TASK_STREAM:
         return await http2.run_stream_load(
             address, path, requests, streams=load.callers, window=_STREAM_WINDOW, seconds=seconds
@@ -126,14 +149,29 @@ async def create_during_flood(address: str, seconds: float) -> tuple[Measurement
     )
 
 
-def _measure_z4(report: Report, system: str, loads: list[Load], seconds: float) -> None:
-    with start_cluster(CONFIGURATIONS[system]) as cluster:
+def _record(report: Report, load: Load, system: str, result: Measurement, cpu_us: dict[str, float]) -> None:
+    report.add(load.name, system, result.per_second, cpu_us)
+    report.record(load.name, system, describe_latencies("Latency", result.latencies_s, 50, 99))
+    print(f"{system:<22} {load.name:<48} {result}", flush=True)
+
+
+def _measure_z4(report: Report, system: Configuration, loads: list[Load], seconds: float) -> None:
+    with start_cluster(system.queried, system.release) as cluster:
         for load in loads:
-            requests = _build_creates(load)
-            cluster.cpu.take_us()
-            result = uvloop.run(_run_load(load, cluster.address, load.rpc, requests, seconds))
-            report.add(load.name, system, result.per_second, cluster.cpu.take_us(result.total_units))
-            print(f"{system:<22} {load.name:<48} {result}", flush=True)
+            if load is REAL_CLIENT:
+                cluster.cpu.take_us()
+                result, client_s = run_one_client(
+                    system.release, cluster.address, _name_namespace(load), seconds
+                )
+                cpu_us = cluster.cpu.take_us(result.total_units) | {
+                    "client": client_s / result.total_units * 1e6
+                }
+            else:
+                requests = _build_creates(load)
+                cluster.cpu.take_us()
+                result = uvloop.run(_run_load(load, cluster.address, load.rpc, requests, seconds))
+                cpu_us = cluster.cpu.take_us(result.total_units)
+            _record(report, load, system.name, result, cpu_us)
             assert cluster.count_tasks(_name_namespace(load)) == result.total_units
             cluster.cpu.wait_until_idle()
 
@@ -151,8 +189,7 @@ def _measure_etcd(report: Report, loads: list[Load], seconds: float) -> None:
             path, requests = etcd.PUT if load.batch_size == 1 else etcd.TRANSACTION, _build_puts(load)
             cpu.take_us()
             result = uvloop.run(_run_load(equivalent, servers.endpoints[leader], path, requests, seconds))
-            report.add(load.name, "etcd", result.per_second, cpu.take_us(result.total_units))
-            print(f"{'etcd':<22} {load.name:<48} {result}", flush=True)
+            _record(report, load, "etcd", result, cpu.take_us(result.total_units))
             cpu.wait_until_idle()
 
 
@@ -160,7 +197,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=3.0, help="duration of each load (default: 3)")
     parser.add_argument("--passes", type=int, default=3, help="number of passes (default: 3)")
-    parser.add_argument("--load", default="", help="run only the loads whose name contains this text")
+    parser.add_argument(
+        "--load",
+        nargs="+",
+        default=[""],
+        metavar="TEXT",
+        help="parts of the names of the loads to run (default: all)",
+    )
+    add_comparison_arguments(parser)
     parser.add_argument("--flood", action="store_true", help="measure only one caller during a flood")
     options = parser.parse_args()
     if options.flood:
@@ -169,18 +213,20 @@ def main() -> None:
         print(f"One caller {caller}\n32 streams {flood}")
         return
     has_etcd = etcd.is_installed()
-    print_environment(*([("etcd", "--version")] if has_etcd else []))
+    print_environment(*([(etcd.PROGRAM, "--version")] if has_etcd else []))
     if not has_etcd:
-        print("etcd is not installed, so no ratios are reported.")
-    loads = [load for load in LOADS if options.load in load.name]
-    one_queried, all_queried = CONFIGURATIONS
+        print("Skipping etcd, because it is not installed. Install it, or run `make rivals`.")
+    loads = [load for load in LOADS if any(text in load.name for text in options.load)]
+    if not loads:
+        parser.error(f"--load: no load matches; the loads are: {'; '.join(load.name for load in LOADS)}")
     report = Report()
-    for _ in range(options.passes):
-        _measure_z4(report, one_queried, loads, options.seconds)
-        if has_etcd:
-            _measure_etcd(report, loads, options.seconds)
-        _measure_z4(report, all_queried, loads, options.seconds)
-    report.print_summary("etcd")
+    runs = [partial(_measure_z4, report, system) for system in list_configurations(options)]
+    if has_etcd:
+        runs.insert(0, partial(_measure_etcd, report))
+    for run in alternate(runs, options.passes):
+        run(loads, options.seconds)
+    report.print_summary("etcd", *(release.name for release in options.releases))
+    report.save(options.json)
 
 
 if __name__ == "__main__":

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import subprocess
-import tarfile
-from functools import cache
-from io import BytesIO
 from pathlib import Path
 
 import pytest
 
+from benchmarks.releases import extract_commit
 from tests.system.peers import FaultyCluster, info_of
 from z4sql.cli.dev.local_cluster import PeerProcess
 from z4sql.server.config import PREFIX, RENAMED_SETTINGS
@@ -26,18 +24,11 @@ def source_of(release: str, directory: Path) -> Path:
     """Extract `release` under `directory` and return its path. Skip the test if Git lacks the commit."""
     source_directory = directory / f"z4 {release}"
     if not source_directory.exists():
-        with tarfile.open(fileobj=BytesIO(_archive(COMMITS[release]))) as archive:
-            archive.extractall(source_directory, filter="data")
+        try:
+            extract_commit(COMMITS[release], source_directory)
+        except (OSError, subprocess.CalledProcessError):
+            pytest.skip(f"this clone has no commit {COMMITS[release]}")
     return source_directory
-
-
-@cache
-def _archive(commit: str) -> bytes:
-    words = ["git", "archive", commit, ":!docs", ":!clients"]
-    try:
-        return subprocess.run(words, cwd=ROOT, capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"this clone has no commit {commit}")
 
 
 def run_source(peer: PeerProcess, source: Path) -> None:

@@ -1,0 +1,28 @@
+"""Runs the same small application on z4, PgQueuer, Procrastinate and Celery, through their real libraries.
+
+`__main__` is the program, `servers` starts the servers, and `deployment` measures one library on them. Each
+module named ``on_*`` is the application for one library. It has these functions:
+
+- ``connect()`` returns a function that enqueues one task, whose argument is the current time.
+- ``work(arguments)`` runs a worker with a concurrency of 10 until it receives SIGTERM.
+
+This module is imported by the producers and workers, which may run an earlier release of z4.
+"""
+
+import os
+import struct
+import time
+
+CONCURRENCY = 10
+PAYLOAD = "x" * 180
+URL_VARIABLE = "BENCHMARK_URL"
+INSTANCE_VARIABLE = "BENCHMARK_INSTANCE"
+"""The variable with a number that separates the tasks of applications that share a library and a cluster."""
+DESCRIPTOR_VARIABLE = "BENCHMARK_FD"
+START = struct.Struct("dd")
+"""The report of a handler: the `time.monotonic` at which its task was enqueued, and at which it started."""
+
+
+def report_start(enqueued_s: float) -> None:
+    """Report the start of a handler through an inherited pipe, which costs the same in every system."""
+    os.write(int(os.environ[DESCRIPTOR_VARIABLE]), START.pack(enqueued_s, time.monotonic()))

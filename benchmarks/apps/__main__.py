@@ -1,0 +1,129 @@
+"""Compares typed tasks and Celery on z4 with PgQueuer, Procrastinate, and Celery on RabbitMQ.
+
+Blocking producers enqueue one task at a time, and one worker with a concurrency of 10 runs an empty handler.
+All servers of one cluster size run for the whole comparison, and each pass measures one system at a time.
+"""
+
+from __future__ import annotations
+
+import argparse
+import signal
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from importlib.metadata import version
+from importlib.util import find_spec
+from pathlib import Path
+
+from benchmarks.apps import servers
+from benchmarks.apps.deployment import Application, Deployment, Sizes
+from benchmarks.cluster import start_cluster
+from benchmarks.releases import CURRENT, Release, add_release_argument
+from benchmarks.report import Report, alternate, print_environment
+
+TYPED = Application("z4", "z4")
+PREFETCHING = Application("z4 with prefetch", "z4", worker_arguments=("--prefetch", "30"))
+CELERY = Application("Celery on z4", "celery")
+PGQUEUER = Application("PgQueuer", "pgqueuer")
+PROCRASTINATE = Application("Procrastinate", "procrastinate")
+RABBITMQ = Application("Celery on RabbitMQ", "celery")
+SYSTEMS = {
+    "typed": TYPED,
+    "prefetch": PREFETCHING,
+    "celery": CELERY,
+    "pgqueuer": PGQUEUER,
+    "procrastinate": PROCRASTINATE,
+    "rabbitmq": RABBITMQ,
+}
+_PROGRAMS = {PGQUEUER: "postgres", PROCRASTINATE: "postgres", RABBITMQ: "rabbitmq-server"}
+"""The server of each system that does not run on z4."""
+
+
+def _select_applications(names: list[str], releases: list[Release]) -> list[Application]:
+    """Return the named systems that are installed, each followed by its variants for other releases."""
+    selected = []
+    for application in (SYSTEMS[name] for name in names):
+        program = _PROGRAMS.get(application)
+        if program and not (servers.PROGRAMS / program).exists():
+            print(f"Skipping {application.name}: {program} not found. Run `make rivals`.")
+        elif program and not find_spec(application.library):
+            print(f"Skipping {application.name}: {application.library} is not installed. Run `make rivals`.")
+        else:
+            selected.append(application)
+            if application in (TYPED, CELERY):
+                selected += (_use_release(application, release) for release in releases)
+    return selected
+
+
+def _use_release(application: Application, release: Release) -> Application:
+    return Application(application.name.replace(CURRENT.name, release.name), application.library, release)
+
+
+def _list_comparisons(releases: list[Release]) -> list[tuple[str, str]]:
+    pairs = [(TYPED, PGQUEUER), (TYPED, PROCRASTINATE), (PREFETCHING, PGQUEUER), (CELERY, RABBITMQ)]
+    for release in releases:
+        for own, rival in ((TYPED, PGQUEUER), (CELERY, RABBITMQ)):
+            pairs += [(own, _use_release(own, release)), (_use_release(own, release), rival)]
+    return [(system.name, baseline.name) for system, baseline in pairs]
+
+
+@contextmanager
+def _start_servers(kind: str | Release, size: int) -> Iterator[str]:
+    if isinstance(kind, Release):
+        with start_cluster(release=kind, size=size) as cluster:
+            yield cluster.address
+    else:
+        with (servers.start_postgresql if kind == "postgres" else servers.start_rabbitmq)(size) as url:
+            yield url
+
+
+def _compare(report: Report, applications: list[Application], size: int, sizes: Sizes, passes: int) -> None:
+    load = "One server" if size == 1 else "Three servers"
+    with ExitStack() as stack:
+        urls: dict[str | Release, str] = {}
+        deployments = []
+        for application in applications:
+            kind = _PROGRAMS.get(application, application.release)
+            if kind not in urls:
+                urls[kind] = stack.enter_context(_start_servers(kind, size))
+            deployments.append(stack.enter_context(closing(Deployment(application, urls[kind], sizes))))
+        for deployment in deployments:
+            deployment.wait_for_producers()
+        for deployment in alternate(deployments, passes):
+            name, figures = deployment.application.name, deployment.measure()
+            report.record(load, name, figures)
+            print(f"{load:<14} {name:<28}", *(f"{value:8.1f}" for value in figures.values()), flush=True)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.apps", description=__doc__)
+    add = parser.add_argument
+    add(
+        "--servers", type=int, nargs="+", choices=(1, 3), default=[3, 1], help="cluster sizes (default: both)"
+    )
+    add("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), help="systems to run (default: all)")
+    add("--tasks", type=int, default=1_000, help="size of the backlog (default: 1000)")
+    add("--seconds", type=float, default=1.5, help="duration of the sustained load (default: 1.5)")
+    add("--producers", type=int, default=8, help="producer processes in the sustained load (default: 8)")
+    add("--passes", type=int, default=3, help="number of passes (default: 3)")
+    add("--json", type=Path, metavar="FILE", help="file to which all samples are written")
+    add_release_argument(parser)
+    options = parser.parse_args()
+    # The servers are in other process groups, and would outlive a benchmark that is terminated.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    applications = _select_applications(options.systems, options.releases)
+    print_environment()
+    libraries = sorted({application.library for application in applications} - {"z4"})
+    packages = (path.name.rsplit("-", 2)[:2] for path in servers.PROGRAMS.parent.glob("conda-meta/*.json"))
+    versions = [f"{name} {number}" for name, number in packages if name in ("postgresql", "rabbitmq-server")]
+    print(", ".join([*(f"{library} {version(library)}" for library in libraries), *versions]))
+    report, sizes = Report(), Sizes(options.tasks, options.seconds, options.producers)
+    try:
+        for size in options.servers:
+            _compare(report, applications, size, sizes, options.passes)
+    finally:
+        report.save(options.json)
+    report.print_summary(pairs=_list_comparisons(options.releases))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,124 @@
+"""PostgreSQL and RabbitMQ on loopback. Like z4, they confirm a write after a majority has called fsync."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import psycopg
+
+from benchmarks.releases import RIVALS
+from z4sql.testing.ports import free_ports
+
+PROGRAMS = RIVALS.resolve() / "bin"
+_TIMEOUT_S = 180.0
+
+
+@contextmanager
+def start_postgresql(size: int) -> Iterator[str]:
+    """Run a primary with `size` - 1 standbys, of which any one must sync each commit. Yield its URL."""
+    ports = free_ports(size)
+    url = f"postgresql://postgres@127.0.0.1:{ports[0]}/postgres"
+
+    def has_standbys(count: int) -> bool:
+        with suppress(psycopg.OperationalError), psycopg.connect(url) as connection:
+            rows = connection.execute("SELECT 1 FROM pg_stat_replication WHERE sync_state = 'quorum'")
+            return len(rows.fetchall()) == count
+        return False
+
+    with tempfile.TemporaryDirectory(prefix="z4-bench-") as name, ExitStack() as stack:
+        directory = Path(name)
+        options: dict[str, Any] = {"cwd": directory}
+        if os.geteuid() == 0:
+            # PostgreSQL refuses to run as root.
+            options["user"] = "nobody"
+            shutil.chown(directory, "nobody")
+        for number, port in enumerate(ports):
+            if number == 0:
+                create = [PROGRAMS / "initdb", "--username=postgres", "--auth=trust", "--encoding=UTF8"]
+            else:
+                create = [PROGRAMS / "pg_basebackup", "-d", url, "--write-recovery-conf", "--checkpoint=fast"]
+            subprocess.run([*create, "-D", str(number)], check=True, stdout=subprocess.DEVNULL, **options)
+            command = [PROGRAMS / "postgres", "-D", str(number), "-p", str(port), "-k", ""]
+            command += ["-c", "synchronous_standby_names=ANY 1 (*)"] if size > 1 else []
+            log = directory / f"{number}.log"
+            process = stack.enter_context(_run_server(command, log, signal.SIGQUIT, **options))
+            _wait_until(lambda: has_standbys(number), process, log)  # noqa: B023 - called immediately
+        yield url
+
+
+@contextmanager
+def start_rabbitmq(size: int) -> Iterator[str]:
+    """Run a cluster of `size` nodes, and yield the URL of the first. A quorum queue has a member on each."""
+    mapper_port, *ports = free_ports(1 + 2 * size)
+    with tempfile.TemporaryDirectory(prefix="z4-bench-") as name, ExitStack() as stack:
+        directory = Path(name)
+        shared = os.environ | {
+            "HOME": name,
+            "PATH": f"{PROGRAMS}:{os.environ['PATH']}",
+            "ERL_EPMD_PORT": str(mapper_port),
+            "ERL_EPMD_ADDRESS": "127.0.0.1",
+        }
+        # Otherwise, the first node would start Erlang's port mapper as a daemon that outlives the benchmark.
+        stack.enter_context(
+            _run_server([PROGRAMS / "epmd"], directory / "epmd.log", signal.SIGKILL, env=shared)
+        )
+        (directory / "plugins").write_text("[].")
+        logs = [directory / f"{number}.log" for number in range(size)]
+        for number, log in enumerate(logs):
+            (directory / f"{number}.conf").write_text(
+                f"listeners.tcp.1 = 127.0.0.1:{ports[number]}\n"
+                "distribution.listener.interface = 127.0.0.1\n"
+                "cluster_formation.peer_discovery_backend = classic_config\n"
+                "cluster_formation.classic_config.nodes.1 = node0@localhost\n"
+            )
+            settings = {
+                "NODENAME": f"node{number}@localhost",
+                "DIST_PORT": str(ports[size + number]),
+                "CONFIG_FILE": f"{directory}/{number}.conf",
+                "ENABLED_PLUGINS_FILE": f"{directory}/plugins",
+                "MNESIA_BASE": name,
+                "LOG_BASE": name,
+                "LOGS": "-",
+            }
+            environment = shared | {f"RABBITMQ_{key}": value for key, value in settings.items()}
+            server = _run_server(
+                [PROGRAMS / "rabbitmq-server"], log, signal.SIGKILL, env=environment, cwd=name
+            )
+            process = stack.enter_context(server)
+            _wait_until(lambda: "startup complete" in log.read_text(), process, log)  # noqa: B023
+        yield f"amqp://127.0.0.1:{ports[0]}//"
+        assert all("queue 'celery'" in log.read_text() for log in logs), "the queue was not replicated"
+
+
+@contextmanager
+def _run_server(
+    command: Sequence[str | Path], log: Path, stop: signal.Signals, **options: Any
+) -> Iterator[subprocess.Popen[bytes]]:
+    with (
+        log.open("wb") as output,
+        subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, process_group=0, **options
+        ) as process,
+    ):
+        try:
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, stop)
+
+
+def _wait_until(is_ready: Callable[[], bool], process: subprocess.Popen[bytes], log: Path) -> None:
+    deadline_s = time.monotonic() + _TIMEOUT_S
+    while not is_ready():
+        if process.poll() is not None or time.monotonic() > deadline_s:
+            raise RuntimeError(f"cannot start {process.args}:\n{log.read_text()[-3000:]}")
+        time.sleep(0.1)

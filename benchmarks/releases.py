@@ -1,0 +1,98 @@
+"""The versions of z4 that a benchmark can run: the working tree, and revisions from the Git history."""
+
+from __future__ import annotations
+
+import argparse
+import subprocess
+import sys
+import tarfile
+import tempfile
+import tomllib
+from dataclasses import dataclass
+from io import BytesIO
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]
+RIVALS = ROOT / ".rivals"
+"""The directory of the systems to compare with. `make rivals` installs their servers into it."""
+
+
+@dataclass(frozen=True)
+class Release:
+    """The source of a server and its client. Both run with the installed dependencies.
+
+    Attributes:
+        name: The name under which the results are reported.
+        source: The directory that contains the packages.
+    """
+
+    name: str
+    source: Path
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """The variables that make Python import z4 from this release, and the benchmarks from the tree."""
+        return {"PYTHONPATH": f"{self.source}:{ROOT}", "PYTHONSAFEPATH": "1"}
+
+
+CURRENT = Release("z4", ROOT)
+
+
+def extract_commit(commit: str, directory: Path, *excluded: str) -> None:
+    """Extract a commit into `directory`, without the documentation, the clients and the `excluded` paths.
+
+    Raises:
+        OSError: Git is not installed.
+        subprocess.CalledProcessError: The clone does not have the commit.
+    """
+    archive = _run_git("archive", commit, *(f":!{path}" for path in ("docs", "clients", *excluded)))
+    with tarfile.open(fileobj=BytesIO(archive)) as files:
+        files.extractall(directory, filter="data")
+
+
+def prepare_release(revision: str) -> Release:
+    """Extract a Git revision and compile its accelerator, unless an earlier run has done so."""
+    try:
+        commit = _run_git("rev-parse", "--verify", f"{revision}^{{commit}}").decode().strip()
+    except subprocess.CalledProcessError:
+        raise argparse.ArgumentTypeError(f"unknown Git revision {revision!r}") from None
+    source = RIVALS / "releases" / commit
+    if not source.exists():
+        source.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=source.parent) as name:
+            staged = Path(name, commit)
+            extract_commit(commit, staged, "benchmarks", "tests")
+            for script in staged.glob("z4sql/tasks/accelerator/build.py"):
+                subprocess.run([sys.executable, script], check=True)
+            _write_metadata(staged)
+            staged.rename(source)
+    return Release(f"z4 at {revision}", source)
+
+
+def add_release_argument(parser: argparse.ArgumentParser) -> None:
+    """Add the option ``--release``, whose values are stored as `releases`."""
+    parser.add_argument(
+        "--release",
+        dest="releases",
+        metavar="REVISION",
+        type=prepare_release,
+        action="append",
+        default=[],
+        help="Git revision of z4 to compare with, such as 8aeab649 for 0.3.0; can be repeated",
+    )
+
+
+def _write_metadata(source: Path) -> None:
+    """Hide the entry points of the installed z4, which name modules that this release may not have."""
+    project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
+    metadata = source / f"{project['name']}-0.dist-info"
+    metadata.mkdir()
+    (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {project['name']}\nVersion: 0\n")
+    lines = []
+    for group, entries in project.get("entry-points", {}).items():
+        lines += [f"[{group}]", *(f"{name} = {target}" for name, target in entries.items())]
+    (metadata / "entry_points.txt").write_text("\n".join(lines))
+
+
+def _run_git(*arguments: str) -> bytes:
+    return subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, check=True).stdout

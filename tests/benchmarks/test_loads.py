@@ -1,0 +1,57 @@
+"""Runs the loads of single tasks against one real peer, and checks that they count what the peer stores."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from functools import partial
+
+import pytest
+
+from benchmarks.apps.deployment import Application, Deployment, ProcessFailed, Sizes
+from benchmarks.blocking_load import GrpcCaller, HttpCaller, run_blocking_load
+from benchmarks.cluster import BenchmarkCluster, start_cluster
+from benchmarks.http2 import CallFailed
+from benchmarks.workload import UNIQUE_ID, build_tasks, repeat_with_fresh_ids
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
+
+pytestmark = pytest.mark.system
+
+SIZES = Sizes(tasks=20, seconds=0.1, producers=2)
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[BenchmarkCluster]:
+    with start_cluster(size=1) as running:
+        yield running
+
+
+@pytest.mark.parametrize("arrivals_per_second", [0, 200])
+@pytest.mark.parametrize("caller", [HttpCaller, GrpcCaller])
+async def test_blocking_load_counts_only_stored_tasks(
+    cluster: BenchmarkCluster, caller: type[HttpCaller | GrpcCaller], arrivals_per_second: int
+) -> None:
+    namespace = f"{caller.__name__}{arrivals_per_second}"
+    request = pb.CreateTasksRequest(request_id=UNIQUE_ID, tasks=build_tasks(namespace, 1))
+    connect = partial(caller.connect, cluster.address, Rpc.CREATE_TASKS)
+    run = partial(run_blocking_load, connect, callers=3, seconds=0.2, arrivals_per_second=arrivals_per_second)
+    result = await run(repeat_with_fresh_ids([request.SerializeToString()]))
+    assert cluster.count_tasks(namespace) == result.total_units
+    with pytest.raises(ExceptionGroup) as failure:
+        await run(repeat_with_fresh_ids([b"\xff"]), arrivals_per_second=0)
+    assert failure.group_contains(CallFailed)
+
+
+def test_application_runs_all_loads(cluster: BenchmarkCluster) -> None:
+    with closing(Deployment(Application("z4", "z4"), cluster.address, SIZES)) as deployment:
+        figures = deployment.measure()
+    assert min(figures["Enqueue p50, ms"], figures["To handler p50, ms"], figures["Worker, per second"]) > 0
+
+
+def test_failure_of_a_producer_is_reported_with_its_output() -> None:
+    with (
+        closing(Deployment(Application("missing", "missing"), "", SIZES)) as deployment,
+        pytest.raises(ProcessFailed, match="ModuleNotFoundError"),
+    ):
+        deployment.measure()

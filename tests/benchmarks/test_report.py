@@ -1,0 +1,40 @@
+"""Tests the arithmetic behind the figures and ratios that the benchmarks print."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from benchmarks.apps.deployment import compute_rate
+from benchmarks.report import Report, alternate, describe_latencies
+
+pytestmark = pytest.mark.fast
+
+
+def test_ratio_is_above_one_for_the_better_system_despite_drift(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    report = Report()
+    for speed in (1, 10, 2):
+        report.record("Load", "fast", {"Tasks per second": 300 * speed, "Latency, ms": 10 / speed})
+        report.record("Load", "slow", {"Tasks per second": 100 * speed, "Latency, ms": 20 / speed})
+    report.print_summary("slow", "not installed")
+    assert "| Ratio: fast / slow | 3.00 (3.00 to 3.00) | 2.00 (2.00 to 2.00) |" in capsys.readouterr().out
+    report.save(tmp_path / "samples.json")
+    assert json.loads((tmp_path / "samples.json").read_text())["Load"]["slow"]["Latency, ms"] == [20, 2, 10]
+
+
+def test_every_second_pass_is_reversed() -> None:
+    assert "".join(alternate("abc", 3)) == "abccbaabc"
+
+
+def test_percentiles_are_in_milliseconds() -> None:
+    latencies_s = [number / 1000 for number in reversed(range(100))]
+    assert describe_latencies("X", latencies_s, 50, 99) == pytest.approx({"X p50, ms": 50, "X p99, ms": 99})
+
+
+def test_worker_rate_excludes_the_warm_up() -> None:
+    starts_s = [*range(10), *(20 + number / 500 for number in range(90))]
+    assert compute_rate(starts_s[::-1]) == pytest.approx(500)

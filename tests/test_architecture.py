@@ -59,7 +59,7 @@ LAYERS = {
     "contrib.django": "client",
     "app": "proto client",
     "diagnostics": "times client",
-    "archive": "urls proto client",
+    "archive": "arguments urls proto client",
     "delivery": "raftcore proto tasks",
     "sql.errors": "",
     "sql.memory": "sql.errors",
@@ -72,8 +72,8 @@ LAYERS = {
     "sql.lowering": "arguments sql.errors sql.memory sql.values sql.context sql.parser sql.catalog "
     "sql.binder sql.planner",
     "sql.engine": "sql.errors sql.memory sql.lowering",
-    "sql.scan": "h2rpc raftcore versions times proto changefeed tasks archive sql.errors sql.values "
-    "sql.context sql.catalog sql.planner",
+    "sql.scan": "h2rpc raftcore versions times arguments proto changefeed tasks archive sql.errors "
+    "sql.values sql.context sql.catalog sql.planner",
     "sql.executor": "raftcore tasks archive sql.errors sql.memory sql.values sql.context sql.parser "
     "sql.catalog sql.binder sql.planner sql.lowering sql.engine sql.scan",
     "sql.statements": "access sql.errors sql.values sql.context sql.parser sql.catalog sql.lowering sql.scan "

@@ -26,6 +26,8 @@ from uuid import UUID
 
 ENCRYPTED_PREFIX: Final = "z4enc:"
 _ENCRYPTED: Final = re.compile(rf"'{ENCRYPTED_PREFIX}[^']*'")
+ENCODING_MARKERS: Final = ("\\", "body_base64", '"hex"')
+"""A payload that has none of these substrings contains each of its string and integer values verbatim."""
 _MAX_DEPTH: Final = 100
 _MAX_ARGUMENT_CHARACTERS: Final = 200
 _MAX_SUMMARY_CHARACTERS: Final = 1_000

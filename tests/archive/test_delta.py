@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, date, datetime, timedelta
@@ -33,6 +34,10 @@ ODD_NAME = "o'th\\''er/ü"
 NUMBERS = itertools.count(1)
 
 
+def build_payload(user: str) -> bytes:
+    return b"\xff" if user == "zoe" else json.dumps({"to": user, "n": 1 if user == "bob" else 10}).encode()
+
+
 def stage(root: Path, *users: str, namespace: str = "n", at: datetime = PAST) -> pb.Archive:
     """Write a temporary Parquet file that contains one task for each of `users`, without committing it.
 
@@ -41,7 +46,7 @@ def stage(root: Path, *users: str, namespace: str = "n", at: datetime = PAST) ->
     number, destination = next(NUMBERS), DeltaDestination(str(root))
     destination.check()
     tasks = [
-        Task(f"{number}-{index}", namespace, LATEST, at, {"user": user}, user.encode(), "done", 1, user)
+        Task(f"{number}-{index}", namespace, LATEST, at, {"user": user}, build_payload(user), "done", 1, user)
         for index, user in enumerate(users)
     ]
     part = f"{format_folder_name(namespace)}/day={at.date()}/_{number}.part"
@@ -173,6 +178,11 @@ def test_erasure_leaves_no_trace_in_any_file(tmp_path: Path) -> None:
         ("namespace = 'n' AND metadata->>'$.user' = 'ann' AND attempts = 1", [], ["ann", "bob"]),
         ("day = '2020-01-01' AND finished_at = '2020-01-01 12:00:00.999999'", ["n"], ["ann"]),
         ("contains(CAST(payload AS VARCHAR), 'bo') OR metadata->>'user' IN ('x')", [], ["ann", "ann"]),
+        ("'ann' MEMBER OF (argument_values) AND task_name = 'n'", [], ["ann", "bob"]),
+        ("1 member of(argument_values) OR 'an' MEMBER OF (argument_values)", [], ["ann", "ann"]),
+        ("'bob' MEMBER OF (metadata->'$.*') OR arguments = 'x''ann'' MEMBER OF ('", [], ["ann", "ann"]),
+        ("""argument_values LIKE '%"ÁNN"%' COLLATE utf8mb4_0900_ai_ci""", [], ["bob"]),
+        ("attempts = 1 AND payload_json->>'$.to' = 'ann'", [], ["bob"]),
     ],
 )
 def test_erasure_removes_only_the_matching_rows(
@@ -184,6 +194,7 @@ def test_erasure_removes_only_the_matching_rows(
     assert DeltaDestination(str(tmp_path)).erase(condition, namespaces) == 3 - len(left)
     assert read_users(tmp_path) == left
     append(tmp_path, "zoe")
+    assert DeltaDestination(str(tmp_path)).erase(condition, namespaces) == 0
     assert read_users(tmp_path) == [*left, "zoe"]
 
 

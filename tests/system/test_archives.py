@@ -213,13 +213,15 @@ def test_disable_does_not_stop_an_archive_in_another_location(cluster: TestClust
 
 
 def test_erase_fails_when_a_listed_namespace_is_not_in_the_archive(
-    cluster: TestCluster, tmp_path: Path
+    cluster: TestCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     finish(cluster, "people.a")
     assert run_archiver(cluster, tmp_path, "--once", "--format", "delta", "people.a") == 0
     for words in (["people.*"], ["people.a", "people.typo"], ["--dry-run", "People.a"]):
         assert run_archiver(cluster, tmp_path, "--erase", "false", *words) == 1
+        assert "NO ROWS MATCH" in capsys.readouterr().err
     assert run_archiver(cluster, tmp_path, "--erase", "true", "people.a") == 0
+    assert "NO ROWS MATCH" not in capsys.readouterr().err
 
 
 def test_erased_rows_do_not_return_when_archiving_is_enabled_again(

@@ -29,6 +29,7 @@ import pyarrow as pa
 from deltalake import CommitProperties, DeltaTable, Transaction, WriterProperties, write_deltalake
 from deltalake.exceptions import CommitFailedError, DeltaError, TableNotFoundError
 
+from z4sql.archive.conditions import RowCondition
 from z4sql.archive.destination import ArchiveError, Destination, collect_finishes, to_url
 from z4sql.archive.parquet import ROW_GROUP_ROWS, SCHEMA
 from z4sql.archive.paths import DAY_PREFIX, DELTA_LOG
@@ -192,7 +193,8 @@ class DeltaDestination(Destination):
         An erasure that was interrupted is completed by running it again.
 
         Args:
-            condition: A Boolean expression over the table's columns, in DuckDB's SQL dialect.
+            condition: A Boolean expression over the table's columns and the computed columns of tasks, as
+                `RowCondition` accepts it.
             namespaces: The namespaces to search. If it is empty, all namespaces are searched.
             dry_run: Whether to count the rows without removing them.
 
@@ -204,14 +206,11 @@ class DeltaDestination(Destination):
                 temporary file that may contain matching rows.
         """
         with self._translate_errors(), duckdb.connect() as database:
-            database.execute("SET TimeZone = 'UTC'")
-            _check_condition(database, condition)
+            selected = RowCondition(database, condition, _TABLE_SCHEMA)
             staged = self._list_staged_files()
 
             def erase_day(day: date, table: DeltaTable) -> int:
-                rows = database.from_arrow(_scan(table, day, namespaces, _TABLE_SCHEMA.names)).filter(
-                    condition
-                )
+                rows = selected.filter(_scan(table, day, namespaces, _TABLE_SCHEMA.names))
                 keys = rows.project("namespace, id, finished_at").to_arrow_table()
                 if keys.num_rows and not dry_run:
                     _delete_rows(table, day, keys)
@@ -392,19 +391,6 @@ def _read_position(table: DeltaTable, namespace: str, cluster: str) -> bytes:
 def _merge_files(day: date, table: DeltaTable) -> None:
     """Replace the small files of `day` with larger ones, in one commit."""
     table.optimize.compact([(_DAY.name, "=", str(day))], _TARGET_FILE_BYTES, writer_properties=_WRITER)
-
-
-def _check_condition(database: duckdb.DuckDBPyConnection, condition: str) -> None:
-    """Raise `ArchiveError` unless `condition` is one Boolean expression over the table's columns."""
-    try:
-        types = database.from_arrow(_TABLE_SCHEMA.empty_table()).project(condition).types
-    except duckdb.Error as error:
-        raise ArchiveError(f"invalid condition: {error}") from None
-    # DuckDB would treat a number, such as a user ID on its own, as true for every row.
-    if [str(kind) for kind in types] != ["BOOLEAN"]:
-        raise ArchiveError(
-            "invalid condition: expected a Boolean expression, such as metadata->>'user' = '42'"
-        )
 
 
 def _delete_rows(table: DeltaTable, day: date, keys: pa.Table) -> None:

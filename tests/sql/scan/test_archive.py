@@ -13,6 +13,7 @@ from contextlib import closing
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 import pyarrow as pa
 import pyarrow.parquet
@@ -24,6 +25,7 @@ from tests.sql.planner_tables import NOW_US
 from tests.sql.service import create_service, run_query
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.access.users import EVERYTHING, Grant
+from tests.test_arguments import celery_payload
 from z4sql.archive.parquet import SCHEMA
 from z4sql.archive.paths import format_folder_name
 from z4sql.sql.context import ResourceLimits, StatementContext
@@ -50,6 +52,14 @@ def to_us(time: datetime) -> int:
     return (time - EPOCH) // MICROSECOND
 
 
+def build_payload(rng: random.Random, number: int) -> bytes:
+    user = rng.choice(USERS)
+    if number % 4:
+        return json.dumps({"n": number, "to": [user]}, ensure_ascii=rng.random() < 0.5).encode()
+    others = (celery_payload(user, compression="zlib"), celery_payload(UUID(int=1)), b"[1e2]", b"\xff")
+    return rng.choice(others)
+
+
 @pytest.fixture(scope="module")
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TaskMachine]:
     """Provide a store with 300 tasks whose delivery times are spread over the five days after `START`."""
@@ -58,7 +68,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TaskMachine]:
         NewTask(
             rng.choice(NAMESPACES),
             {"user_id": rng.choice(USERS), "n": str(number % 3)},
-            b'{"n": %d}' % number,
+            build_payload(rng, number),
             to_us(START + timedelta(hours=rng.randrange(120), microseconds=rng.choice((0, 999)))),
             group=rng.choice(("", "", "sam")),
         )
@@ -181,6 +191,19 @@ async def test_archive_returns_the_same_rows_as_live_tasks(service: QueryService
         assert await run_query(service, query.format("archived_tasks", condition)) == expected, condition
         found += len(expected)
     assert found > 50
+
+
+async def test_archive_finds_the_same_arguments_as_live_tasks(service: QueryService) -> None:
+    for condition in (
+        *(f"'{value}' MEMBER OF (argument_values)" for value in ("äda", UUID(int=1), "100.0")),
+        """argument_values LIKE '%"ADA"%' COLLATE utf8mb4_0900_ai_ci OR group_name = 'sam'""",
+        "payload_json->>'$.to[0]' = 'bob' OR 7 MEMBER OF (argument_values)",
+        "task_name = 'shop.a'",
+    ):
+        where = f"WHERE namespace IN ('shop.a', 'shop.b', '007') AND {ALWAYS} AND ({condition})"
+        expected = await run_query(service, f"SELECT id, task_name, arguments FROM tasks {where} ORDER BY id")
+        sql = f"SELECT id, task_name, arguments FROM archived_tasks {where} ORDER BY id"
+        assert await run_query(service, sql) == expected != [], condition
 
 
 async def test_files_of_other_days_are_not_opened(

@@ -33,6 +33,7 @@ from z4sql.sql.planner.requests import (
     ScanRequest,
     SearchClause,
     SearchTerm,
+    TermSource,
     TimeRange,
 )
 from z4sql.sql.scan import search_index
@@ -313,7 +314,7 @@ def test_search_misses_no_task_after_writes_restarts_and_crashes(
     for step in range(60):
         write()
         if (bounds := cache.search_index.start_build()) is not None:
-            built = search_index.IndexSegment.build(*bounds, machine.store.scan(*bounds), engine)
+            built = search_index.IndexSegment.build(*bounds, machine.store.scan(*bounds), engine, machine.store)
             write()
             cache.search_index.finish_build(built)
         if choose.random() < 0.3:
@@ -333,7 +334,7 @@ def test_search_misses_no_task_after_writes_restarts_and_crashes(
         wanted = choose.sample(rows, min(len(rows), 3))
         terms = {SearchTerm(row["id"][-6:]) for row in wanted}
         if choose.random() < 0.5:
-            terms.add(SearchTerm("ler o", is_in_error=True))
+            terms.add(SearchTerm("ler o", TermSource.ERROR))
             wanted += [row for row in rows if row["last_error"] == "fehler ö"]
         batches, _ = search(machine, cache, engine, replace(request, search=(SearchClause(terms),)))
         write()  # The scan must not see this write.

@@ -28,6 +28,10 @@ if TYPE_CHECKING:
     from z4sql.archive.destination import Destination
     from z4sql.client.grpc_connection import GrpcConnection
 
+_NO_MATCH_WARNING: Final = """\
+WARNING: NO ROWS MATCH THE CONDITION, SO NOTHING WAS ERASED.
+If you expected matches, check the condition. Comparisons are case-sensitive, and arguments are not metadata.
+To match an argument, use: --erase "'VALUE' MEMBER OF (argument_values)\""""
 _DEFAULT_INTERVAL: Final = timedelta(minutes=10)
 
 
@@ -153,6 +157,8 @@ def _erase(options: argparse.Namespace) -> int:
     # the table without deleting their files.
     rows = cast("DeltaDestination", destination).erase(options.erase, options.names, dry_run=options.dry_run)
     print(f"{'would erase' if options.dry_run else 'erased'} {format_count(rows, 'row')}")
+    if not rows:
+        print(_NO_MATCH_WARNING, file=sys.stderr)
     if unknown:
         raise CommandError(
             f"namespace {min(unknown)!r} not found in the archive. Use exact names, not patterns, or omit "

@@ -54,6 +54,7 @@ from z4sql.sql.planner.requests import (
     SearchClause,
     TimeRange,
     TopN,
+    TermSource,
     member_column,
 )
 from z4sql.sql.planner.search_terms import MAX_SEARCH_CLAUSES, find_search_clauses
@@ -605,7 +606,7 @@ def _table(table: TablePlan, context: StatementContext) -> list[tuple[str, str]]
 
 
 def _describe_search(clause: SearchClause) -> str:
-    terms = [f"an error with {text!r}" if is_in_error else repr(text) for text, is_in_error in sorted(clause)]
+    terms = dict.fromkeys(f"an error with {text!r}" if source is TermSource.ERROR else repr(text) for text, source in sorted(clause))
     return f"search for {' or '.join(terms)}"
 
 

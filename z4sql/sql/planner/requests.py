@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from enum import StrEnum
+from enum import StrEnum, auto
 from typing import Final, NamedTuple, Protocol
 
 import pyarrow as pa
@@ -83,18 +83,30 @@ ID_SUFFIX_CHARACTERS: Final = 6
 """The number of characters at the end of a task ID that the search index covers."""
 
 
-class SearchTerm(NamedTuple):
-    """A string to look up in the search index.
+class TermSource(StrEnum):
+    """The part of a task in which a search term must occur."""
 
-    Attributes:
-        text: The string to find.
-        is_in_error: Where to search. If True, `text` is a lowercase ASCII substring to find in the task's
-            last error. If False, it is looked up among the task's metadata values, its `INDEXED_COLUMNS` and
-            the last characters of its ID.
-    """
+    FIELDS = auto()
+    """The metadata values, the `INDEXED_COLUMNS` and the last characters of the ID."""
+    NAME = auto()
+    """The task name, which is a metadata value or the namespace."""
+    ERROR = auto()
+    """The last error. The term is a lowercase ASCII substring."""
+    ARGUMENTS = auto()
+    """The values in the column ``argument_values``."""
+    PAYLOAD = auto()
+    """The scalars of a JSON payload, including those that are not arguments."""
+
+
+class SearchTerm(NamedTuple):
+    """A string to look up in the search index."""
 
     text: str
-    is_in_error: bool = False
+    source: TermSource = TermSource.FIELDS
+
+    @property
+    def is_in_payload(self) -> bool:
+        return self.source in (TermSource.ARGUMENTS, TermSource.PAYLOAD)
 
 
 SearchClause = frozenset[SearchTerm]

@@ -22,7 +22,7 @@ from sqlglot import exp
 
 from z4sql.sql.binder.bind import TableReference, table_column
 from z4sql.sql.parser.nodes import conjuncts, function_name, strip_parentheses
-from z4sql.sql.planner.requests import ID_SUFFIX_CHARACTERS, INDEXED_COLUMNS, SearchClause, SearchTerm
+from z4sql.sql.planner.requests import ID_SUFFIX_CHARACTERS, INDEXED_COLUMNS, SearchClause, SearchTerm, TermSource
 from z4sql.sql.values.json_paths import path_legs
 
 MAX_SEARCH_CLAUSES: Final = 8
@@ -32,10 +32,22 @@ _ESCAPED: Final = r'"\\\x00-\x1f\ud800-\udfff'
 
 The search index splits stored text at these characters, so a search term must not contain them.
 """
-_TERM: Final = re.compile(rf"[^{_ESCAPED}]*")
+TERM: Final = re.compile(rf"[^{_ESCAPED}]*")
+"""Matches the start of a string that serves as its search term."""
 _QUOTED_PATTERN: Final = re.compile(rf'%"((?:[^%_{_ESCAPED}]|\\[%_])*)(?:"|\\\\)')
 """Matches the start of a LIKE pattern that searches JSON text for a whole string, such as ``%"ana"%``."""
 _ID_PATTERN: Final = re.compile(rf"%[0-9A-Z]*([0-9A-Z]{{{ID_SUFFIX_CHARACTERS}}})")
+_NOT_VERBATIM: Final = re.compile(r".*[\[{].*|(?!-?[0-9]+ *\Z)(?=.*[0-9])[-+.0-9eE \x80-\U0010ffff]*", re.DOTALL)
+"""Matches the strings that may equal the text of a JSON array, object or double under some collation.
+
+The index has no terms for containers, and does not format doubles as MySQL does.
+"""
+_SOURCES: Final = {
+    "metadata": TermSource.FIELDS,
+    "argument_values": TermSource.ARGUMENTS,
+    "payload_json": TermSource.PAYLOAD,
+}
+"""The JSON columns whose strings the index covers."""
 _NOT_PLAIN_ASCII: Final = re.compile(r"[^ -~]|[%_\\]")
 
 
@@ -82,41 +94,46 @@ class _TermFinder:
             return self._equality(node.this, node.expressions)
         if isinstance(node, exp.Like) and not node.args.get("negate") and not node.args.get("escape"):
             return self._like(self._column_name(node.this), node.expression)
-        if isinstance(node, exp.JSONArrayContains) and self._is_in_metadata(node.expression):
-            return _any_of([_string(node.this)])
+        if isinstance(node, exp.JSONArrayContains) and (source := self._find_source(node.expression)):
+            is_number = source is TermSource.ARGUMENTS and isinstance(node.this, exp.Literal) and node.this.is_int
+            return _any_of([str(int(node.this.name)) if is_number else _string(node.this)], source)
         if function_name(node) == "JSON_CONTAINS" and len(node.expressions) > 1:
             document, candidate, *_ = node.expressions
-            values = _json_strings(candidate) if self._is_in_metadata(document) else []
-            return [clause for value in values for clause in _any_of([value])]
+            if source := self._find_source(document):
+                return [clause for value in _json_strings(candidate) for clause in _any_of([value], source)]
         return []
 
     def _equality(self, operand: exp.Expression, values: Sequence[exp.Expression]) -> list[SearchClause]:
         """Return the search clauses for the condition that ``operand`` equals one of ``values``."""
-        text = _strip_collation(operand)
+        text, strings = _strip_collation(operand), [_string(value) for value in values]
+        if self._column_name(text) == "task_name":
+            return _any_of(strings, TermSource.NAME)
+        is_unquoted = function_name(text) == "JSON_UNQUOTE" and len(text.expressions) == 1
+        # Do not ignore COLLATE on a JSON value, because it converts the value to text with the quotes.
+        extracted = _extract_arguments(text.expressions[0] if is_unquoted else operand)
+        if extracted and self._column_name(extracted[0]) == "payload_json":
+            is_verbatim = not any(_NOT_VERBATIM.fullmatch(string or "") for string in strings)
+            return _any_of(strings, TermSource.PAYLOAD) if is_verbatim else []
         if isinstance(text, exp.JSONValue):
             has_options = any(value for name, value in text.args.items() if name not in ("this", "path"))
             is_indexed = not has_options and self._is_member([text.this, text.args["path"]])
-        elif function_name(text) == "JSON_UNQUOTE" and len(text.expressions) == 1:
-            is_indexed = self._is_member(_extract_arguments(text.expressions[0]))
         else:
-            # Do not ignore COLLATE on a JSON value, because it converts the value to text that includes the
-            # quotes.
-            is_indexed = self._is_member(_extract_arguments(operand))
-            is_indexed = is_indexed or self._column_name(text) in INDEXED_COLUMNS
-        return _any_of([_string(value) for value in values]) if is_indexed else []
+            is_indexed = self._is_member(extracted) or self._column_name(text) in INDEXED_COLUMNS
+        return _any_of(strings) if is_indexed else []
 
     def _like(self, column: str, node: exp.Expression) -> list[SearchClause]:
         """Return the search clauses for the condition that ``column`` matches the LIKE pattern ``node``."""
         pattern = _string(node)
         if pattern is None or "\0" in pattern:
             return []
-        if column == "metadata" and (quoted := _QUOTED_PATTERN.match(pattern)):
-            return _any_of([quoted[1].replace("\\", "")])
+        quoted = _QUOTED_PATTERN.match(pattern)
+        if quoted and (column == "metadata" or (column == "argument_values" and quoted[0].endswith('"'))):
+            return _any_of([quoted[1].replace("\\", "")], _SOURCES[column])
         if column == "id" and (suffix := _ID_PATTERN.fullmatch(pattern)):
             return _any_of([suffix[1]])
         if column == "last_error" and not isinstance(strip_parentheses(node), exp.Collate):
             longest = max(_NOT_PLAIN_ASCII.split(pattern), key=len)
-            return [SearchClause({SearchTerm(longest.lower(), is_in_error=True)})]
+            return [SearchClause({SearchTerm(longest.lower(), TermSource.ERROR)})]
         return []
 
     def _is_member(self, arguments: Sequence[exp.Expression]) -> bool:
@@ -129,10 +146,10 @@ class _TermFinder:
         path = _string(arguments[1])
         return path is not None and [type(leg) for leg in path_legs(path)] == [str]
 
-    def _is_in_metadata(self, node: exp.Expression) -> bool:
-        """Return whether ``node`` is the task's metadata or JSON that is extracted from it."""
+    def _find_source(self, node: exp.Expression) -> TermSource | None:
+        """Return the source of the strings in ``node`` if it is an indexed JSON column or a part of one."""
         document, *_ = _extract_arguments(node) or [node]
-        return self._column_name(document) == "metadata"
+        return _SOURCES.get(self._column_name(document))
 
     def _column_name(self, node: exp.Expression) -> str:
         """Return the column name if ``node`` refers to a column of the scanned table, and "" otherwise."""
@@ -140,15 +157,15 @@ class _TermFinder:
         return column.name if column is not None and column.table is self._table else ""
 
 
-def _any_of(values: Sequence[str | None]) -> list[SearchClause]:
+def _any_of(values: Sequence[str | None], source: TermSource = TermSource.FIELDS) -> list[SearchClause]:
     """Return a list with one search clause that matches any of ``values``.
 
     Return an empty list if any value is None, which stands for a value that is not known during planning.
     """
     # The index splits text at the characters that JSON escapes, such as a double quote. Each term is
     # therefore the part of the value before the first such character.
-    found = [None if value is None else _TERM.match(value) for value in values]
-    terms = SearchClause(SearchTerm(match[0]) for match in found if match is not None)
+    found = [None if value is None else TERM.match(value) for value in values]
+    terms = SearchClause(SearchTerm(match[0], source) for match in found if match is not None)
     return [terms] if terms and None not in found else []
 
 

@@ -26,10 +26,11 @@ import pyarrow.compute as pc
 import structlog
 from numpy.typing import NDArray
 
+from z4sql.arguments import ENCODING_MARKERS
 from z4sql.proto.fields import TASK_FIELDS, FieldType
 from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS
 from z4sql.sql.errors import SqlError, mysql_error
-from z4sql.sql.planner.requests import ID_SUFFIX_CHARACTERS, INDEXED_COLUMNS, ScanRequest, SearchClause
+from z4sql.sql.planner.requests import ID_SUFFIX_CHARACTERS, INDEXED_COLUMNS, ScanRequest, SearchClause, TermSource
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.values.temporal import DAY_US, EPOCH
 from z4sql.sql.values.types import arrow_type
@@ -48,6 +49,7 @@ _LONG_COLUMNS: Final = {"payload", *(row.column for row in TASK_FIELDS if row.ty
 _MAX_SEPARATE_SEARCHES: Final = 4
 """The maximum number of substrings to search for one by one. For more, a regular expression is faster."""
 _NOT_ASCII: Final = re.compile(r"[^ -~]")
+_DOUBLE: Final = re.compile(r"-?(?:inf|[0-9]+[.e][-+e0-9]*)")
 _STORED_COLUMNS: Final = {
     "namespace": ("namespace", "namespace_name"),
     "lateness_ms": ("deliver_at", "last_attempt_at"),
@@ -293,7 +295,8 @@ class _Selection:
             yield ["metadata"], partial(_has_needle, needle.decode())
         for clause in () if self._request.needles else self._request.search:
             columns, texts = _plan_search(clause)
-            yield columns, partial(_may_match_search, texts)
+            if texts:
+                yield columns, partial(_may_match_search, texts)
         yield ["namespace", "deliver_at"], partial(self._is_in_ranges, group)
 
     def _is_in_ranges(self, group: _RowGroup, batch: pa.RecordBatch) -> NDArray[np.bool_]:
@@ -317,13 +320,19 @@ def _plan_search(clause: SearchClause) -> tuple[list[str], list[str]]:
     The search may match more rows than the clause does.
 
     Returns:
-        The names of the columns to search, and the substrings to search for.
+        The names of the columns to search, and the substrings to search for. There are no substrings if the
+        clause cannot be converted.
     """
     has_id_suffix = any(len(term.text) == ID_SUFFIX_CHARACTERS for term in clause)
     # Reduce each term to its longest run of printable ASCII characters. Under every collation, an ASCII value
     # that matches the term contains this substring, ignoring case and trailing spaces.
     texts = {max(_NOT_ASCII.split(term.text), key=len).rstrip(" ").lower() for term in clause}
-    return ["metadata", "last_error", *INDEXED_COLUMNS, *["id"] * has_id_suffix], sorted(texts)
+    has_payload = any(term.is_in_payload for term in clause)
+    # A task name may come from the name of a folder, and a double may be stored in another notation.
+    if any(term.source is TermSource.NAME for term in clause) or (has_payload and any(map(_DOUBLE.fullmatch, texts))):
+        return [], []
+    optional = ["id"] * has_id_suffix + ["payload"] * has_payload
+    return ["metadata", "last_error", *INDEXED_COLUMNS, *optional], sorted(texts)
 
 
 def _may_match_search(texts: Sequence[str], batch: pa.RecordBatch) -> NDArray[np.bool_]:
@@ -333,7 +342,10 @@ def _may_match_search(texts: Sequence[str], batch: pa.RecordBatch) -> NDArray[np
     treat those characters as equal to ASCII letters.
     """
     found = np.zeros(len(batch), np.bool_)
-    for values in batch.columns:
+    for name, stored in zip(batch.schema.names, batch.columns, strict=True):
+        values = stored.view(pa.string())
+        if name == "payload":
+            found |= _contains_any(values, ENCODING_MARKERS)
         if values.null_count < len(values):
             found |= _contains_any(pc.ascii_lower(values), texts)
             if not _concatenate(values).isascii():

@@ -272,15 +272,17 @@ class SegmentBuilder:
         is_busy = self._rate > self.settings.busy_writes_per_s
         if is_busy and time.monotonic() - index.searched_s > _RECENT_SEARCH_S:
             return False
+        needs_arguments = time.monotonic() - index.arguments_searched_s <= _RECENT_SEARCH_S
         for count in range(_MAX_INDEX_SEGMENTS):
             with cache.reading():
-                bounds = None if cache.retired else index.start_build()
+                bounds = None if cache.retired else index.start_build(needs_arguments=needs_arguments)
                 if bounds is None:
                     return count > 0
                 items = store.scan(*bounds)
             built = None
             try:
-                built = IndexSegment.build(*bounds, items, self._extractors)
+                payloads = store if index.builds_arguments else None
+                built = IndexSegment.build(*bounds, items, self._extractors, payloads)
             finally:
                 items.close()
                 with cache.reading():

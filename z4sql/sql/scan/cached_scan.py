@@ -457,6 +457,8 @@ class CachedSource(TaskSource):
                     request.search, self._extractors, descending=request.descending
                 )
                 self._cache.search_index.searched_s = time.monotonic()
+                if scan_state.search.reads_payloads:
+                    self._cache.search_index.arguments_searched_s = time.monotonic()
             counts_states = AccessPath.STATE_COUNTERS in request.paths
             tallies = {entry: self._tally(entry) for entry in first} if counts_states else {}
             opened = [self._open_range(scan_state, entry) for entry in first if tallies.get(entry) is None]
@@ -600,7 +602,9 @@ class CachedSource(TaskSource):
         if scan_state.search is None:
             return None
         found = scan_state.search.open(self._cache.search_index, self._store, lo, hi)
-        return found if found is not None and found.share <= _MAX_INDEX_SHARE else None
+        # Parsing a payload costs much more than seeking to it, so skipping any payloads pays off.
+        max_share = 1 if scan_state.search.reads_payloads else _MAX_INDEX_SHARE
+        return found if found is not None and found.share <= max_share else None
 
     def _pieces(self, scan_state: ScanState, space: bytes, lo: bytes, hi: bytes) -> list[Piece]:
         """Return the cached and uncached pieces of the key range ``[lo, hi)``, in scan order."""

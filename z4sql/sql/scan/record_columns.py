@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, lru_cache
@@ -358,6 +358,12 @@ class Rows:
         # Metadata is never NULL. For the other fields, an empty string means NULL.
         present = None if name == "metadata" else lengths > 0
         return self._views(pa.string_view(), starts, lengths, self._data, present)
+
+    def slice_inline_payloads(self) -> Iterator[bytes]:
+        """Yield the payload of each row. The value is undefined for the `external_payload_rows`."""
+        starts = self._events_at() + self._header["events_length"]
+        for start, end in zip(starts.tolist(), (starts + self.payload_lengths).tolist(), strict=True):
+            yield self._data[start:end]
 
     def _payload(self, payloads: Sequence[bytes]) -> pa.Array:
         lengths = self.payload_lengths

@@ -1,7 +1,7 @@
-"""The search index, which lets a scan skip the tasks that cannot have a given metadata value.
+"""The search index, which lets a scan skip the tasks that cannot have a given value.
 
-The searchable strings of a task are called *terms*. They are the strings in its metadata, the values of
-`INDEXED_COLUMNS`, and the last characters of its ID.
+The searchable strings of a task are called *terms*. They are the strings in its metadata, the values of its
+arguments and of `INDEXED_COLUMNS`, its namespace, and the last characters of its ID.
 
 The index stores a hash of each term, called its *digest*. Digests ignore case, accents and trailing spaces,
 so strings that are equal under any collation have the same digest.
@@ -17,14 +17,19 @@ segment is rebuilt. A segment that records more than `_MAX_WRITES` keys is dropp
 
 Key ranges without a segment are read in full.
 
+Parsing payloads is the most expensive part of a build, and a segment that is being written to is rebuilt many
+times. A rebuild therefore omits the arguments unless a query has recently searched them. They are added once
+the segment's tasks have stopped changing. Until then, a search for an argument reads the whole segment.
+
 A segment contains tasks of only one namespace, so the duration of a search reveals nothing about the data in
 other namespaces.
 """
 
 from __future__ import annotations
 
+import time
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from importlib.metadata import version
@@ -37,15 +42,37 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from raftcore import Batch, Store, StoreCursor
-from z4sql.sql.planner.requests import ID_SUFFIX_CHARACTERS, INDEXED_COLUMNS, SearchClause
+from z4sql.arguments import read_arguments, replace_surrogates
+from z4sql.sql.planner.requests import ID_SUFFIX_CHARACTERS, INDEXED_COLUMNS, SearchClause, TermSource
+from z4sql.sql.planner.search_terms import TERM
 from z4sql.sql.scan.record_columns import ExtractorSource, JoinedRecords, Rows, join_key_suffixes
-from z4sql.tasks.keys import SEARCH_INDEX, SUFFIX_BYTES, TASK
+from z4sql.tasks.keys import PAYLOAD, SEARCH_INDEX, SUFFIX_BYTES, TASK
+from z4sql.tasks.record import Header
 
 _BLOCK_ROWS: Final = 16
 _BLOCK_MASK: Final = np.uint32(1_023)
 """The bits of an index entry that hold the block number. The other 22 bits hold the digest of a term."""
-_HAS_ERROR: Final = np.uint32(0)
+_HAS_ERROR: Final = 0 << 10
 """The reserved digest that marks the blocks containing a task with an error."""
+_ARGUMENTS_OMITTED: Final = 1 << 10
+"""The reserved digest that marks every block of a segment that was built without arguments."""
+_TOO_MANY_ARGUMENTS: Final = 2 << 10
+"""The reserved digest that marks the blocks containing a task with more than `_MAX_ARGUMENT_VALUES`."""
+_HAS_OTHER_SCALARS: Final = 3 << 10
+"""The reserved digest that marks the blocks containing a payload with scalars that are not arguments."""
+_UNINDEXED: Final = {
+    TermSource.ARGUMENTS: (_ARGUMENTS_OMITTED, _TOO_MANY_ARGUMENTS),
+    TermSource.PAYLOAD: (_ARGUMENTS_OMITTED, _TOO_MANY_ARGUMENTS, _HAS_OTHER_SCALARS),
+}
+"""For each source of terms, the marks of the blocks that may have a term without having its digest."""
+_MAX_ARGUMENT_VALUES: Final = 256
+"""The number of distinct values above which a task's arguments are not indexed, to limit their memory."""
+_MAX_PAYLOAD_BYTES: Final = 32 << 20
+"""The total size of payloads, in bytes, at which a segment is considered full."""
+_MAX_PENDING_CHARACTERS: Final = 2 << 20
+"""The total length of argument values at which a build hashes them, which limits its memory."""
+_SETTLED_S: Final = 60.0
+"""How long a segment must go without writes, in seconds, before its omitted arguments are added."""
 _MAX_SEGMENT_ROWS: Final = _BLOCK_ROWS * (int(_BLOCK_MASK) + 1)
 _MAX_RECORD_BYTES: Final = 8 << 20
 """The total size of task records, in bytes, at which a segment is considered full."""
@@ -61,19 +88,24 @@ _TOLERATED_WRITES: Final = 1_024
 """Segments are rebuilt only if the whole index tracks more than this number of modified tasks."""
 _MIN_REBUILD_WRITES: Final = 8
 
-_DIGEST: Final = "(hash(rtrim(term, ' ')) >> 42 << 10)::uinteger"
+_DIGEST: Final = "(greatest(hash(rtrim(term, ' ')) >> 42, 4) << 10)::uinteger"
+"""The SQL expression for the digest of a term. The four lowest digests are reserved."""
 _TERM_DIGESTS: Final = f"select {_DIGEST} from (select my_ci(text) as term from input)"  # noqa: S608
 _AS_JSON: Final = ", ".join(f"to_json({name})" for name in INDEXED_COLUMNS)
 _ENTRIES: Final = f"""
     select {_DIGEST} | block from (
         select block, unnest(string_split(replace(my_ci(text), '\\', '"'), '"')) as term from (
             select block, concat(metadata, {_AS_JSON}, '"', right(id, {ID_SUFFIX_CHARACTERS})) as text
-            from input))
-    union all select {_HAS_ERROR} | block from input where last_error is not null
+            from input
+            union all select distinct block, to_json(namespace)::varchar from input))
+    union all select {_HAS_ERROR}::uinteger | block from input where last_error is not null
+"""  # noqa: S608 - built from constants
+_ARGUMENT_ENTRIES: Final = f"""
+    select {_DIGEST} | block from (select block, unnest(string_split(my_ci(text), '"')) as term from input)
 """  # noqa: S608 - built from constants
 _ERRORS: Final = "select coalesce(string_agg(distinct my_ci(last_error)), '') from input"
-_ENGINE_VERSION: Final = version("duckdb")
-"""The version of the engine that computes the digests. Segments saved by another version are discarded."""
+_ENGINE_VERSION: Final = f"{version('duckdb')}/2"
+"""The versions of the engine and of the terms. Segments that were saved with other versions are discarded."""
 
 _SAVED_SEGMENT: Final = SEARCH_INDEX + b"s"
 _SAVED_WRITE: Final = SEARCH_INDEX + b"w"
@@ -110,6 +142,7 @@ class IndexSegment:
         is_full: Whether the segment reached its maximum size.
         written: The keys of the tasks that were created, changed or deleted after the segment was built.
         is_saved: Whether the segment has been saved in the store.
+        written_s: When the segment was built or one of its tasks was written, in `time.monotonic` seconds.
     """
 
     bounds: pa.Array
@@ -118,41 +151,52 @@ class IndexSegment:
     is_full: bool
     written: set[bytes] = field(default_factory=set)
     is_saved: bool = False
+    written_s: float = field(default_factory=time.monotonic)
 
     def __post_init__(self) -> None:
         self.lo: bytes = self.bounds[0].as_py()
         self.hi: bytes = self.bounds[-1].as_py()
         self.size_bytes: int = self.bounds.nbytes + self.entries.nbytes + len(self.errors or "")
+        self.has_arguments = not self.find_matching_blocks(np.array([_ARGUMENTS_OMITTED], np.uint32), ())
 
     @classmethod
-    def build(cls, lo: bytes, hi: bytes, items: Iterable[_Item], engine: ExtractorSource) -> IndexSegment:
+    def build(cls, lo: bytes, hi: bytes, items: Iterable[_Item], engine: ExtractorSource, payloads: Store | None) -> IndexSegment:
         """Build one index segment that starts at the key `lo` and extends at most to the key `hi`.
 
         The segment ends before `hi` if it becomes full or reaches the end of a namespace.
 
         Args:
             items: The keys and records of the tasks in ``[lo, hi)``, in key order.
+            payloads: The store that holds the large payloads, or None to omit the arguments. It may have
+                changed since `items` was opened, because searches always read the tasks written since then.
         """
         keys: list[bytes] = []
         records: list[bytes] = []
-        size_bytes, is_full = 0, False
+        size_bytes, payload_bytes, is_full = 0, 0, False
         for key, record in items:
             if not keys:
                 hi = min(hi, key[:-SUFFIX_BYTES] + _AFTER_KEYS[: SUFFIX_BYTES + 1])
-            is_full = key < hi and (len(keys) == _MAX_SEGMENT_ROWS or size_bytes > _MAX_RECORD_BYTES)
+            is_full = key < hi and (len(keys) == _MAX_SEGMENT_ROWS or size_bytes > _MAX_RECORD_BYTES or payload_bytes > _MAX_PAYLOAD_BYTES)
             if is_full or key >= hi:
                 hi = min(hi, key)
                 break
             keys.append(key)
             records.append(record)
             size_bytes += len(record)
+            if payloads is not None:
+                payload_bytes += Header.from_buffer_copy(record).payload_length
         bounds = pa.array([lo, *keys[_BLOCK_ROWS::_BLOCK_ROWS], hi], pa.binary())
         if not keys:
             return cls(bounds, np.empty(0, np.uint32), "", is_full)
-        rows = Rows("", join_key_suffixes(keys), JoinedRecords.of(records))
-        columns = {name: rows.column(name) for name in ("id", "metadata", "last_error", *INDEXED_COLUMNS)}
+        rows = Rows(keys[0][2:-SUFFIX_BYTES].decode(), join_key_suffixes(keys), JoinedRecords.of(records))
+        names = ("namespace", "id", "metadata", "last_error", *INDEXED_COLUMNS)
+        columns = {name: rows.column(name) for name in names}
         table = pa.table({**columns, "block": np.arange(len(keys), dtype=np.uint32) // _BLOCK_ROWS})
-        entries = np.sort(engine.evaluate(_ENTRIES, table).to_numpy())
+        if payloads is None:
+            arguments = np.arange(len(bounds) - 1, dtype=np.uint32) | np.uint32(_ARGUMENTS_OMITTED)
+        else:
+            arguments = _index_arguments(_read_payloads(rows, keys[0][1:-SUFFIX_BYTES], payloads), engine)
+        entries = np.sort(np.concatenate([engine.evaluate(_ENTRIES, table).to_numpy(), arguments]))
         # This is ten times as fast as `np.unique`.
         entries = entries[np.append(True, entries[1:] != entries[:-1])]
         errors = engine.evaluate(_ERRORS, table)[0].as_py()
@@ -171,11 +215,59 @@ class IndexSegment:
         `error_parts`.
         """
         if any(self.errors is None or part in self.errors for part in error_parts):
-            digests = np.append(digests, _HAS_ERROR)
+            digests = np.append(digests, np.uint32(_HAS_ERROR))
         starts = self.entries.searchsorted(digests).tolist()
         ends = self.entries.searchsorted(digests | _BLOCK_MASK, "right").tolist()
         found = (self.entries[start:end] for start, end in zip(starts, ends, strict=True) if start < end)
         return {block for entries in found for block in (entries & _BLOCK_MASK).tolist()}
+
+
+def _read_payloads(rows: Rows, space: bytes, store: Store) -> Iterator[bytes]:
+    """Yield the payloads of `rows`, which belong to the key-encoded namespace `space`."""
+    external = set(rows.external_payload_rows.tolist())
+    for row, payload in enumerate(rows.slice_inline_payloads()):
+        yield (store.get(PAYLOAD + space + rows.payload_suffix(row)) or b"") if row in external else payload
+
+
+def _index_arguments(payloads: Iterable[bytes], engine: ExtractorSource) -> NDArray[np.uint32]:
+    """Return the index entries for the arguments in `payloads`, which are those of one segment in order."""
+    marks: set[int] = set()
+    blocks: dict[int, dict[str, None]] = {}
+    entries, characters = [], 0
+    for row, arguments in enumerate(map(read_arguments, payloads)):
+        block = row // _BLOCK_ROWS
+        if arguments is None or not arguments.covers_payload:
+            marks.add(_HAS_OTHER_SCALARS | block)
+        if arguments is not None and len(arguments.values) > _MAX_ARGUMENT_VALUES:
+            marks.add(_TOO_MANY_ARGUMENTS | block)
+        elif arguments is not None:
+            blocks.setdefault(block, {}).update(arguments.values)
+            characters += sum(map(len, arguments.values))
+        if characters > _MAX_PENDING_CHARACTERS:
+            entries.append(_hash_values(blocks, engine))
+            blocks, characters = {}, 0
+    return np.concatenate([*entries, _hash_values(blocks, engine), np.fromiter(marks, np.uint32)])
+
+
+def _hash_values(blocks: Mapping[int, Collection[str]], engine: ExtractorSource) -> NDArray[np.uint32]:
+    """Return the index entries for the argument values of each block."""
+    texts = pa.array(map(_join_terms, blocks.values()), pa.string())
+    table = pa.table({"block": pa.array(blocks.keys(), pa.uint32()), "text": texts})
+    return np.asarray(engine.evaluate(_ARGUMENT_ENTRIES, table), np.uint32)
+
+
+def _join_terms(values: Collection[str]) -> str:
+    """Return the terms of argument values, separated by double quotes.
+
+    A pattern such as ``%"ana"%`` also matches the separator of a JSON array, and the end of a string that
+    contains a double quote.
+    """
+    terms: Iterable[str] = values
+    if not TERM.fullmatch("".join(values)):
+        values = list(map(replace_surrogates, values))
+        parts = (*values, *(value.rpartition('"')[2] for value in values if '"' in value))
+        terms = (found[0] for part in parts if (found := TERM.match(part)))
+    return '"'.join((", ", *terms))
 
 
 class SearchIndex:
@@ -186,12 +278,15 @@ class SearchIndex:
     Attributes:
         segments: The segments in key order. They do not overlap, but there may be gaps between them.
         searched_s: When a query last searched the index, in `time.monotonic` seconds.
+        arguments_searched_s: When a query last searched the index for an argument.
+        builds_arguments: Whether the build that `start_build` chose should include the arguments.
     """
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
         self.segments: list[IndexSegment] = []
-        self.searched_s = float("-inf")
+        self.searched_s = self.arguments_searched_s = float("-inf")
+        self.builds_arguments = True
         self._store: Store | None = None
         self._pending: dict[bytes, bytes | None] = {}
         """The changes to the saved index that have not been written yet. None marks a deletion."""
@@ -221,6 +316,7 @@ class SearchIndex:
         """
         if self._written_during_build is not None:
             self._written_during_build += task_keys
+        now_s = time.monotonic()
         for task_key in task_keys:
             if not self.segments:
                 break
@@ -228,6 +324,7 @@ class SearchIndex:
             segment = self.segments[bisect_right(self.segments, key, key=_LO) - 1]
             if segment.lo <= key < segment.hi and key not in segment.written:
                 segment.written.add(key)
+                segment.written_s = now_s
                 if segment.is_saved:
                     self._pending[_SAVED_WRITE + key] = b""
                 if len(segment.written) > _MAX_WRITES:
@@ -236,7 +333,7 @@ class SearchIndex:
         # any task write that survives is also recorded in the saved index.
         self._write_pending()
 
-    def start_build(self) -> _KeyRange | None:
+    def start_build(self, *, needs_arguments: bool = False) -> _KeyRange | None:
         """Choose the next key range to index and return it, or return None if there is no work.
 
         Ranges that are not indexed yet are chosen first. If there are none, or if the index has exceeded
@@ -245,17 +342,27 @@ class SearchIndex:
         If a range is returned, the caller must build the segment and then call `finish_build`. In the
         meantime, the index remembers the keys of all modified tasks, because the new segment may not reflect
         those changes.
+
+        Args:
+            needs_arguments: Whether to index the arguments of tasks that are still changing.
         """
         starts = [TASK, *(segment.hi for segment in self.segments)]
         ends = [*map(_LO, self.segments), TASK + _AFTER_KEYS]
         ranges = [(lo, hi) for lo, hi in zip(starts, ends, strict=True) if lo < hi]
-        if not ranges or self.size_bytes > self._max_bytes:
+        has_capacity, self.builds_arguments = self.size_bytes <= self._max_bytes, True
+        if not ranges or not has_capacity:
             # Everything is indexed, or the index is at its size limit. Rebuild the segment with the most
             # modified tasks, but only after enough writes have accumulated.
             writes = [len(segment.written) for segment in self.segments]
-            if sum(writes) <= _TOLERATED_WRITES or max(writes) < _MIN_REBUILD_WRITES:
+            settled_s = time.monotonic() - (0 if needs_arguments else _SETTLED_S)
+            omitted = [one for one in self.segments if not one.has_arguments and one.written_s <= settled_s]
+            if sum(writes) > _TOLERATED_WRITES and max(writes) >= _MIN_REBUILD_WRITES:
+                stale = self.segments[writes.index(max(writes))]
+                self.builds_arguments = needs_arguments and (has_capacity or stale.has_arguments)
+            elif omitted and has_capacity:
+                stale = omitted[0]
+            else:
                 return None
-            stale = self.segments[writes.index(max(writes))]
             ranges = [(stale.lo, stale.hi)]
         lo, hi = ranges[0]
         self._written_during_build = []
@@ -376,6 +483,7 @@ class IndexSearch:
         self._clauses = clauses
         self._engine = engine
         self._descending = descending
+        self.reads_payloads = any(term.is_in_payload for clause in clauses for term in clause)
 
     @cached_property
     def _lookups(self) -> list[tuple[NDArray[np.uint32], list[str]]]:
@@ -386,9 +494,11 @@ class IndexSearch:
         """
         lookups = []
         for clause in self._clauses:
-            texts = pa.array([term.text for term in clause if not term.is_in_error], pa.string())
+            texts = pa.array([term.text for term in clause if term.source is not TermSource.ERROR], pa.string())
             digests = self._engine.evaluate(_TERM_DIGESTS, pa.table({"text": texts})).to_numpy()
-            lookups.append((digests, [term.text for term in clause if term.is_in_error]))
+            marks = {mark for term in clause for mark in _UNINDEXED.get(term.source, ())}
+            error_parts = [term.text for term in clause if term.source is TermSource.ERROR]
+            lookups.append((np.append(digests, np.fromiter(marks, np.uint32)), error_parts))
         return lookups
 
     def open(self, index: SearchIndex, store: Store, lo: bytes, hi: bytes) -> Candidates | None:

@@ -184,6 +184,11 @@ def build_tasks(numbers: Iterable[int], interval: timedelta) -> Iterator[NewTask
         yield NewTask(namespace="bench", deliver_at=at, metadata=build_metadata(n), payload=b"x" * 60)
 
 
+def build_arguments(n: int) -> bytes:
+    """Return a payload of 60 bytes with two arguments, whose values differ between neighboring tasks."""
+    return json.dumps({"email": f"customer{n}@example.com", "order": n}).encode().ljust(60)
+
+
 def build_metadata(n: int) -> dict[str, str]:
     return {
         "region": ("us-east-1", "eu-west-1", "ap-south-1")[n % 3],
@@ -542,7 +547,7 @@ def fill_peer(cluster: LocalCluster, count: int) -> None:
     (state,) = (peer.directory / "db").glob(f"state-{TASKS}-*")
     start_us, interval_us = int(START.timestamp()) * 1_000_000, STORED_INTERVAL // timedelta(microseconds=1)
     batch = [
-        model.NewTask("bench", build_metadata(n), b"x" * 60, start_us + n * interval_us)
+        model.NewTask("bench", build_metadata(n), build_arguments(n), start_us + n * interval_us)
         for n in range(STORED_BATCH)
     ]
     started_s, cpu_before_s = time.perf_counter(), time.process_time()

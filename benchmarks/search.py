@@ -3,7 +3,7 @@
 ``python -m benchmarks.search [--tasks N] [--z4-only] [--directory PATH]``
 
 The queries cover all namespaces and all delivery times. z4 uses its search index, and MySQL uses an index on
-a generated column that holds the user ID.
+a generated column that holds the user ID. z4 also searches for a value in the tasks' arguments.
 
 The goal is for z4 to respond within 100 ms once its index is loaded, and within 2 s to the first query after
 a restart. The files of both servers remain in the operating system's page cache during a restart.
@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import argparse
 import itertools
+import json
 import statistics
 import tempfile
 import time
@@ -47,6 +48,7 @@ from z4sql.client import NewTask
 NAMESPACES: Final = ("bench", "emails", "invoices")
 USER: Final = f"ana{time.time_ns()}@example.com"
 """A user who is new in each run, so that a reused directory holds no earlier tasks of that user."""
+EMAIL: Final = f"to.{USER}"
 USER_TASKS: Final = 30
 SELECT: Final = (
     f"SELECT namespace, id, state, deliver_at FROM tasks WHERE namespace IN {NAMESPACES}"
@@ -63,6 +65,14 @@ FIND: Final = (
     f" OR request_id = '{USER}' OR unique_key = '{USER}') ORDER BY deliver_at DESC, id DESC LIMIT 51"
 )
 """A query like the one that the console's Find box sends. MySQL cannot use its index for this query."""
+BY_ARGUMENT: Final = {
+    "one argument": f"{SELECT}'{EMAIL}' MEMBER OF (argument_values)",
+    "one argument by its path": f"{SELECT}payload_json->>'$.email' = '{EMAIL}'",
+    "one argument, console's Find": FIND.replace(USER, EMAIL).replace(
+        " OR ", f""" OR argument_values LIKE '%"{EMAIL}"%' COLLATE utf8mb4_0900_ai_ci OR """, 1
+    ),
+}
+"""Searches for a value that only the payloads of `USER`'s tasks contain. They run only on z4."""
 ADD_INDEX: Final = (
     "ALTER TABLE tasks ADD user_id VARCHAR(255) COLLATE utf8mb4_bin AS (metadata->>'$.user_id'),"
     " ADD INDEX (user_id)"
@@ -130,14 +140,15 @@ def measure_z4(directory: Path, count: int) -> None:
         if not peer.directory.exists():
             fill_peer(cluster, count)
         cluster.form()
+        payload = json.dumps({"email": EMAIL}).encode()
         tasks = (
-            NewTask(namespace=name, deliver_at=at, metadata={"user_id": USER})
+            NewTask(namespace=name, deliver_at=at, metadata={"user_id": USER}, payload=payload)
             for name, at in list_user_tasks(count)
         )
         uvloop.run(create_tasks(peer.service_address, tasks))
         server = z4_server(cluster)
         wait_until_indexed(server)
-        measure_warm(server, "z4", {**QUERIES, "one user, console's Find": FIND})
+        measure_warm(server, "z4", {**QUERIES, "one user, console's Find": FIND, **BY_ARGUMENT})
         started_s = time.monotonic()
         measure_first(server.restart(), "z4", "after killing the SQL process", started_s)
         cluster.stop()

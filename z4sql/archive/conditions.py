@@ -19,9 +19,12 @@ _COLUMNS: Final = """
     format_argument_values(coalesce(payload, '')) AS argument_values,
     try(decode(payload)::json) AS payload_json
 """
-_MEMBER_OF: Final = "CREATE MACRO member_of(value, cells) AS json_contains(cells::json, to_json(value::varchar))"
+_MEMBER_OF: Final = (
+    "CREATE MACRO member_of(value, cells) AS json_contains(cells::json, to_json(value::varchar))"
+)
 _MYSQL_SYNTAX: Final = re.compile(
-    r"('(?:[^']|'')*+'|-?\b[0-9][0-9.]*+)(\s+MEMBER\s+(?:OF\s*)?\()?|\bCOLLATE\s+utf8mb4_0900_ai_ci\b", re.IGNORECASE
+    r"('(?:[^']|'')*+'|-?\b[0-9][0-9.]*+)(\s+MEMBER\s+(?:OF\s*)?\()?|\bCOLLATE\s+utf8mb4_0900_ai_ci\b",
+    re.IGNORECASE,
 )
 """Matches the two MySQL constructs that searches use, and every literal, so that its contents are skipped."""
 

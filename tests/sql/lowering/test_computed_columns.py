@@ -39,13 +39,14 @@ def tasks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[QueryService]:
     typed = [NewTask("shop.greet", payload=b'{"name": "Ada", "n": %d}' % n) for n in (41, 42, 43)]
     celery = NewTask("shop.celery", {"task": "charge"}, celery_payload("Ada", "x" * 5_000))
     for task, run_ms in zip([*typed, celery], (10, 20, 120, 7), strict=True):
+        kind, error = (SettleKind.DEAD, "declined") if task is celery else (SettleKind.ACK, "")
         due_us, sequence = parse_id(log.create(machine, [task]).ids[0])
         key = namespace_prefix(task.namespace.encode()) + encode_suffix(due_us, sequence)
         log.execute_command(machine, life.lease("worker", log.now_us + 10**7, [Due(key, due_us, 0, None)]))
         log.now_us += run_ms * 1_000
-        ack = Settlement(key, make_sequence(machine.applied_index, 0), SettleKind.ACK, 0, "", b"")
-        log.execute_command(machine, life.settle([ack]))
-    log.create(machine, [NewTask("shop.raw", payload=b"\xff")])
+        settlement = Settlement(key, make_sequence(machine.applied_index, 0), kind, 0, error, b"")
+        log.execute_command(machine, life.settle([settlement]))
+    log.create(machine, [NewTask("shop.raw", payload=b"\xff"), *[NewTask("other")] * 60])
     service, _ = create_service(machine)
     yield service
     service.close()
@@ -53,6 +54,14 @@ def tasks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[QueryService]:
 
 
 QUERIES = {
+    f"SELECT task_name, LEFT(arguments, 10), error FROM task_failures WHERE {BOUND}": [
+        ("charge", "'Ada', 'xx", "declined")
+    ],
+    f"SELECT task_name, kind FROM task_events WHERE {BOUND} AND 42 MEMBER OF (argument_values)": [
+        ("shop.greet", kind) for kind in ("created", "leased", "acked")
+    ],
+    "SELECT COUNT(task_name), COUNT(arguments) FROM task_events WHERE namespace = 'other'"
+    " AND deliver_at > '1970-01-01'": [(60, 0)],
     f"SELECT task_name, arguments, argument_values FROM tasks WHERE {BOUND}"
     " AND 42 MEMBER OF (argument_values)": [("shop.greet", "name='Ada', n=42", '["Ada", "42"]')],
     f"SELECT COUNT(*) FROM tasks WHERE {BOUND} AND 'Ada' MEMBER OF (argument_values)": [(4,)],
@@ -60,7 +69,7 @@ QUERIES = {
     f"SELECT COUNT(*) FROM (SELECT argument_values v FROM tasks WHERE {BOUND}) t WHERE 42 MEMBER OF (v)": [
         (1,)
     ],
-    "SELECT task_name, arguments, argument_values, duration_ms FROM due_next": [
+    "SELECT task_name, arguments, argument_values, duration_ms FROM due_next WHERE namespace = 'shop.raw'": [
         ("shop.raw", None, "[]", None)
     ],
     f"SELECT task_name FROM tasks WHERE {BOUND} AND namespace = 'shop.celery'": [("charge",)],
@@ -76,7 +85,7 @@ async def test_computed_columns_describe_the_task(tasks: QueryService) -> None:
 
 async def test_statistics_by_name_are_served_from_the_column_cache(tasks: QueryService) -> None:
     assert await run_query(tasks, BY_NAME) == [
-        ("charge", 1, 0, 7, 7),
+        ("charge", 1, 1, 7, 7),
         ("shop.greet", 3, 0, 20, pytest.approx(110)),
     ]
     plan = await tasks.explain(parse(BY_NAME), BY_NAME, StatementContext(NOW_US), analyze=True)

@@ -314,7 +314,9 @@ def test_search_misses_no_task_after_writes_restarts_and_crashes(
     for step in range(60):
         write()
         if (bounds := cache.search_index.start_build()) is not None:
-            built = search_index.IndexSegment.build(*bounds, machine.store.scan(*bounds), engine, machine.store)
+            built = search_index.IndexSegment.build(
+                *bounds, machine.store.scan(*bounds), engine, machine.store
+            )
             write()
             cache.search_index.finish_build(built)
         if choose.random() < 0.3:

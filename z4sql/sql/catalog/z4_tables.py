@@ -86,9 +86,14 @@ TASK_EVENTS = replace(
     bounded=True,
     one_row_per_key=False,
     aliases={"queue": "namespace", "id": "task_id"},
+    computed=tuple(column for column in _COMPUTED if column.name != "duration_ms"),
 )
 TASK_FAILURES = replace(
-    _DEFINITIONS["task_failures"], bounded=True, one_row_per_key=False, aliases=TASK_EVENTS.aliases
+    _DEFINITIONS["task_failures"],
+    bounded=True,
+    one_row_per_key=False,
+    aliases=TASK_EVENTS.aliases,
+    computed=TASK_EVENTS.computed,
 )
 ARCHIVED_TASKS = replace(
     TASKS,

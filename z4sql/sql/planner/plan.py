@@ -52,9 +52,9 @@ from z4sql.sql.planner.requests import (
     MIN_TIMESTAMP_US,
     ScanRequest,
     SearchClause,
+    TermSource,
     TimeRange,
     TopN,
-    TermSource,
     member_column,
 )
 from z4sql.sql.planner.search_terms import MAX_SEARCH_CLAUSES, find_search_clauses
@@ -606,7 +606,10 @@ def _table(table: TablePlan, context: StatementContext) -> list[tuple[str, str]]
 
 
 def _describe_search(clause: SearchClause) -> str:
-    terms = dict.fromkeys(f"an error with {text!r}" if source is TermSource.ERROR else repr(text) for text, source in sorted(clause))
+    terms = dict.fromkeys(
+        f"an error with {text!r}" if source is TermSource.ERROR else repr(text)
+        for text, source in sorted(clause)
+    )
     return f"search for {' or '.join(terms)}"
 
 

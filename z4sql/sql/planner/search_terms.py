@@ -22,7 +22,13 @@ from sqlglot import exp
 
 from z4sql.sql.binder.bind import TableReference, table_column
 from z4sql.sql.parser.nodes import conjuncts, function_name, strip_parentheses
-from z4sql.sql.planner.requests import ID_SUFFIX_CHARACTERS, INDEXED_COLUMNS, SearchClause, SearchTerm, TermSource
+from z4sql.sql.planner.requests import (
+    ID_SUFFIX_CHARACTERS,
+    INDEXED_COLUMNS,
+    SearchClause,
+    SearchTerm,
+    TermSource,
+)
 from z4sql.sql.values.json_paths import path_legs
 
 MAX_SEARCH_CLAUSES: Final = 8
@@ -37,7 +43,9 @@ TERM: Final = re.compile(rf"[^{_ESCAPED}]*")
 _QUOTED_PATTERN: Final = re.compile(rf'%"((?:[^%_{_ESCAPED}]|\\[%_])*)(?:"|\\\\)')
 """Matches the start of a LIKE pattern that searches JSON text for a whole string, such as ``%"ana"%``."""
 _ID_PATTERN: Final = re.compile(rf"%[0-9A-Z]*([0-9A-Z]{{{ID_SUFFIX_CHARACTERS}}})")
-_NOT_VERBATIM: Final = re.compile(r".*[\[{].*|(?!-?[0-9]+ *\Z)(?=.*[0-9])[-+.0-9eE \x80-\U0010ffff]*", re.DOTALL)
+_NOT_VERBATIM: Final = re.compile(
+    r".*[\[{].*|(?!-?[0-9]+ *\Z)(?=.*[0-9])[-+.0-9eE \x80-\U0010ffff]*", re.DOTALL
+)
 """Matches the strings that may equal the text of a JSON array, object or double under some collation.
 
 The index has no terms for containers, and does not format doubles as MySQL does.
@@ -95,7 +103,9 @@ class _TermFinder:
         if isinstance(node, exp.Like) and not node.args.get("negate") and not node.args.get("escape"):
             return self._like(self._column_name(node.this), node.expression)
         if isinstance(node, exp.JSONArrayContains) and (source := self._find_source(node.expression)):
-            is_number = source is TermSource.ARGUMENTS and isinstance(node.this, exp.Literal) and node.this.is_int
+            is_number = (
+                source is TermSource.ARGUMENTS and isinstance(node.this, exp.Literal) and node.this.is_int
+            )
             return _any_of([str(int(node.this.name)) if is_number else _string(node.this)], source)
         if function_name(node) == "JSON_CONTAINS" and len(node.expressions) > 1:
             document, candidate, *_ = node.expressions

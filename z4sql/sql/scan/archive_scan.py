@@ -30,7 +30,13 @@ from z4sql.arguments import ENCODING_MARKERS
 from z4sql.proto.fields import TASK_FIELDS, FieldType
 from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS
 from z4sql.sql.errors import SqlError, mysql_error
-from z4sql.sql.planner.requests import ID_SUFFIX_CHARACTERS, INDEXED_COLUMNS, ScanRequest, SearchClause, TermSource
+from z4sql.sql.planner.requests import (
+    ID_SUFFIX_CHARACTERS,
+    INDEXED_COLUMNS,
+    ScanRequest,
+    SearchClause,
+    TermSource,
+)
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.values.temporal import DAY_US, EPOCH
 from z4sql.sql.values.types import arrow_type
@@ -329,7 +335,9 @@ def _plan_search(clause: SearchClause) -> tuple[list[str], list[str]]:
     texts = {max(_NOT_ASCII.split(term.text), key=len).rstrip(" ").lower() for term in clause}
     has_payload = any(term.is_in_payload for term in clause)
     # A task name may come from the name of a folder, and a double may be stored in another notation.
-    if any(term.source is TermSource.NAME for term in clause) or (has_payload and any(map(_DOUBLE.fullmatch, texts))):
+    if any(term.source is TermSource.NAME for term in clause) or (
+        has_payload and any(map(_DOUBLE.fullmatch, texts))
+    ):
         return [], []
     optional = ["id"] * has_id_suffix + ["payload"] * has_payload
     return ["metadata", "last_error", *INDEXED_COLUMNS, *optional], sorted(texts)

@@ -9,7 +9,7 @@ from typing import Final
 import pyarrow as pa
 
 from z4sql.sql.planner.requests import ScanRequest
-from z4sql.sql.scan.record_columns import FAILED_RECORD, TYPES
+from z4sql.sql.scan.record_columns import CALL_COLUMNS, FAILED_RECORD, TYPES, take_rows
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.leases.failures import Failure, read_failures
@@ -20,6 +20,7 @@ _TASK_COLUMNS: Final = {
     "task_id": "id",
     "deliver_at": "deliver_at",
     "state": "state",
+    **{name: name for name in CALL_COLUMNS},
 }
 """The columns that are copied from the task, with their names in ``tasks``."""
 _POSITIONS: Final = {name.removesuffix("_us"): position for position, name in enumerate(Failure._fields)}
@@ -56,7 +57,7 @@ class FailureSource:
         rows, arrays = pa.array([row for row, _ in found], pa.int64()), []
         for name in columns:
             if name in _TASK_COLUMNS:
-                arrays.append(batch.column(_TASK_COLUMNS[name]).take(rows))
+                arrays.append(take_rows(batch.column(_TASK_COLUMNS[name]), rows))
             else:
                 values = [failure[_POSITIONS[name]] for _, failure in found]
                 arrays.append(pa.array([None if value == "" else value for value in values], _TYPES[name]))

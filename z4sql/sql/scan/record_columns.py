@@ -414,6 +414,20 @@ class Rows:
         return pa.Array.from_buffers(kind, self.count, [validity, pa.py_buffer(views), pa.py_buffer(data)])
 
 
+CALL_COLUMNS: Final = ("metadata", "payload")
+"""The columns that a table of events or failures copies from each task to compute its name and arguments."""
+
+
+def take_rows(column: pa.Array, rows: pa.Array) -> pa.Array:
+    """Return the values of `column` at the indexes `rows`, without copying the data of a view column."""
+    if column.type not in (pa.string_view(), pa.binary_view()):
+        return column.take(rows)
+    require(not column.null_count, "a view column must not contain NULL")
+    _, views, *data = column.buffers()
+    taken = np.frombuffer(views, "V16", len(column), 16 * column.offset)[rows.to_numpy()]
+    return pa.Array.from_buffers(column.type, len(rows), [None, pa.py_buffer(taken.tobytes()), *data])
+
+
 # Small batches are converted row by row, which is cheaper for them than NumPy's fixed cost per column.
 
 MAX_SMALL_BATCH_ROWS: Final = 48

@@ -160,7 +160,9 @@ class IndexSegment:
         self.has_arguments = not self.find_matching_blocks(np.array([_ARGUMENTS_OMITTED], np.uint32), ())
 
     @classmethod
-    def build(cls, lo: bytes, hi: bytes, items: Iterable[_Item], engine: ExtractorSource, payloads: Store | None) -> IndexSegment:
+    def build(
+        cls, lo: bytes, hi: bytes, items: Iterable[_Item], engine: ExtractorSource, payloads: Store | None
+    ) -> IndexSegment:
         """Build one index segment that starts at the key `lo` and extends at most to the key `hi`.
 
         The segment ends before `hi` if it becomes full or reaches the end of a namespace.
@@ -176,7 +178,11 @@ class IndexSegment:
         for key, record in items:
             if not keys:
                 hi = min(hi, key[:-SUFFIX_BYTES] + _AFTER_KEYS[: SUFFIX_BYTES + 1])
-            is_full = key < hi and (len(keys) == _MAX_SEGMENT_ROWS or size_bytes > _MAX_RECORD_BYTES or payload_bytes > _MAX_PAYLOAD_BYTES)
+            is_full = key < hi and (
+                len(keys) == _MAX_SEGMENT_ROWS
+                or size_bytes > _MAX_RECORD_BYTES
+                or payload_bytes > _MAX_PAYLOAD_BYTES
+            )
             if is_full or key >= hi:
                 hi = min(hi, key)
                 break
@@ -494,7 +500,9 @@ class IndexSearch:
         """
         lookups = []
         for clause in self._clauses:
-            texts = pa.array([term.text for term in clause if term.source is not TermSource.ERROR], pa.string())
+            texts = pa.array(
+                [term.text for term in clause if term.source is not TermSource.ERROR], pa.string()
+            )
             digests = self._engine.evaluate(_TERM_DIGESTS, pa.table({"text": texts})).to_numpy()
             marks = {mark for term in clause for mark in _UNINDEXED.get(term.source, ())}
             error_parts = [term.text for term in clause if term.source is TermSource.ERROR]

@@ -22,6 +22,7 @@ from z4sql.sql.planner.requests import AccessPath, ScanRequest, TimeRange, TopN
 from z4sql.sql.scan.column_cache import SegmentCache
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.record_columns import (
+    CALL_COLUMNS,
     KEY_COLUMNS,
     MAX_SMALL_BATCH_ROWS,
     TYPES,
@@ -29,6 +30,7 @@ from z4sql.sql.scan.record_columns import (
     Rows,
     SmallRowBatch,
     join_key_suffixes,
+    take_rows,
 )
 from z4sql.sql.values.types import ColumnDefinition, Kind, TableDefinition, arrow_type
 from z4sql.tasks.archives import archives_in, position_us
@@ -443,6 +445,7 @@ _EVENT_TYPES: Final = {
     "namespace": TYPES["namespace"],
     "task_id": TYPES["id"],
     "deliver_at": TYPES["deliver_at"],
+    **{name: TYPES[name] for name in CALL_COLUMNS},
     "at": TYPES["created_at"],
     "kind": pa.string(),
     "attempt": pa.uint64(),
@@ -463,7 +466,8 @@ class EventSource:
         return pa.schema([(name, _EVENT_TYPES[name]) for name in columns])
 
     def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
-        tasks, clock = self._tasks.scan_and_clock(replace(request, columns=_TASK_COLUMNS))
+        columns = (*_TASK_COLUMNS, *(name for name in CALL_COLUMNS if name in request.columns))
+        tasks, clock = self._tasks.scan_and_clock(replace(request, columns=columns))
         return self._expand_events(tasks, clock, request.columns)
 
     def _expand_events(
@@ -475,7 +479,8 @@ class EventSource:
             tasks, at, *others = zip(*rows, strict=True) if rows else [()] * 8
             indices = pa.array(tasks, pa.int64())
             task_columns = {"namespace": "namespace", "task_id": "id", "deliver_at": "deliver_at"}
-            arrays = {name: batch.column(column).take(indices) for name, column in task_columns.items()}
+            task_columns |= {name: name for name in CALL_COLUMNS if name in columns}
+            arrays = {name: take_rows(batch.column(column), indices) for name, column in task_columns.items()}
             arrays["at"] = pa.array(at, pa.int64()).cast(_EVENT_TYPES["at"])
             for name, cells in zip(
                 ("kind", "attempt", "detail", "worker", "user", "reason"), others, strict=True

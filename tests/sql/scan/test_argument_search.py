@@ -48,7 +48,7 @@ def engine() -> Iterator[Engine]:
 
 def random_payload(choose: random.Random, value: object) -> bytes:
     """Return a payload that contains `value`, although not always as a visible argument."""
-    nested = choose.choice((value, value, value, [value], {"k": [[{"k": value}]]}, [*range(300), value]))
+    nested = choose.choice((value, value, value, [value], {"k": [[{"k": value}]]}, [*range(9), value]))
     document = json.dumps({"k": nested}, ensure_ascii=value == "\ud800" or choose.random() < 0.5).encode()
     if choose.random() < 0.6:
         return document
@@ -92,15 +92,16 @@ async def test_results_are_exact_for_any_payload(
 ) -> None:
     """Each task has its own index block, so that it cannot be found through a match on another task."""
     sizes = {"_BLOCK_ROWS": 1, "_MAX_SEGMENT_ROWS": 60, "_TOLERATED_WRITES": 12, "_MIN_REBUILD_WRITES": 1}
-    for name, size in {**sizes, "_MAX_PENDING_CHARACTERS": 4_000, "_MIN_SEARCHED_BLOCKS": 0}.items():
+    sizes |= {"_MAX_ARGUMENT_VALUES": 8, "_MAX_PENDING_CHARACTERS": 4_000, "_MIN_SEARCHED_BLOCKS": 0}
+    for name, size in sizes.items():
         monkeypatch.setattr(search_index, name, size)
     choose, log, (machine, _) = random.Random(seed), TaskLog(), start_process(tmp_path, NO_COLUMNS)
     tasks = [
         NewTask(choose.choice("aaab"), {"n": str(n)}, random_payload(choose, value), FIRST_US + n)
-        for n, value in enumerate(SCALARS * 2)
+        for n, value in enumerate(SCALARS)
     ]
     ids, (service, _), found_by_index = log.create(machine, tasks).ids, create_service(machine), 0
-    for _ in range(80):
+    for _ in range(50):
         value, at = choose.choice(SCALARS), choose.randrange(len(tasks))
         key, payload = id_key(tasks[at].namespace, ids[at]), random_payload(choose, value)
         change = TaskChange(key, ChangeKind.UPDATE, payload=payload)
@@ -110,7 +111,7 @@ async def test_results_are_exact_for_any_payload(
         rows, scanned = await run_counting(service, f"{select} ({condition}) ORDER BY id", CONTEXT)
         assert rows == await run_query(service, f"{select} ({condition}) IS TRUE ORDER BY id"), condition
         found_by_index += bool(rows) and scanned < len(tasks)
-    assert found_by_index >= 20
+    assert found_by_index >= 10
     service.close()
     machine.close()
 

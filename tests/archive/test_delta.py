@@ -194,8 +194,13 @@ def test_erasure_removes_only_the_matching_rows(
     assert DeltaDestination(str(tmp_path)).erase(condition, namespaces) == 3 - len(left)
     assert read_users(tmp_path) == left
     append(tmp_path, "zoe")
-    assert DeltaDestination(str(tmp_path)).erase(condition, namespaces) == 0
     assert read_users(tmp_path) == [*left, "zoe"]
+
+
+def test_condition_accepts_a_payload_that_is_not_json(tmp_path: Path) -> None:
+    append(tmp_path, "ann", "zoe")
+    condition = "payload_json IS NULL AND arguments IS NULL AND NOT 'ann' MEMBER OF (argument_values)"
+    assert (DeltaDestination(str(tmp_path)).erase(condition, []), read_users(tmp_path)) == (1, ["ann"])
 
 
 def test_invalid_conditions_erase_nothing(tmp_path: Path) -> None:

@@ -1,4 +1,8 @@
-"""HTTP/1.1 support based on uvicorn, with timeouts for clients that send slowly or stop reading."""
+"""An HTTP/1.1 server connection, with timeouts for clients that send slowly or stop reading.
+
+httptools parses the requests. A connection serves one request at a time, and does not parse a pipelined
+request until the previous response is complete.
+"""
 
 from __future__ import annotations
 
@@ -10,39 +14,45 @@ import struct
 import sys
 import termios
 from collections.abc import Callable, Iterable
-from typing import Any, Final, Protocol
-from urllib.parse import unquote
+from http import HTTPStatus
+from typing import Final, Protocol, cast
 
-import h11
-import structlog
-from uvicorn import Config
-from uvicorn.protocols.http.flow_control import FlowControl
-from uvicorn.protocols.http.h11_impl import H11Protocol
-from uvicorn.server import ServerState
+from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
 
-from h2rpc.asgi import Application, Event, Receive, Scope, Send, tls_extension
-from h2rpc.read_scheduler import HTTP1_REQUEST_S, Metered, ReadScheduler, Share
+from h2rpc.asgi import Application, Scope, tls_extension
+from h2rpc.http1_request import Http1Request
+from h2rpc.read_scheduler import ReadScheduler, Share
+from h2rpc.sockets import address_text
 
 MAX_HEADER_BYTES: Final = 64 << 10
-_FIELD_BYTES: Final = len(": \r\n")
 _PART_BYTES: Final = 16 << 10
-_RESPONSE_CHUNK_BYTES: Final = 64 << 10
-_ABSOLUTE_TARGET: Final = re.compile(rb"(?i:https?)://([^/?#@]+)(/.*)?")
+_MAX_BUFFERED_BYTES: Final = 64 << 10
+"""The size of the unread body at which parsing pauses. A small request's body is at most this large."""
+_IDLE_S: Final = 120
+"""Keep-alive timeout between requests, in seconds.
+
+Proxies keep idle connections for 60 s and Go clients for 90 s. Closing earlier would lose requests in flight.
+"""
+_BLANK_LINE: Final = b"\r\n\r\n"
+_ABSOLUTE_TARGET: Final = re.compile(rb"(?i:https?)://([^/?#@]+)(/[^?]*)?(\?.*)?")
 _INT: Final = struct.Struct("i")
 _ACKED: Final = struct.Struct("Q")
 _ACKED_AT: Final = 120
 """Byte offset of ``tcpi_bytes_acked`` in Linux's ``struct tcp_info``."""
 
-_log = structlog.get_logger()
+SmallRequest = Callable[[Http1Request], bool]
+"""Serves a complete POST request without ASGI, or returns False to leave it to the application.
+
+The request has no repeated header, and its connection is authenticated. The function must not raise.
+"""
 
 
 class Port(Protocol):
     """The interface of the listener that accepted an HTTP/1.1 connection."""
 
     application: Application
+    small_request: SmallRequest
     scheduler: ReadScheduler
-    http1: Config
-    http1_state: ServerState
 
     @property
     def client_timeout_s(self) -> float: ...
@@ -57,245 +67,355 @@ class Port(Protocol):
     def ended(self, connection: Http1) -> None: ...
 
 
-class _Flow(FlowControl):
-    """Flow control that resumes reading only after all received data has been parsed."""
-
-    def __init__(self, transport: asyncio.Transport, is_parsed: Callable[[], bool]) -> None:
-        super().__init__(transport)
-        self._is_parsed = is_parsed
-
-    def resume_reading(self) -> None:
-        if self._is_parsed():
-            super().resume_reading()
-        self.read_paused = False
+class _Rejected(Exception):
+    """A request that is invalid or ambiguous. The argument is the status of the response."""
 
 
-class Http1(H11Protocol):
-    """uvicorn's HTTP/1.1 protocol, extended with timeouts and fair scheduling.
-
-    uvicorn alone waits indefinitely for the rest of a request and for a client that stops reading.
-    """
+class Http1(asyncio.Protocol):
+    """The server side of an HTTP/1.1 connection, whose work the `ReadScheduler` runs in small parts."""
 
     runs_application = True
 
     def __init__(self, port: Port, share: Share) -> None:
-        super().__init__(port.http1, port.http1_state, {})
-        self.app = self._serve_request
+        self.transport: asyncio.Transport
+        self.scheduler = port.scheduler
         self.share = share
+        self.client_address = ""
+        self.is_write_paused = False
+        self.parts_sent = 0
         self._port = port
-        self._extensions: dict[str, Any] = {}
-        self._unparsed = b""
-        self._handler: asyncio.Task[Any] | None = None
-        self._charged_s = 0.0
-        """Estimated cost charged to the scheduler for the latest request, in seconds."""
-        self._has_next = False
-        """True if a pipelined request is waiting in h11's buffer to be scheduled."""
-        self._drains = False
-        """True if a graceful shutdown was requested but must wait until the received data has been parsed."""
-        self._awaited: object = None
-        """The h11 state that identifies which part of a request the client must send next."""
-        self._due_s = 0.0
+        self._loop = asyncio.get_running_loop()
+        self._shared: Scope = {}
+        self._parser = HttpRequestParser(self)
+        self._unparsed = bytearray()
+        self._request: Http1Request | None = None
+        """The request whose body is still arriving or whose response is incomplete."""
+        self._target = b""
+        self._headers: list[tuple[bytes, bytes]] = []
+        self._has_head = self._keep_alive = False
+        self._overhead_bytes = 0
+        """The bytes parsed since the last message or body data: a head, a chunk header or trailers."""
+        self._body_bytes_left: int | None = None
+        """The unparsed part of the current request's ``Content-Length``, or None if it is chunked."""
+        self._is_scheduled = self._is_read_paused = self._drains = False
         self._timer: asyncio.TimerHandle | None = None
-        self._parts_sent = 0
+        """The timeout for the part of the request that the client must send next."""
+        self._active_s = self._loop.time()
         self._acked_bytes = -1
-        self._unsent_timer: asyncio.TimerHandle
+        self._watch_timer: asyncio.TimerHandle
 
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as uvicorn has it
-        super().connection_made(transport)
-        self.flow = _Flow(transport, lambda: not self._unparsed)
-        self._extensions = tls_extension(transport)
-        self._watch_unsent()
+    # Called by asyncio.
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        client = transport.get_extra_info("peername")[:2]
+        self.client_address = address_text(client)
+        self._shared = {
+            "type": "http",
+            "asgi": {"version": "3.0", "spec_version": "2.3"},
+            "scheme": "https" if transport.get_extra_info("ssl_object") else "http",
+            "root_path": "",
+            "client": client,
+            "server": transport.get_extra_info("sockname")[:2],
+            "extensions": tls_extension(self.transport),
+        }
+        self._watch()
 
     def data_received(self, data: bytes) -> None:
-        self._unset_keepalive_if_required()  # The data may have to wait for the scheduler.
-        is_waiting = bool(self._unparsed) or self._has_next
         self._unparsed += data
-        if not is_waiting and not self._port.scheduler.read(self):
-            self.transport.pause_reading()
+        self._schedule()
 
-    def read_part(self) -> bool:
-        """Parse a bounded amount of the received data, and return True if unparsed data remains.
+    def pause_writing(self) -> None:
+        self.is_write_paused = True
 
-        The amount is bounded because a body with thousands of tiny chunks takes a long time to parse.
-        """
-        if self.transport.is_closing():
-            self._unparsed = b""
-            return False
-        before = self.cycle
-        if self._has_next:
-            self._has_next = False
-            self.handle_events()
+    def resume_writing(self) -> None:
+        self.is_write_paused = False
+        if self._request is None:
+            self._schedule()
         else:
-            part = self._unparsed[:_PART_BYTES]
-            super().data_received(part)
-            self._unparsed = self._unparsed[len(part) :]
-        self._wait_for_client()
-        if self.cycle is not before:
-            self._charged_s = self._port.scheduler.charge(HTTP1_REQUEST_S, self.share)
-        return bool(self._unparsed)
-
-    def on_response_complete(self) -> None:
-        """Finish a response, and submit the next pipelined request, if any, to the `ReadScheduler`.
-
-        Pipelining therefore gives a client no more processing time than waiting for each response does.
-        """
-        is_finished = self.conn.our_state is self.conn.their_state is h11.DONE
-        self._has_next = is_finished and not self.transport.is_closing() and bool(self.conn.trailing_data[0])
-        super().on_response_complete()
-
-    def handle_events(self) -> None:
-        if not self._has_next:
-            super().handle_events()
-        elif not self._unparsed and not self._port.scheduler.read(self):
-            self.transport.pause_reading()
-
-    def on_input_drained(self) -> None:
-        if self._drains:
-            self.drain()
-        if not (self.flow.read_paused or self.transport.is_closing()):
-            self.transport.resume_reading()
+            self._request.wake()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._stop_waiting()
-        self._unsent_timer.cancel()
-        super().connection_lost(exc)
+        self._watch_timer.cancel()
+        request, self._request = self._request, None
+        if request is not None:
+            request.on_disconnected()
+        self._unparsed.clear()
+        del self._parser  # It refers to this object, and the cycle would retain the buffers.
         self._port.ended(self)
 
+    # Called by the listener.
+
     def drain(self) -> None:
-        self._drains = bool(self._unparsed)
-        if not self._drains:
-            self.shutdown()
+        """Close the connection after the requests that have been received."""
+        self._drains = True
+        if self._request is not None:
+            self._request.keep_alive &= bool(self._unparsed)
+        elif not (self._unparsed or self._overhead_bytes):
+            self.transport.close()
 
     def stop_streams(self) -> None:
-        if self._handler is None:
+        if self._request is None or not self._request.cancel():
             self.transport.abort()
         else:
-            self._handler.cancel()
+            self._request.keep_alive = False
 
     def abort(self) -> None:
         self.transport.abort()
 
-    async def _serve_request(self, scope: Scope, receive: Receive, send: Send) -> None:
-        scope["extensions"] = self._extensions
-        _rewrite_absolute_target(scope)
-        headers = scope["headers"]
-        if not self.share.is_authenticated:
-            self._port.authenticate(self, headers)
-        names = [name for name, _ in headers]
-        status = 0
-        if scope["path"][:1] != "/" or (b"transfer-encoding" in names and b"content-length" in names):
-            # A proxy might interpret these bytes as a different or additional request.
-            status = 400
-        elif sum(len(name) + len(value) + _FIELD_BYTES for name, value in headers) > MAX_HEADER_BYTES:
-            status = 431
-        if status:
-            await _reject(send, status)
+    # Called by the request.
+
+    def on_body_read(self) -> None:
+        self._schedule()
+
+    def on_response_complete(self) -> None:
+        """Continue with the next request, or first discard the rest of the body.
+
+        Closing a connection in the middle of a request could lose the response.
+        """
+        request = self._request
+        if request is None:
             return
+        if request.is_complete:
+            self._finish(request)
+        else:
+            request.body, request.buffered_bytes = [], 0
+            self._stop_waiting()
+            self._timer = self._loop.call_later(self._port.client_timeout_s, self.transport.abort)
+        if self._unparsed:
+            self._loop.call_soon(self._schedule)  # The caller does not expect another request to start.
 
-        async def send_event(event: Event) -> None:
-            """Send a response event, splitting the body so that each part is subject to backpressure.
+    # Called by the scheduler.
 
-            The rest of the request is read before the response completes, because closing a connection in the
-            middle of a request could lose the response.
-            """
-            if event["type"] != "http.response.body":
-                await send(event)
-                return
-            body, more = event.get("body", b""), event.get("more_body", False)
-            if not (more or self.cycle.more_body) and len(body) <= _RESPONSE_CHUNK_BYTES:
-                self._parts_sent += 1
-                await send(event)
-                return
-            for at in range(0, len(body), _RESPONSE_CHUNK_BYTES):
-                part = body[at : at + _RESPONSE_CHUNK_BYTES]
-                await send({"type": "http.response.body", "body": part, "more_body": True})
-                self._parts_sent += 1
-            if not more:
-                if self.cycle.more_body:
-                    await self._read_rest(receive)
-                await send({"type": "http.response.body"})
+    def read_part(self) -> bool:
+        """Parse a bounded amount of the received data, and return True if more can be parsed now.
 
-        self._handler = asyncio.current_task()
+        The amount is bounded because a body with thousands of tiny chunks takes a long time to parse. At most
+        one request starts, so pipelining gives a client no more time than waiting for each response does.
+        """
+        if self.transport.is_closing() or not self._unparsed:
+            self._unparsed.clear()
+            return False
         try:
-            handler = self._port.application(scope, receive, send_event)
-            await Metered(self._port.scheduler, self.share, handler, self._charged_s)
-        except asyncio.CancelledError:
-            if self.cycle.response_started:
-                raise  # uvicorn closes the connection.
-            await _reject(send, 503)
-        except Exception:
-            _log.exception("request_failed", path=scope["path"])  # uvicorn finishes the response.
-        finally:
-            self._handler = None
+            if (request := self._request) is None:
+                self._read_head()
+            else:
+                self._read_body(request)
+        except HttpParserError:
+            self._reject(HTTPStatus.BAD_REQUEST)
+        except _Rejected as rejection:
+            self._reject(*rejection.args)
+        return bool(self._unparsed) and self._can_parse()
 
-    async def _read_rest(self, receive: Receive) -> None:
-        """Discard the rest of the request body, and abort the connection if that times out."""
+    def on_input_drained(self) -> None:
+        self._is_scheduled = False
+        if self.transport.is_closing():
+            return
+        if self._unparsed and self._can_parse():
+            self._schedule()
+            return
+        if self._is_read_paused != bool(self._unparsed):
+            self._set_read_paused(not self._is_read_paused)
+        request = self._request
+        if request is None:
+            # The head must arrive in full within the timeout.
+            if self._overhead_bytes and self._timer is None:
+                self._wait_for_client()
+        elif not (request.is_complete or request.is_response_complete):
+            # For a body, the timeout limits only the gap between reads. The application limits the total.
+            self._wait_for_client()
+
+    # Called by the parser.
+
+    def on_url(self, part: bytes) -> None:
+        self._target += part
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._headers.append((name.lower(), value.rstrip(b" \t")))
+
+    def on_headers_complete(self) -> None:
+        self._has_head, self._keep_alive = True, self._parser.should_keep_alive()
+
+    def on_body(self, data: bytes) -> None:
+        request = self._request
+        assert request is not None, "the parser never receives more than a head at the start of a request"
+        self._overhead_bytes = 0
+        if not request.is_response_complete:
+            request.body.append(data)
+            request.buffered_bytes += len(data)
+
+    def on_message_complete(self) -> None:
+        if self._request is not None:
+            self._request.is_complete = True
+
+    def _schedule(self) -> None:
+        """Parse the received data now or when the scheduler has time, unless parsing is blocked."""
+        if self._is_scheduled:
+            return
+        if self._unparsed and self._can_parse():
+            self._is_scheduled = True
+            if not self.scheduler.read(self):
+                self._set_read_paused(True)
+                return
+        self.on_input_drained()
+
+    def _set_read_paused(self, is_paused: bool) -> None:
+        if not self.transport.is_closing():
+            self._is_read_paused = is_paused
+            (self.transport.pause_reading if is_paused else self.transport.resume_reading)()
+
+    def _can_parse(self) -> bool:
+        if (request := self._request) is None:
+            return not self.is_write_paused
+        return not request.is_complete and request.buffered_bytes < _MAX_BUFFERED_BYTES
+
+    def _feed(self, size: int) -> None:
+        part = self._unparsed[:size]
+        del self._unparsed[:size]
+        self._overhead_bytes += len(part)
+        if self._overhead_bytes > MAX_HEADER_BYTES and (
+            self._request is None or self._body_bytes_left is None
+        ):
+            raise _Rejected(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
+        self._parser.feed_data(part)
+
+    def _find_blank_line(self, *, may_be_split: bool) -> int:
+        """Return how many bytes the parser can take without reading beyond a head or a chunked body.
+
+        Both end with a blank line, which may have started in the previous part if `may_be_split` is True.
+        """
+        if may_be_split and (at := self._unparsed.find(b"\n", 0, len(_BLANK_LINE) - 1)) >= 0:
+            return at + 1
+        at = self._unparsed.find(_BLANK_LINE, 0, _PART_BYTES)
+        return at + len(_BLANK_LINE) if at >= 0 else _PART_BYTES
+
+    def _read_head(self) -> None:
+        """Parse a part of a request's head, and start the request if the head is complete."""
+        is_upgrade = False
         try:
-            async with asyncio.timeout(self._port.client_timeout_s):
-                while (await receive()).get("more_body", False):
-                    continue
-        except TimeoutError:
-            self.transport.abort()
+            self._feed(self._find_blank_line(may_be_split=self._overhead_bytes > 0))
+        except HttpParserUpgrade:
+            is_upgrade = True
+        if not self._has_head:
+            return
+        parser, named = self._parser, dict(self._headers)
+        request = Http1Request(self, parser.get_method(), self._target, self._headers)
+        request.version = parser.get_http_version()
+        request.keep_alive = self._keep_alive and request.version == "1.1" and not self._drains
+        is_unique = len(named) == len(request.headers)
+        _check_head(request, named, is_unique=is_unique)
+        size = (
+            None
+            if b"transfer-encoding" in named
+            else int(named.get(b"content-length", b"").lstrip(b"0") or 0)
+        )
+        if is_upgrade:
+            # The upgrade is declined, but the parser has skipped the body as if the protocol had changed.
+            self._parser, self._headers = HttpRequestParser(self), []
+            framing = b"transfer-encoding: chunked" if size is None else b"content-length: %d" % size
+            self._parser.feed_data(b"POST / HTTP/1.1\r\n%s\r\n\r\n" % framing)
+        self._target, self._headers, self._has_head, self._overhead_bytes = b"", [], False, 0
+        self._request, self._body_bytes_left = request, size
+        if self._timer is not None:
+            self._stop_waiting()
+        is_small = size is not None and size <= len(self._unparsed) and size <= _MAX_BUFFERED_BYTES
+        if is_small:
+            if size:
+                self._feed(size)
+            request.is_complete = True
+        if not self.share.is_authenticated:
+            self._port.authenticate(self, request.headers)
+        may_bypass = is_small and is_unique and self.share.is_authenticated and request.method == b"POST"
+        if not (may_bypass and self._port.small_request(request)):
+            expectation = named.get(b"expect", b"").lower()
+            request.expects_continue = expectation == b"100-continue" and request.version == "1.1"
+            request.serve(self._port.application, self._shared)
+
+    def _read_body(self, request: Http1Request) -> None:
+        if self._body_bytes_left is None:
+            self._feed(self._find_blank_line(may_be_split=True))
+            self._target, self._headers = b"", []  # Trailers are ignored.
+            if self._has_head:
+                raise _Rejected(HTTPStatus.BAD_REQUEST)
+        else:
+            size = min(self._body_bytes_left, len(self._unparsed), _MAX_BUFFERED_BYTES)
+            self._body_bytes_left -= size
+            self._feed(size)
+        request.wake()
+        if request.is_complete:
+            self._overhead_bytes = 0
+            self._stop_waiting()
+            if request.is_response_complete:
+                self._finish(request)
+
+    def _finish(self, request: Http1Request) -> None:
+        self._request, self._active_s = None, self._loop.time()
+        if not request.keep_alive or (self._drains and not self._unparsed):
+            self.transport.close()
+
+    def _reject(self, status: int) -> None:
+        """Respond with `status` if no response has started, and close the connection."""
+        request = self._request or Http1Request(self, b"", b"", [])
+        self._request = None
+        self._unparsed.clear()
+        request.reject(status)
+        request.on_disconnected()
+        self.transport.close()
 
     def _wait_for_client(self) -> None:
-        """Restart the timeout for the part of the request that the client must send next.
-
-        The headers must arrive in full within ``client_timeout_s``. For a body, that timeout limits only the
-        gap between reads, and the application limits the total time. uvicorn's own timer applies between
-        requests.
-        """
         self._stop_waiting()
-        timeout_s, now_s, state = self._port.client_timeout_s, self.loop.time(), self.conn.their_state
-        if state is not self._awaited:
-            self._awaited = state
-            self._due_s = now_s + timeout_s
-        if state is h11.IDLE:
-            self._timer = self.loop.call_at(self._due_s, self._on_request_timeout)
-        elif state is h11.SEND_BODY:
-            self._timer = self.loop.call_at(now_s + timeout_s, self._on_request_timeout)
+        self._timer = self._loop.call_later(self._port.client_timeout_s, self._on_request_timeout)
 
-    def _watch_unsent(self) -> None:
-        """Periodically check that the client is reading its response, and abort the connection if not.
+    def _stop_waiting(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _on_request_timeout(self) -> None:
+        if self._unparsed:
+            self._wait_for_client()  # The server is causing the delay.
+        else:
+            self.transport.abort()
+
+    def _watch(self) -> None:
+        """Periodically close the connection if it is idle or the client is not reading its response.
 
         Pings serve the same purpose in HTTP/2.
         """
         waiting, acked = _socket_send_counts(self.transport) or (
             self.transport.get_write_buffer_size(),
-            self._parts_sent,
+            self.parts_sent,
         )
+        is_idle = self._request is None and not (self._unparsed or self._overhead_bytes)
         if waiting and acked == self._acked_bytes:
             self.transport.abort()
+        elif is_idle and self._loop.time() - self._active_s >= _IDLE_S:
+            self.transport.close()
         self._acked_bytes = acked
-        self._unsent_timer = self.loop.call_later(self._port.ping_s, self._watch_unsent)
-
-    def _stop_waiting(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-
-    def _on_request_timeout(self) -> None:
-        if self.flow.read_paused or self._unparsed or self._has_next:  # The server is causing the delay.
-            self._wait_for_client()
-        else:
-            self.transport.abort()
+        self._watch_timer = self._loop.call_later(self._port.ping_s, self._watch)
 
 
-async def _reject(send: Send, status: int) -> None:
-    """Send a response with only a status, and close the connection."""
-    headers = [(b"connection", b"close")]
-    await send({"type": "http.response.start", "status": status, "headers": headers})
-    await send({"type": "http.response.body"})
+def _check_head(request: Http1Request, named: dict[bytes, bytes], *, is_unique: bool) -> None:
+    """Reject a request that the parser accepts, but that a proxy might interpret differently.
 
-
-def _rewrite_absolute_target(scope: Scope) -> None:
-    """Rewrite `scope` for an absolute request target such as ``GET http://HOST/PATH``.
-
-    The target's host overrides the Host header (RFC 9112 §3.2.2).
+    An absolute target such as ``http://HOST/PATH`` is replaced by its path, and its host overrides the Host
+    header (RFC 9112 §3.2.2). `named` holds the headers by name, and `is_unique` is True if none is repeated.
     """
-    if address := _ABSOLUTE_TARGET.fullmatch(scope["raw_path"]):
-        host, path = address.groups()
-        scope["raw_path"] = path or b"/"
-        scope["path"] = unquote(scope["raw_path"].decode("ascii"))
-        scope["headers"] = [(b"host", host), *(item for item in scope["headers"] if item[0] != b"host")]
+    is_valid = b"host" in named if request.version == "1.1" else request.version == "1.0"
+    if not is_unique:
+        names = [name for name, _ in request.headers]
+        is_valid &= names.count(b"host") <= 1 and names.count(b"transfer-encoding") <= 1
+    if (encoding := named.get(b"transfer-encoding")) is not None:
+        is_valid &= encoding.lower() == b"chunked" and request.version == "1.1"
+        is_valid &= b"content-length" not in named
+    if request.target[:1] != b"/":
+        if (address := _ABSOLUTE_TARGET.fullmatch(request.target)) is None:
+            raise _Rejected(HTTPStatus.BAD_REQUEST)
+        request.target = (address[2] or b"/") + (address[3] or b"")
+        request.headers = [(b"host", address[1]), *(item for item in request.headers if item[0] != b"host")]
+    if not (is_valid and request.target.isascii()):
+        raise _Rejected(HTTPStatus.BAD_REQUEST)
 
 
 def _socket_send_counts(transport: asyncio.Transport) -> tuple[int, int] | None:

@@ -1,12 +1,11 @@
 """Serves an ASGI 3 application over HTTP/2 and HTTP/1.1 on one port, with or without TLS.
 
-The first bytes of a connection determine its protocol, regardless of ALPN. uvicorn handles HTTP/1.1.
+The first bytes of a connection determine its protocol, regardless of ALPN.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 import socket
 import ssl
@@ -18,15 +17,12 @@ from functools import lru_cache
 from types import MappingProxyType
 from typing import Final, Protocol, cast
 
-from uvicorn import Config
-from uvicorn.server import ServerState
-
 from h2rpc.asgi import Application, Request, Scope, build_scope, tls_extension
 from h2rpc.connection import ConnectionLimits, Http2Connection, Stream
 from h2rpc.engine import REFUSED_STREAM, Headers
 from h2rpc.grpc_direct import UnaryCall
 from h2rpc.grpc_messages import CONTENT_TYPE, CallEnded, is_grpc, status_fields
-from h2rpc.http1 import MAX_HEADER_BYTES, Http1
+from h2rpc.http1 import Http1, SmallRequest
 from h2rpc.read_scheduler import HTTP1_REQUEST_S, ReadScheduler, Share
 from h2rpc.sockets import address_text, connection_file_limit, listening_sockets
 
@@ -49,11 +45,6 @@ _FIELD_COST_BYTES: Final = 32
 _MAX_SMALL_CALL_BYTES: Final = 16 << 10
 _MAX_HELD_BYTES: Final = 4 << 10
 """Maximum size of an unfinished request that waits for the rest outside the memory limits, in bytes."""
-_HTTP1_IDLE_S: Final = 120
-"""Keep-alive timeout between HTTP/1.1 requests, in seconds.
-
-Proxies keep idle connections for 60 s and Go clients for 90 s. Closing earlier would lose requests in flight.
-"""
 _CLOSE_TIMEOUT_S: Final = 2.0
 """Time allowed at shutdown for cancelled calls to send their status, in seconds.
 
@@ -166,6 +157,7 @@ class Listener:
         *,
         direct: Mapping[bytes, Direct] = MappingProxyType({}),
         small_calls: Mapping[bytes, SmallCall] = MappingProxyType({}),
+        small_request: SmallRequest = lambda _request: False,
     ) -> None:
         """Bind the listening sockets.
 
@@ -178,6 +170,7 @@ class Listener:
             direct: Handlers, by path, for gRPC calls that bypass the application.
             small_calls: Handlers, by path, for unary gRPC calls that bypass the application if the connection
                 is authenticated and the request is small. The application must serve these paths too.
+            small_request: Is offered each small HTTP/1.1 request before the application.
 
         Raises:
             CannotListen: If the address cannot be bound.
@@ -185,6 +178,7 @@ class Listener:
         self.application = application
         self.direct = direct
         self.small_calls = small_calls
+        self.small_request = small_request
         self._tls = tls
         self.config = config
         self.scheduler = ReadScheduler()
@@ -202,21 +196,6 @@ class Listener:
         self._other_files = 0
         """Estimated number of open files that are not connections of this listener."""
         self._all_closed = asyncio.Event()
-        self.http1 = Config(
-            application,
-            http="h11",
-            ws="none",
-            lifespan="off",
-            log_config=None,
-            access_log=False,
-            server_header=False,
-            proxy_headers=False,
-            h11_max_incomplete_event_size=MAX_HEADER_BYTES,
-            timeout_keep_alive=_HTTP1_IDLE_S,
-        )
-        self.http1_state = ServerState()
-        # uvicorn would otherwise log a line for every invalid request.
-        logging.getLogger("uvicorn.error").setLevel(logging.CRITICAL)
 
     @property
     def client_timeout_s(self) -> float:

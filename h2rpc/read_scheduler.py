@@ -108,6 +108,11 @@ class _Queue:
 
     def __init__(self, budget_s: float) -> None:
         self.budget_s = self.left_s = budget_s
+        self.renewal_s = budget_s * 0.75
+        """The remaining time below which the budget is renewed.
+
+        Renewing it after every small request would cost a callback and a loop iteration each time.
+        """
         self.stepped_s = 0.0
         """How long request handlers have run in this loop iteration, in seconds."""
         self.waiting: list[tuple[int, int, int, Reader]] = []
@@ -205,14 +210,14 @@ class ReadScheduler:
 
         `step_s` is how long the handler ran, and `charged_s` is the estimate that was deducted in advance.
         """
-        self._schedule_iteration()
         queue, more_s = self._select_queue(step), step_s - charged_s
         queue.stepped_s += step_s
         queue.left_s = min(queue.left_s - more_s, queue.budget_s)
         step.share.used_s += more_s
+        if queue.left_s < queue.renewal_s or queue.stepped_s > queue.budget_s - queue.renewal_s:
+            self._schedule_iteration()
 
     def _read_part(self, reader: Reader, queue: _Queue) -> bool:
-        self._schedule_iteration()
         outer_s, self._charged_s = self._charged_s, 0.0
         # Use the thread's CPU time, so that the client is not charged for other processes.
         started_s = thread_time()
@@ -221,6 +226,8 @@ class ReadScheduler:
         queue.left_s -= used_s
         reader.share.used_s += used_s
         self._charged_s = outer_s
+        if queue.left_s < queue.renewal_s:
+            self._schedule_iteration()
         return more
 
     def _select_queue(self, reader: Reader) -> _Queue:

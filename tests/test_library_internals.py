@@ -20,12 +20,10 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 LIBRARIES_WITH_USED_INTERNALS = (
     "cronsim",
     "duckdb",
-    "h11",
     "mysql-mimic",
     "ngh2",
     "rocksdict",
     "sqlglot",
-    "uvicorn",
 )
 
 
@@ -51,26 +49,6 @@ def test_constraints_pin_every_dependency_without_download_addresses() -> None:
     extras = [each for group in PROJECT["optional-dependencies"].values() for each in group]
     unpinned = set(map(normalize, PROJECT["dependencies"] + extras)) - set(map(normalize, lines))
     assert not unpinned, "run `make upgrade-deps`"
-
-
-def test_uvicorn_protocol_has_the_members_that_the_http1_server_uses() -> None:
-    from uvicorn.protocols.http.flow_control import FlowControl
-    from uvicorn.protocols.http.h11_impl import H11Protocol, RequestResponseCycle
-
-    used = {
-        H11Protocol: "_unset_keepalive_if_required app conn cycle flow handle_events loop "
-        "on_response_complete shutdown transport",
-        RequestResponseCycle: "more_body response_started",
-        FlowControl: "read_paused resume_reading",
-    }
-    for owner, names in used.items():
-        assigned = set(re.findall(r"self\.(\w+)(?::[^=\n]+)? = ", inspect.getsource(owner)))
-        missing = set(names.split()) - assigned - set(dir(owner))
-        assert not missing, describe_change("uvicorn", f"{owner.__name__}.{missing}", "Http1")
-    parameters = list(inspect.signature(H11Protocol).parameters)[:3]
-    assert parameters == ["config", "server_state", "app_state"], describe_change(
-        "uvicorn", "the constructor of H11Protocol", "Http1"
-    )
 
 
 def test_sqlglot_parser_has_the_methods_that_the_dialect_extends() -> None:

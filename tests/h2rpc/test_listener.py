@@ -346,7 +346,7 @@ async def test_ambiguous_or_malformed_http1_request_is_rejected(request_text: by
     received = await response_to(listener.port, request_text)
     await listener.stop(0)
     assert not reached
-    assert received[:12] in (b"", b"HTTP/1.1 400")
+    assert received[:12] in (b"", b"HTTP/1.1 400", b"HTTP/1.1 431")
 
 
 async def dropped_after_s(port: int, beginning: bytes, more: bytes = b"") -> float:
@@ -490,8 +490,6 @@ async def test_unparsed_body_buffer_stays_bounded(monkeypatch: pytest.MonkeyPatc
 
     Appending new data copies the whole buffer, so a large buffer would make every read slow.
     """
-    # This exceeds what uvicorn buffers for the application.
-    monkeypatch.setattr(http1, "_PART_BYTES", 70_000)
     monkeypatch.setattr(read_scheduler, "_AUTHENTICATED_BUDGET_S", 1e-4)
     waiting_bytes: list[int] = []
 
@@ -727,7 +725,7 @@ async def test_authenticated_requests_take_priority_over_an_unauthenticated_floo
 async def test_http1_header_size_is_limited() -> None:
     listener = Listener(describe_request, "127.0.0.1", 0)
     await listener.start()
-    for size, status in ((60_000, b"200"), (66_000, b"431"), (100_000, b"400")):
+    for size, status in ((60_000, b"200"), (66_000, b"431"), (100_000, b"431")):
         field = b"x: " + b"y" * size
         lines = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n" + field + b"\r\n\r\n"
         assert (await response_to(listener.port, lines))[9:12] == status, size

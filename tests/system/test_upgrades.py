@@ -5,13 +5,15 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from tests.system.ledger_run import FAULTS, judge
-from tests.system.peers import FaultyCluster
+from tests.system.peers import FaultyCluster, FaultyPeer
 from tests.system.releases import LAST, ROOT, restart_with, run_source, source_of, versions_of
+from tests.system.retries import Retries
 from tests.system.test_ledger_histories import chosen_seed
 from tests.waiting import wait_for
 from z4sql.cli import z4t
@@ -22,9 +24,24 @@ from z4sql.versions import NEWEST, OLDEST, RELEASE
 HERE = "tests/system/test_upgrades.py"
 
 
+def lead_with(cluster: FaultyCluster, peer: FaultyPeer) -> None:
+    def is_leader() -> bool:
+        if (leader := cluster.leader(timeout_s=60)) is not peer:
+            z4t.main(["-t", leader.service_address, "leader", "move", peer.name])
+        return leader is peer
+
+    wait_for(is_leader, 60, f"{peer.name} to be the leader")
+
+
+def kill_and_restart(cluster: FaultyCluster, peer: FaultyPeer) -> None:
+    peer.kill()
+    cluster.revive()
+
+
 def test_two_releases_work_together_until_all_members_run_the_new_one(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """Request IDs are also recognized through every path at every stage, and after the leader is killed."""
     last = source_of(LAST, tmp_path)
     with FaultyCluster(tmp_path) as cluster:
         first, second, late = cluster.members
@@ -32,13 +49,20 @@ def test_two_releases_work_together_until_all_members_run_the_new_one(
             run_source(peer, last)
         cluster.peers = cluster.members = [first, second]
         cluster.form()
+        retries = Retries([first.service_address, second.service_address])
+        retries.run()
         with Client([first.service_address, second.service_address]) as client:
             for peer in (second, first):
                 client.create("n", payload=b"before")
                 restart_with(cluster, peer.name, ROOT)
                 assert peer is first or versions_of(cluster) == {OLDEST}
                 client.create("n", payload=b"after", request_id=peer.name)
+                # Each release leads once while the other one forwards to it.
+                for leader in (second, first) if peer is second else ():
+                    lead_with(cluster, leader)
+                    retries.run()
             wait_for(lambda: versions_of(cluster) == {NEWEST}, 20, "the newest cluster version")
+            retries.run(during=partial(kill_and_restart, cluster, cluster.leader()))
             with client.consume("n", prefetch=4) as deliveries:
                 for _, delivery in zip(range(4), deliveries, strict=False):
                     delivery.ack()

@@ -7,7 +7,7 @@ import logging
 import math
 import time
 from contextlib import suppress
-from dataclasses import fields, replace
+from dataclasses import replace
 from functools import cached_property
 from typing import Any, Final
 
@@ -23,6 +23,7 @@ from z4sql.client import (
     WaitTimeout,
     Z4Error,
 )
+from z4sql.client.model import to_arguments
 
 _FIRST_CHECK_S: Final = 3.0
 """How long a caller waits for a task before the first check for a worker. Later checks are less frequent."""
@@ -84,7 +85,7 @@ class ClusterStore:
         return task_id
 
     def _send(self, task: NewTask) -> str:
-        return self.client.create(**{field.name: getattr(task, field.name) for field in fields(task)})
+        return self.client.create(**to_arguments(task))
 
     def get(self, namespace: str, task_id: str) -> Task:
         """Return the current state of a task."""

@@ -303,7 +303,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         task = NewTask(self.namespace, payload=payload, **self._options)
         if (task.group or task.batch or task.after_batch) and self.has_default_scope:
             task = replace(task, scope=self._app.scope)
-        if isinstance(task.metadata, Mapping):
+        if "metadata" in self._options and isinstance(task.metadata, Mapping):
             task = replace(task, metadata=dict(task.metadata))
         return PreparedTask(self, task, self._app.store)
 

@@ -27,6 +27,13 @@ class _PlainConverter:
     def __init__(self, annotation: Any) -> None:
         self._annotation = annotation
 
+    def is_plain_scalar(self, value: Any) -> bool:
+        """Return True if `value` is valid and survives JSON unchanged, so that it needs no further check."""
+        kind = type(value)
+        return kind is self._annotation and (
+            (kind is str and value.isascii()) or (kind in (int, bool) and value.bit_length() < 64)
+        )
+
     def validate(self, value: Any) -> Any:
         return value
 
@@ -54,6 +61,7 @@ class _PydanticConverter(_PlainConverter):
     def __init__(self, annotation: Any) -> None:
         from pydantic import TypeAdapter
 
+        super().__init__(annotation)
         self._adapter: TypeAdapter[Any] = TypeAdapter(annotation)
 
     def validate(self, value: Any) -> Any:
@@ -232,7 +240,9 @@ class Serializer:
         return to_json(encoded)
 
     def _encode_argument(self, name: str, value: Any) -> Any:
-        converter, kind = self._converters[name], self._signature.parameters[name].kind
+        if (converter := self._converters[name]).is_plain_scalar(value):
+            return value
+        kind = self._signature.parameters[name].kind
         # An iterator can be read only once, but the check reads the argument again.
         is_listed = kind is inspect.Parameter.VAR_POSITIONAL or (
             isinstance(value, Iterator) and get_origin(self._hints.get(name)) is Iterable

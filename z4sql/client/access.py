@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from stat import S_ISREG
 from typing import Any, Final, Literal
@@ -220,6 +221,7 @@ def _read_pem(name: str, file: str | Path | None) -> bytes | None:
     return data
 
 
+@lru_cache(256)
 def is_loopback(endpoint: str) -> bool:
     """Return True if `endpoint` is an address of this machine's loopback interface."""
     host = endpoint.rpartition(":")[0].strip("[]")

@@ -7,7 +7,6 @@ import math
 import os
 import threading
 import time
-import uuid
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -115,7 +114,7 @@ class BatchSender:
         Raises:
             Z4Error: The whole batch failed.
         """
-        batch = pb.CreateTasksRequest(request_id=uuid.uuid4().hex, tasks=requests)
+        batch = pb.CreateTasksRequest(request_id=os.urandom(16).hex(), tasks=requests)
         spent_s = max(0.0, time.monotonic() - max(queued_s, self._answered_s))
         try:
             response = await self._connection.call(

@@ -113,7 +113,7 @@ class BlockingConnection(ClusterConnection):
                 headers = dict(self.access.metadata(endpoint, self.cluster_id) or ())
                 headers["last-event-id"] = last_id
                 try:
-                    with self._transport.request(endpoint, path, None, headers, _WATCH_IDLE_S) as lines:
+                    with self._transport.get(endpoint, path, headers, _WATCH_IDLE_S) as lines:
                         for event in _read_events(lines):
                             has_response, last_id = True, event.get("id", last_id)
                             if event.get("event", "error") != "error":

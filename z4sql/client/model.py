@@ -201,6 +201,13 @@ class NewTask:
 
 
 _NO_OPTIONS: Final = _read_options(NewTask(""))
+_ARGUMENTS: Final = NewTask.__match_args__
+_read_arguments: Final = attrgetter(*_ARGUMENTS)
+
+
+def to_arguments(task: NewTask) -> dict[str, Any]:
+    """Return the keyword arguments with which `AsyncClient.create` creates `task`."""
+    return dict(zip(_ARGUMENTS, _read_arguments(task), strict=True))
 
 
 @dataclass(slots=True, frozen=True)

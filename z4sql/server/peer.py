@@ -31,6 +31,7 @@ from z4sql.tasks import accelerator
 from z4sql.tasks.model import MemberAddresses
 from z4sql.versions import RELEASE
 from z4sql.web.app import metrics_app
+from z4sql.web.client_calls import ClientCalls
 
 _GRACE_S: Final = 2.0
 """How long calls that are in flight may continue during shutdown, in seconds."""
@@ -177,6 +178,7 @@ class Peer:
                 malformed=malformed_response(guarded=guard is not None),
             ),
             small_calls=direct_calls(self._services.methods),
+            small_request=ClientCalls(self._services.methods, guard).serve,
         )
 
     def _bind_metrics_port(self) -> Listener:

@@ -31,7 +31,7 @@ _SAFE_METHODS: Final = ("GET", "HEAD")
 
 They change nothing, and the browser does not let the other site read the response.
 """
-_CLIENT_HEADER: Final = "sec-z4-client"
+CLIENT_HEADER: Final = "sec-z4-client"
 """The header that identifies a request as coming from a z4 client library rather than from a web page.
 
 Browsers do not let pages set headers that start with ``Sec-`` (Fetch Standard, "forbidden header").
@@ -81,7 +81,7 @@ class OriginCheck:
         if len(hosts) > 1:
             return _rejection(HTTPStatus.BAD_REQUEST, "host", "header must appear only once")
         host = hosts[0].lower() if hosts else ""
-        may_be_browser = _CLIENT_HEADER not in headers
+        may_be_browser = CLIENT_HEADER not in headers
         if self._hosts is not None and host and may_be_browser and not self._is_own_host(host):
             return _rejection(
                 HTTPStatus.MISDIRECTED_REQUEST,

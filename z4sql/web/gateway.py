@@ -26,7 +26,6 @@ from google.protobuf.descriptor import FileDescriptor, MethodDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 from grpc import StatusCode
-from starlette.datastructures import Headers
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
@@ -50,7 +49,7 @@ from z4sql.web.json_messages import find_closest, read_message, write_message
 T = TypeVar("T")
 
 CONTENT_TYPE: Final = "application/json"
-_PROTOBUF: Final = "application/proto"
+PROTOBUF: Final = "application/proto"
 _MAX_INLINE_BYTES: Final = 32 << 10
 _MAX_SMALL_BYTES: Final = 256 << 10
 """Maximum size of a message that counts as small for JSON conversion, in bytes.
@@ -178,11 +177,11 @@ class JsonGateway:
                     {"allow": "POST"},
                 )
             content_type = request.headers.get("content-type", "")
-            if content_type != _PROTOBUF and not is_json(content_type):
+            if content_type != PROTOBUF and not is_json(content_type):
                 return error_response(
-                    invalid("content-type", f"must be {CONTENT_TYPE} or {_PROTOBUF}"),
+                    invalid("content-type", f"must be {CONTENT_TYPE} or {PROTOBUF}"),
                     HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
-                    {"accept-post": f"{CONTENT_TYPE}, {_PROTOBUF}"},
+                    {"accept-post": f"{CONTENT_TYPE}, {PROTOBUF}"},
                 )
             if path not in self._methods.unary_calls:
                 raise CallError(
@@ -197,7 +196,7 @@ class JsonGateway:
             context = LocalCall(metadata, parse_timeout(request.headers), caller)
             # Authorize before reading the body, so that an unauthorized client cannot make this peer do work.
             user = self._methods.admit(path, metadata, caller)
-            if content_type == _PROTOBUF:
+            if content_type == PROTOBUF:
                 return await self._call_binary(request, path, context)
             caller_key = f"{user} {caller.rpartition(':')[0]}"
             data = await self._read_request(request, GetMessageClass(method.input_type)(), caller_key)
@@ -215,11 +214,11 @@ class JsonGateway:
         if request.headers.get("content-encoding", "identity").lower() != "identity":
             raise CallError(
                 StatusCode.UNIMPLEMENTED,
-                f"{_PROTOBUF} requests cannot be compressed; remove the content-encoding header",
+                f"{PROTOBUF} requests cannot be compressed; remove the content-encoding header",
             )
         async with self._bodies.read(request, self._max_bytes) as body:
             calling = self._call(request, path, body, context)
-        return Response(await calling, media_type=_PROTOBUF)
+        return Response(await calling, media_type=PROTOBUF)
 
     async def _read_request(self, request: Request, message: Message, caller_key: str) -> bytes:
         """Read the JSON body into `message`, and return it in protobuf's binary encoding.
@@ -267,18 +266,26 @@ class JsonGateway:
 
     async def _call(self, request: Request, path: str, data: bytes, context: LocalCall) -> bytes:
         """Run the handler of `path`, and cancel it if the deadline passes or the client disconnects."""
-        remaining_s = context.time_remaining()
         calling = self._methods.unary_calls[path](data, context)
         try:
-            return await while_connected(
-                request, calling, None if remaining_s is None else remaining_s + _DEADLINE_GRACE_S
-            )
+            return await while_connected(request, calling, get_time_limit_s(context))
         except TimeoutError:
-            raise CallError(
-                StatusCode.DEADLINE_EXCEEDED,
-                "connect-timeout-ms: deadline exceeded; the request may or may not have been applied",
-                reason=OUTCOME_UNKNOWN,
-            ) from None
+            raise deadline_exceeded() from None
+
+
+def get_time_limit_s(context: LocalCall) -> float | None:
+    """Return the seconds after which a handler is cancelled, or None if its call has no deadline."""
+    remaining_s = context.time_remaining()
+    return None if remaining_s is None else remaining_s + _DEADLINE_GRACE_S
+
+
+def deadline_exceeded() -> CallError:
+    """Return the error for a handler that was cancelled after the deadline of its call."""
+    return CallError(
+        StatusCode.DEADLINE_EXCEEDED,
+        "connect-timeout-ms: deadline exceeded; the request may or may not have been applied",
+        reason=OUTCOME_UNKNOWN,
+    )
 
 
 async def _convert_in_thread(
@@ -419,7 +426,7 @@ def is_json(content_type: str) -> bool:
     )
 
 
-def parse_timeout(headers: Headers) -> float | None:
+def parse_timeout(headers: Mapping[str, str]) -> float | None:
     """Return the ``connect-timeout-ms`` header in seconds, or None if it is absent.
 
     Raises:

@@ -117,9 +117,7 @@ def _fetch_overview(options: argparse.Namespace, access: Access) -> Overview:
     address = order_endpoints(options)[0]
     headers = dict(access.metadata(address, get_connection(options).cluster_id) or ())
     try:
-        with HttpTransport(access.tls).request(
-            address, "/v1/overview", None, headers, RESPONSE_TIMEOUT_S
-        ) as reply:
+        with HttpTransport(access.tls).get(address, "/v1/overview", headers, RESPONSE_TIMEOUT_S) as reply:
             body = json.loads(reply.read())
     except (AttemptFailed, ValueError) as problem:
         error = problem.to_error() if isinstance(problem, AttemptFailed) else problem

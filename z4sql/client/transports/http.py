@@ -1,28 +1,42 @@
 """The transport that sends calls to the peers' HTTP API as binary protobuf messages.
 
 It uses only the standard library's sockets and starts no thread, so it cooperates with gevent and survives
-any kind of fork.
+any kind of fork. A request is written in one piece. A peer's usual response is recognized by its first bytes,
+and `http.client` parses all others, such as errors and the responses of proxies.
 """
 
 from __future__ import annotations
 
+import io
 import json
 import os
+import re
 import socket
 import ssl
 import threading
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import lru_cache
 from http import HTTPStatus
-from http.client import BadStatusLine, HTTPConnection, HTTPException, HTTPResponse
-from typing import Final
+from http.client import BadStatusLine, HTTPException, HTTPResponse
+from typing import Any, Final, cast
 
 from z4sql.client.access import Metadata, Tls
 from z4sql.client.errors import Code
 from z4sql.client.transports.base import AttemptFailed
 
-_HEADERS: Final = {"content-type": "application/proto", "sec-z4-client": "python"}
+_HEADERS: Final = (
+    ("accept-encoding", "identity"),
+    ("content-type", "application/proto"),
+    ("sec-z4-client", "python"),
+)
+_USUAL_HEAD: Final = re.compile(
+    rb"HTTP/1\.1 200 OK\r\ncontent-type: application/proto\r\ncontent-length: (\d{1,9})\r\n\r\n"
+)
+_PART_BYTES: Final = 16 << 10
+_CHECK_VALID_S: Final = 0.002
+"""How long an idle connection counts as open after it was checked, in seconds. One call then checks once."""
 _CODES: Final = {code.name.lower(): code for code in Code} | {"canceled": Code.CANCELLED}
 _MAX_IDLE_CONNECTIONS: Final = 16
 _MAX_TIMEOUT_S: Final = 1_000_000.0
@@ -34,14 +48,77 @@ _HTTP2_SETTINGS: Final = "\x04\0\0\0\0\0"
 """The type, flags and stream ID of the first frame that an HTTP/2 server sends (RFC 9113 §3.4)."""
 
 
+class _Connection:
+    """A connection to one address, which is opened by its first request."""
+
+    __slots__ = ("checked_s", "key", "sock", "was_sent")
+
+    def __init__(self, key: tuple[str, int]) -> None:
+        self.key = key
+        self.sock: socket.socket | None = None
+        self.checked_s = 0.0
+        self.was_sent = False
+        """True if the server may have received the current request."""
+
+    def is_open(self) -> bool:
+        """Return True if the server has neither closed this idle connection nor sent unexpected data."""
+        try:
+            if self.sock is not None:
+                self.sock.settimeout(0)
+                self.sock.recv(1)
+        except (BlockingIOError, ssl.SSLWantReadError):
+            self.checked_s = time.monotonic()
+            return True
+        except OSError:
+            pass
+        return False
+
+    def close(self) -> None:
+        active, self.sock = self.sock, None
+        if active is not None:
+            active.close()
+
+
+class _ResponseStream(io.RawIOBase):
+    """Presents the bytes that were already received, followed by the rest, as a socket to `HTTPResponse`."""
+
+    def __init__(self, active: socket.socket, received: bytes) -> None:
+        self._socket = active
+        self._received = io.BytesIO(received)
+
+    def makefile(self, _mode: str) -> io.BufferedReader:
+        return io.BufferedReader(self)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        return self._received.readinto(buffer) or self._socket.recv_into(buffer)
+
+
 class _Pool:
     """The HTTP connections of one process."""
 
     def __init__(self) -> None:
         self.pid = os.getpid()
-        self.idle: dict[tuple[str, int], list[HTTPConnection]] = {}
+        self.idle: dict[tuple[str, int], list[_Connection]] = {}
         """The connections that can be reused, by `_pool_key`."""
-        self.busy: set[HTTPConnection] = set()
+        self.busy: set[_Connection] = set()
+
+    def take(self, address: str) -> _Connection:
+        """Return an idle connection to `address`, or a new one that is not connected yet."""
+        key = _pool_key(address)
+        try:
+            while True:
+                connection = self.idle[key].pop()
+                if time.monotonic() - connection.checked_s < _CHECK_VALID_S or connection.is_open():
+                    break
+                connection.close()
+        except LookupError:
+            connection = _Connection(key)
+        connection.was_sent, connection.checked_s = False, 0.0
+        self.busy.add(connection)
+        return connection
 
     def close_idle(self) -> None:
         """Close the idle connections.
@@ -77,20 +154,44 @@ class HttpTransport:
         self, address: str, path: str, request: bytes, metadata: Metadata | None, timeout_s: float
     ) -> bytes:
         """Send one request. See `Transport.send`."""
-        headers = dict(metadata or ())
-        headers["connect-timeout-ms"] = str(int(min(timeout_s, _MAX_TIMEOUT_S) * 1000) + 1)
-        with self.request(address, path, request, headers, timeout_s) as reply:
-            return reply.read()
+        timeout_s = min(timeout_s, _MAX_TIMEOUT_S)
+        pool, deadline_s, is_reusable = self._pool, time.monotonic() + timeout_s, False
+        data = b"%sconnect-timeout-ms: %d\r\ncontent-length: %d\r\n\r\n%s" % (
+            _format_head("POST", address, path, metadata or ()),
+            timeout_s * 1000 + 1,
+            len(request),
+            request,
+        )
+        connection = pool.take(address)
+        try:
+            active = self._write(connection, data, deadline_s)
+            received = active.recv(_PART_BYTES)
+            head = _USUAL_HEAD.match(received)
+            if head is not None and len(body := received[head.end() :]) == int(head[1]):
+                is_reusable = True
+                return body
+            with _read_head(active, received, deadline_s) as reply:
+                body = reply.read()
+            is_reusable = not reply.will_close
+            if reply.status != HTTPStatus.OK:
+                raise _decode_failure(reply, body)
+            return body
+        except (OSError, HTTPException) as error:
+            raise _describe_failure(address, error, was_sent=connection.was_sent) from None
+        finally:
+            self._release(pool, connection, is_reusable)
 
     def is_connected(self, address: str) -> bool:
         """Return False if the server at `address` has closed the most recently used idle connection."""
-        with suppress(KeyError, IndexError):
+        try:
             idle = self._pool.idle[_pool_key(address)]
             connection = idle.pop()
-            if not _is_open(connection):
-                connection.close()
-                return False
-            idle.append(connection)
+        except LookupError:
+            return True
+        if not connection.is_open():
+            connection.close()
+            return False
+        idle.append(connection)
         return True
 
     async def sleep(self, delay_s: float) -> None:
@@ -107,10 +208,10 @@ class HttpTransport:
                     active.shutdown(socket.SHUT_RDWR)
 
     @contextmanager
-    def request(
-        self, address: str, path: str, body: bytes | None, headers: Mapping[str, str], timeout_s: float
+    def get(
+        self, address: str, path: str, headers: Mapping[str, str], timeout_s: float
     ) -> Iterator[HTTPResponse]:
-        """Send a POST, or a GET if `body` is None, and yield the response. Failures raise `AttemptFailed`.
+        """Send a GET request, and yield the response. Failures raise `AttemptFailed`.
 
         Connecting, sending and waiting for the response share `timeout_s`. The remainder limits each read of
         the body.
@@ -118,54 +219,45 @@ class HttpTransport:
         Yields:
             The response, whose status is 200.
         """
-        pool, was_sent, is_reusable = self._pool, False, False
-        deadline_s = time.monotonic() + min(timeout_s, _MAX_TIMEOUT_S)
-        connection = self._take_connection(address)
-        pool.busy.add(connection)
+        pool, deadline_s = self._pool, time.monotonic() + min(timeout_s, _MAX_TIMEOUT_S)
+        data = _format_head("GET", address, path, tuple(headers.items())) + b"\r\n"
+        connection = pool.take(address)
         try:
-            active = connection.sock or self._connect(connection, deadline_s)
-            if self._is_closed:
-                raise ConnectionAbortedError("the client is closed")
-            _set_deadline(active, deadline_s)
-            was_sent = True
-            connection.request("GET" if body is None else "POST", path, body, {**_HEADERS, **headers})
-            _set_deadline(active, deadline_s)
-            with connection.getresponse() as reply:
-                _set_deadline(active, deadline_s)
+            with _read_head(self._write(connection, data, deadline_s), b"", deadline_s) as reply:
                 if reply.status != HTTPStatus.OK:
-                    failure = _decode_failure(reply)
-                    is_reusable = reply.isclosed()
-                    raise failure
+                    raise _decode_failure(reply, reply.read())
                 yield reply
-                is_reusable = reply.isclosed()
         except (OSError, HTTPException) as error:
-            message = f"{address}: {error}"
-            if isinstance(error, BadStatusLine) and str(error)[3:9] == _HTTP2_SETTINGS:
-                message = f"{address} accepts only HTTP/2; configure the proxy to pass HTTP/1.1 too"
-                raise AttemptFailed(Code.UNAVAILABLE, message, was_sent=False) from None
-            cause = error.with_traceback(None)
-            raise AttemptFailed(Code.UNAVAILABLE, message, was_sent=was_sent, cause=cause) from None
+            raise _describe_failure(address, error, was_sent=connection.was_sent) from None
         finally:
-            pool.busy.discard(connection)
-            idle = pool.idle.setdefault(_pool_key(address), [])
-            is_wanted = len(idle) < _MAX_IDLE_CONNECTIONS and not self._is_closed
-            if is_reusable and is_wanted and connection.sock is not None:
-                idle.append(connection)
-            else:
-                connection.close()
+            self._release(pool, connection, is_reusable=False)
 
-    def _take_connection(self, address: str) -> HTTPConnection:
-        """Return an idle connection to `address`, or a new one that is not connected yet."""
-        with suppress(KeyError, IndexError):
-            while not _is_open(connection := self._pool.idle[_pool_key(address)].pop()):
-                connection.close()
-            return connection
-        return HTTPConnection(address)
+    def _write(self, connection: _Connection, data: bytes, deadline_s: float) -> socket.socket:
+        """Send a request, connecting first if necessary, and return the socket on which to read."""
+        active = connection.sock or self._connect(connection, deadline_s)
+        if self._is_closed:
+            raise ConnectionAbortedError("the client is closed")
+        active.settimeout(_remaining_s(deadline_s))
+        connection.was_sent = True
+        active.sendall(data)
+        if len(data) > _PART_BYTES:  # A smaller request fits into the socket's buffer without waiting.
+            active.settimeout(_remaining_s(deadline_s))
+        return active
 
-    def _connect(self, connection: HTTPConnection, deadline_s: float) -> socket.socket:
-        """Open the socket of `connection`. Its own method would restart the timeout for every step."""
+    def _release(self, pool: _Pool, connection: _Connection, is_reusable: bool) -> None:
+        pool.busy.discard(connection)
+        idle = pool.idle.setdefault(connection.key, [])
+        if is_reusable and len(idle) < _MAX_IDLE_CONNECTIONS and not self._is_closed:
+            idle.append(connection)
+        else:
+            connection.close()
+
+    def _connect(self, connection: _Connection, deadline_s: float) -> socket.socket:
+        """Open the socket of `connection`. All steps share the time until `deadline_s`."""
         context = None if self._tls is None else self._load_context(self._tls)
-        candidates = socket.getaddrinfo(connection.host, connection.port, type=socket.SOCK_STREAM)
+        host, _, port = connection.key[0].rpartition(":")
+        host = host.strip("[]")
+        candidates = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
         errors: list[OSError] = []
         for index, (family, kind, protocol, _, target) in enumerate(candidates):
             try:
@@ -181,8 +273,8 @@ class HttpTransport:
             raise max(errors, key=lambda error: isinstance(error, ConnectionRefusedError))
         active.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if context is not None:
-            _set_deadline(active, deadline_s)
-            connection.sock = active = context.wrap_socket(active, server_hostname=connection.host)
+            active.settimeout(_remaining_s(deadline_s))
+            connection.sock = active = context.wrap_socket(active, server_hostname=host)
         return active
 
     def _load_context(self, tls: Tls) -> ssl.SSLContext:
@@ -202,8 +294,30 @@ def _remaining_s(deadline_s: float) -> float:
     return max(deadline_s - time.monotonic(), 0.001)
 
 
-def _set_deadline(active: socket.socket, deadline_s: float) -> None:
+@lru_cache(256)
+def _format_head(method: str, address: str, path: str, headers: Metadata) -> bytes:
+    """Return the request line and the headers that do not depend on the body or the deadline.
+
+    Raises:
+        ValueError: A value contains a line break or another control character.
+    """
+    host = address if address.isascii() else address.encode("idna").decode()
+    lines = [
+        f"{method} {path} HTTP/1.1",
+        *(f"{name}: {value}" for name, value in (("host", host), *_HEADERS, *headers)),
+    ]
+    if not all(map(str.isprintable, lines)):
+        raise ValueError("invalid token or address: it must be a single line of printable characters")
+    return "\r\n".join([*lines, ""]).encode("latin-1")
+
+
+def _read_head(active: socket.socket, received: bytes, deadline_s: float) -> HTTPResponse:
+    """Return the response that starts with the bytes `received`, once its headers have arrived."""
+    reply = HTTPResponse(cast("socket.socket", _ResponseStream(active, received)))
     active.settimeout(_remaining_s(deadline_s))
+    reply.begin()
+    active.settimeout(_remaining_s(deadline_s))
+    return reply
 
 
 def has_cooperative_sockets() -> bool:
@@ -219,24 +333,22 @@ def _pool_key(address: str) -> tuple[str, int]:
     return address, threading.get_native_id() if has_cooperative_sockets() else 0
 
 
-def _is_open(connection: HTTPConnection) -> bool:
-    """Return True if the server has neither closed an idle connection nor sent unexpected data on it."""
-    try:
-        if connection.sock is not None:
-            connection.sock.settimeout(0)
-            connection.sock.recv(1)
-    except OSError as error:
-        return isinstance(error, BlockingIOError | ssl.SSLWantReadError)
-    return False
+def _describe_failure(address: str, error: OSError | HTTPException, *, was_sent: bool) -> AttemptFailed:
+    """Return the `AttemptFailed` exception for an error of the socket or of the protocol."""
+    if isinstance(error, BadStatusLine) and str(error)[3:9] == _HTTP2_SETTINGS:
+        message = f"{address} accepts only HTTP/2; configure the proxy to pass HTTP/1.1 too"
+        return AttemptFailed(Code.UNAVAILABLE, message, was_sent=False)
+    cause = error.with_traceback(None)
+    return AttemptFailed(Code.UNAVAILABLE, f"{address}: {error}", was_sent=was_sent, cause=cause)
 
 
-def _decode_failure(reply: HTTPResponse) -> AttemptFailed:
+def _decode_failure(reply: HTTPResponse, body: bytes) -> AttemptFailed:
     """Return the `AttemptFailed` exception for an HTTP error response.
 
     If the error came from a proxy, the result records that the request may have reached a peer.
     """
     try:
-        error = json.loads(reply.read())
+        error = json.loads(body)
         return AttemptFailed(_CODES[error["code"]], error["message"], error["reason"], error.get("field", ""))
     except (ValueError, KeyError, TypeError):
         return AttemptFailed(Code.UNAVAILABLE, f"unexpected HTTP status {reply.status} {reply.reason}")

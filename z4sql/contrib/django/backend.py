@@ -15,7 +15,6 @@ import traceback
 import uuid
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import fields
 from datetime import datetime
 from functools import cache, partial
 from importlib import import_module
@@ -28,7 +27,7 @@ from django.utils.module_loading import import_string
 
 from z4sql.client import Client, Dead, InvalidArgument, NewTask, NotFound, Retry, Snooze
 from z4sql.client import Task as StoredTask
-from z4sql.client.model import encode_result
+from z4sql.client.model import encode_result, to_arguments
 from z4sql.contrib.django.framework import (
     BaseTaskBackend,
     Task,
@@ -143,7 +142,7 @@ class Z4Backend(BaseTaskBackend):
         return result
 
     def _create(self, result: TaskResult, task: NewTask) -> None:
-        self.client.create(**{field.name: getattr(task, field.name) for field in fields(task)})
+        self.client.create(**to_arguments(task))
         _update(result, enqueued_at=timezone.now())
         signals.task_enqueued.send(type(self), task_result=result)
 

@@ -148,6 +148,7 @@ def test_other_workers_offer_every_option() -> None:
         {
             "process": "programs are always processes",
             "release": "Z4_APP_RELEASE sets it",
+            "prefetch": "starting a program takes longer than leasing a task",
             "middleware": "a shell command can wrap the program",
             "cleanup_s": "a canceled program is killed after a fixed time",
             **dict.fromkeys(("health_port", "max_abandoned", "stall_s"), "a hung program is killed"),
@@ -163,6 +164,7 @@ def test_other_workers_offer_every_option() -> None:
             "tls": "https:// endpoints and NODE_EXTRA_CA_CERTS configure it",
             **dict.fromkeys(("limit", "cleanup_s"), "exists for z4t consume --exec"),
             "release": "the application includes it in the name",
+            "prefetch": "only Python workers offer it",
             "process": "JavaScript cannot fork a running program",
             "timeout_s": "the worker makes no calls for the application",
             **dict.fromkeys(("health_port", "max_abandoned", "stall_s"), "only Python workers offer it"),

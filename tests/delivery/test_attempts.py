@@ -260,3 +260,24 @@ def test_task_that_has_not_started_is_not_a_long_attempt(tmp_path: Path) -> None
         assert list(stream.consumer.find_long_attempts()) == ["n"]
 
     play(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("session", [b"", b"s" * 16])
+def test_crash_is_blamed_only_on_the_task_that_had_started(tmp_path: Path, session: bytes) -> None:
+    async def scenario(world: World) -> None:
+        await world.create([NewTask("n")] * 3)
+        await world.dispatcher.wait_for_session_recovery()
+        stream = Stream(world, report_start=True, session=session, stream=1)
+        await asyncio.sleep(0.5)
+        stream.consumer.begin([stream.deliveries[0].token])
+        stream.consumer.leave(broken=True)
+        await asyncio.sleep(5)
+        tasks = [read(world, delivery) for delivery in stream.deliveries]
+        assert {task.state for task in tasks} == {State.SCHEDULED}
+        assert [(task.attempts, bool(task.last_error)) for task in tasks] == [
+            (1, True),
+            (0, False),
+            (0, False),
+        ]
+
+    play(tmp_path, scenario)

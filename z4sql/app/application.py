@@ -241,6 +241,7 @@ class App:
         self,
         *,
         concurrency: int = 10,
+        prefetch: int = 0,
         only: Sequence[str] = (),
         apply_policies: bool = True,
         signals: bool = False,
@@ -256,6 +257,8 @@ class App:
                 functions, async functions and functions that run in processes each have this many slots. If
                 there are more than 100 functions of one kind, each group of up to 100 functions gets
                 `concurrency` slots.
+            prefetch: The number of tasks that each such group leases in addition to the running ones
+                (default: 0). See `Worker.handler`.
             only: The names of the functions to run (default: all).
             apply_policies: Whether to apply the policies and schedules, which requires the ``operate`` role
                 (default: True).
@@ -275,7 +278,9 @@ class App:
         """
         from z4sql.client.workers.deploys import watch_unserved
 
-        worker = self._build_worker(only, options, concurrency=concurrency, timeout=timeout, lease=lease)
+        worker = self._build_worker(
+            only, options, concurrency=concurrency, prefetch=prefetch, timeout=timeout, lease=lease
+        )
         reconciler = await asyncio.to_thread(self._apply_policies) if apply_policies else None
         reconciling = None if reconciler is None else asyncio.create_task(_keep_reconciling(reconciler))
         served = {f"{self.name}.{name}" for name in only} or {*self.functions}

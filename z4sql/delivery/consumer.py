@@ -652,7 +652,7 @@ class Consumer:
     def adopt(self, lease: TaskLease) -> None:
         """Make this consumer the holder of ``lease``, which its client obtained before it reconnected."""
         lease.consumer, lease.sent_s = self, self._loop.time()
-        lease.had_companion, lease.process = False, None
+        lease.had_companion, lease.was_prefetched, lease.process = False, False, None
         self._process.add([lease.token])
         if lease.is_suspect:
             self._process.isolate(lease)
@@ -678,9 +678,12 @@ class Consumer:
         if not self.closed:
             self._stop()
             retained = []
+            # If no task is known to be running, the report of the one that caused a crash may have been lost.
+            is_busy = any(lease.started and not lease.settling for lease in self.held.values())
             for lease in self.held.values():
+                lease.was_prefetched = is_busy and lease.started is False and not self.claim.is_unary
                 if lease.settling or not self.claim.is_unary:
-                    self._process.remove(lease.token, is_lost=not lease.settling)
+                    self._process.remove(lease.token, is_lost=not (lease.settling or lease.was_prefetched))
             for lease in list(self.held.values()):
                 if self.claim.is_unary:
                     lease.process = self._process

@@ -94,6 +94,7 @@ class LeaseHolder(Protocol):
     """
 
     closed: bool
+    draining: bool
 
     @property
     def namespaces(self) -> Container[str]:
@@ -166,6 +167,8 @@ class TaskLease:
     """The number of earlier attempts at this task that ended because the worker was lost."""
     had_companion: bool = False
     """True if another task could have crashed the worker process when this lease's stream ended."""
+    was_prefetched: bool = False
+    """True if the task was waiting for a slot while others were running, when this lease's stream broke."""
     process: LeaseProcess | None = field(default=None, repr=False, compare=False)
     """The worker process, if it obtained the lease with a unary call and so has no stream that could end."""
 
@@ -559,7 +562,9 @@ class LeaseTable:
         kind, error = item.kind, item.error
         tail = item.report.traceback.encode()
         end = pb.AttemptEnd(traceback=tail) if tail else item.end
-        if kind in (SettleKind.SNOOZE, SettleKind.RELEASE):
+        # A stopping worker returns its prefetched tasks only once, so this needs no limit.
+        is_returned = lease.is_known_unstarted and lease.consumer is not None and lease.consumer.draining
+        if kind is SettleKind.SNOOZE or (kind is SettleKind.RELEASE and not is_returned):
             snoozes, losses = self._read_interruptions(lease)
             end = pb.AttemptEnd(interruptions=Interruptions(snoozes + 1, losses).encode())
             if snoozes >= settings.max_snoozes:
@@ -649,7 +654,7 @@ class LeaseTable:
             return
         kind, at_us, error = SettleKind.RELEASE, self._due_again_us(lease), ""
         end = None
-        if lease.sent:
+        if lease.sent and not lease.was_prefetched:
             kind, at_us, error = SettleKind.NACK, self._context.builder.stamp_us(), _DISCONNECTED_ERROR
             end = self._count_loss(lease)
             is_last = lease.attempts >= self._context.settings(decode_namespace(lease.task_key)).max_attempts

@@ -137,9 +137,9 @@ class ConsumeStream:
     async def _process_message(
         self, consumer: Consumer, settler: Settler, request: pb.ConsumeRequest
     ) -> None:
-        await settler.submit(request.acks, request.nacks, request.extensions, request.started_tokens)
         if request.drain:
             consumer.drain()
+        await settler.submit(request.acks, request.nacks, request.extensions, request.started_tokens)
         if request.credit:
             consumer.add_credit(request.credit)
 

@@ -318,6 +318,12 @@ class LeaseTable:
             self.outbox.submit(pb.Nack(lease_token=delivery.token, release=True))
         self.changed.set()
 
+    def release(self, delivery: Delivery) -> None:
+        """Drop a delivery that has not started, and return its task in case the lease is still valid."""
+        if self.is_open(delivery) and not delivery.revocation:
+            self.outbox.submit(pb.Nack(lease_token=delivery.token, release=True))
+        self.drop(delivery)
+
     def revoke(self, token: int, reason: str) -> None:
         """Record that the leader has revoked a lease, and stop the work that depends on it."""
         if (delivery := self.open.get(token)) is not None:
@@ -328,7 +334,7 @@ class LeaseTable:
 
     def check(self) -> None:
         """Check each automatically renewed lease, and notify its holder if the lease may have expired."""
-        for delivery in self.open.values():
+        for delivery in list(self.open.values()):
             if delivery.renewer is not None:
                 delivery.renewer.check()
 
@@ -348,7 +354,7 @@ class LeaseTable:
 class LeaseHolder(Protocol):
     """An object, such as a running handler, that must stop its work when a task's lease is lost."""
 
-    def on_lease_lost(self, reason: str) -> None:
+    def on_lease_lost(self, reason: str, /) -> None:
         """Stop the work, because the lease has ended or may have ended. This may be called repeatedly."""
 
 

@@ -54,6 +54,7 @@ def add_worker_arguments(parser: ArgumentParser) -> None:
         kinds: dict[str, Any] = {
             "name": (str, "NAME"),
             "release": (str, "VERSION"),
+            "prefetch": (int, "N"),
             "health_port": (int, "PORT"),
             "max_abandoned": (int, "N"),
         }
@@ -63,6 +64,7 @@ def add_worker_arguments(parser: ArgumentParser) -> None:
 
     add("--grace", "grace_s", "time that running tasks get to finish after SIGTERM or Ctrl-C")
     add("--timeout", "timeout", "time limit of each attempt, unless its namespace has a shorter one", "none")
+    add("--prefetch", "prefetch", "number of tasks to lease in addition to the running ones", "0")
     add("--health-port", "health_port", "port of the HTTP liveness check, on all interfaces", "none")
     add("--name", "name", "name of this worker in SQL and the console", "HOST:PID")
     add("--release", "release", "version of the application, shown after the name", "$Z4_APP_RELEASE")
@@ -84,7 +86,8 @@ def read_worker_options(arguments: Mapping[str, Any]) -> WorkerOptions:
 def read_handler_options(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Return the arguments of `Worker.handler` that were given on the command line."""
     names = [name for name in ("timeout", "lease") if arguments[name] is not None]
-    return {name: timedelta(seconds=arguments[name]) for name in names}
+    durations = {name: timedelta(seconds=arguments[name]) for name in names}
+    return {"prefetch": arguments["prefetch"] or 0, **durations}
 
 
 def check_reload(arguments: Mapping[str, Any]) -> None:

@@ -13,6 +13,7 @@ from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import Final
 
 from z4sql.client.consumer.consumer import Consumer
@@ -25,6 +26,7 @@ from z4sql.client.workers.attempts import Attempt, WrappedHandler, flatten_error
 from z4sql.client.workers.django_connections import enlarge_pools
 from z4sql.client.workers.handlers import DaemonThreads, HandlerRun, get_verdict_delay, to_task_result
 from z4sql.client.workers.health import CHECK_INTERVAL_S, HealthMonitor
+from z4sql.client.workers.prefetch import PrefetchBuffer
 from z4sql.client.workers.processes import HandlerProcesses, ProcessCall
 
 _DRAIN_POLL_S: Final = 0.1
@@ -39,6 +41,7 @@ class Registration:
     namespaces: tuple[str, ...]
     function: WrappedHandler
     concurrency: int
+    prefetch: int
     lease: timedelta | None
     process: bool
     limit: int | None
@@ -61,6 +64,10 @@ class HandlerRunner:
         self._consumer = consumer
         self._cleanup_s = cleanup_s
         self._running: set[asyncio.Task[None]] = set()
+        self._in_slots: set[Delivery] = set()
+        """The deliveries whose handlers are starting or running, unless they were abandoned."""
+        self._prefetched = PrefetchBuffer()
+        self._is_stopping = False
         self._function = function = registration.function
         self._registration = registration
         self._health = health
@@ -88,25 +95,50 @@ class HandlerRunner:
     async def serve(self) -> None:
         """Handle tasks until the consumer delivers no more and all handlers have ended."""
         await self.consume()
-        if self._running:
+        while self._running:
             await asyncio.wait(self._running)
 
     async def consume(self) -> None:
-        """Start the handler for each received task. The prefetch limit bounds the concurrency.
+        """Start the handler for each received task, or buffer the task if no slot is free.
 
         During a shutdown, this method returns as soon as no task is buffered. It may then be called again.
         """
         async for delivery in self._consumer:
-            running = asyncio.create_task(self._run(delivery))
-            self._running.add(running)
-            running.add_done_callback(self._running.discard)
+            if self._has_free_slot():
+                self._start(delivery)
+            elif self._is_stopping:
+                delivery.leases.release(delivery)
+            else:
+                self._prefetched.add(delivery)
+
+    def _has_free_slot(self) -> bool:
+        lost_count = max(len(self._abandoned) - self._health.max_abandoned, 0)
+        return len(self._in_slots) + lost_count < self._registration.concurrency
+
+    def _start(self, delivery: Delivery) -> None:
+        self._in_slots.add(delivery)
+        running = asyncio.create_task(self._run(delivery))
+        self._running.add(running)
+        running.add_done_callback(partial(self._on_done, delivery))
+
+    def _on_done(self, delivery: Delivery, running: asyncio.Task[None]) -> None:
+        self._running.discard(running)
+        if delivery in self._in_slots:
+            self._free_slot(delivery)
+
+    def _free_slot(self, delivery: Delivery) -> None:
+        self._in_slots.discard(delivery)
+        while self._has_free_slot() and (prefetched := self._prefetched.take()) is not None:
+            self._start(prefetched)
 
     async def finish(self, grace_s: float, forced: asyncio.Event) -> None:
-        """Stop receiving tasks, and wait for the running handlers.
+        """Stop receiving tasks, release the prefetched ones, and wait for the running handlers.
 
         Handlers that are still running after `grace_s` seconds, or when `forced` is set, are canceled.
         """
         await self._consumer.drain()
+        self._is_stopping = True
+        self._prefetched.release_all()
         forced_wait = asyncio.create_task(forced.wait())
         deadline = asyncio.get_running_loop().time() + grace_s
         while self._running and not forced.is_set():
@@ -161,6 +193,7 @@ class HandlerRunner:
                 outcome = "abandoned"
                 return
             renewer.stop()
+            self._free_slot(delivery)
             await progress.flush()
             outcome = await _settle(delivery, run)
         except Z4Error as error:
@@ -219,6 +252,7 @@ class HandlerRunner:
         if self.abandoned_count <= self._health.max_abandoned:
             self._consumer.resize(-1)
         del self._abandoned[run]
+        self._free_slot(delivery)
         with suppress(Z4Error):
             await delivery.nack(run.attempt.cancel_reason, traceback=run.traceback)
 

@@ -13,7 +13,7 @@ import inspect
 import os
 import signal
 import threading
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, nullcontext
 from contextvars import Context, copy_context
@@ -142,6 +142,7 @@ class Worker:
         namespace: str | Sequence[str],
         *,
         concurrency: int = 10,
+        prefetch: int = 0,
         timeout: timedelta | float | None = None,
         lease: timedelta | float | None = None,
         process: bool = False,
@@ -157,6 +158,9 @@ class Worker:
         Args:
             namespace: A namespace, a pattern such as ``mail.*``, or a list of them that share `concurrency`.
             concurrency: The maximum number of tasks that run concurrently, from 1 to 10,000 (default: 10).
+            prefetch: The number of further tasks to lease in advance (default: 0). This speeds up short
+                tasks, but the waiting tasks are unavailable to idle workers, and run before newer tasks of a
+                higher priority. The sum with `concurrency` is at most 10,000.
             timeout: The time after which an attempt fails (default: none). An async handler is canceled, a
                 handler process is killed, and a handler in a thread must check `Attempt.is_canceled`. If
                 the namespace also has a timeout, the shorter one applies.
@@ -178,8 +182,8 @@ class Worker:
         Raises:
             TypeError: `namespace` is not a string or a list of strings, or the decorated function is a
                 generator.
-            ValueError: `concurrency` or `timeout` is out of range, or `process` is True and the system cannot
-                fork.
+            ValueError: `concurrency`, `prefetch` or `timeout` is out of range, or `process` is True and the
+                system cannot fork.
             RuntimeError: `process` is True, and gevent has monkey-patched forks or signals.
         """
         namespaces = tuple(namespace) if isinstance(namespace, list | tuple) else (namespace,)
@@ -187,6 +191,10 @@ class Worker:
             raise TypeError('missing namespace; use the decorator as @worker.handler("NAMESPACE")')
         if not 1 <= concurrency <= MAX_PREFETCH:
             raise ValueError(f"concurrency: must be between 1 and {MAX_PREFETCH}, got {concurrency}")
+        if not (isinstance(prefetch, int) and 0 <= prefetch <= MAX_PREFETCH - concurrency):
+            raise ValueError(
+                f"prefetch: must be between 0 and {MAX_PREFETCH - concurrency}, got {prefetch!r}"
+            )
         timeout = None if timeout is None else to_timedelta(timeout, "timeout")
         lease = None if lease is None else to_timedelta(lease, "lease")
         if timeout is not None and not to_ms(timeout, "timeout", MAX_UINT32):
@@ -201,7 +209,9 @@ class Worker:
                 )
             wrapped = WrappedHandler(function, (*self._middleware, *middleware), timeout)
             self._registrations.append(
-                Registration(namespaces, wrapped, concurrency, lease, process, limit, frozenset(declared))
+                Registration(
+                    namespaces, wrapped, concurrency, prefetch, lease, process, limit, frozenset(declared)
+                )
             )
             return function
 
@@ -229,9 +239,7 @@ class Worker:
         signals = threading.current_thread() is threading.main_thread()
         try:
             with self._processes() as processes, handler_loop() as (loop, executor):
-                asyncio.run(
-                    self._serve(LoopProbe(loop, executor), copy_context(), processes, signals=signals)
-                )
+                _run_loop(self._serve(LoopProbe(loop, executor), copy_context(), processes, signals=signals))
         finally:
             log.flush()
 
@@ -276,7 +284,7 @@ class Worker:
         def serve() -> None:
             try:
                 with process_pool as processes, handler_loop() if dedicated_loop else nullcontext() as own:
-                    asyncio.run(self._serve(LoopProbe(*own) if own else probe, context, processes))
+                    _run_loop(self._serve(LoopProbe(*own) if own else probe, context, processes))
             except BaseException as error:
                 log.flush()
                 finished.set_exception(error)
@@ -387,7 +395,7 @@ class Worker:
                     break
                 consumer = client.consume(
                     registration.namespaces,
-                    prefetch=registration.concurrency,
+                    prefetch=registration.concurrency + registration.prefetch,
                     lease=registration.lease,
                     limit=registration.limit,
                     name=build_worker_name(self._name, self._release),
@@ -414,6 +422,17 @@ class Worker:
         for result in results:
             if isinstance(result, BaseException):
                 raise result
+
+
+def _run_loop(serving: Coroutine[None, None, None]) -> None:
+    """Run the worker's own event loop, which is uvloop's if that is installed. Handlers never use it."""
+    try:
+        from uvloop import new_event_loop
+    except ImportError:
+        asyncio.run(serving)
+        return
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
+        runner.run(serving)
 
 
 def _has_loop() -> bool:

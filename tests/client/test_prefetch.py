@@ -1,0 +1,80 @@
+"""Tests for workers that lease tasks in advance."""
+
+from __future__ import annotations
+
+import threading
+import time
+from datetime import timedelta
+
+import pytest
+
+from tests.client.test_worker import running, state
+from tests.waiting import wait_for
+from z4sql.client import NewTask, Task, Worker
+from z4sql.testing import TestCluster
+
+pytestmark = pytest.mark.system
+
+
+def test_prefetched_task_waits_beyond_its_lease_and_timeout(cluster: TestCluster) -> None:
+    """A task that is canceled while it waits never starts."""
+    client, worker, proceed = cluster.client, Worker(cluster.address), threading.Event()
+    started: list[str] = []
+
+    @worker.handler(["prefetch.slow", "prefetch.timed"], concurrency=1, prefetch=2, lease=2)
+    def handle(task: Task) -> None:
+        started.append(task.id)
+        proceed.wait(60)
+
+    client.namespaces.set("prefetch.timed", attempt_timeout=timedelta(seconds=2))
+    first = client.create("prefetch.slow")
+    with running(worker):
+        wait_for(lambda: started)
+        waiting, canceled, last = client.create_many([NewTask("prefetch.timed")] * 3)
+        wait_for(lambda: state(client, "prefetch.timed", canceled) == "leased")
+        assert state(client, "prefetch.timed", last) == "scheduled"
+        client.cancel("prefetch.timed", canceled)
+        wait_for(lambda: state(client, "prefetch.timed", last) == "leased")
+        time.sleep(2.5)
+        assert started == [first]
+        proceed.set()
+        wait_for(lambda: state(client, "prefetch.timed", last) == "done")
+    assert started == [first, waiting, last]
+    task = client.get("prefetch.timed", waiting, linearizable=True)
+    assert (task.state, task.attempts) == ("done", 1)
+    assert task.last_attempt_at is not None and task.created_at is not None
+    assert task.last_attempt_at - task.created_at > timedelta(seconds=2.5)
+
+
+def test_stopping_worker_releases_prefetched_tasks_at_no_cost(cluster: TestCluster) -> None:
+    client, worker = cluster.client, Worker(cluster.address)
+    started, proceed = threading.Event(), threading.Event()
+
+    @worker.handler("prefetch.stop", concurrency=1, prefetch=3)
+    def handle(_: Task) -> None:
+        started.set()
+        proceed.wait(60)
+
+    client.namespaces.set("prefetch.stop", max_attempts=1, max_snoozes=0)
+    first, *others = client.create_many([NewTask("prefetch.stop")] * 4)
+    with running(worker):
+        assert started.wait(60)
+        worker.stop()
+        wait_for(lambda: all(state(client, "prefetch.stop", other) == "scheduled" for other in others))
+        proceed.set()
+    assert state(client, "prefetch.stop", first) == "done"
+    assert [client.get("prefetch.stop", other).attempts for other in others] == [0, 0, 0]
+
+
+def test_worker_runs_all_prefetched_tasks_of_its_limit(cluster: TestCluster) -> None:
+    worker, handled = Worker(cluster.address), list[Task]()
+    worker.handler("prefetch.limit", concurrency=2, prefetch=8, limit=25)(handled.append)
+    cluster.client.create_many([NewTask("prefetch.limit")] * 30)
+    worker.run()
+    assert len(handled) == 25
+
+
+@pytest.mark.parametrize("prefetch", [-1, 9_991, 1.5])
+def test_invalid_prefetch_is_rejected(prefetch: int) -> None:
+    with pytest.raises(ValueError, match="prefetch"):
+        Worker().handler("n", prefetch=prefetch)

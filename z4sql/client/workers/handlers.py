@@ -55,7 +55,7 @@ class HandlerRun:
         handler: Callable[[Task], Any],
         attempt: Attempt,
         *,
-        loop: asyncio.AbstractEventLoop,
+        starter: LoopStarter,
         threads: DaemonThreads | None,
         context: Context,
         process: Killable | None = None,
@@ -65,7 +65,7 @@ class HandlerRun:
         Args:
             handler: The function to call.
             attempt: The task to pass to the handler, and the timeout after which the handler is canceled.
-            loop: The event loop that runs async handlers.
+            starter: Starts async handlers on their event loop.
             threads: The pool that runs a synchronous handler, or None if the handler is async.
             context: The context variables that the handler sees.
             process: The call to kill on cancellation, if the handler runs in a separate process.
@@ -75,13 +75,13 @@ class HandlerRun:
 
         It never resolves if the handler hangs.
         """
-        self.superseded: asyncio.Future[BaseException | None] = self.ended.get_loop().create_future()
-        """A future that resolves when the attempt has timed out or its lease has definitely ended."""
+        self.decided: asyncio.Future[None] = self.ended.get_loop().create_future()
+        """A future that resolves when the handler ends, times out or has definitely lost its lease."""
         self.returned: object = None
         """The handler's return value, which is valid once `ended` is done."""
         self.attempt = attempt
         self._task = attempt.task
-        self._loop = loop
+        self._loop = starter.loop
         self._context = context
         self._span: HandlerSpan | None = None
         self._pid = os.getpid()
@@ -96,10 +96,10 @@ class HandlerRun:
         context.run(running_attempt.set, attempt)
         call = partial(handler, attempt.task)
         if threads is None:
-            self._start_async(call)
+            starter.add(self, call)
         else:
             try:
-                threads.submit(self._run_in_thread, call)
+                threads.start(partial(self._run_in_thread, call))
             except RuntimeError as error:
                 self._report_outcome(error)
 
@@ -119,13 +119,13 @@ class HandlerRun:
     def on_lease_lost(self, reason: str) -> None:
         """Cancel the handler, unless it is already cleaning up after a cancellation."""
         if reason != INTERRUPTED:
-            self._supersede()
+            self._decide()
         if not self.attempt.cancel_reason:
             self.cancel(reason)
 
-    def _supersede(self) -> None:
-        if not self.superseded.done():
-            self.superseded.set_result(None)
+    def _decide(self) -> None:
+        if not self.decided.done():
+            self.decided.set_result(None)
 
     @property
     def is_on_loop(self) -> bool:
@@ -133,7 +133,7 @@ class HandlerRun:
         return self._running is not None and not self.ended.done()
 
     def _on_timeout(self) -> None:
-        self._supersede()
+        self._decide()
         if not self.attempt.cancel_reason and not self.ended.done():
             assert self.attempt.timeout is not None
             self.has_timed_out = True
@@ -162,30 +162,24 @@ class HandlerRun:
             return
         if inspect.isawaitable(result):
             # The handler is a synchronous wrapper around an async function, which has yet to run.
-            self._start_async(lambda: result)
+            _start_on_loop(self._loop, [(self, lambda: result)])
         else:
             self.returned = result
             self._report_outcome(None)
 
     def _start_async(self, call: Callable[[], Any]) -> None:
-        def start() -> None:
-            self._span = self._span or HandlerSpan(self._task, self._context)
-            coroutine = capture_outcome(call)
-            try:
-                self._running = self._loop.create_task(coroutine, context=self._context)
-            except BaseException as error:
-                # The loop's task factory is user code and may raise.
-                coroutine.close()
-                self._report_outcome(error)
-                return
-            self._running.add_done_callback(self._on_done)
-            if self.attempt.cancel_reason:
-                self._running.cancel()
-
+        self._span = self._span or HandlerSpan(self._task, self._context)
+        coroutine = capture_outcome(call)
         try:
-            self._loop.call_soon_threadsafe(start)
-        except RuntimeError as closed:
-            self._report_outcome(closed)
+            self._running = self._loop.create_task(coroutine, context=self._context)
+        except BaseException as error:
+            # The loop's task factory is user code and may raise.
+            coroutine.close()
+            self._report_outcome(error)
+            return
+        self._running.add_done_callback(self._on_done)
+        if self.attempt.cancel_reason:
+            self._running.cancel()
 
     def _on_done(self, running: asyncio.Task[tuple[object, BaseException | None]]) -> None:
         error: BaseException | None = asyncio.CancelledError()
@@ -209,6 +203,7 @@ class HandlerRun:
     def _set_outcome(self, error: BaseException | None) -> None:
         if not self.ended.done():
             self.ended.set_result(error)
+            self._decide()
 
 
 def format_traceback(error: BaseException) -> str:
@@ -218,6 +213,42 @@ def format_traceback(error: BaseException) -> str:
     except BaseException:
         return ""
     return text[-_MAX_TRACEBACK_CHARACTERS:].encode(errors="replace").decode()
+
+
+_Start = tuple[HandlerRun, Callable[[], Any]]
+
+
+class LoopStarter:
+    """Starts async handlers on `loop`, which is woken once per iteration of the calling event loop.
+
+    Each wake-up passes the global interpreter lock to the other thread and back.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
+        self._starts: list[_Start] = []
+
+    def add(self, run: HandlerRun, call: Callable[[], Any]) -> None:
+        """Schedule `call` as the handler of `run`."""
+        if not self._starts:
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._starts.append((run, call))
+
+    def _flush(self) -> None:
+        starts, self._starts = self._starts, []
+        _start_on_loop(self.loop, starts)
+
+
+def _start_on_loop(loop: asyncio.AbstractEventLoop, starts: list[_Start]) -> None:
+    def start_all() -> None:
+        for run, call in starts:
+            run._start_async(call)
+
+    try:
+        loop.call_soon_threadsafe(start_all)
+    except RuntimeError as closed:
+        for run, _ in starts:
+            run._report_outcome(closed)
 
 
 async def capture_outcome(call: Callable[[], Awaitable[Any]]) -> tuple[Any, BaseException | None]:
@@ -279,12 +310,20 @@ class DaemonThreads(ThreadPoolExecutor):
             else:
                 future.set_result(result)
 
+        self.start(job)
+        return future
+
+    def start(self, job: Callable[[], None]) -> None:
+        """Schedule a call of `job`, which must not raise. This is cheaper than `submit`.
+
+        Raises:
+            RuntimeError: The pool has no thread, and the system cannot start one.
+        """
         with self._changed:
             self._add_thread(self._pending_jobs + 1)
             self._pending_jobs += 1
             self._jobs.append(job)
             self._changed.notify()
-        return future
 
     def _add_thread(self, job_count: int) -> None:
         if self._thread_count < min(self._size + len(self._abandoned), job_count):

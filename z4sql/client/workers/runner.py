@@ -24,7 +24,13 @@ from z4sql.client.errors import Dead, Retry, Snooze, Z4Error, format_error
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Attempt, WrappedHandler, flatten_errors
 from z4sql.client.workers.django_connections import enlarge_pools
-from z4sql.client.workers.handlers import DaemonThreads, HandlerRun, get_verdict_delay, to_task_result
+from z4sql.client.workers.handlers import (
+    DaemonThreads,
+    HandlerRun,
+    LoopStarter,
+    get_verdict_delay,
+    to_task_result,
+)
 from z4sql.client.workers.health import CHECK_INTERVAL_S, HealthMonitor
 from z4sql.client.workers.prefetch import PrefetchBuffer
 from z4sql.client.workers.processes import HandlerProcesses, ProcessCall
@@ -71,6 +77,7 @@ class HandlerRunner:
         self._function = function = registration.function
         self._registration = registration
         self._health = health
+        self._starter = LoopStarter(health.probe.loop)
         self._runs: set[HandlerRun] = set()
         self._abandoned: dict[HandlerRun, asyncio.Task[None]] = {}
         """The abandoned runs, each with the asyncio task that waits for its end."""
@@ -177,7 +184,7 @@ class HandlerRunner:
         run = HandlerRun(
             process or self._function,
             Attempt(delivery.task, self._function.timeout, delivery, progress),
-            loop=self._health.probe.loop,
+            starter=self._starter,
             threads=self._threads,
             context=self._context.copy(),
             process=process,
@@ -185,7 +192,7 @@ class HandlerRunner:
         renewer, outcome = LeaseRenewer(delivery, run), "unknown"
         self._runs.add(run)
         try:
-            await asyncio.wait([run.ended, run.superseded], return_when=asyncio.FIRST_COMPLETED)
+            await run.decided
             if not run.ended.done():
                 await asyncio.wait([run.ended], timeout=self._cleanup_s)
             if not run.ended.done():

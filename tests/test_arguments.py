@@ -33,7 +33,7 @@ def celery_payload(
     if compression:
         data, headers["compression"] = compress(data, compression)
     envelope = {"body": data, "content-type": content_type, "content-encoding": encoding}
-    return envelopes.encode(envelope | {"headers": headers, "properties": properties})
+    return envelopes.encode(envelope | {"headers": headers, "properties": properties | {"delivery_info": {}}})
 
 
 def read_values(payload: bytes) -> list[str]:
@@ -90,6 +90,11 @@ def test_call_has_the_same_columns_in_every_format(payload: bytes) -> None:
 )
 def test_columns_show_only_visible_arguments(payload: bytes, shown: str | None, values: str) -> None:
     assert (format_arguments(payload), read_values(payload)) == (shown, values.split())
+
+
+def test_task_of_protocol_1_stores_its_name() -> None:
+    envelope = envelopes.decode(celery_payload(protocol=1))
+    assert envelopes.to_task(envelope, "shop.celery", 0).metadata == {"task": "charge"}
 
 
 def test_body_that_the_transport_compresses_is_searched_and_shortened() -> None:

@@ -14,7 +14,7 @@ from z4sql.arguments import format_argument_values, format_arguments
 
 _COLUMNS: Final = """
     *,
-    coalesce(json_extract_string(metadata, '/task'), namespace) AS task_name,
+    coalesce(nullif(json_extract_string(metadata, '/task'), ''), namespace) AS task_name,
     format_arguments(coalesce(payload, '')) AS arguments,
     format_argument_values(coalesce(payload, '')) AS argument_values,
     try(decode(payload)::json) AS payload_json

@@ -7,6 +7,7 @@ kombu's own header, which every release understands. If that is not enough, ``bo
 
 from __future__ import annotations
 
+import re
 from base64 import b64decode, b64encode
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
@@ -25,6 +26,8 @@ Envelope = dict[str, Any]
 _BODY_START: Final = b'{"body": '
 _BODY_END: Final = b",\n"
 """The separator after the message body in a payload. No other line break follows it."""
+_PROTOCOL_1_NAME: Final = re.compile(re.escape(_BODY_START) + rb'\{"task": "([\w.:-]{1,255})", "id"')
+"""Matches the start of the payload of a message in Celery's protocol 1, which has no headers."""
 _METADATA_BY_HEADER: Final = {
     "task": "task",
     "id": "task_id",
@@ -118,6 +121,8 @@ def to_task(envelope: Envelope, namespace: str, priority: int) -> pb.CreateTaskR
     task = pb.CreateTaskRequest(namespace=namespace, payload=encode(envelope), priority=priority)
     now = datetime.now(UTC)
     if "task" not in headers:
+        if named := _PROTOCOL_1_NAME.match(task.payload):
+            task.metadata["task"] = named[1].decode()
         # An expired Celery task must still reach a worker, which records its result as revoked.
         if ttl_ms := envelope["properties"].get("expiration"):
             task.expire_at.FromDatetime(now + timedelta(milliseconds=int(ttl_ms)))

@@ -17,7 +17,7 @@ def compute_column(name: str, read: Callable[[str], Node]) -> Node:
         case "task_name":
             # The column cache can serve this form of the extraction without parsing the metadata.
             named = call("json_extract_string", read("metadata"), Constant("/task"))
-            return sql("coalesce({}::varchar, {}::varchar)", named, read("namespace"))
+            return sql("coalesce(nullif({}::varchar, ''), {}::varchar)", named, read("namespace"))
         case "duration_ms":
             # A canceled or expired task may have finished long after its last attempt.
             elapsed_us = sql("epoch_us({}) - epoch_us({})", read("finished_at"), read("last_attempt_at"))

@@ -104,7 +104,11 @@ def measure_warm(server: Server, name: str, queries: dict[str, str]) -> None:
         for title, query in queries.items():
             runs = [run_once(server, connection, shift_range_end(query, n)) for n in range(WARM_RUNS)]
             median_ms = statistics.median(run.wall_ms for run, _ in runs)
-            print(f"{name:<6} {title:<32} {median_ms:8.1f} ms, {runs[0][1]} rows", flush=True)
+            cpu_ms = statistics.mean(run.cpu_ms for run, _ in runs)
+            print(
+                f"{name:<6} {title:<32} {median_ms:8.1f} ms, CPU {cpu_ms:5.1f} ms, {runs[0][1]} rows",
+                flush=True,
+            )
     print(f"{name:<6} {'memory':<32} {server.resident_mb():8} MB", flush=True)
 
 

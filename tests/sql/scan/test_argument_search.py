@@ -116,6 +116,21 @@ async def test_results_are_exact_for_any_payload(
     machine.close()
 
 
+async def test_member_of_finds_exactly_the_task_with_the_value(tmp_path: Path) -> None:
+    machine, _ = start_process(tmp_path, NO_COLUMNS)
+    TaskLog().create(machine, [NewTask("a", payload=json.dumps([value]).encode()) for value in VALUES])
+    service, _ = create_service(machine)
+    values = " UNION ALL ".join(f"SELECT {quote(value)} AS v" for value in VALUES)
+    sql = f"SELECT v, argument_values FROM tasks, ({values}) t {WHERE} AND v MEMBER OF (argument_values)"
+    rows = [(value, json.loads(str(found))) for value, found in await run_query(service, sql)]
+    assert sorted(rows) == sorted((value, [value]) for value in VALUES)
+    assert await run_query(
+        service, f"SELECT DISTINCT IF(attempts, 'a', NULL) MEMBER OF (argument_values) FROM tasks {WHERE}"
+    ) == [(None,)]
+    service.close()
+    machine.close()
+
+
 async def count_scanned(machine: TaskMachine, condition: str) -> int:
     service, _ = create_service(machine)
     rows, scanned = await run_counting(

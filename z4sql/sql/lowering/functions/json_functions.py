@@ -339,9 +339,10 @@ declare_unsupported(
 def _member_of(lowering: Lowering, node: exp.Expression) -> Node:
     """Translate ``value MEMBER OF (array)``. MySQL manual: MEMBER OF()."""
     value = member(lowering, node.this)
-    if value.kind in NUMBERS and _is_argument_values(node.expression):
-        value = as_text(value)  # The column holds numbers as strings.
     cells = _cast_to_text(_document(lowering, node.expression, 2, "member of"))
+    if value.kind in {*NUMBERS, Kind.STRING} and _is_argument_values(node.expression):
+        # The column is a flat array that holds numbers as strings, so DuckDB can search it directly.
+        return sql("json_contains({}::json, to_json({}::varchar))", cells, as_text(value))
     known = sql("case when {} is not null then {} end", value, json_text(value))
     return call("my_json_member_of", known, cells)
 

@@ -142,6 +142,7 @@ nav:
       - reference/settings.md
       - reference/rpcs.md
       - reference/sql-tables.md
+      - reference/changes.md
       - reference/origins.md
       - reference/explain.md
       - reference/metrics.md

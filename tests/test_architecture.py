@@ -58,7 +58,7 @@ LAYERS = {
     "contrib.celery": "versions proto client contrib",
     "contrib.django": "client",
     "app": "proto client",
-    "diagnostics": "times client",
+    "diagnostics": "times proto client",
     "archive": "arguments urls proto client",
     "delivery": "raftcore proto tasks",
     "sql.errors": "",

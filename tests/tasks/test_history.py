@@ -98,6 +98,16 @@ def test_event_keeps_its_user_when_the_reason_is_too_long(bench: Bench) -> None:
     assert bench.read()[0]["reason"] == "é" * 250
 
 
+def test_automatic_changes_share_one_row(bench: Bench) -> None:
+    (task_id,) = bench.create(NewTask("a"))
+    for reason in ("by hand", *["automatic: retry"] * 5):
+        bench.change(task_id, ChangeKind.RESCHEDULE, reason=reason)
+    assert [(row["reason"], row["tasks"]) for row in bench.read()] == [
+        ("by hand", 1),
+        ("automatic: retry", 5),
+    ]
+
+
 def test_steps_of_interleaved_bulk_calls_merge_into_one_row_each(bench: Bench) -> None:
     ids = bench.create(*(NewTask("a", deliver_at_us=at * 1_000_000) for at in range(300)))
     ranges = {b"1": task_key_range("a", 0, 250_000_000), b"2": task_key_range("a", 250_000_000, 10**9)}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from http.client import HTTPConnection
@@ -14,6 +15,8 @@ import pytest
 
 from tests.waiting import wait_for
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
+from z4sql.app import App
+from z4sql.app.policies import PolicyReconciler
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports, is_serving_sql
 from z4sql.client import Client, change_reason
@@ -60,6 +63,10 @@ def test_late_task_is_explained_by_the_pause_the_limit_and_the_missing_worker(cl
     task_id = client.create("late.mail")
     assert "(reason: incident 7)" in explain(port, "late.mail", task_id)
     cluster.clock.advance(hours=1)
+    client.quotas.set("late.*", max_tasks=1)
+    alerts = str(query(port, "SELECT message FROM alerts"))
+    assert "late.mail is paused" in alerts and "late.* has used 1 of its quota of 1" in alerts
+    client.quotas.delete("late.*")
     client.namespaces.resume("late.*")
 
     def wait_for_cause(cause: str) -> None:
@@ -118,6 +125,58 @@ def test_missing_task_is_explained_by_the_change_that_removed_it(
     wait_for(lambda: query(port, sql) == [(1,)], 60, "the row in the SQL replica")
     with pytest.raises(pymysql.MySQLError, match="must name the namespace"):
         query(port, "SELECT * FROM task_explanations WHERE namespace = 'gone'")
+
+
+def test_every_kind_of_change_is_recorded_once_and_survives_a_restart(cluster: TestCluster) -> None:
+    client, app = cluster.client, App("kinds", cluster.address)
+
+    @app.task(max_attempts=3)
+    def send() -> None: ...
+
+    for _ in range(2):
+        PolicyReconciler(client, "kinds", {"kinds.send": {"max_attempts": 3}}).reconcile(force=True)
+    with change_reason("why"):
+        send.enqueue().cancel()
+        app.client.close()
+        ids = [client.create("kinds.send", delay=HOUR, batch="b") for _ in range(3)]
+        client.update("kinds.send", ids[0], payload=b"secret")
+        client.change_tasks("kinds.send", "run_now", task_ids=ids)
+        client.cancel_batch("kinds.send", "b")
+        client.change_tasks("kinds.send", "redrive")
+        client.namespaces.set_limit("kinds.send", "key", max_concurrency=1)
+        client.quotas.set("kinds.*", max_keys=100)
+        for _ in range(2):
+            client.schedule("kinds.send", every=HOUR * 999, payload=b"secret")
+        for change in ("pause", "resume", "run_now", "delete"):
+            getattr(client.schedules, change)("kinds.send")
+    cluster.restart(crash=True)
+    wait_for(lambda: is_serving_sql(cluster.sql_port), 60, "the SQL port")
+    sql = "SELECT kind, tasks, LEFT(reason, 9), detail FROM changes WHERE namespace LIKE 'k%' AND reason > ''"
+    wait_for(lambda: "schedule_deleted" in str(query(cluster.sql_port, sql)), 60, "the replayed log")
+    rows = query(cluster.sql_port, f"{sql} ORDER BY at")
+    assert [row[:2] for row in rows] == [
+        *(("settings_changed", None), ("canceled", 1), ("updated", 1), ("run_now", 3), ("canceled", 3)),
+        *(("redriven", 4), ("limit_changed", None), ("quota_changed", None), ("schedule_created", None)),
+        *(
+            ("schedule_paused", None),
+            ("schedule_resumed", None),
+            ("schedule_run", 1),
+            ("schedule_deleted", None),
+        ),
+    ]
+    assert rows[0][2:] == ("@app.task", '{"max_attempts": {"new": 3, "old": 20}}')
+    assert {row[2] for row in rows[1:]} == {"why"} and "secret" not in str(rows)
+    assert "(reason: why), as one of 4 tasks" in explain(cluster.sql_port, "kinds.send", ids[1])
+
+
+def test_concurrent_queries_on_alerts_do_not_exhaust_the_query_slots(cluster: TestCluster) -> None:
+    cluster.client.create("slots", delay=HOUR)
+    sql = "SELECT COUNT(*) FROM alerts, namespaces WHERE kind = 'note' AND message NOT LIKE '%still running%'"
+    with ThreadPoolExecutor(12) as threads:
+        assert list(threads.map(query, [cluster.sql_port] * 12, [sql] * 12)) == [[(0,)]] * 12
+    wait_for(
+        lambda: not query(cluster.sql_port, "SELECT 1 FROM alerts WHERE kind = 'note'"), 60, "all checks"
+    )
 
 
 def post(peer: PeerProcess, path: str, body: object, headers: dict[str, str | bytes]) -> int:

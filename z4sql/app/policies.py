@@ -29,7 +29,8 @@ from dataclasses import dataclass, fields
 from datetime import timedelta
 from typing import Any, Final, TypedDict, get_args, get_type_hints
 
-from z4sql.client import Client, Namespace, NotFound, PreconditionFailed, Schedule, Z4Error
+from z4sql.client import Client, Namespace, NotFound, PreconditionFailed, Schedule, Z4Error, change_reason
+from z4sql.client.origins import build_worker_name
 
 CHECK_INTERVAL_S = 15.0
 """How often a worker reports which policies its code declares, and checks whether it must apply them."""
@@ -367,9 +368,10 @@ class PolicyReconciler:
         for namespace in sorted(changes, key=self._aliases.__contains__):
             names, entries = changes[namespace], record.options.setdefault(namespace, {})
             try:
-                values = self._apply_settings(namespace, {*names} - {_SCHEDULE}, entries)
-                if _SCHEDULE in names:
-                    self._apply_schedule(namespace)
+                with change_reason(f"@app.task options, applied by {build_worker_name():.100}"):
+                    values = self._apply_settings(namespace, {*names} - {_SCHEDULE}, entries)
+                    if _SCHEDULE in names:
+                        self._apply_schedule(namespace)
             except Exception as error:
                 error.add_note(f"This happened while applying the options of the task {namespace}.")
                 raise

@@ -13,17 +13,16 @@ from functools import lru_cache
 from pathlib import Path
 from stat import S_ISREG
 from typing import Any, Final, Literal
-from urllib.parse import quote
 
-from z4sql.proto.fields import MAX_REASON_BYTES, REASON_HEADER
+from z4sql.proto.fields import MAX_REASON_BYTES
 from z4sql.urls import Redactor
 
 DEFAULT_ENDPOINT: Final = "127.0.0.1:6355"
 
 Metadata = tuple[tuple[str, str], ...]
 
-reason_headers: Final[ContextVar[Metadata]] = ContextVar("z4_reason_headers", default=())
-"""The headers that `change_reason` adds to the calls that change something."""
+current_reason: Final[ContextVar[str]] = ContextVar("z4_reason", default="")
+"""The reason of the innermost `change_reason` block, or an empty string."""
 
 
 @contextmanager
@@ -41,11 +40,11 @@ def change_reason(reason: str) -> Iterator[None]:
     """
     if len(data := reason.encode(errors="replace")) > MAX_REASON_BYTES:
         raise ValueError(f"reason: has {len(data)} bytes; the limit is {MAX_REASON_BYTES}")
-    token = reason_headers.set(((REASON_HEADER, quote(data)),) if data else ())
+    token = current_reason.set(data.decode())
     try:
         yield
     finally:
-        reason_headers.reset(token)
+        current_reason.reset(token)
 
 
 @dataclass(slots=True, frozen=True)

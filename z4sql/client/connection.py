@@ -10,10 +10,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import TypeVar
+from urllib.parse import quote
 
 from google.protobuf.message import DecodeError, Message
 
-from z4sql.client.access import Access, Metadata, TokenFile, reason_headers
+from z4sql.client.access import Access, Metadata, TokenFile, current_reason
 from z4sql.client.compatibility import UPGRADE_INCOMPLETE, find_upgrade_error
 from z4sql.client.discovery import Discovery, ProbeResult
 from z4sql.client.errors import (
@@ -28,6 +29,7 @@ from z4sql.client.errors import (
 )
 from z4sql.client.transports.base import AttemptFailed, Transport
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import REASON_HEADER
 from z4sql.proto.rpcs import DECLARATIONS, Idempotency, Rpc
 
 R = TypeVar("R", bound=Message)
@@ -311,8 +313,8 @@ class ClusterConnection(ABC):
     async def send(self, address: str, path: str, data: bytes, response: type[R], timeout_s: float) -> R:
         """Send one attempt, with the token, to a verified address. Raise `AttemptFailed` if it fails."""
         metadata = self.access.metadata(address, self.cluster_id)
-        if (reason := reason_headers.get()) and DECLARATIONS[path].audit:
-            metadata = (*(metadata or ()), *reason)
+        if (reason := current_reason.get()) and DECLARATIONS[path].audit:
+            metadata = (*(metadata or ()), (REASON_HEADER, quote(reason)))
         return await self._exchange(address, path, data, response, timeout_s, metadata=metadata)
 
     async def _exchange(

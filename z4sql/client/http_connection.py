@@ -91,7 +91,7 @@ class BlockingConnection(ClusterConnection):
             endpoint = run_blocking(self.find_peer(retries))
             headers = dict(self.access.metadata(endpoint, self.cluster_id) or ())
             try:
-                with self._transport.request(endpoint, path, None, headers, retries.start_attempt()) as reply:
+                with self._transport.get(endpoint, path, headers, retries.start_attempt()) as reply:
                     return json.loads(reply.read())
             except AttemptFailed as failure:
                 retries.on_failure(failure)

@@ -17,6 +17,8 @@ MIN_FAILING_TASKS: Final = 10
 
 It applies to tasks that are being retried and to tasks that became dead in the last hour.
 """
+_FULL_QUOTA: Final = 0.9
+"""The fraction of a quota whose use triggers an alert."""
 _CERTIFICATE_WARNING_PERIOD: Final = timedelta(days=14)
 _MAX_CLOCK_SKEW: Final = timedelta(seconds=1)
 """The clock skew of a peer, in either direction, at which an alert is triggered.
@@ -241,6 +243,24 @@ def create_unserved_alert(namespace: str, tasks: int, *, has_schedule: bool) -> 
     )
     search = {"ns": _join_namespaces([namespace]), "from": "-1d", "to": "+365d", "state": "scheduled"}
     return Alert("late", namespace, text, tasks, [namespace], search=search)
+
+
+def check_pause(namespace: str, oldest: datetime, now: datetime) -> list[Alert]:
+    """Return an alert if a paused namespace's oldest task, which was due at `oldest`, is overdue."""
+    if now - oldest < MIN_OVERDUE_TIME:
+        return []
+    text = f"is paused, and its oldest task is overdue by {format_duration(now - oldest)}"
+    search = {"ns": _join_namespaces([namespace]), "from": f"-{(now - oldest).days + 1}d", "to": "+0s"}
+    return [Alert("late", namespace, text, 0, [namespace], search={**search, "state": "scheduled"})]
+
+
+def check_quota(name: str, field: str, limit: int | None, used: int) -> list[Alert]:
+    """Return an alert if the usage of the limit `field` of a quota has reached `_FULL_QUOTA`."""
+    if not limit or used < _FULL_QUOTA * limit:
+        return []
+    text = f"has used {used:,} of its quota of {limit:,} ({field}): writes that exceed it are rejected"
+    search = {"ns": _join_namespaces([name]), "from": "-30d", "to": "+365d"}
+    return [Alert("late", name, text, 0, [name], search=search)]
 
 
 def create_late_schedule_alert(namespace: str, name: str, lateness: timedelta, error: str) -> Alert:

@@ -6,10 +6,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from z4sql.proto.fields import AUTOMATIC_PREFIX
 from z4sql.times import describe_time, format_duration, format_timestamp
 
 if TYPE_CHECKING:
-    from z4sql.client.model import Namespace, Task
+    from z4sql.client.model import Namespace, Task, TaskEvent
 
 _MIN_WAIT: Final = timedelta(seconds=1)
 _MAX_CITED: Final = 3
@@ -56,7 +57,10 @@ def explain_changes(task: Task, history: Sequence[Change], now: datetime) -> Ite
     """Yield a sentence for each recent change to a task. `history` is ordered by time."""
     found = {change.at: change for change in history if change.kind in _VERBS and change.lists(task.id)}
     for event in task.events:
-        if event.kind in _VERBS and not event.detail.startswith("replaced"):
+        if _is_automatic(event):
+            if event.kind == "canceled":
+                found[event.at] = Change(None, event.at, event.kind, event.user, reason=event.reason)
+        elif event.kind in _VERBS and not event.detail.startswith("replaced"):
             # A row has the address and the whole reason, but it may have been evicted.
             rows = (
                 row
@@ -70,6 +74,10 @@ def explain_changes(task: Task, history: Sequence[Change], now: datetime) -> Ite
     for at in sorted(found)[-2 * _MAX_CITED :]:
         yield _describe_task_change(found[at], now)
     yield from _explain_duplicates(task.id, history, now)
+
+
+def _is_automatic(event: TaskEvent) -> bool:
+    return event.reason.startswith(AUTOMATIC_PREFIX)
 
 
 def _describe_task_change(change: Change, now: datetime) -> str:
@@ -95,7 +103,7 @@ def _explain_duplicates(task_id: str, history: Sequence[Change], now: datetime) 
 def explain_wait(task: Task, history: Sequence[Change], now: datetime) -> Iterator[str]:
     """Yield the causes of a task's wait, from the time at which it was due until its last attempt or now."""
     start = max(task.deliver_at, task.created_at)
-    changes = [(event.at, event.kind) for event in task.events]
+    changes = [(event.at, event.kind) for event in task.events if not _is_automatic(event)]
     for at, kind in sorted(changes + [(row.at, row.kind) for row in history if row.lists(task.id)]):
         if kind == "redriven":
             start = at
@@ -187,7 +195,7 @@ def _explain_own_waits(task: Task, waited: timedelta) -> Iterator[str]:
     length = format_duration(waited)
     if task.attempts > 1:
         yield (
-            f"Its last attempt started {length} after it was due. {task.attempts - 1} earlier "
+            f"Its last attempt started after a wait of {length}. {task.attempts - 1} earlier "
             f"{'attempt' if task.attempts == 2 else 'attempts'} failed, and each retry had a backoff."
         )
     for event in [event for event in task.events if event.kind == "snoozed"][-1:]:
@@ -197,9 +205,9 @@ def _explain_own_waits(task: Task, waited: timedelta) -> Iterator[str]:
         if task.last_attempt_at and (buffered := task.last_attempt_at - event.at) >= _MIN_WAIT:
             yield f"It waited {format_duration(buffered)} in the buffer of busy worker {event.detail}."
     if task.group:
-        yield f"It had to wait for all earlier tasks of group {task.group!r}, which runs one task at a time."
+        yield f"It may have waited for earlier tasks of group {task.group!r}, which runs one at a time."
     if task.after_batch:
-        yield f"It had to wait until batch {task.after_batch!r} had no unfinished members."
+        yield f"It could not start until batch {task.after_batch!r} had no unfinished members."
 
 
 def explain_missing(

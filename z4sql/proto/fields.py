@@ -32,6 +32,8 @@ FINGERPRINT_BYTES: Final = 16
 MAX_REASON_BYTES: Final = 500
 REASON_HEADER: Final = "z4-reason"
 """The request header with the reason for a change, as percent-encoded UTF-8."""
+AUTOMATIC_PREFIX: Final = "automatic: "
+"""The start of the reason for a routine change to a task. Such changes share one row of the history a day."""
 INCOMPATIBLE_PREFIX: Final = "waiting for a compatible worker: "
 """The start of the reason with which a worker snoozes a task that its code cannot understand."""
 

@@ -35,6 +35,8 @@ from z4sql.diagnostics.alerts import (
     check_blocked_lanes,
     check_errors,
     check_overdue,
+    check_pause,
+    check_quota,
     create_incompatibility_alert,
     create_late_schedule_alert,
     create_long_attempt_alert,
@@ -357,6 +359,7 @@ class Overview:
         unreported = [entry for entry in namespaces if entry.name not in reported]
         alerts += await asyncio.to_thread(_check_unserved, reader, unreported, consumers or {})
         alerts += await asyncio.to_thread(_check_schedules, reader, grant, self._clock.now_us(), notes)
+        alerts += await asyncio.to_thread(_check_pauses_and_quotas, reader, grant, namespaces, now)
         if len(largest) > _MAX_QUERIED:
             notes.append(
                 "Errors, overdue alerts and the tasks done in the last hour each cover at most "
@@ -561,6 +564,25 @@ def _check_unserved(
             if (tasks := entry.tasks[State.SCHEDULED]) or has_schedule:
                 alerts.append(create_unserved_alert(entry.name, tasks, has_schedule=has_schedule))
     return alerts[:_MAX_LISTED]
+
+
+def _check_pauses_and_quotas(
+    reader: TaskReader, grant: Grant, namespaces: Sequence[_Namespace], now: datetime
+) -> list[Alert]:
+    """Return alerts for pauses that delay tasks, and for full quotas. This blocks, so run it in a thread."""
+    pauses, quotas = list[Alert](), list[Alert]()
+    with suppress(StorageError):  # A snapshot is replacing the state.
+        for entry in islice(
+            (one for one in namespaces if one.paused and one.tasks[State.SCHEDULED]), _MAX_QUERIED
+        ):
+            if (due_us := reader.due_since_us(entry.name, int(now.timestamp() * 1e6))) is not None:
+                pauses += check_pause(entry.name, datetime.fromtimestamp(due_us / 1e6, UTC), now)
+        for quota in reader.quotas():
+            for name, limit in quota.limits.items() if grant.allows(quota.name.decode()) else ():
+                quotas += check_quota(
+                    quota.name.decode(), name, limit, getattr(quota, name.replace("max", "used"))
+                )
+    return pauses[:_MAX_LISTED] + quotas[:_MAX_LISTED]
 
 
 class _FirstDue(NamedTuple):

@@ -24,6 +24,7 @@ from tests.contrib.celery.application import ROOT, Shop, add, echo, flaky, read_
 from tests.system.releases import source_of
 from tests.waiting import wait_for
 from z4sql.arguments import format_arguments
+from z4sql.client import change_reason
 from z4sql.contrib.celery.chords import Chord, ChordMonitor
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.proto import z4_pb2 as pb
@@ -145,6 +146,15 @@ def test_task_that_is_made_due_in_z4_does_not_wait_for_its_eta(shop: Shop) -> No
     shop.client.reschedule(shop.namespace, shop.find_tasks(second)[0].id, datetime.now(UTC))
     shop.client.run_now(shop.namespace, wait_for_retry(shop, retried).id)
     assert [first.get(TIMEOUT_S), second.get(TIMEOUT_S), retried.get(TIMEOUT_S)[0]] == [3, 3, 1]
+
+
+def test_revocation_records_its_reason_whether_or_not_the_task_has_an_eta(shop: Shop) -> None:
+    waiting = add.apply_async((1, 2), countdown=3600)
+    with change_reason("duplicate order"):
+        shop.app.control.revoke([waiting.id, "explained"], reply=True, limit=1, timeout=TIMEOUT_S)
+    for result in (waiting, add.apply_async((1, 2), task_id="explained")):
+        event = shop.client.get(shop.namespace, shop.wait_for_states(result, "canceled").id).events[-1]
+        assert event.reason.endswith(f":{os.getpid()}: duplicate order")
 
 
 def test_revocation_after_a_redrive_takes_effect(shop: Shop) -> None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from z4sql.cli.base.errors import USAGE, CommandError
 from z4sql.client.access import DEFAULT_ENDPOINT
-from z4sql.proto.fields import Field
+from z4sql.proto.fields import MAX_REASON_BYTES, Field
 from z4sql.times import parse_duration, parse_timestamp
 from z4sql.versions import RELEASE
 
@@ -84,6 +84,12 @@ def _describe_unknown(kind: str, value: str, known: Sequence[str]) -> str:
     return f"unknown {kind} {value!r}" + (f", did you mean {matches[0]!r}" if matches else "")
 
 
+def _parse_reason(text: str) -> str:
+    if len(text.encode(errors="replace")) > MAX_REASON_BYTES:
+        raise argparse.ArgumentTypeError(f"must have at most {MAX_REASON_BYTES} bytes")
+    return text
+
+
 def create_common_flags(*, suppress: bool) -> argparse.ArgumentParser:
     """Return a parent parser with the flags that are accepted both before and after the command.
 
@@ -130,6 +136,7 @@ def create_common_flags(*, suppress: bool) -> argparse.ArgumentParser:
     group.add_argument(
         "--reason",
         metavar="TEXT",
+        type=_parse_reason,
         default=default(""),
         help="reason to record with a change, for the SQL table changes (default: none)",
     )

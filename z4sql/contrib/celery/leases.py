@@ -12,14 +12,17 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
+from z4sql.client.access import change_reason
 from z4sql.client.errors import AccessDenied, NotFound, PreconditionFailed, Z4Error
-from z4sql.contrib.celery import large_values
+from z4sql.contrib.celery import large_values, revocations
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import AUTOMATIC_PREFIX
 from z4sql.proto.rpcs import Rpc
 
 RETRY_DELAY_S: Final = 0.5
 """How long a background thread waits before retrying a failed request, in seconds."""
+RETRY_REASON: Final = AUTOMATIC_PREFIX + "Celery retry"
 STARTED: Final = "started without acks_late"
 """The progress text that is stored when a task starts without ``acks_late``.
 
@@ -66,12 +69,14 @@ class Lease:
 class Cancel:
     """A request to cancel a leased task, with `error` as its last error.
 
-    A cancellation cannot store a reason, so a nack is sent first.
+    A cancellation cannot store an error, so a nack is sent first.
     """
 
     lease_token: int
     error: str
     traceback: str = ""
+    revoked_id: str = ""
+    """Celery's ID of the task if it was revoked, or an empty string if a retry has replaced it."""
 
 
 Settlement = pb.Ack | pb.Nack | pb.Extension | Cancel
@@ -236,4 +241,8 @@ class Leases:
         with suppress(AccessDenied, NotFound, PreconditionFailed):
             # A nack is also rejected if an earlier request, whose response was lost, has applied it.
             if is_nacked or self._cluster.get_task(lease.namespace, lease.task_id).last_error == cancel.error:
-                self._cluster.change_task(lease.namespace, lease.task_id, cancel={})
+                reason = RETRY_REASON
+                if cancel.revoked_id:
+                    reason = revocations.read_reason(self._cluster, cancel.revoked_id)
+                with change_reason(reason):
+                    self._cluster.change_task(lease.namespace, lease.task_id, cancel={})

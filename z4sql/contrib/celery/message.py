@@ -115,7 +115,7 @@ class DeliveredMessage(virtual.Message):
             revocation = f"expired at {headers['expires']}"
         settlement: Settlement = pb.Ack(lease_token=token)
         if revocation:
-            settlement = Cancel(token, _REVOKED + revocation)
+            settlement = Cancel(token, _REVOKED + revocation, revoked_id=str(headers.get("id")))
         elif self.failure is not None:
             error, traceback = self.failure
             if self.is_retried:

@@ -20,11 +20,13 @@ from celery import Task
 from celery._state import get_current_worker_task
 from celery.exceptions import Retry
 
+from z4sql.client.access import change_reason
 from z4sql.client.errors import AccessDenied, NotFound, PreconditionFailed
 from z4sql.client.origins import Parent, parent_finders
 from z4sql.contrib.celery import envelopes, large_values
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.contrib.celery.envelopes import Envelope
+from z4sql.contrib.celery.leases import RETRY_REASON
 from z4sql.contrib.celery.message import Failure
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -131,7 +133,7 @@ def reuse_task(cluster: Cluster, envelope: Envelope, namespace: str, priority: i
     ):
         return False
     # An operator who cancels or deletes the task also stops its retry.
-    with suppress(NotFound, PreconditionFailed):
+    with suppress(NotFound, PreconditionFailed), change_reason(RETRY_REASON):
         if not _fail_attempt(cluster, delivery, failure, due_at - now + _UPDATE_WINDOW):
             return False
         metadata = pb.TaskMetadata(pairs={**delivery.origin, **retry.metadata})

@@ -14,15 +14,18 @@ from typing import Final
 
 from kombu.serialization import loads
 
-from z4sql.client.errors import InvalidArgument, NotFound, PreconditionFailed
+from z4sql.client.access import change_reason, current_reason
+from z4sql.client.errors import AccessDenied, InvalidArgument, NotFound, PreconditionFailed
+from z4sql.client.origins import build_worker_name
 from z4sql.contrib.celery.cluster import Cluster, new_request_id
 from z4sql.contrib.celery.envelopes import Envelope
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import MAX_REASON_BYTES
 from z4sql.proto.rpcs import Rpc
 
 _KEY_PREFIX: Final = "kombu/revoked/"
 _TIME_PREFIX: Final = "kombu/revoked-at/"
-"""The time of a revocation has a separate key, because release 0.3.0 expects only the ID in the other."""
+"""The time and the reason have a separate key, because release 0.3.0 expects only the ID in the other."""
 _TTL_MS: Final = 86_400_000
 
 
@@ -40,8 +43,12 @@ def read_revoked_ids(exchange: str, envelope: Envelope) -> list[str]:
 
 def revoke(cluster: Cluster, task_id: str, namespaces: Collection[str]) -> None:
     """Store the revocation, and cancel the task if it is waiting with an ETA in one of `namespaces`."""
+    reason = ": ".join(
+        filter(None, (f"revoked through Celery by {build_worker_name()}", current_reason.get()))
+    )
+    reason = reason.encode()[:MAX_REASON_BYTES].decode(errors="ignore")
     for namespace in namespaces:
-        with suppress(InvalidArgument, NotFound, PreconditionFailed):
+        with suppress(InvalidArgument, NotFound, PreconditionFailed), change_reason(reason):
             task = cluster.call(
                 Rpc.GET_TASK, pb.GetTaskRequest(namespace=namespace, unique_key=task_id), pb.Task
             )
@@ -50,7 +57,10 @@ def revoke(cluster: Cluster, task_id: str, namespaces: Collection[str]) -> None:
                 cluster.change_task(namespace, task.id, etag=task.etag, cancel={})
     # This comes last because it fails if the key-value store is full.
     request = pb.WriteKeysRequest(request_id=new_request_id())
-    for prefix, value in ((_KEY_PREFIX, task_id), (_TIME_PREFIX, datetime.now(UTC).isoformat())):
+    for prefix, value in (
+        (_KEY_PREFIX, task_id),
+        (_TIME_PREFIX, f"{datetime.now(UTC).isoformat()} {reason}"),
+    ):
         key = cluster.prefix + prefix + task_id
         request.operations.add(set=pb.KeySet(key=key, value=value.encode(), ttl_ms=_TTL_MS))
     cluster.call(Rpc.WRITE_KEYS, request, pb.WriteKeysResponse)
@@ -62,4 +72,13 @@ def list_revoked_ids(cluster: Cluster) -> list[str]:
 
 def is_revoked_after(cluster: Cluster, task_id: str, at: datetime) -> bool:
     key = cluster.read_key(_TIME_PREFIX + task_id)
-    return key is not None and datetime.fromisoformat(key.value.decode()) > at
+    return key is not None and datetime.fromisoformat(key.value.decode().partition(" ")[0]) > at
+
+
+def read_reason(cluster: Cluster, task_id: str) -> str:
+    """Return the reason that `revoke` has stored for a task, or a general one if there is none."""
+    with suppress(AccessDenied, InvalidArgument):
+        if (key := cluster.read_key(_TIME_PREFIX + task_id)) is not None:
+            reason = key.value.partition(b" ")[2]
+            return reason[:MAX_REASON_BYTES].decode(errors="ignore")
+    return "revoked or expired in Celery"

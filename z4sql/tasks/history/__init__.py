@@ -23,6 +23,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from raftcore import Batch, Store
+from z4sql.proto.fields import AUTOMATIC_PREFIX
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.keys import HISTORY, HISTORY_INDEX, SUFFIX_BYTES, decode_suffix
 from z4sql.tasks.quotas import QuotaTable
@@ -129,7 +130,11 @@ class HistoryTable:
         """
         if not (self.is_enabled and task_keys):
             return
-        ns_prefix, merge_key = task_keys[0][:-SUFFIX_BYTES], merge_key or self.author.call
+        author = self.author
+        ns_prefix, merge_key = task_keys[0][:-SUFFIX_BYTES], merge_key or author.call
+        if not merge_key and kind != "deleted" and author.reason.startswith(AUTOMATIC_PREFIX):
+            merge_key = f"{self._now_us // DAY_US} {author.user}\0{author.reason}".encode()
+            id_keys, detail = (), None
         # Frequent changes of single tasks must not evict a bulk change, nor cleanup the loss of waiting work.
         is_finished = kind == "deleted" and states[0] > State.LEASED
         series = series_prefix(ns_prefix, kind, bool(merge_key) or is_finished)

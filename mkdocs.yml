@@ -100,6 +100,7 @@ nav:
           - how-to/write-workers-in-any-language.md
           - how-to/test-your-application.md
       - Inspect and manage tasks:
+          - how-to/use-the-web-console.md
           - how-to/query-tasks-with-sql.md
           - how-to/find-tasks-by-metadata.md
           - how-to/connect-sql-clients.md

@@ -8,7 +8,7 @@ import pytest
 from playwright.sync_api import expect, sync_playwright
 
 from tests.system.test_archived_tasks import NAMESPACE, archive_three_tasks, query, start_peer
-from tests.web.console.test_scenarios import CHROMIUM, TIMEOUT_MS, find, title
+from tests.web.console.test_scenarios import CHROMIUM, TIMEOUT_MS, explanation, find, title
 from z4sql.client import Client
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
@@ -33,16 +33,16 @@ def test_find_and_task_page_fall_back_to_the_archive(tmp_path: Path) -> None:
             # The third task is still live, so it is listed only once, above the archived tasks.
             expect(archived).to_have_count(2)
             expect(page.locator("main tbody tr")).to_have_count(3)
-            archived.locator(f"a[title='{done}']").click()
-            expect(title(page)).to_have_text("Archived: done after 1 attempt")
+            archived.locator(f"a[href$='{done}']").click()
+            expect(explanation(page)).to_have_text("Archived: done after 1 attempt")
             expect(page.locator("main pre")).to_have_text("Hi")
             expect(page.locator(".actions button")).to_have_count(0)
 
             page.locator("input[name=find]").fill(dead)
             page.keyboard.press("Enter")
-            expect(title(page)).to_have_text("Archived: dead after 1 attempt")
+            expect(explanation(page)).to_have_text("Archived: dead after 1 attempt")
             expect(page.locator(".explanation code")).to_have_text("no such mailbox")
 
             page.evaluate("(id) => (location.hash = location.hash.slice(0, -26) + id)", "0" * 26)
-            expect(title(page)).to_have_text("Not found")
+            expect(title(page)).to_have_text("Task not found")
             assert errors == []

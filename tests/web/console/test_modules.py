@@ -117,12 +117,13 @@ def test_search_covers_all_namespaces_beyond_one_page(module_dir: Path) -> None:
 def test_find_searches_all_time_through_the_search_index(module_dir: Path) -> None:
     planned = """
         const plan = (q) => module.planSearch(new URLSearchParams({ ns: "a,b", q }));
-        return Promise.all(given.map(plan)).then((plans) =>
-          plans.map(({ parts: [{ where, params }] }) => module.inlineParams(where, params)));
+        return Promise.all([import("./api.js"), ...given.map(plan)]).then(([{ inlineParams }, ...plans]) =>
+          plans.map(({ parts: [{ where, params }] }) => inlineParams(where, params)));
     """
     inputs = [
         *("ana@example.com", "user_id:ana@example.com", 'user_id:"Ana B"', "order:1234567", "1234567"),
         *("error:refused", "owner:mailer-2", "region:eu user_id:ana", "50%_off", 'say "hi"', "Müller"),
+        *("task:shop.charge", 'task:"shop.charge"', "400SHRWTA0TWT00000000S0000"),
     ]
     for text, where in zip(inputs, run_script(module_dir, "search.js", planned, inputs), strict=True):
         sql = f"SELECT id FROM tasks WHERE {where}"

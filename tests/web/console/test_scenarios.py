@@ -226,6 +226,10 @@ def title(page: Page) -> Locator:
     return page.locator("main h1").first
 
 
+def explanation(page: Page) -> Locator:
+    return page.locator(".explanation h2")
+
+
 def rows(page: Page) -> Locator:
     return page.locator("main tbody tr")
 
@@ -234,6 +238,15 @@ def fits_window(page: Page) -> bool:
     """Return whether the page fits the width of its window."""
     width = "document.documentElement.scrollWidth <= document.documentElement.clientWidth"
     return bool(page.evaluate(width))
+
+
+def find_violations(page: Page) -> object:
+    """Return the accessibility rules that the page violates, with the offending elements."""
+    page.evaluate(AXE.read_text())
+    return page.evaluate(
+        """axe.run().then(({ violations }) => violations.map(({ id, nodes }) =>
+          [id, nodes.map(({ html }) => html.slice(0, 200))]))"""
+    )
 
 
 def read_clipboard(page: Page) -> str:
@@ -256,7 +269,17 @@ def view_urls(env: ConsoleCluster, namespace: str) -> list[str]:
     (task, *_) = env.client.list(namespace)
     name = quote(namespace, safe="")
     return [
-        *("#/", "#/tasks", "#/namespaces", "#/schedules", "#/cluster", "#/keys", "#/sql"),
+        *(
+            "#/",
+            "#/tasks",
+            "#/errors",
+            "#/names",
+            "#/namespaces",
+            "#/schedules",
+            "#/cluster",
+            "#/keys",
+            "#/sql",
+        ),
         *(f"#/namespaces/{name}", f"#/tasks/{name}/{task.id}", f"#/tasks?ns={name}"),
     ]
 
@@ -276,7 +299,7 @@ def test_01_search_by_email_finds_task_and_explains_its_next_step(
     find(page, "newuser@example.com")
     expect(rows(page)).to_have_count(1)
     rows(page).get_by_role("link").first.click()
-    expect(title(page)).to_contain_text("The task will be retried at")
+    expect(explanation(page)).to_contain_text("The task will be retried at")
     expect(page.locator(".explanation code")).to_contain_text(ERROR)
     press(page, "Copy explanation")
     expect(page.get_by_role("status")).to_contain_text("Copied")
@@ -285,10 +308,10 @@ def test_01_search_by_email_finds_task_and_explains_its_next_step(
         text.startswith("The task will be retried at") and ERROR in text and "#/tasks/welcome_emails/" in text
     )
     press(page, "Run now")
-    expect(title(page)).to_contain_text("The task has been due since")
+    expect(explanation(page)).to_contain_text("The task has been due since")
     press(page, "Cancel")
     press(page, "Cancel the task")
-    expect(title(page)).to_contain_text("The task was canceled at")
+    expect(explanation(page)).to_contain_text("The task was canceled at")
 
 
 @pytest.mark.long
@@ -426,7 +449,9 @@ def test_06_readers_cannot_make_changes_and_teams_see_only_their_namespaces(
         expect(page.locator("body")).not_to_contain_text("billing")
     open_view(page, "#/namespaces/mail_news")
     press(page, "Pause")
+    press(page, "Pause the namespace")
     expect(page.get_by_role("status")).to_contain_text("Namespace paused")
+    expect(page.locator("section", has_text="Recent changes")).to_contain_text("team")
     press(page, "Undo")
     expect(page.get_by_role("status")).to_contain_text("Undone")
     assert not env.client.namespaces.get("mail_news").paused
@@ -595,7 +620,7 @@ def test_11_markup_is_escaped_in_every_view(env: ConsoleCluster, console: Consol
         for address in view_urls(env, MARKUP):
             open_view(page, address)
             # In the list of all tasks, the task may be on another page.
-            if address not in ("#/sql", "#/tasks"):
+            if address not in ("#/sql", "#/tasks", "#/errors"):
                 expect(page.locator("main")).to_contain_text(MARKUP)
             expect(page.locator("img")).to_have_count(0)
 
@@ -650,12 +675,7 @@ def test_13_views_support_keyboard_fit_screen_and_pass_axe_checks(
     for address in view_urls(env, "welcome_emails"):
         open_view(page, address)
         assert fits_window(page), address
-        page.evaluate(AXE.read_text())
-        found = page.evaluate(
-            """axe.run().then(({ violations }) => violations.map(({ id, nodes }) =>
-              [id, nodes.map(({ html }) => html.slice(0, 200))]))"""
-        )
-        assert found == [], address
+        assert find_violations(page) == [], address
 
 
 @pytest.mark.long
@@ -813,8 +833,8 @@ def test_blocking_groups_and_limits_are_shown_and_limits_can_be_changed(
     env.client.create("held", limit_key="acme")
     first, second = (env.client.create("held", group="order 7", unique_key=str(n)) for n in range(2))
     page = console.open(f"#/tasks/held/{second}")
-    expect(title(page)).to_contain_text("comes first in group 'order 7'")
-    title(page).get_by_role("link", name=first).click()
+    expect(explanation(page)).to_contain_text("comes first in group 'order 7'")
+    explanation(page).get_by_role("link", name=first).click()
     expect(page.locator(".crumbs")).to_contain_text(first)
     page.get_by_text("order 7find matching").get_by_role("link").click()
     expect(rows(page)).to_have_count(2)
@@ -1280,7 +1300,7 @@ def test_07_and_08_console_survives_leader_loss_and_links_to_live_peer(
     first = leader()
     served = (first + 1) % 3
     page = console.open("#/tasks?ns=welcome_emails", peer=served)
-    field = page.get_by_placeholder("user_id:user@example.com")
+    field = page.get_by_placeholder("an argument")
     field.fill("half of a word")
     outage = page.get_by_role("alert").first
     peers[first].kill()

@@ -55,6 +55,9 @@ export class ApiError extends Error {
 export const QUERY_TIMEOUT = 3024;
 export class UnreachableError extends Error {}
 export class AbortedError extends Error {}
+// Return true if a query failed because the peer's SQL process is disabled, starting or not responding.
+export const isSqlDown = (error) =>
+  error instanceof UnreachableError || ["SQL_OFF", "SQL_STARTING"].includes(error.reason);
 
 // Aborts the current view's requests. The peer cancels a query when its client disconnects.
 let viewController = new AbortController();
@@ -66,12 +69,18 @@ export const abortViewRequests = () => {
 async function sendRequest(
   path,
   body,
-  { cancelWithView = false, requestTimeout_ms = 35_000, unreachableMessage = "This peer is not responding." } = {},
+  {
+    reason,
+    cancelWithView = false,
+    requestTimeout_ms = 35_000,
+    unreachableMessage = "This peer is not responding.",
+  } = {},
 ) {
   const headers = authorization ? { authorization: authorization } : {},
     signal = AbortSignal.timeout(requestTimeout_ms),
     viewSignal = cancelWithView ? viewController.signal : null;
   if (body !== undefined) headers["content-type"] = "application/json";
+  if (reason?.trim()) headers["z4-reason"] = encodeURIComponent(reason.trim().toWellFormed());
   let response, text;
   try {
     response = await fetch(path, {
@@ -100,8 +109,9 @@ export const fetchOverview = () => sendRequest("v1/overview", undefined, { cance
 export const fetchHistory = (brief = false) => sendRequest(`v1/cluster/history${brief ? "?points=0" : ""}`);
 export const fetchExplanation = (namespace, id) =>
   sendRequest(`v1/explain?${new URLSearchParams({ namespace, task_id: id })}`, undefined, { cancelWithView: true });
-export const call = (method, request = {}, requestTimeout_ms) =>
-  sendRequest(`z4.${method}`, request, { requestTimeout_ms });
+// Call an RPC. The `reason` of a change is sent as a header, because every method accepts one.
+export const call = (method, { reason, ...request } = {}, requestTimeout_ms) =>
+  sendRequest(`z4.${method}`, request, { reason, requestTimeout_ms });
 // SQL runs in a separate process, which can hang while the peer itself still responds.
 export const runQuery = (query, params = [], { cancelWithView = true, timeout_ms = 2000, ...options } = {}) =>
   sendRequest(
@@ -115,18 +125,28 @@ export const runQuery = (query, params = [], { cancelWithView = true, timeout_ms
   );
 const toObjects = ({ columns, rows: results }) =>
   results.map((row) => Object.fromEntries(row.map((cell, index) => [columns[index].name, cell])));
+// Substitute the parameters into a query, so that the user can run it in another client.
+export const inlineParams = (query, params) => {
+  let index = 0;
+  return query.replace(/'(?:[^'\\]|\\.)*'|\?/gs, (results) => {
+    if (results !== "?") return results;
+    const value = params[index++];
+    return typeof value === "number" ? String(value) : `'${String(value).replace(/\\/g, "\\\\").replace(/'/g, "''")}'`;
+  });
+};
 const TRUNCATED_WARNING = 1265;
 // The reasons why the rows that `queryRows` returned for the current view are incomplete.
 export const truncationNotes = new Set();
+// Resolve to the rows as objects. The array's `sql` property is the statement, with the parameters filled in.
 export const queryRows = async (query, params, options) => {
   const response = await runQuery(query, params, options);
   for (const { code, message } of response.warnings) if (code === TRUNCATED_WARNING) truncationNotes.add(`${message}.`);
   if (response.truncated) truncationNotes.add(`This view uses only the first ${response.rows.length} rows of a query.`);
-  return toObjects(response);
+  return Object.assign(toObjects(response), { sql: inlineParams(query, params ?? []) });
 };
 // Describe the rows of a query with LIMIT, which must select COUNT(*) OVER () AS row_count.
 export const describeShown = (rows, order) =>
-  rows[0]?.row_count > rows.length ? `${rows.length} of ${rows[0].row_count}, ${order}` : order;
+  rows[0]?.row_count > rows.length ? `${order} (${rows.length} of ${rows[0].row_count})` : order;
 // Return [rows, truncated]. A response is truncated at the row limit or at 16 MiB.
 export const queryPage = async (query, params, options) => {
   const response = await runQuery(query, params, options);

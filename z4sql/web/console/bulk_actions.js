@@ -1,6 +1,6 @@
 // Bulk actions on tasks. The matching IDs are read and counted first, and only those tasks are changed.
 
-import { showDialog, h } from "./dom.js";
+import { showDialog, h, reasonField } from "./dom.js";
 import { download } from "./download.js";
 import { call, placeholders, queryRows } from "./api.js";
 import { stateFilter, fetchTasks } from "./search.js";
@@ -112,7 +112,7 @@ function toProduceInput({ deliver_at, expire_at, metadata, payload, group_name, 
 function orderCallbacksLast(tasks) {
   const rounds = [],
     qualify = ({ scope, namespace }, batch) => `${scope ?? namespace}\0${batch}`;
-  for (let left = tasks; left.length; ) {
+  for (let left = tasks; left.length;) {
     const batches = new Set(left.filter(({ batch }) => batch).map((task) => qualify(task, task.batch))),
       isWaiting = (task) => batches.has(qualify(task, task.after_batch ?? "")),
       isCycle = left.every(isWaiting);
@@ -199,6 +199,7 @@ export async function runBulkAction(change, tasks) {
           `To confirm, type ${scope}`,
           h("input", { name: "typed", autocomplete: "off" }),
         ),
+      reasonField(),
       progress,
     ],
     run: async (form, dialog) => {
@@ -217,6 +218,7 @@ export async function runBulkAction(change, tasks) {
               change,
               taskIds: batch.map(({ id }) => id),
               states: [batch[0].state],
+              reason: form.get("reason"),
             })
           ).changed,
         );

@@ -3,7 +3,14 @@
 import { svgElement, h } from "./dom.js";
 import { formatTime, formatCount, formatDay, formatHour, formatDuration } from "./times.js";
 
-const MIN_DRAG_PX = 4;
+const MIN_DRAG_PX = 4,
+  MONTH_S = 2_592_000;
+const STEPS_S = [1, 5, 10, 30, 60, 300, 600, 1800, 3600, 10_800, 21_600, 86_400, 604_800];
+// Return the shortest round duration, in seconds, that divides a time range into at most about `maxBars` bars.
+export const chooseStep_s = (from, to, maxBars) => {
+  const minStep_s = (to - from) / 1000 / maxBars;
+  return STEPS_S.find((item) => item >= minStep_s) ?? Math.ceil(minStep_s / MONTH_S) * MONTH_S;
+};
 const abbreviate = (n) => (n >= 1e6 ? `${n / 1e6}M` : n >= 1e3 ? `${n / 1e3}k` : String(n));
 const hatchPattern = () =>
   svgElement(

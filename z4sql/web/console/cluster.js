@@ -35,12 +35,12 @@ const meter = (ratio) => {
 const toSubscription = (name) => (name.endsWith("*") ? toNamespaces({ name: name.slice(0, -1) }) : toNamespace(name));
 const unknown = () => h("span", { class: "muted" }, "unknown");
 // Render the placeholder that replaces the consumer list if its query failed.
-export const consumersUnavailable = ({ code, message }) =>
+export const consumersUnavailable = ({ code, reason, message }) =>
   emptyState(
     "Unavailable",
     code === QUERY_TIMEOUT
       ? "The query timed out. Retrying automatically."
-      : code
+      : code && !reason?.startsWith("SQL_")
         ? "Only the leader can list consumers, and it did not respond in time."
         : message,
   );

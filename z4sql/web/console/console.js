@@ -1,10 +1,24 @@
 // The console's entry point. It renders the sidebar, handles sign-in and routing, and refreshes the visible view.
 
 import { clusterView, fetchClusterStatus } from "./cluster.js";
+import { resetDeferred } from "./deferred.js";
 import { h, disableActions, icon, logo, stateIcon } from "./dom.js";
+import { errorListView, errorView } from "./errors.js";
 import { installShortcuts } from "./keyboard.js";
 import { keysView } from "./keys.js";
-import { parseRoute, toCluster, toKeys, toNamespaces, toSchedules, toSql, toTask, toTasks } from "./links.js";
+import {
+  parseRoute,
+  toCluster,
+  toErrors,
+  toKeys,
+  toNames,
+  toNamespaces,
+  toSchedules,
+  toSql,
+  toTask,
+  toTasks,
+} from "./links.js";
+import { namesView } from "./names.js";
 import { namespaceView, namespaceListView } from "./namespaces.js";
 import { overviewView } from "./overview.js";
 import {
@@ -42,6 +56,21 @@ const VIEWS = {
     href: toTasks(),
     key: "t",
     iconPath: "M2 4h1M6 4h8M2 8h1M6 8h8M2 12h1M6 12h8",
+  },
+  errors: {
+    load: (currentRoute, context) =>
+      (currentRoute.names.length === 1 ? errorView : errorListView)(currentRoute, context),
+    title: "Errors",
+    href: toErrors(),
+    key: "e",
+    iconPath: "M8 2l6.5 11.5h-13zM8 6.5v3.2M8 11.5v.2",
+  },
+  names: {
+    load: namesView,
+    title: "Names",
+    href: toNames(),
+    key: "a",
+    iconPath: "M2.5 2.5h5l6 6-5 5-6-6zM5.3 5.3v.1",
   },
   namespaces: {
     load: (currentRoute, context) =>
@@ -203,10 +232,10 @@ function renderView({ title, nodes, alerts: alertCount, namespaces: total, share
   const focused =
     main.contains(document.activeElement) &&
     (document.activeElement.getAttribute("href") ?? document.activeElement.textContent);
-  // A refresh replaces all elements, so reopen the sections that the user has expanded, such as a traceback.
+  // A refresh replaces all elements, so restore which sections, such as a traceback, are expanded.
   const wasOpen = renderedHash === location.hash ? [...main.querySelectorAll("details")].map((item) => item.open) : [];
   main.replaceChildren(...nodes.flat().filter(Boolean));
-  main.querySelectorAll("details").forEach((item, position) => (item.open ||= wasOpen[position] === true));
+  main.querySelectorAll("details").forEach((item, position) => (item.open = wasOpen[position] ?? item.open));
   main.removeAttribute("aria-busy");
   renderedHash = location.hash;
   isShowingError = false;
@@ -293,6 +322,7 @@ async function refresh({ force = false } = {}) {
     };
     try {
       truncationNotes.clear();
+      if (force) resetDeferred();
       const page = await VIEWS[currentRoute.view].load(currentRoute, context);
       if (renderId !== latestRenderId) return;
       page.nodes?.push(...[...truncationNotes].map((note) => h("p", { class: "notice" }, note)));
@@ -574,7 +604,7 @@ function renderLayout() {
         h("input", {
           name: "find",
           placeholder: "Find a task",
-          "aria-label": "Find a task by ID, link or metadata value",
+          "aria-label": "Find a task by ID, link, argument or metadata value",
           autocomplete: "off",
         }),
         h("kbd", {}, "/"),

@@ -1,5 +1,8 @@
 // Helpers that build elements, icons and dialogs. Data from the server is always inserted as text, never as markup.
 
+import { toSql } from "./links.js";
+import { formatCount, formatRelative, formatTime, formatUtcAndLocal, parseTimestamp } from "./times.js";
+
 const SVG_NAMESPACE = "http://www.w3.org/2000/svg";
 
 const populate = (element, attributes, children) => {
@@ -82,13 +85,39 @@ export const actionButton = (text, onclick, kind = "") => {
   return button;
 };
 
-export const panel = (title, note, ...children) =>
-  h(
+// Render the first line of a view.
+export const viewHeader = (title, ...buttons) =>
+  h("div", { class: "top" }, title, h("span", { class: "grow" }), h("span", { class: "live" }), buttons);
+
+// Render a panel. `heading` is its title, or a list of the title and the links or buttons that follow the note.
+export const panel = (heading, note, ...children) => {
+  const [title, ...controls] = [heading].flat();
+  return h(
     "section",
     { class: "panel" },
-    h("header", {}, h("h2", {}, title), note && h("span", { class: "muted" }, note)),
+    h(
+      "header",
+      {},
+      h("h2", {}, title),
+      note && h("span", { class: "muted" }, note),
+      h("span", { class: "grow" }),
+      controls,
+    ),
     children,
   );
+};
+export const placeholder = (...text) => h("p", { class: "placeholder muted" }, text);
+// Render a panel whose data could not be loaded.
+export const unavailablePanel = (title) => (error) => panel(title, "", placeholder(`Unavailable: ${error.message}`));
+
+// Link to the SQL view with a statement, if there is one. A quiet link belongs into the header of a panel.
+export const sqlLink = (sql, kind) =>
+  sql ? h("a", { class: `optional ${kind ? "" : "button"}`, href: toSql(sql) }, kind ? "SQL" : "Open as SQL") : null;
+export const countCell = (n) => (Number(n) ? formatCount(n) : h("span", { class: "zero" }, "0"));
+export const timeCell = (text) => {
+  const at = parseTimestamp(text);
+  return h("time", { title: formatUtcAndLocal(at) }, formatTime(at), h("div", { class: "muted" }, formatRelative(at)));
+};
 
 // Render a table. Each column is a heading or a [heading, CSS class] pair. Each row is a list of cells or a `tr`.
 export const table = (columns, rows) => {
@@ -175,6 +204,25 @@ export const showDialog = ({ title, body, submitLabel, danger = false, run = () 
     });
     document.body.append(dialog);
     dialog.showModal();
+  });
+// A recorded reason has at most 500 bytes, and UTF-8 needs up to three for each character that a field counts.
+export const MAX_REASON_CHARS = 166;
+// Render the field for the optional reason of a change, which is recorded with the change.
+export const reasonField = () =>
+  h(
+    "label",
+    { class: "labeled-input" },
+    "Reason (optional)",
+    h("input", { name: "reason", maxlength: MAX_REASON_CHARS, autocomplete: "off" }),
+  );
+// Confirm a change, and pass the reason to `run`.
+export const confirmChange = (title, text, submitLabel, run) =>
+  showDialog({
+    title,
+    body: [h("p", {}, text), reasonField()],
+    submitLabel,
+    danger: true,
+    run: (form) => run(form.get("reason")),
   });
 export const confirmAction = (title, text, submitLabel) =>
   showDialog({ title, body: h("p", {}, text), submitLabel, danger: true });

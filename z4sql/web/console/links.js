@@ -25,6 +25,9 @@ export const toTasksBetween = (from, to, query) => {
   const toTimestamp = (ms) => new Date(Math.round(ms / 1000) * 1000).toISOString();
   return toTasks({ ...query, from: toTimestamp(from), to: toTimestamp(to) });
 };
+export const toNames = (query) => buildHash(["names"], query);
+export const toErrors = (query) => buildHash(["errors"], query);
+export const toError = (fingerprint, query) => buildHash(["errors", fingerprint], query);
 export const toCluster = () => buildHash(["cluster"]);
 export const toNamespaces = (query) => buildHash(["namespaces"], query);
 export const toNamespace = (name) => buildHash(["namespaces", name]);

@@ -1,13 +1,28 @@
 // The namespace list, and the detail view with a namespace's tasks, consumers and settings.
 
+import { changesPanel } from "./changes.js";
 import { barsFromRows, taskHistogram, legend } from "./charts.js";
 import { consumersUnavailable } from "./cluster.js";
-import { showDialog, actionButton, emptyState, h, stateIcon, panel, table, alertBadge } from "./dom.js";
-import { encodeListItem, toNamespace, toNamespaces, toTasks, toTasksBetween } from "./links.js";
-import { QUERY_TIMEOUT, call, fetchOverview, placeholders, queryRows, describeShown } from "./api.js";
+import {
+  showDialog,
+  actionButton,
+  confirmChange,
+  countCell,
+  emptyState,
+  h,
+  reasonField,
+  sqlLink,
+  stateIcon,
+  panel,
+  table,
+  alertBadge,
+  viewHeader,
+} from "./dom.js";
+import { encodeListItem, toErrors, toNames, toNamespace, toNamespaces, toTasks, toTasksBetween } from "./links.js";
+import { QUERY_TIMEOUT, call, fetchOverview, isSqlDown, placeholders, queryRows, describeShown } from "./api.js";
 import { schedulesPanel } from "./schedules.js";
 import { escapeLike, exactTerm } from "./search.js";
-import { taskTable } from "./tasks.js";
+import { TASK_COLUMNS, taskTable } from "./tasks.js";
 import {
   formatRelative,
   formatTime,
@@ -21,7 +36,6 @@ import {
 const MAX_ROWS = 200,
   HOUR_MS = 36e5,
   STEP_S = 600;
-const countCell = (n) => (Number(n) ? formatCount(n) : h("span", { class: "zero" }, "0"));
 
 export async function namespaceListView({ query }) {
   const name = query.get("name") ?? "",
@@ -61,14 +75,7 @@ export async function namespaceListView({ query }) {
     title: "Namespaces",
     refreshInterval_s: 5,
     nodes: [
-      h(
-        "div",
-        { class: "top" },
-        h("h1", {}, "Namespaces"),
-        h("span", { class: "muted" }, formatCount(all)),
-        h("span", { class: "grow" }),
-        h("span", { class: "live" }),
-      ),
+      viewHeader([h("h1", {}, "Namespaces"), h("span", { class: "muted" }, formatCount(all))], sqlLink(results.sql)),
       h(
         "form",
         {
@@ -213,12 +220,16 @@ const showSettingsDialog = (name, settings) =>
   showDialog({
     title: `Settings for ${name}`,
     submitLabel: "Save",
-    body: settingFields(SETTINGS, settings),
+    body: [settingFields(SETTINGS, settings), reasonField()],
     // Send only the edited fields, so that concurrent changes to the others are preserved.
     run: (form) => {
       const before = settingValues(SETTINGS, settings),
         changed = Object.entries(readSettings(form, SETTINGS)).filter(([field, value]) => value !== before[field]);
-      return call("Admin/UpdateNamespace", { namespace: name, ...Object.fromEntries(changed) });
+      return call("Admin/UpdateNamespace", {
+        namespace: name,
+        ...Object.fromEntries(changed),
+        reason: form.get("reason"),
+      });
     },
   });
 
@@ -244,15 +255,16 @@ function lanesPanel(namespace, lanes, { hasRole, runAction }) {
           body: [
             h("p", {}, "Leave a field empty to use the namespace's per-key limit."),
             settingFields(KEY_LIMITS, own),
+            reasonField(),
           ],
-          run: (form) => set(limitKey, readSettings(form, KEY_LIMITS)),
+          run: (form) => set(limitKey, { ...readSettings(form, KEY_LIMITS), reason: form.get("reason") }),
         }),
       "Saved",
       () => set(limitKey, settingValues(KEY_LIMITS, own)),
     );
   };
-  const section = panel(
-    "Groups and limit keys",
+  return panel(
+    ["Groups and limit keys", sqlLink(lanes.sql, "quiet")],
     describeShown(lanes, "sorted by waiting tasks"),
     table(
       [
@@ -282,22 +294,31 @@ function lanesPanel(namespace, lanes, { hasRole, runAction }) {
       ]),
     ),
   );
-  section.classList.add("spaced");
-  return section;
 }
 
-const BATCHES_QUERY =
-  "SELECT *, COUNT(*) OVER () AS row_count FROM batches WHERE namespace IN (?, ?) ORDER BY unfinished > 0 DESC, changed_at DESC, name LIMIT 10";
+// Fetch the batches of a namespace, and those of the scopes that contain it, such as shop.* and shop.eu.*.
+function fetchBatches(name) {
+  const owners = [name, ...Array.from(name.matchAll(/\./g), ({ index }) => `${name.slice(0, index)}.*`)];
+  return queryRows(
+    `SELECT *, COUNT(*) OVER () AS row_count FROM batches WHERE namespace IN (${placeholders(owners)}) ORDER BY unfinished > 0 DESC, changed_at DESC, name LIMIT 10`,
+    owners,
+  );
+}
 
 // Render the progress of the batches of a namespace and of its application.
 function batchesPanel(batches) {
-  const section = panel(
-    "Batches",
+  return panel(
+    ["Batches", sqlLink(batches.sql, "quiet")],
     describeShown(batches, "unfinished batches first"),
     table(
       ["Name", "Finished", ["Dead", "num"], ["Canceled or expired", "num optional"], ["Waiting callbacks", "num"]],
       batches.map(({ namespace, name, total, unfinished, dead, canceled, expired, waiting_callbacks: callbacks }) => [
-        h("a", { href: toTasks({ ns: encodeListItem(namespace), from: "-7d", to: "+7d", q: exactTerm(name) }) }, name),
+        h(
+          "span",
+          { class: "name-cell" },
+          h("a", { href: toTasks({ ns: encodeListItem(namespace), q: exactTerm(name) }), title: name }, name),
+          namespace.endsWith("*") && h("span", { class: "tag", title: "The scope of the batch" }, namespace),
+        ),
         `${formatCount(total - unfinished)} of ${formatCount(total)}`,
         countCell(dead),
         countCell(canceled + expired),
@@ -305,8 +326,6 @@ function batchesPanel(batches) {
       ]),
     ),
   );
-  section.classList.add("spaced");
-  return section;
 }
 
 const QUOTA_UNITS = { Tasks: "Tasks", Bytes: "Task bytes", Records: "Records", Keys: "Keys", KeyBytes: "Key bytes" };
@@ -322,18 +341,33 @@ function quotasPanel(quotas) {
         return [quota.namespace, label, h("span", { class: used >= limit && "bad" }, usage), formatCount(limit)];
       }),
   );
-  const section = panel("Quotas", "", table(["Quota", "Resource", ["Used", "num"], ["Limit", "num"]], rows));
-  section.classList.add("spaced");
-  return section;
+  return panel("Quotas", "", table(["Quota", "Resource", ["Used", "num"], ["Limit", "num"]], rows));
 }
 
-// Resolve to null if a query times out, so that the rest of the view still renders.
-const nullOnTimeout = (request) =>
+// Resolve to the error if SQL is unavailable or a query times out, so that the rest of the view still renders.
+const orUnavailable = (request) =>
   request.catch((error) => {
-    if (error.code !== QUERY_TIMEOUT) throw error;
-    return null;
+    if (error.code !== QUERY_TIMEOUT && !isSqlDown(error)) throw error;
+    return error;
   });
-const timeoutMessage = () => emptyState("Unavailable", "The query timed out. Retrying automatically.");
+const unavailable = ({ code, message }) =>
+  emptyState("Unavailable", code === QUERY_TIMEOUT ? "The query timed out. Retrying automatically." : message);
+
+// The epoch means "indefinitely". It must be sent to clear the end time of a previous pause.
+const setPaused = (namespace, paused, { pausedUntil = new Date(0).toISOString(), reason }) =>
+  call("Admin/UpdateNamespace", { namespace, paused, reason, ...(paused && { pausedUntil }) });
+export const pauseNamespace = (name, runAction) =>
+  runAction(
+    () =>
+      confirmChange(
+        `Pause ${name}?`,
+        "Its tasks are not delivered until you resume it.",
+        "Pause the namespace",
+        (reason) => setPaused(name, true, { reason }),
+      ),
+    "Namespace paused: its tasks will not be delivered",
+    () => setPaused(name, false, {}),
+  );
 
 export async function namespaceView({ names: [name] }, context) {
   const { hasRole, runAction } = context;
@@ -342,45 +376,43 @@ export async function namespaceView({ names: [name] }, context) {
     to = now + 6 * HOUR_MS,
     rangeParams = [name, toSqlTimestamp(from), toSqlTimestamp(to)];
   const where = "namespace = ? AND deliver_at >= ? AND deliver_at < ?";
-  const [settings, [counts], chartRows, consumers, latest, schedulePage, lanes, batches, quotaPage] = await Promise.all([
-    call("Admin/GetNamespace", { namespace: name }),
-    queryRows("SELECT * FROM namespaces WHERE name = ?", [name]),
-    nullOnTimeout(
-      queryRows(
-        `SELECT UNIX_TIMESTAMP(deliver_at) DIV ${STEP_S} AS slot, state, attempts > 0 AS tried, COUNT(*) AS n FROM tasks WHERE ${where} GROUP BY slot, state, tried`,
-        rangeParams,
+  const [settings, { 0: counts }, chartRows, consumers, latest, schedulePage, lanes, batches, quotaPage] =
+    await Promise.all([
+      call("Admin/GetNamespace", { namespace: name }),
+      orUnavailable(queryRows("SELECT * FROM namespaces WHERE name = ?", [name])),
+      orUnavailable(
+        queryRows(
+          `SELECT UNIX_TIMESTAMP(deliver_at) DIV ${STEP_S} AS slot, state, attempts > 0 AS tried, COUNT(*) AS n FROM tasks WHERE ${where} GROUP BY slot, state, tried`,
+          rangeParams,
+        ),
       ),
-    ),
-    queryRows(
-      "SELECT name, credit, leases, draining, COUNT(*) OVER () AS row_count FROM consumers WHERE namespace = ? ORDER BY leases DESC LIMIT 50",
-      [name],
-    ).catch((error) => error),
-    nullOnTimeout(
       queryRows(
-        `SELECT namespace, id, state, deliver_at, metadata, attempts, next_attempt_at, lease_owner, lease_until, last_error, finished_at, lateness_ms FROM tasks WHERE ${where} AND last_error <> '' ORDER BY deliver_at DESC LIMIT 8`,
-        rangeParams,
+        "SELECT name, credit, leases, draining, COUNT(*) OVER () AS row_count FROM consumers WHERE namespace = ? ORDER BY leases DESC LIMIT 50",
+        [name],
+      ).catch((error) => error),
+      orUnavailable(
+        queryRows(
+          `SELECT ${TASK_COLUMNS} FROM tasks WHERE ${where} AND last_error <> '' ORDER BY deliver_at DESC LIMIT 8`,
+          rangeParams,
+        ),
       ),
-    ),
-    call("Schedules/ListSchedules", { namespace: name }),
-    nullOnTimeout(queryRows(LANES_QUERY, [name])),
-    nullOnTimeout(queryRows(BATCHES_QUERY, [name, `${name.split(".")[0]}.*`])),
-    call("Admin/ListQuotas", { namespace: name }),
-  ]);
+      call("Schedules/ListSchedules", { namespace: name }),
+      orUnavailable(queryRows(LANES_QUERY, [name])),
+      orUnavailable(fetchBatches(name)),
+      call("Admin/ListQuotas", { namespace: name }),
+    ]);
   const isPaused = settings.paused && !(settings.pausedUntil && parseTimestamp(settings.pausedUntil) <= now);
-  // The epoch means "indefinitely". It must be sent to clear the end time of a previous pause.
-  const set = (paused, pausedUntil = new Date(0).toISOString()) =>
-    call("Admin/UpdateNamespace", { namespace: name, paused, ...(paused && { pausedUntil }) });
   const change = () =>
     runAction(
       () => showSettingsDialog(name, settings),
       "Saved",
       () => call("Admin/UpdateNamespace", { namespace: name, ...settingValues(SETTINGS, settings) }),
     );
-  const pause = (paused) =>
+  const resume = () =>
     runAction(
-      () => set(paused),
-      paused ? "Namespace paused: its tasks will not be delivered" : "Resumed",
-      () => set(!paused, settings.pausedUntil),
+      () => setPaused(name, false, {}),
+      "Resumed",
+      () => setPaused(name, true, { pausedUntil: settings.pausedUntil }),
     );
   const statistic = (title, n, state) =>
     h(
@@ -390,7 +422,11 @@ export async function namespaceView({ names: [name] }, context) {
       h(
         "dd",
         {},
-        h("a", { href: toTasks({ ns: encodeListItem(name), from: "-7d", to: "+7d", state }) }, formatCount(n ?? 0)),
+        h(
+          "a",
+          { href: toTasks({ ns: encodeListItem(name), from: "-7d", to: "+7d", state }) },
+          n === undefined ? "–" : formatCount(n),
+        ),
       ),
     );
   const fact = (title, value) => [h("dt", {}, title), h("dd", {}, value)];
@@ -412,7 +448,9 @@ export async function namespaceView({ names: [name] }, context) {
         settings.maxConcurrency === 0 && h("span", { class: "tag paused" }, "paused by concurrency limit"),
         h("span", { class: "grow" }),
         h("span", { class: "live" }),
-        hasRole("operate") && actionButton(isPaused ? "Resume" : "Pause", () => pause(!isPaused)),
+        hasRole("operate") &&
+          (isPaused ? actionButton("Resume", resume) : actionButton("Pause", () => pauseNamespace(name, runAction))),
+        h("a", { class: "button optional", href: toNames({ ns: encodeListItem(name) }) }, "Run times"),
         h("a", { class: "button", href: toTasks({ ns: encodeListItem(name) }) }, "View tasks"),
       ),
       h(
@@ -435,22 +473,22 @@ export async function namespaceView({ names: [name] }, context) {
           h("span", { class: "grow" }),
           legend(),
         ),
-        chartRows
+        Array.isArray(chartRows)
           ? taskHistogram(barsFromRows(chartRows, from, to, STEP_S), {
               onSelect: (a, b) => {
                 location.hash = toTasksBetween(a, b, { ns: encodeListItem(name) });
               },
             })
-          : timeoutMessage(),
+          : unavailable(chartRows),
       ),
       h(
         "div",
         { class: "columns wide-left" },
         h(
           "div",
-          {},
+          { class: "stack" },
           panel(
-            "Consumers",
+            ["Consumers", sqlLink(consumers.sql, "quiet")],
             !Array.isArray(consumers)
               ? ""
               : consumers[0]?.row_count > consumers.length
@@ -475,24 +513,10 @@ export async function namespaceView({ names: [name] }, context) {
                 : emptyState("No consumers connected", "Tasks in this namespace wait until a consumer connects."),
           ),
           schedulePage.schedules.length > 0 && schedulesPanel(schedulePage, context),
-          lanes?.length > 0 && lanesPanel(name, lanes, context),
-          batches?.length > 0 && batchesPanel(batches),
+          lanes.length > 0 && lanesPanel(name, lanes, context),
+          batches.length > 0 && batchesPanel(batches),
           quotaPage.quotas.length > 0 && quotasPanel(quotaPage.quotas),
-          h(
-            "section",
-            { class: "panel spaced" },
-            h(
-              "header",
-              {},
-              h("h2", {}, "Recent errors"),
-              h("span", { class: "muted" }, "tasks due within 6 hours of now"),
-            ),
-            !latest
-              ? timeoutMessage()
-              : latest.length
-                ? taskTable(latest, { withNamespace: false, maxKeys: 1 })
-                : h("div", { class: "empty" }, h("p", {}, stateIcon("done"), "No errors")),
-          ),
+          changesPanel("Recent changes", "namespace = ?", [name], "No changes have been recorded."),
         ),
         h(
           "section",
@@ -533,6 +557,23 @@ export async function namespaceView({ names: [name] }, context) {
               formatLimits(settings.maxConcurrencyPerKey, settings.rateLimitPerKeyText, settings.burstPerKey),
             ),
           ),
+        ),
+      ),
+      h(
+        "div",
+        { class: "spaced" },
+        panel(
+          [
+            "Recent errors",
+            h("a", { href: toErrors({ ns: encodeListItem(name) }) }, "Group by cause"),
+            sqlLink(latest.sql, "quiet"),
+          ],
+          "tasks due within 6 hours of now",
+          !Array.isArray(latest)
+            ? unavailable(latest)
+            : latest.length
+              ? taskTable(latest)
+              : h("div", { class: "empty" }, h("p", {}, stateIcon("done"), "No errors")),
         ),
       ),
     ],

@@ -1,9 +1,10 @@
 // The overview, which shows alerts, key statistics, charts of the hours around now, namespaces and errors.
 
 import { taskHistogram, legend, barsFromSlots, latencyChart, sparkline } from "./charts.js";
-import { actionButton, emptyState, h, stateIcon, panel, table, alertBadge } from "./dom.js";
-import { toCluster, toNamespace, toNamespaces, toTasks, toTasksBetween } from "./links.js";
-import { call, fetchOverview } from "./api.js";
+import { actionButton, countCell, emptyState, h, stateIcon, panel, table, alertBadge } from "./dom.js";
+import { toCluster, toError, toErrors, toNamespace, toNamespaces, toTasks, toTasksBetween } from "./links.js";
+import { fetchOverview } from "./api.js";
+import { pauseNamespace } from "./namespaces.js";
 import {
   formatRelative,
   formatTime,
@@ -20,8 +21,10 @@ const OVERDUE_MS = 60_000,
   MAX_ERRORS = 8,
   SPARK_STEPS = 3;
 const unknown = h("span", { class: "muted" }, "unknown");
-const countCell = (n) => (Number(n) ? formatCount(n) : h("span", { class: "zero" }, "0"));
 const ALERT_ICONS = { peer: "late" };
+
+// Link to the tasks of an alert or an error. If they share a cause, link to the view of that error.
+const toAffected = ({ fingerprint, ...filters }) => (fingerprint ? toError(fingerprint, filters) : toTasks(filters));
 
 const emptyOverview = ({ session, hasRole }) => ({
   title: "Overview",
@@ -84,12 +87,6 @@ export async function overviewView(_at, { session, hasRole, runAction }) {
       h("dd", {}, search ? h("a", { href: toTasks(search) }, value) : value),
       h("dd", { class: "note" }, note),
     );
-  const pause = (name) =>
-    runAction(
-      () => call("Admin/UpdateNamespace", { namespace: name, paused: true, pausedUntil: new Date(0).toISOString() }),
-      `Paused ${name}: its tasks will not be delivered`,
-      () => call("Admin/UpdateNamespace", { namespace: name, paused: false }),
-    );
   const paused = new Set(data.namespaces.filter((item) => item.paused).map(({ name }) => name));
   const alertItem = ({ kind, about, text, error, namespaces, search }) =>
     h(
@@ -106,12 +103,12 @@ export async function overviewView(_at, { session, hasRole, runAction }) {
       h(
         "span",
         { class: "actions" },
-        h("a", { href: search ? toTasks(search) : toCluster() }, search ? "View tasks" : "View peers"),
+        h("a", { href: search ? toAffected(search) : toCluster() }, search ? "View tasks" : "View peers"),
         kind === "failing" &&
           namespaces.length === 1 &&
           (paused.has(about)
             ? h("span", { class: "tag paused" }, "paused")
-            : hasRole("operate") && actionButton("Pause", () => pause(about), "quiet")),
+            : hasRole("operate") && actionButton("Pause", () => pauseNamespace(about, runAction), "quiet")),
       ),
     );
   return {
@@ -296,7 +293,7 @@ export async function overviewView(_at, { session, hasRole, runAction }) {
           ),
         ),
         panel(
-          "Errors",
+          ["Errors", h("a", { href: toErrors() }, "All")],
           `${data.errors.length > MAX_ERRORS ? `the ${MAX_ERRORS} most frequent, ` : ""}tasks due within 6 hours of now`,
           data.errors.length
             ? h(
@@ -308,7 +305,7 @@ export async function overviewView(_at, { session, hasRole, runAction }) {
                     h(
                       "li",
                       {},
-                      h("a", { href: toTasks(search), title: example }, example),
+                      h("a", { href: toAffected(search), title: example }, example),
                       h("b", {}, formatCount(tasks)),
                       h(
                         "span",

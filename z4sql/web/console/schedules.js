@@ -1,6 +1,6 @@
 // The Schedules view, and the panel that lists the schedules of one namespace.
 
-import { actionButton, emptyState, h, panel, stateIcon, table } from "./dom.js";
+import { actionButton, emptyState, h, panel, sqlLink, stateIcon, table, viewHeader } from "./dom.js";
 import { toNamespace, toSchedules, toTask } from "./links.js";
 import { call } from "./api.js";
 import { formatCount, formatDateTime, formatDuration, formatRelative, parseTimestamp, plural } from "./times.js";
@@ -54,7 +54,7 @@ function actions({ namespace, name, paused }, runAction) {
 // Render a page of schedules with their action buttons.
 export function schedulesPanel({ schedules, nextPageToken }, { hasRole, runAction }, { withNamespace = false } = {}) {
   const canChange = hasRole("produce");
-  const section = panel(
+  return panel(
     withNamespace ? "All namespaces" : "Schedules",
     `${plural(schedules.length, "schedule")}${nextPageToken ? " shown" : ""}`,
     table(
@@ -80,8 +80,6 @@ export function schedulesPanel({ schedules, nextPageToken }, { hasRole, runActio
       ]),
     ),
   );
-  section.classList.add("spaced");
-  return section;
 }
 
 export async function schedulesView({ query }, context) {
@@ -93,7 +91,7 @@ export async function schedulesView({ query }, context) {
   return {
     title: "Schedules",
     nodes: [
-      h("div", { class: "top" }, h("h1", {}, "Schedules"), h("span", { class: "grow" }), h("span", { class: "live" })),
+      viewHeader(h("h1", {}, "Schedules"), sqlLink("SELECT * FROM schedules")),
       page.schedules.length
         ? schedulesPanel(page, context, { withNamespace: true })
         : emptyState("No schedules", "Create one with ", h("code", {}, "z4t schedule create"), "."),

@@ -6,8 +6,8 @@ import { placeholders, queryRows, queryPage } from "./api.js";
 import { parseTimeInput, toSqlTimestamp } from "./times.js";
 
 export const STATES = ["scheduled", "failing", "leased", "done", "dead", "expired", "canceled"];
-const MAX_NAMESPACES_PER_QUERY = 200,
-  PAGE_SIZE = 10_000,
+export const MAX_NAMESPACES_PER_QUERY = 200;
+const PAGE_SIZE = 10_000,
   MAX_SPLIT_WORDS = 5;
 // The range of due times that includes every task, in milliseconds since the epoch.
 export const EARLIEST = 0,
@@ -17,10 +17,11 @@ export const escapeLike = (text) => text.replace(/[\\%_]/g, "\\$&");
 
 export const isId = (text) => ID.test(text.trim());
 
-// A search consists of terms that must all match. A term is `key:value`, `key:prefix*`, `error:text`, or plain text,
-// which matches any metadata value, part of an error or the end of an ID. A term can contain spaces and quotes, and
-// ends where the next `key:value` starts. In plain text, a number after a colon is a port. A quoted term ends at its
-// closing quote, and quotes inside it are doubled.
+// A search consists of terms that must all match. A term is `key:value`, `key:prefix*`, or plain text, which matches an
+// argument, a task name, any metadata value, part of an error or the end of an ID. The keys `task`, `error`, `owner`
+// and `fingerprint` refer to columns, and all others to metadata. A term can contain spaces and quotes, and ends where
+// the next `key:value` starts. In plain text, a number after a colon is a port. A quoted term ends at its closing
+// quote, and quotes inside it are doubled.
 const QUOTED = String.raw`"(?:[^"]|"")*"`,
   KEY = String.raw`(?:[^\s":@/]+|${QUOTED}):`,
   VALUE = String.raw`[^\s/]`;
@@ -62,17 +63,23 @@ const allOf = (...conditions) => [
   conditions.flatMap(([, values]) => values),
 ];
 
+export const SEARCHED_FIELDS =
+  "Plain text must equal a whole argument value, task name, metadata value, request ID, unique key, group, limit key, batch or worker, or be part of the last error.";
+
 // Unless the input has wildcards, the search index supports every alternative below. A single unsupported alternative
 // would make the server read all tasks, so the namespace is compared only if it is one of the searched `names`.
 function matchAnyField(names, input, isQuoted = false) {
   const { text, isPartial } = isQuoted ? { text: input } : parseWildcards(input),
     encoded = JSON.stringify(text),
+    pattern = `%${escapeLike(isPartial ? encoded.slice(1, -1) : encoded)}%`,
+    collation = isQuoted ? "" : CASE_INSENSITIVE,
     end = /^…?([0-9A-HJKMNP-TV-Z]{6,25})$/i.exec(text);
   return anyOf(
-    [
-      `metadata LIKE ?${isQuoted ? "" : CASE_INSENSITIVE}`,
-      [`%${escapeLike(isPartial ? encoded.slice(1, -1) : encoded)}%`],
-    ],
+    [`metadata LIKE ?${collation}`, [pattern]],
+    // The index supports a pattern only if the value needs no escapes in JSON.
+    isPartial || encoded === `"${text}"`
+      ? [`argument_values LIKE ?${collation}`, [pattern]]
+      : ["? MEMBER OF (argument_values)", [text]],
     ["last_error LIKE ?", [`%${escapeLike(text)}%`]],
     ["request_id = ?", [text]],
     ["group_name = ?", [text]],
@@ -82,15 +89,24 @@ function matchAnyField(names, input, isQuoted = false) {
     ["after_batch = ?", [text]],
     ...(names.includes(text) ? [["namespace = ?", [text]]] : []),
     ["lease_owner = ?", [text]],
+    ["task_name = ?", [text]],
+    ...(isId(text) ? [["id = ?", [text.toUpperCase()]]] : []),
     ...(end && /\d/.test(text) ? [["id LIKE ?", [`%${end[1].toUpperCase()}`]]] : []),
   );
 }
 
-function termCondition(names, { key, text: value, isQuoted }) {
+function termCondition({ names, bounds, boundParams }, { key, text: value, isQuoted }) {
   if (key === undefined) return matchAnyField(names, value, isQuoted);
   if (key === "error") return ["last_error LIKE ?", [`%${escapeLike(value)}%`]];
   if (key === "owner") return ["lease_owner = ?", [value]];
-  const path = `metadata->>'$.${JSON.stringify(key).replace(/\\/g, "\\\\").replace(/'/g, "''")}'`;
+  // `task_failures` has the earlier failures too, but no archived tasks.
+  if (key === "fingerprint")
+    return anyOf(
+      ["error_fingerprint = ?", [value]],
+      [`id IN (SELECT task_id FROM task_failures WHERE ${bounds} AND fingerprint = ?)`, [...boundParams, value]],
+    );
+  const path =
+    key === "task" ? "task_name" : `metadata->>'$.${JSON.stringify(key).replace(/\\/g, "\\\\").replace(/'/g, "''")}'`;
   const valueEquals = (requested) => {
     const { isPartial, pattern } = parseWildcards(requested);
     return isPartial
@@ -111,13 +127,13 @@ function termCondition(names, { key, text: value, isQuoted }) {
 }
 
 // Pasted text can look like search syntax, so also search for it literally.
-function searchCondition(names, typed) {
+function searchCondition(search, typed) {
   const text = typed.trim(),
     terms = parseTerms(text),
-    combined = allOf(...terms.map((term) => termCondition(names, term)));
+    combined = allOf(...terms.map((term) => termCondition(search, term)));
   return terms.length === 1 && terms[0].key === undefined && terms[0].text === text
     ? combined
-    : anyOf(combined, matchAnyField(names, text));
+    : anyOf(combined, matchAnyField(search.names, text));
 }
 
 const STATE_CONDITIONS = {
@@ -127,16 +143,6 @@ const STATE_CONDITIONS = {
 };
 export const stateFilter = (name) =>
   !name ? "" : ` AND ${STATE_CONDITIONS[name] ?? (STATES.includes(name) ? `state = '${name}'` : "TRUE")}`;
-
-// Substitute the parameters into a query, so that the user can run it in another client.
-export const inlineParams = (query, params) => {
-  let index = 0;
-  return query.replace(/'(?:[^'\\]|\\.)*'|\?/gs, (results) => {
-    if (results !== "?") return results;
-    const value = params[index++];
-    return typeof value === "number" ? String(value) : `'${String(value).replace(/\\/g, "\\\\").replace(/'/g, "''")}'`;
-  });
-};
 
 // Return all namespaces, largest first.
 export async function fetchNamespaces() {
@@ -174,12 +180,15 @@ const isLargeCluster = (all) =>
 const NOT_PAUSED =
   " AND namespace NOT IN (SELECT name FROM namespaces WHERE paused AND (paused_until IS NULL OR paused_until > NOW(6)))";
 
+// A condition on `tasks`. `bounds` is its part on the namespace and the due time, which applies to related tables too.
 export class Search {
   constructor(names, from, to, texts, filter) {
     Object.assign(this, { names, from, to, table: "tasks" });
-    const results = texts.map((text) => searchCondition(names, text));
-    this.where = `namespace IN (${placeholders(names)}) AND deliver_at >= ? AND deliver_at < ?${filter}${results.map(([item]) => ` AND ${item}`).join("")}`;
-    this.params = [...names, toSqlTimestamp(from), toSqlTimestamp(to), ...results.flatMap(([, values]) => values)];
+    this.bounds = `namespace IN (${placeholders(names)}) AND deliver_at >= ? AND deliver_at < ?`;
+    this.boundParams = [...names, toSqlTimestamp(from), toSqlTimestamp(to)];
+    const results = texts.map((text) => searchCondition(this, text));
+    this.where = `${this.bounds}${filter}${results.map(([item]) => ` AND ${item}`).join("")}`;
+    this.params = [...this.boundParams, ...results.flatMap(([, values]) => values)];
   }
 }
 

@@ -1,11 +1,27 @@
 // The task view, which explains a task's status and shows its history, data and available actions.
 
 import { ARCHIVED_TASK_QUERY, fetchArchivedTask } from "./archive.js";
+import { changesPanel } from "./changes.js";
 import { timeline } from "./charts.js";
-import { showDialog, actionButton, confirmAction, h, stateIcon, panel } from "./dom.js";
-import { encodeListItem, toNamespace, toSql, toTask, toTasks } from "./links.js";
-import { encodeBase64, decodeBytes, call, fetchExplanation, queryRows, decodeText } from "./api.js";
-import { exactTerm, isId, inlineParams } from "./search.js";
+import {
+  MAX_REASON_CHARS,
+  showDialog,
+  actionButton,
+  confirmChange,
+  h,
+  stateIcon,
+  panel,
+  placeholder,
+  reasonField,
+  sqlLink,
+  viewHeader,
+} from "./dom.js";
+import { failureOutput } from "./errors.js";
+import { encodeListItem, toError, toNamespace, toTask, toTasks } from "./links.js";
+import { encodeBase64, decodeBytes, call, fetchExplanation, inlineParams, queryRows, decodeText } from "./api.js";
+import { missingTaskView } from "./missing.js";
+import { relatedPanel } from "./related.js";
+import { LATEST, exactTerm, isId } from "./search.js";
 import {
   formatRelative,
   formatUtcAndLocal,
@@ -22,14 +38,16 @@ import {
   zoneName,
 } from "./times.js";
 
-const TASK_QUERY = "SELECT * FROM tasks WHERE namespace = ? AND id = ?";
+const TASK_QUERY = "SELECT task_name, arguments, tasks.* FROM tasks WHERE namespace = ? AND id = ?";
+// The changes that can affect a task but are not among its events. An outage belongs to no namespace.
+const OTHER_CHANGES = `(namespace = ? OR namespace IS NULL) AND (task_id = ? AND kind IN ('skipped', 'replaced')
+    OR kind IN ('paused', 'resumed', 'limit_changed', 'settings_changed', 'overdue', 'caught_up', 'outage') AND at BETWEEN ? AND ?)`;
 const ID_PATTERN = /\b([0-9A-HJKMNP-TV-Z]{26})\b/;
 const MAX_PAYLOAD_CHARS = 65_536,
   MAX_HEX_BYTES = 1024,
   LINE_BYTES = 16,
   LATE_MS = 1000,
-  ERROR_COUNT_TTL_MS = 30_000;
-let errorCounts = new Map();
+  DAY_MS = 864e5;
 
 const EVENTS = {
   created: ["created", () => "Created"],
@@ -63,7 +81,7 @@ const PLACED_FIELDS = [
   ...["id", "namespace", "state", "metadata", "payload", "payloadText", "attempts", "events", "etag", "requestId"],
   ...["deliverAt", "createdAt", "expireAt", "finishedAt", "lastRetry", "nextAttemptAt", "leaseOwner", "leaseUntil"],
   ...["lastError", "traceback", "blockedBy", "result", "resultText", "progress", "lastAttemptAt", "latenessMs"],
-  ...["errorFingerprint", "failures"],
+  ...["errorFingerprint", "failures", "taskName", "arguments"],
 ];
 const SEARCHABLE_FIELDS = ["group", "limitKey", "uniqueKey", "batch", "afterBatch"];
 
@@ -76,6 +94,9 @@ export const listOptions = (task) =>
       value,
       SEARCHABLE_FIELDS.includes(name),
     ]);
+
+// Celery's transport follows a failed attempt with an edit and a reschedule, which only prepare the next attempt.
+const isRetryStep = ({ kind, reason }) => kind !== "canceled" && reason === "automatic: Celery retry";
 
 // Convert events to history entries, merging each lease and its outcome into one attempt.
 function historyEntries(events) {
@@ -98,7 +119,7 @@ function historyEntries(events) {
       entries.push({
         at,
         variant,
-        text: label(event),
+        text: `${label(event)}${event.user ? ` by ${event.user}` : ""}${event.reason ? `: ${event.reason}` : ""}`,
         errorText: reason,
         owner: event.kind === "leased" ? event.detail : null,
       });
@@ -109,7 +130,7 @@ function historyEntries(events) {
 
 function renderHistory(task) {
   const due = parseTimestamp(task.nextAttemptAt ?? task.deliverAt),
-    entries = historyEntries(task.events);
+    entries = historyEntries(task.events.filter((event) => !isRetryStep(event)));
   // The server retains only the first event and the most recent ones.
   const gap = task.events[0]?.kind !== "created" ? 0 : task.events[1]?.attempt > 1 ? 1 : -1;
   if (gap >= 0) entries.splice(gap, 0, { variant: "created", text: "Older events were discarded" });
@@ -160,6 +181,31 @@ function renderHistory(task) {
       }),
     ),
   ];
+}
+
+// Render the distinct failures of a task, starting with the first. Each links to the other tasks with the same cause.
+function failuresPanel({ namespace, deliverAt, failures }) {
+  const due = parseTimestamp(deliverAt),
+    [from, to] = [due - DAY_MS, due + DAY_MS].map((ms) => new Date(ms).toISOString());
+  const item = (failure) => {
+    const { fingerprint, error, worker, lastWorker, occurrences, firstAttempt, firstAt, lastAt } = failure,
+      where = (at, name) => `at ${formatTime(parseTimestamp(at))}${name ? ` on ${name}` : ""}`;
+    return h(
+      "div",
+      { class: "failure" },
+      h("code", {}, error || "no error message"),
+      h(
+        "p",
+        { class: "muted" },
+        `Attempt ${firstAttempt} ${where(firstAt, worker)}`,
+        occurrences > 1 && `; ${formatCount(occurrences)} times, last ${where(lastAt, lastWorker || worker)}`,
+        ". ",
+        h("a", { href: toError(fingerprint, { ns: encodeListItem(namespace), from, to }) }, "Tasks with this error"),
+      ),
+      failureOutput(failure, false),
+    );
+  };
+  return panel("Failures", "one entry for each cause, oldest first", failures.map(item));
 }
 
 const hexDump = (bytes) =>
@@ -255,19 +301,19 @@ function showEditDialog(task, save, reload) {
     if (others.length) show(local, payload);
     return others;
   };
-  const run = async () => {
+  const run = async (form) => {
     const payload = formatPayload(before).editable,
       update = {
         metadata: { pairs: readMetadata() },
         ...(text && text.text() !== payload && { payload: encodeBase64(text.text()) }),
       };
     try {
-      return await save(update, before);
+      return await save(update, before, form.get("reason"));
     } catch (error) {
       if (error.reason !== "WRONG_ETAG") throw error;
     }
     const others = merge(await reload());
-    if (!others.length) return run();
+    if (!others.length) return run(form);
     throw new Error(
       `Another user changed ${others.join(", ")} while you were editing. The fields that you did not edit have been updated. Review them and save again.`,
     );
@@ -293,25 +339,16 @@ function showEditDialog(task, save, reload) {
       ),
       h("h2", {}, "Payload"),
       content,
+      reasonField(),
     ],
     run,
   });
 }
 
-// Rethrow `error`. If the task was not found, add the namespace's retention period to the message.
-const rethrowWithRetention = async (error, namespace) => {
-  if (error.status === 404) {
-    const { retentionSeconds: retention_s } = await call("Admin/GetNamespace", { namespace }).catch(() => ({}));
-    if (retention_s !== undefined)
-      error.message += `; ${namespace} retains ${retention_s ? `tasks for ${formatDuration(retention_s * 1000)}` : "no tasks"} after they finish`;
-  }
-  throw error;
-};
-
-// Return an archived task and its explanation. If `error` is not "not found", or the task is not archived, rethrow it.
-async function fallBackToArchive(error, namespace, id) {
-  const task = error.status === 404 && (await fetchArchivedTask(namespace, id));
-  if (!task) return rethrowWithRetention(error, namespace);
+// Return the archived copy of a task and its explanation. If there is none, return null and `explanation`.
+async function fallBackToArchive(namespace, id, explanation) {
+  const task = await fetchArchivedTask(namespace, id);
+  if (!task) return [null, explanation];
   const lines = [
     `Archived: ${task.state} after ${plural(task.attempts, "attempt")}`,
     "The task is no longer in the cluster. This is its read-only copy from the archive.",
@@ -322,9 +359,27 @@ async function fallBackToArchive(error, namespace, id) {
 
 export async function taskView({ names: [namespaceName, id] }, { hasRole, runAction, copy }) {
   const get = () => call("Collection/GetTask", { namespace: namespaceName, taskId: id });
-  const [task, { lines, error }] = await Promise.all([get(), fetchExplanation(namespaceName, id)]).catch((error) =>
-    fallBackToArchive(error, namespaceName, id),
+  // SQL computes the name and the arguments. The rest of the view does not depend on them.
+  const computed = queryRows("SELECT task_name, arguments FROM tasks WHERE namespace = ? AND id = ?", [
+    namespaceName,
+    id.toUpperCase(),
+  ]).catch(({ message }) => [{ problem: `The arguments are not available: ${message}` }]);
+  const orNull = (error) => (error.status === 404 ? null : Promise.reject(error)),
+    [live, explanation] = await Promise.all([get().catch(orNull), fetchExplanation(namespaceName, id)]),
+    [task, { lines, error }] = live ? [live, explanation] : await fallBackToArchive(namespaceName, id, explanation);
+  const crumbs = h(
+    "div",
+    { class: "crumbs" },
+    h("a", { href: toTasks() }, "Tasks"),
+    " / ",
+    h("a", { href: toNamespace(namespaceName) }, namespaceName),
+    " / ",
+    h("span", { class: "mono" }, id),
   );
+  if (!task) return missingTaskView(crumbs, namespaceName, id, lines);
+  const [row = {}] = await computed,
+    taskName = task.taskName ?? row.task_name ?? task.metadata?.task ?? namespaceName,
+    taskArguments = task.arguments ?? row.arguments;
   const now = Date.now(),
     due = parseTimestamp(task.nextAttemptAt ?? task.deliverAt),
     open = ["scheduled", "leased"].includes(task.state);
@@ -342,40 +397,53 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
       ...change,
     });
   const applyChange = (change, done) => runAction(() => sendChange(change), done);
-  const runNow = async () => {
-    if (
-      due > now &&
-      !task.attempts &&
-      !(await confirmAction(
-        "Deliver now?",
-        `This task is due ${formatRelative(due)}, at ${formatDateTime(due)}.`,
-        "Deliver now",
-      ))
-    )
-      return;
-    applyChange({ runNow: {} }, "Due now");
-  };
-  const cancel = async () =>
-    (await confirmAction(
+  const confirmAndApply = (title, text, submitLabel, change, done) =>
+    runAction(() => confirmChange(title, text, submitLabel, (reason) => sendChange({ ...change, reason })), done);
+  const runNow = () =>
+    due > now && !task.attempts
+      ? confirmAndApply(
+          "Deliver now?",
+          `This task is due ${formatRelative(due)}, at ${formatDateTime(due)}.`,
+          "Deliver now",
+          { runNow: {} },
+          "Due now",
+        )
+      : applyChange({ runNow: {} }, "Due now");
+  const cancel = () =>
+    confirmAndApply(
       "Cancel this task?",
       "The task will not be delivered. You can redrive it later, which makes it due immediately.",
       "Cancel the task",
-    )) && applyChange({ cancel: {} }, "Canceled");
-  const remove = async () =>
-    (await confirmAction(
-      "Delete this task?",
-      "The task and its history are deleted permanently.",
-      "Delete the task",
-    )) &&
-    runAction(async () => {
-      await sendChange({ remove: {} });
-      location.hash = toTasks({ ns: encodeListItem(namespaceName) });
-    }, "Deleted");
+      { cancel: {} },
+      "Canceled",
+    );
+  const redrive = () =>
+    confirmAndApply(
+      "Redrive this task?",
+      "The task becomes due immediately, and its attempt count is reset.",
+      "Redrive the task",
+      { redrive: {} },
+      "Due now, attempt count reset",
+    );
+  const remove = () =>
+    runAction(
+      () =>
+        confirmChange(
+          "Delete this task?",
+          "The task and its history are deleted permanently.",
+          "Delete the task",
+          async (reason) => {
+            await sendChange({ remove: {}, reason });
+            location.hash = toTasks({ ns: encodeListItem(namespaceName) });
+          },
+        ),
+      "Deleted",
+    );
   const edit = () =>
     runAction(
       () => {
-        const save = async (update, previous) => ({
-          ...(await sendChange({ update }, previous.etag)),
+        const save = async (update, previous, reason) => ({
+          ...(await sendChange({ update, reason }, previous.etag)),
           former: previous,
         });
         return showEditDialog(task, save, get);
@@ -404,7 +472,7 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
       hidden: true,
       onsubmit: (event) => {
         event.preventDefault();
-        const input = new FormData(event.target).get("at"),
+        const { at: input, reason } = Object.fromEntries(new FormData(event.target)),
           at = parseTimeInput(input);
         runAction(
           () => {
@@ -413,7 +481,7 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
             if (at < Date.now())
               throw new Error(`${formatDateTime(at)} is in the past. Use Run now to deliver the task immediately.`);
             rescheduleForm.hidden = true;
-            return sendChange({ reschedule: new Date(at).toISOString() });
+            return sendChange({ reschedule: new Date(at).toISOString(), reason });
           },
           `Due at ${formatDateTime(at ?? now)}`,
           // For a task that has failed, undo must restore its next attempt time, not its original due time.
@@ -427,6 +495,12 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
       { class: "field" },
       "Due at",
       h("input", { name: "at", required: true, value: toInputBound(new Date(Math.max(due, now)).toISOString()) }),
+    ),
+    h(
+      "label",
+      { class: "field" },
+      "Reason",
+      h("input", { name: "reason", maxlength: MAX_REASON_CHARS, placeholder: "optional", autocomplete: "off" }),
     ),
     h("button", { class: "button" }, "Set"),
   );
@@ -461,24 +535,12 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
   const sql = inlineParams(task.isArchived ? ARCHIVED_TASK_QUERY : TASK_QUERY, [namespaceName, id]),
     canChange = hasRole("produce") && !task.isArchived;
   return {
-    title: `${namespaceName} …${id.slice(-7)}`,
+    title: `${taskName} …${id.slice(-7)}`,
     refreshInterval_s: task.isArchived ? 0 : open ? 2 : 10,
     nodes: [
-      h(
-        "div",
-        { class: "top" },
-        h(
-          "div",
-          { class: "crumbs" },
-          h("a", { href: toTasks() }, "Tasks"),
-          " / ",
-          h("a", { href: toNamespace(namespaceName) }, namespaceName),
-          " / ",
-          h("span", { class: "mono" }, id),
-        ),
-        h("span", { class: "grow" }),
-        h("span", { class: "live" }),
-        h("a", { class: "button optional", href: toSql(sql) }, "Open as SQL"),
+      viewHeader(
+        crumbs,
+        sqlLink(sql),
         h(
           "button",
           {
@@ -490,16 +552,21 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
         ),
       ),
       h(
+        "div",
+        { class: "call" },
+        h("h1", {}, taskName),
+        taskArguments && h("code", {}, taskArguments),
+        row.problem && h("p", { class: "muted" }, row.problem),
+      ),
+      h(
         "section",
         { class: "panel explanation" },
         stateIcon(variant),
         h(
           "div",
           {},
-          h("h1", {}, title),
+          h("h2", {}, title),
           details.map((line) => h("p", {}, line)),
-          task.traceback && h("details", {}, h("summary", {}, "Traceback"), h("pre", {}, task.traceback)),
-          sameErrorCount(task),
           h(
             "div",
             { class: "actions" },
@@ -512,8 +579,7 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
                 }),
                 actionButton("Edit", edit),
               ],
-              ["dead", "expired", "canceled"].includes(task.state) &&
-                actionButton("Redrive", () => applyChange({ redrive: {} }, "Due now, attempt count reset"), "main"),
+              ["dead", "expired", "canceled"].includes(task.state) && actionButton("Redrive", redrive, "main"),
               task.state === "done" && actionButton("Send again", sendAgain),
               open ? actionButton("Cancel", cancel, "danger") : actionButton("Delete", remove, "danger"),
             ],
@@ -521,36 +587,40 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
           canChange && task.state === "scheduled" && rescheduleForm,
         ),
       ),
+      h("div", { class: "stack spaced" }, relatedPanel(task)),
       h(
         "div",
         { class: "columns task" },
-        task.isArchived
-          ? panel("History", "", h("p", { class: "placeholder muted" }, "The archive does not store a task's events."))
-          : panel("History", `${zoneName()}, newest first`, renderHistory(task)),
         h(
           "div",
-          {},
-          h(
-            "section",
-            { class: "panel" },
-            h("header", {}, h("h2", {}, "Metadata")),
+          { class: "stack" },
+          task.failures?.length > 0 && failuresPanel(task),
+          task.isArchived
+            ? panel("History", "", placeholder("The archive does not store a task's events."))
+            : panel("History", `${zoneName()}, newest first`, renderHistory(task)),
+          changesPanel("Other changes during this task's life", OTHER_CHANGES, [
+            namespaceName,
+            task.id,
+            ...[parseTimestamp(task.createdAt), parseTimestamp(task.finishedAt) ?? LATEST].map(toSqlTimestamp),
+          ]),
+        ),
+        h(
+          "div",
+          { class: "stack" },
+          panel(
+            "Metadata",
+            "",
             pairs.length
               ? h(
                   "dl",
-                  { class: "facts" },
+                  { class: "facts wide" },
                   pairs.map(([name, value]) => [h("dt", {}, name), h("dd", {}, value, others(exactTerm(value, name)))]),
                 )
               : h("p", { class: "facts muted" }, "none"),
           ),
-          h(
-            "section",
-            { class: "panel spaced" },
-            h(
-              "header",
-              {},
-              h("h2", {}, "Payload"),
-              payload && h("span", { class: "muted" }, kind),
-              h("span", { class: "grow" }),
+          panel(
+            [
+              "Payload",
               payload &&
                 h(
                   "button",
@@ -561,21 +631,21 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
                   },
                   "Copy",
                 ),
-            ),
+            ],
+            payload && kind,
             payload
               ? h(
                   "pre",
-                  { tabindex: 0 },
+                  { class: "payload", tabindex: 0 },
                   payload.slice(0, MAX_PAYLOAD_CHARS),
                   payload.length > MAX_PAYLOAD_CHARS &&
                     `\n... ${formatCount(payload.length - MAX_PAYLOAD_CHARS)} more characters. Use Copy to get the full payload.`,
                 )
-              : h("p", { class: "placeholder muted" }, "Empty"),
+              : placeholder("Empty"),
           ),
-          h(
-            "section",
-            { class: "panel spaced" },
-            h("header", {}, h("h2", {}, "Task")),
+          panel(
+            "Task",
+            "",
             h(
               "dl",
               { class: "facts" },
@@ -610,34 +680,4 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
       ),
     ],
   };
-}
-
-// Render the number of other tasks due within a day of now that have the same error. The count loads asynchronously.
-function sameErrorCount({ namespace, lastError: error, id }) {
-  if (!error) return null;
-  const line = h("p", { class: "muted others" }),
-    now = Date.now(),
-    last = errorCounts.get(id);
-  const show = (n) =>
-    n > 0 &&
-    line.replaceChildren(
-      `${plural(n, "other task")} in ${namespace} ${n === 1 ? "has" : "have"} the same error. `,
-      h(
-        "a",
-        { href: toTasks({ ns: encodeListItem(namespace), from: "-1d", to: "+1d", q: exactTerm(error, "error") }) },
-        "View tasks",
-      ),
-    );
-  if (last) show(last.n);
-  if (!last || now - last.at > ERROR_COUNT_TTL_MS)
-    queryRows(
-      "SELECT COUNT(*) AS n FROM tasks WHERE namespace = ? AND deliver_at >= ? AND deliver_at < ? AND last_error = ? AND id <> ?",
-      [namespace, toSqlTimestamp(now - 864e5), toSqlTimestamp(now + 864e5), error, id],
-    )
-      .then(([{ n }]) => {
-        errorCounts = new Map([[id, { n, at: now }]]);
-        show(n);
-      })
-      .catch(() => null);
-  return line;
 }

@@ -2,35 +2,47 @@
 
 import { ARCHIVE_QUERY_OPTIONS, hasArchive } from "./archive.js";
 import { BULK_ACTIONS, runBulkAction, findEligibleTasks } from "./bulk_actions.js";
-import { barsFromRows, taskHistogram } from "./charts.js";
-import { actionButton, emptyState, h, stateIcon, stateBadge, table } from "./dom.js";
+import { barsFromRows, chooseStep_s, taskHistogram } from "./charts.js";
+import { deferred } from "./deferred.js";
+import {
+  actionButton,
+  emptyState,
+  h,
+  panel,
+  placeholder,
+  sqlLink,
+  stateIcon,
+  stateBadge,
+  table,
+  timeCell,
+  unavailablePanel,
+  viewHeader,
+} from "./dom.js";
 import { toCsv, download } from "./download.js";
-import { decodeList, encodeListItem, toNamespaces, toSql, toTask, toTasks, toTasksBetween } from "./links.js";
+import { filterForm, readFilters, toUrlRange } from "./filters.js";
+import { decodeList, encodeListItem, toNamespaces, toTask, toTasks, toTasksBetween } from "./links.js";
+import { missingTaskPanel } from "./missing.js";
 import { AbortedError, QUERY_TIMEOUT, queryRows } from "./api.js";
 import {
   EARLIEST,
   LATEST,
   STATES,
+  SEARCHED_FIELDS,
   escapeLike,
-  fetchNamespaces,
+  isId,
   stateFilter,
   planSearch,
-  inlineParams,
   fetchTasks,
 } from "./search.js";
 import {
   formatRelative,
-  formatUtcAndLocal,
-  parseTimeInput,
   formatTime,
   formatCount,
   toSqlTimestamp,
   formatDateTime,
-  toUrlBound,
   plural,
   parseTimestamp,
   formatDuration,
-  toInputBound,
   zoneName,
 } from "./times.js";
 
@@ -38,13 +50,17 @@ const PAGE_SIZE = 50,
   MAX_CHARTED_NAMESPACES = 50,
   SEARCH_TIMEOUT_S = 30,
   MAX_EXPORTED_TASKS = 10_000,
-  MAX_SUGGESTIONS = 5000,
   MAX_BARS = 60,
-  CHART_MARGIN_MS = 1_800_000,
-  MONTH_S = 2_592_000;
-const STEPS_S = [1, 5, 10, 30, 60, 300, 600, 1800, 3600, 10_800, 21_600, 86_400, 604_800];
-const COLUMNS =
-  "namespace, id, state, deliver_at, metadata, attempts, next_attempt_at, lease_owner, lease_until, last_error, finished_at, lateness_ms, group_name, limit_key, after_batch, progress";
+  CHART_MARGIN_MS = 1_800_000;
+// The columns that `taskTable` needs.
+export const TASK_COLUMNS =
+  "namespace, id, task_name, arguments, state, deliver_at, metadata, attempts, next_attempt_at, lease_owner, lease_until, last_error, lateness_ms, duration_ms, group_name, limit_key, after_batch, progress";
+const EXPORTED_COLUMNS = [
+  ...["namespace", "id", "task_name", "arguments", "state", "deliver_at", "metadata", "attempts"],
+  ...["next_attempt_at", "last_error", "finished_at", "lateness_ms"],
+];
+// The metadata keys that z4's own libraries set. They do not help to distinguish the tasks in a list.
+const AUTOMATIC_KEYS = /^(task|task_id|(root|parent|group)_(id|namespace)|retries|priority|traceparent|tracestate)$/;
 
 export const displayState = ({ state: name, attempts }) => (name === "scheduled" && attempts > 0 ? "failing" : name);
 
@@ -63,9 +79,7 @@ export function describeLastEvent(task) {
     case "canceled":
       return task.attempts ? `canceled after ${plural(task.attempts, "attempt")}` : "canceled before it was delivered";
     case "done":
-      return task.attempts > 1
-        ? `done on attempt ${task.attempts}`
-        : `delivered ${formatDuration(task.lateness_ms ?? 0)} after it was due`;
+      return `ran for ${formatDuration(task.duration_ms ?? 0)}, ${task.attempts > 1 ? `in attempt ${task.attempts}` : `started ${formatDuration(task.lateness_ms ?? 0)} after it was due`}`;
     default: {
       const late = formatDuration(now - next);
       if (next > now) return "not due yet";
@@ -78,42 +92,15 @@ export function describeLastEvent(task) {
   }
 }
 
-// Return the metadata keys, ordered by how many tasks have them and then by their number of distinct values.
-function rankMetadataKeys(results) {
-  const seen = new Map();
-  for (const { pairs } of results)
-    for (const [name, value] of Object.entries(pairs)) seen.set(name, [...(seen.get(name) ?? []), value]);
-  return [...seen]
-    .sort(([, a], [, b]) => b.length - a.length || new Set(b).size - new Set(a).size)
-    .map(([name]) => name);
-}
-// Render the headings of the metadata columns. `onSelect` receives the keys that the user chooses.
-const metadataHeadings = (keys, all, onSelect) =>
-  keys.map((name, at) => [
-    onSelect && all.length > 1
-      ? h(
-          "select",
-          {
-            "aria-label": "Metadata key to display",
-            onchange: ({ target: { value } }) =>
-              onSelect(keys.map((item, other) => (other === at ? value : item === value ? name : item))),
-          },
-          [...new Set([name, ...all])].map((item) => h("option", { value: item, selected: item === name }, item)),
-        )
-      : name,
-    "optional key-value",
-  ]);
-
-export async function fetchPage(search, query, limit = PAGE_SIZE, options = {}) {
+async function fetchPage(search, query, limit = PAGE_SIZE, options = {}) {
   const now = Date.now(),
     before = query.get("before")?.split("~"),
     isDescending = query.get("state") !== "scheduled" && search.from < now,
     order = isDescending ? "DESC" : "";
   const page = async (cursor) => {
     const cursorFilter = cursor ? ` AND (deliver_at, id) ${isDescending ? "<" : ">"} (?, ?)` : "";
-    const text = `SELECT ${COLUMNS} FROM ${search.table} WHERE ${search.where}${stateFilter(query.get("state"))}${cursorFilter} ORDER BY deliver_at ${order}, id ${order} LIMIT ${limit + 1}`;
-    const params = [...search.params, ...(cursor ?? [])];
-    return { text, params, results: await queryRows(text, params, options) };
+    const text = `SELECT ${TASK_COLUMNS} FROM ${search.table} WHERE ${search.where}${stateFilter(query.get("state"))}${cursorFilter} ORDER BY deliver_at ${order}, id ${order} LIMIT ${limit + 1}`;
+    return { results: await queryRows(text, [...search.params, ...(cursor ?? [])], options) };
   };
   // If there are several pages, start with the most recently due task instead of the one furthest in the future.
   const fromNow = !before && !query.get("state") && isDescending && search.to > now;
@@ -137,8 +124,7 @@ async function fetchCounts({ where, params, from, to }) {
     if (!earliest) return { counts: [] };
     [from, to] = [parseTimestamp(earliest) - CHART_MARGIN_MS, parseTimestamp(latest) + CHART_MARGIN_MS];
   }
-  const minStep_s = (to - from) / 1000 / MAX_BARS,
-    step_s = STEPS_S.find((item) => item >= minStep_s) ?? Math.ceil(minStep_s / MONTH_S) * MONTH_S;
+  const step_s = chooseStep_s(from, to, MAX_BARS);
   const counts = await queryRows(
     `SELECT UNIX_TIMESTAMP(deliver_at) DIV ${step_s} AS slot, state, attempts > 0 AS tried, COUNT(*) AS n FROM tasks WHERE ${where} GROUP BY slot, state, tried`,
     params,
@@ -147,45 +133,45 @@ async function fetchCounts({ where, params, from, to }) {
   return { counts, chart: barsFromRows(counts, from, to, step_s) };
 }
 
-// Render a task table. `selectable` adds checkboxes. `keys` are the metadata columns, which `onSelect` can change.
-export function taskTable(
-  results,
-  { withNamespace = true, maxKeys = 2, selectable = false, keys: chosen, onSelect } = {},
-) {
-  const tasks = results.map((task) => ({ ...task, pairs: task.metadata ? JSON.parse(task.metadata) : {} })),
-    all = rankMetadataKeys(tasks),
-    keys = chosen ?? all.slice(0, maxKeys);
-  return table(
-    [
-      ...(selectable ? [[h("input", { type: "checkbox", "aria-label": "Select this page" }), "select-cell"]] : []),
-      "State",
-      `Due, ${zoneName()}`,
-      ...(withNamespace ? [["Namespace", "optional"]] : []),
-      ...metadataHeadings(keys, all, onSelect),
-      ["Max attempts", "num optional"],
-      ["Last event", "truncated"],
-      ["ID", "optional"],
+// Render a task's name with its arguments, followed by the metadata that the application has set.
+function callCell({ namespace, id, task_name: name, arguments: text, metadata }) {
+  const pairs = Object.entries(JSON.parse(metadata ?? "{}")).filter(([key]) => !AUTOMATIC_KEYS.test(key)),
+    details = [text, ...pairs.map(([key, value]) => `${key}:${value}`)].filter(Boolean).join("  ");
+  return [
+    h(
+      "div",
+      {},
+      h("a", { href: toTask(namespace, id), title: name }, name),
+      name !== namespace && h("span", { class: "muted optional" }, ` in ${namespace}`),
+    ),
+    h("div", { class: "mono", title: details }, details),
+  ];
+}
+
+// Render a task table. `selectable` adds checkboxes. Tasks that have a `relation` get a column for it.
+export function taskTable(tasks, { selectable = false } = {}) {
+  // Each column is [heading, CSS class, function that renders a task's cell].
+  const columns = [
+    selectable && [
+      h("input", { type: "checkbox", "aria-label": "Select this page" }),
+      "select-cell",
+      ({ id }, at) => h("input", { type: "checkbox", value: at, "aria-label": `Select ${id}` }),
     ],
-    tasks.map((task, at) => [
-      ...(selectable ? [h("input", { type: "checkbox", value: at, "aria-label": `Select ${task.id}` })] : []),
-      stateBadge(displayState(task)),
-      h(
-        "a",
-        {
-          href: toTask(task.namespace, task.id),
-          title: formatUtcAndLocal(parseTimestamp(task.deliver_at)),
-          class: "nowrap",
-        },
-        formatTime(parseTimestamp(task.deliver_at)),
-        " ",
-        h("span", { class: "muted optional" }, formatRelative(parseTimestamp(task.deliver_at))),
-      ),
-      ...(withNamespace ? [task.namespace] : []),
-      ...keys.map((name) => task.pairs[name] ?? ""),
-      task.attempts,
-      h("span", { title: task.last_error || undefined }, describeLastEvent(task)),
-      h("a", { class: "mono nowrap", href: toTask(task.namespace, task.id), title: task.id }, `…${task.id.slice(-7)}`),
-    ]),
+    tasks[0]?.relation && ["Relation", "", ({ relation }) => relation],
+    ["State", "", (task) => stateBadge(displayState(task))],
+    ["Task", "truncated", callCell],
+    [`Due, ${zoneName()}`, "optional", (task) => timeCell(task.deliver_at)],
+    ["Attempts", "num optional", (task) => task.attempts],
+    [
+      "Last event",
+      "truncated optional",
+      (task) => h("span", { title: task.last_error || undefined }, describeLastEvent(task)),
+    ],
+    ["ID", "optional", ({ id }) => h("span", { class: "mono muted", title: id }, `…${id.slice(-7)}`)],
+  ].filter(Boolean);
+  return table(
+    columns,
+    tasks.map((task, at) => columns.map(([, , render]) => render(task, at))),
   );
 }
 
@@ -284,54 +270,47 @@ const countNewerTasks = async ([at, id], ahead, search, state) => {
 async function searchArchive(parts, state, liveTasks) {
   const found = { tasks: [], sql: "" };
   for (const { where, params } of parts) {
-    const text = `SELECT ${COLUMNS} FROM archived_tasks WHERE ${where}${stateFilter(state)} ORDER BY deliver_at DESC, id DESC LIMIT ${PAGE_SIZE + 1 + liveTasks.length}`,
+    const text = `SELECT ${TASK_COLUMNS} FROM archived_tasks WHERE ${where}${stateFilter(state)} ORDER BY deliver_at DESC, id DESC LIMIT ${PAGE_SIZE + 1 + liveTasks.length}`,
       rows = await queryRows(text, params, ARCHIVE_QUERY_OPTIONS);
     found.tasks.push(...rows.filter(({ id }) => !liveTasks.some((task) => task.id === id)));
-    if (rows.length) found.sql ||= inlineParams(text, params);
+    if (rows.length) found.sql ||= rows.sql;
     if (found.tasks.length > PAGE_SIZE) break;
   }
   return found;
 }
 
-// The most recent search of the archive. It can take seconds, so an automatic refresh reuses its result.
-let archiveSearch = null;
-
-// Render the archived tasks that match a search. They load asynchronously, so that they do not delay the live tasks.
-function archivedTasksPanel(parts, state, liveTasks, force) {
-  if (force || archiveSearch?.address !== location.hash)
-    archiveSearch = { address: location.hash, isAvailable: hasArchive().catch(() => false) };
-  const search = archiveSearch,
-    node = h("div", { class: "archived" });
-  const show = (content, sql) => {
-    const link = sql && h("a", { class: "button quiet", href: toSql(sql) }, "Open archive search as SQL"),
-      header = h("header", {}, h("h2", {}, "Archived tasks"), h("span", { class: "grow" }), link);
-    node.replaceChildren(h("section", { class: "panel spaced" }, header, content));
-  };
-  const note = (text) => h("p", { class: "placeholder muted" }, text);
-  const load = async () => {
-    if (!(await search.isAvailable)) return;
-    show(note("Searching the archive..."));
-    const { tasks, sql } = await (search.result ??= searchArchive(parts, state, liveTasks));
-    if (!tasks.length) return show(note("No other matching tasks in the archive."));
-    const more = tasks.length > PAGE_SIZE && note(`First ${PAGE_SIZE} tasks. Narrow the search to see others.`);
-    show([taskTable(tasks.slice(0, PAGE_SIZE)), more], sql);
-  };
-  load().catch((error) => show(note(`Cannot search the archive: ${error.message}`)));
-  return node;
+// Render the archived tasks that match a search. The search can take seconds, so a refresh does not repeat it.
+function archivedTasksPanel(parts, state, liveTasks) {
+  const title = "Archived tasks";
+  const results = () =>
+    deferred("archived tasks", {
+      maxAge_ms: Infinity,
+      load: () => searchArchive(parts, state, liveTasks),
+      loading: panel(title, "", placeholder("Searching the archive...")),
+      render: ({ tasks, sql }) =>
+        panel(
+          [title, sqlLink(sql, "quiet")],
+          "",
+          tasks.length ? taskTable(tasks.slice(0, PAGE_SIZE)) : placeholder("No other matching tasks in the archive."),
+          tasks.length > PAGE_SIZE && placeholder(`First ${PAGE_SIZE} tasks. Narrow the search to see others.`),
+        ),
+      renderError: unavailablePanel(title),
+    });
+  const section = deferred("archive", {
+    maxAge_ms: Infinity,
+    load: hasArchive,
+    render: (exists) => exists && results(),
+  });
+  return h("div", { class: "archived spaced" }, section);
 }
 
 export async function taskListView({ query }, { hasRole, runAction, force, reload, reportProgress }) {
-  // Ignore invalid time bounds.
-  for (const name of ["from", "to"]) if (parseTimeInput(query.get(name)) === null) query.delete(name);
-  const { from, to, names, parts } = await planSearch(query),
+  const filters = readFilters(query),
+    { before: _, ...baseFilters } = filters,
+    { from, to, names, parts } = await planSearch(query),
     isExhaustive = parts[0]?.table === "tasks";
-  const filters = { ...Object.fromEntries(query), q: query.getAll("q").filter((text) => text.trim()) },
-    { before: _, ...baseFilters } = filters;
-  const navigate = (changes) => {
-    location.hash = toTasks({ ...baseFilters, ...changes });
-  };
   // A search across namespaces stops once it has a full page. The chart is shown only if a single query can count it.
-  const list = { results: [], text: "", params: [] };
+  const list = { results: [], sql: "" };
   const countsPromise =
     isExhaustive &&
     parts.length === 1 &&
@@ -366,7 +345,7 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
     searchedCount += part.names.length;
     if (parts.length > 1)
       reportProgress(`Searched ${formatCount(searchedCount)} of ${plural(names.length, "namespace")}`);
-    Object.assign(list, { text: list.text || next.text, params: list.text ? list.params : next.params });
+    list.sql ||= next.results.sql;
     list.results.push(...next.results);
     list.ahead ||= next.ahead;
     if (list.results.length > PAGE_SIZE || next.ahead) {
@@ -396,40 +375,13 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
       {
         type: "button",
         "aria-pressed": String(name === (filters.state ?? "")),
-        onclick: () => navigate({ state: name }),
+        onclick: () => {
+          location.hash = toTasks({ ...baseFilters, state: name });
+        },
       },
       name && stateIcon(name === "overdue" ? "late" : name),
       text,
       counts && n !== undefined && h("b", {}, formatCount(n)),
-    );
-  const onSubmit = (event) => {
-    event.preventDefault();
-    const form = new FormData(event.target),
-      time = (name) => form.get(name).trim() && toUrlBound(form.get(name));
-    navigate({
-      ns: form.get("ns").trim(),
-      from: time("from"),
-      to: time("to"),
-      q: [...filters.q, form.get("q").trim()],
-    });
-  };
-  const timeField = (title, name, value) =>
-    h(
-      "label",
-      { class: "field" },
-      title,
-      h("input", {
-        name,
-        value: toInputBound(value),
-        placeholder: filters.q.length ? "any time" : undefined,
-        size: Math.max(8, toInputBound(value).length),
-        oninput: ({ target }) =>
-          target.setCustomValidity(
-            target.value.trim() && parseTimeInput(target.value) === null
-              ? `Invalid time (examples: -4h, +1h, ${formatDateTime(Date.now()).slice(0, 16)})`
-              : "",
-          ),
-      }),
     );
   const canSelect = hasRole("operate"),
     chosen = filters.state === undefined ? undefined : countInState(filters.state);
@@ -441,34 +393,15 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
           ? undefined
           : chosen
         : counts.reduce((all, { n }) => all + n, 0);
-  const tableNode =
-    results.length > 0 &&
-    taskTable(results, {
-      withNamespace: names.length !== 1,
-      selectable: canSelect,
-      keys: filters.keys ? decodeList(filters.keys) : undefined,
-      onSelect: (keys) => navigate({ keys: keys.map(encodeListItem).join(",") }),
-    });
+  const tableNode = results.length > 0 && taskTable(results, { selectable: canSelect });
   const save = async () => {
-    const columns = [
-        "namespace",
-        "id",
-        "state",
-        "deliver_at",
-        "metadata",
-        "attempts",
-        "next_attempt_at",
-        "last_error",
-        "finished_at",
-        "lateness_ms",
-      ],
-      { parts: all } = await planSearch(query, { all: true }),
-      exported = await fetchTasks(all, columns.join(", "), MAX_EXPORTED_TASKS, [stateFilter(filters.state)]);
+    const { parts: all } = await planSearch(query, { all: true }),
+      exported = await fetchTasks(all, EXPORTED_COLUMNS.join(", "), MAX_EXPORTED_TASKS, [stateFilter(filters.state)]);
     download(
       "tasks.csv",
       toCsv(
-        columns,
-        exported.map((item) => columns.map((name) => item[name])),
+        EXPORTED_COLUMNS,
+        exported.map((item) => EXPORTED_COLUMNS.map((name) => item[name])),
       ),
     );
     return `${exported.length === MAX_EXPORTED_TASKS ? "First " : ""}${plural(exported.length, "task")} exported to tasks.csv`;
@@ -479,14 +412,9 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
     refreshInterval_s: 10,
     share: toTasks({ ...filters, ...toUrlRange(from, to) }),
     nodes: [
-      h(
-        "div",
-        { class: "top" },
+      viewHeader(
         h("h1", {}, "Tasks"),
-        h("span", { class: "grow" }),
-        h("span", { class: "live" }),
-        list.text &&
-          h("a", { class: "button optional", href: toSql(inlineParams(list.text, list.params)) }, "Open as SQL"),
+        sqlLink(list.sql),
         results.length > 0 &&
           h(
             "button",
@@ -494,52 +422,7 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
             "Export",
           ),
       ),
-      h(
-        "form",
-        { class: "filter", onsubmit: onSubmit },
-        h(
-          "label",
-          { class: "field" },
-          "Namespace",
-          h("input", {
-            name: "ns",
-            value: filters.ns ?? "",
-            placeholder: "all",
-            size: 16,
-            list: "namespaces",
-            onfocus: loadSuggestions,
-          }),
-          h("datalist", { id: "namespaces" }),
-        ),
-        timeField("Due from", "from", filters.from ?? (filters.q.length ? "" : "-4h")),
-        timeField("to", "to", filters.to ?? (filters.q.length ? "" : "+1h")),
-        h(
-          "div",
-          { class: "field grow" },
-          filters.q.map((text, at) =>
-            h(
-              "span",
-              { class: "token" },
-              text,
-              h(
-                "button",
-                {
-                  type: "button",
-                  "aria-label": `Remove ${text}`,
-                  onclick: () => navigate({ q: filters.q.filter((_each, other) => other !== at) }),
-                },
-                "×",
-              ),
-            ),
-          ),
-          h("input", {
-            name: "q",
-            "aria-label": "Search",
-            placeholder: "user_id:user@example.com, error:refused, a value",
-          }),
-        ),
-        h("button", { class: "button" }, "Search"),
-      ),
+      filterForm({ ...(!filters.q.length && { from: "-4h", to: "+1h" }), ...baseFilters }, toTasks),
       h(
         "section",
         { class: "panel" },
@@ -615,27 +498,17 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
               ),
           ),
       ),
+      !results.length &&
+        filters.q.length === 1 &&
+        isId(filters.q[0]) &&
+        missingTaskPanel(filters.q[0], filters.ns ? names : undefined),
       isExhaustive &&
         !more &&
         !list.stopped &&
         (filters.q.length > 0 || filters.from) &&
-        archivedTasksPanel(parts, filters.state, results, force),
+        archivedTasksPanel(parts, filters.state, results),
     ],
   };
-}
-
-// Convert a time range to URL parameters. An open end has no parameter.
-const toUrlRange = (from, to) => ({
-  from: from > EARLIEST ? new Date(from).toISOString() : undefined,
-  to: to < LATEST ? new Date(to).toISOString() : undefined,
-});
-
-// Load the namespace suggestions when the field receives focus.
-async function loadSuggestions({ target }) {
-  const names = await fetchNamespaces().catch(() => []);
-  target.list?.replaceChildren(
-    ...names.slice(0, MAX_SUGGESTIONS).map(({ name }) => h("option", { value: encodeListItem(name) })),
-  );
 }
 
 // Return namespaces with similar names, or null if the given namespace exists.
@@ -681,6 +554,7 @@ function noResults(filters, names, from, to, baseFilters, similar) {
   return emptyState(
     "No matching tasks",
     `Searched ${where} for tasks due ${range || "at any time"}.`,
+    typed && ` ${SEARCHED_FIELDS}`,
     suggestions.filter(Boolean).map(([text, target]) => [" ", h("a", { href: toTasks(target) }, text), "."]),
   );
 }

@@ -83,4 +83,9 @@ export const localizeTimestamps = (text, now = Date.now()) =>
     (_, at, relative) => `${formatTime(Date.parse(at))}${relative ? ` (${formatRelative(Date.parse(at), now)})` : ""}`,
   );
 export const formatCount = (n) => Number(n).toLocaleString("en-US");
+// A rate that is not 0 is never rounded to 0%.
+export const formatPercent = (rate) =>
+  rate > 0 && rate < 0.001
+    ? "<0.1%"
+    : Number(rate).toLocaleString("en-US", { style: "percent", maximumFractionDigits: 1 });
 export const plural = (n, one, many = `${one}s`) => `${formatCount(n)} ${Number(n) === 1 ? one : many}`;

@@ -1,0 +1,65 @@
+// The panel that lists the recorded changes of a namespace, with their user and reason.
+
+import { describeShown, queryRows } from "./api.js";
+import { deferred } from "./deferred.js";
+import { h, panel, placeholder, sqlLink, table, timeCell, unavailablePanel } from "./dom.js";
+import { toTask } from "./links.js";
+import { localizeTimestamps, plural } from "./times.js";
+
+const MAX_ROWS = 12,
+  MAX_ROWS_PER_KIND = 4;
+// The keys of `detail` that only SQL shows.
+const HIDDEN_KEYS = ["task_ids", "last_at"];
+const formatValue = (value) =>
+  value === null
+    ? "none"
+    : typeof value !== "object"
+      ? value
+      : "new" in value
+        ? `${formatValue(value.old ?? null)} → ${formatValue(value.new)}`
+        : `(${formatPairs(value)})`;
+const formatPairs = (pairs) =>
+  Object.entries(pairs)
+    .filter(([name, value]) => value !== null && !HIDDEN_KEYS.includes(name))
+    .map(([name, value]) => `${name}: ${formatValue(value)}`)
+    .join(", ");
+const describeDetail = (detail) => formatPairs(JSON.parse(detail) ?? {});
+
+const cells = ({ namespace, at, kind, user, address, reason, task_id: id, tasks, detail }) => [
+  timeCell(at),
+  h(
+    "span",
+    { title: describeDetail(detail) },
+    h("b", {}, kind.replaceAll("_", " ")),
+    id
+      ? [" ", h("a", { class: "mono", href: toTask(namespace, id) }, `…${id.slice(-7)}`)]
+      : Number(tasks) > 0 && ` ${plural(tasks, "task")}`,
+    " ",
+    h("span", { class: "muted" }, localizeTimestamps(describeDetail(detail))),
+  ),
+  h("span", {}, user || address ? h("b", { title: address }, user || address) : "z4", reason && `: ${reason}`),
+];
+
+// Render the latest changes that match a condition on `changes`. Without `emptyText`, an empty panel is omitted.
+// Each kind has only a few rows, so that many changes to single tasks do not hide a pause.
+export const changesPanel = (title, where, params, emptyText) =>
+  deferred("changes", {
+    load: () =>
+      queryRows(
+        `SELECT * FROM (
+  SELECT *, ROW_NUMBER() OVER (PARTITION BY kind ORDER BY at DESC) AS n, COUNT(*) OVER () AS row_count
+  FROM changes WHERE ${where}
+) AS ranked WHERE n <= ${MAX_ROWS_PER_KIND} ORDER BY at DESC LIMIT ${MAX_ROWS}`,
+        params,
+      ),
+    render: (rows) =>
+      (rows.length > 0 || emptyText) &&
+      panel(
+        [title, sqlLink(rows.sql, "quiet")],
+        describeShown(rows, "the latest of each kind"),
+        rows.length
+          ? table(["Time", ["Change", "truncated"], ["User and reason", "truncated"]], rows.map(cells))
+          : placeholder(emptyText),
+      ),
+    renderError: unavailablePanel(title),
+  });

@@ -1,0 +1,380 @@
+// The Errors view, which groups failures by their cause, and the view of one such group.
+
+import { QUERY_TIMEOUT, describeShown, placeholders, queryRows } from "./api.js";
+import { findEligibleTasks, runBulkAction } from "./bulk_actions.js";
+import { barsFromRows, chooseStep_s, sparkline, taskHistogram } from "./charts.js";
+import { deferred } from "./deferred.js";
+import {
+  actionButton,
+  countCell,
+  emptyState,
+  h,
+  panel,
+  placeholder,
+  sqlLink,
+  table,
+  timeCell,
+  unavailablePanel,
+  viewHeader,
+} from "./dom.js";
+import { SUMMARY_OPTIONS, SUMMARY_REFRESH_S, filterForm, planSummary } from "./filters.js";
+import { toError, toErrors, toTask, toTasks } from "./links.js";
+import { exactTerm } from "./search.js";
+import { TASK_COLUMNS, taskTable } from "./tasks.js";
+import { formatCount, formatPercent, formatRelative, formatTime, parseTimestamp, plural } from "./times.js";
+
+const MAX_GROUPS = 50,
+  MAX_TASKS = 50,
+  MAX_WORKERS = 10,
+  MIN_TREND_MS = 600_000,
+  SPARK_BARS = 24,
+  CHART_BARS = 60,
+  EXACT_TIMEOUT_MS = 5000;
+// A worker's name is HOST:PID or HOST:PID/RELEASE.
+const hostOf = (worker) => `SUBSTRING_INDEX(${worker}, ':', 1)`;
+const releaseOf = (worker) => `IF(LOCATE('/', ${worker}), SUBSTRING(${worker}, LOCATE('/', ${worker}) + 1), NULL)`;
+const listDistinct = (expression) => `GROUP_CONCAT(DISTINCT ${expression} SEPARATOR '\\n')`;
+// Merge lists that `listDistinct` has produced into one string for display.
+const mergeLists = (...lists) =>
+  [...new Set(lists.flatMap((list) => list?.split("\n") ?? []))].filter(Boolean).sort().join(", ");
+
+// The failures of the tasks that match a search, as the FROM and WHERE clauses of a query on `task_failures`. An
+// estimate has only the last failure of each task, but it is read from the column cache, which is much faster.
+class Failures {
+  constructor(search, isEstimate) {
+    Object.assign(this, {
+      search,
+      isEstimate,
+      options: isEstimate ? SUMMARY_OPTIONS : { timeout_ms: EXACT_TIMEOUT_MS },
+    });
+  }
+
+  // Return the clauses and their parameters. `fingerprints` optionally selects some groups.
+  clauses(fingerprints = []) {
+    const { bounds, boundParams, where, params } = this.search,
+      selected = fingerprints.length ? `IN (${placeholders(fingerprints)})` : "IS NOT NULL";
+    if (this.isEstimate)
+      return [
+        `FROM (SELECT namespace, id AS task_id, task_name, state, error_fingerprint AS fingerprint, last_error AS error, traceback,
+    NULL AS log, '' AS worker, '' AS last_worker, 1 AS occurrences, deliver_at AS first_at, COALESCE(last_attempt_at, deliver_at) AS last_at
+  FROM tasks WHERE ${where} AND error_fingerprint ${selected}) AS failures`,
+        [...params, ...fingerprints],
+      ];
+    const hasTerms = where !== bounds;
+    return [
+      `FROM task_failures WHERE ${bounds} AND fingerprint ${selected}${hasTerms ? ` AND task_id IN (SELECT id FROM tasks WHERE ${where})` : ""}`,
+      [...boundParams, ...fingerprints, ...(hasTerms ? params : [])],
+    ];
+  }
+
+  select(columns, fingerprints, rest) {
+    const [clauses, params] = this.clauses(fingerprints);
+    return queryRows(`SELECT ${columns}\n${clauses}\n${rest}`, params, { ...this.options, max_rows: 10_000 });
+  }
+}
+
+// The URL whose exact queries timed out. Its automatic refreshes do not repeat them.
+let estimatedHash = null;
+// Call `load` with the exact failures of `search`, and again with an estimate if that times out.
+async function loadFailures(search, force, load) {
+  if (force || estimatedHash !== location.hash)
+    try {
+      estimatedHash = null;
+      return await load(new Failures(search, false));
+    } catch (error) {
+      if (error.code !== QUERY_TIMEOUT) throw error;
+    }
+  estimatedHash = location.hash;
+  return {
+    ...(await load(new Failures(search, true))),
+    estimateNote: h("p", { class: "notice below" }, ESTIMATE_NOTE),
+  };
+}
+const ESTIMATE_NOTE =
+  "This range has too many tasks to read every failure. Only the last error of each task is counted, from its due time, and logs are omitted. Select a namespace or a shorter time range for exact results.";
+
+const fetchGroups = (failures, fingerprints) =>
+  failures.select(
+    `fingerprint, MAX(error) AS error, COUNT(*) AS tasks, SUM(occurrences) AS occurrences,
+  SUM(state = 'dead') AS dead, SUM(state IN ('scheduled', 'leased')) AS retrying, SUM(state = 'done') AS done,
+  MIN(first_at) AS first_at, MAX(last_at) AS last_at, ${listDistinct("task_name")} AS names,
+  ${listDistinct(hostOf("worker"))} AS first_hosts,
+  ${listDistinct(hostOf("last_worker"))} AS last_hosts,
+  ${listDistinct(releaseOf("worker"))} AS first_releases,
+  ${listDistinct(releaseOf("last_worker"))} AS last_releases,
+  COUNT(*) OVER () AS row_count`,
+    fingerprints,
+    `GROUP BY fingerprint ORDER BY tasks DESC, fingerprint LIMIT ${MAX_GROUPS}`,
+  );
+
+// Count the tasks of each group by the time at which they first had its error. Resolves to a function that returns the
+// bars of a fingerprint. All groups share one time axis, which starts shortly before the first failure.
+async function fetchTrends(failures, groups, maxBars) {
+  const first = Math.min(...groups.map(({ first_at: at }) => parseTimestamp(at))),
+    last = Math.max(...groups.map(({ last_at: at }) => parseTimestamp(at))),
+    to = Math.max(last + 1000, Math.min(Date.now(), failures.search.to)),
+    from = to - Math.max(MIN_TREND_MS, 1.1 * (to - first)),
+    step_s = chooseStep_s(from, to, maxBars);
+  const rows = await failures.select(
+    `fingerprint, UNIX_TIMESTAMP(first_at) DIV ${step_s} AS slot, state, 1 AS tried, COUNT(*) AS n`,
+    groups.map(({ fingerprint }) => fingerprint),
+    "GROUP BY fingerprint, slot, state",
+  );
+  const byGroup = Map.groupBy(rows, ({ fingerprint }) => fingerprint);
+  return (fingerprint) => barsFromRows(byGroup.get(fingerprint) ?? [], from, to, step_s);
+}
+
+// Redrive the dead tasks whose last failure belongs to the group. Tasks that died of another cause are left alone.
+const redriveButton = (search, { fingerprint, dead }, { hasRole, runAction }, kind) => {
+  const redrive = async () => {
+    const last = { where: `${search.where} AND error_fingerprint = ?`, params: [...search.params, fingerprint] },
+      tasks = await findEligibleTasks([last], "dead", "redrive");
+    if (!tasks.length) throw new Error("No dead task has this error as its last error.");
+    return runBulkAction("redrive", tasks);
+  };
+  return (
+    hasRole("operate") &&
+    Number(dead) > 0 &&
+    actionButton("Redrive all", () => runAction(redrive, (message) => message), kind)
+  );
+};
+
+const twoLines = (first, second) => [h("div", {}, first), h("div", { class: "muted", title: second }, second)];
+
+export async function errorListView({ query }, context) {
+  const { filters, search, note, sharedFilters } = await planSummary(query),
+    canRedrive = context.hasRole("operate");
+  const load = async (failures) => {
+    const groups = await fetchGroups(failures);
+    return { groups, trendOf: groups.length > 0 && (await fetchTrends(failures, groups, SPARK_BARS)) };
+  };
+  const { groups = [], trendOf, estimateNote } = search ? await loadFailures(search, context.force, load) : {};
+  const cells = (group) => [
+    twoLines(
+      h(
+        "a",
+        { class: "mono", href: toError(group.fingerprint, filters), title: group.error },
+        group.error || "no error message",
+      ),
+      mergeLists(group.names),
+    ),
+    sparkline(trendOf(group.fingerprint)),
+    countCell(group.tasks),
+    countCell(group.retrying),
+    countCell(group.dead),
+    timeCell(group.first_at),
+    timeCell(group.last_at),
+    twoLines(mergeLists(group.first_hosts, group.last_hosts), mergeLists(group.first_releases, group.last_releases)),
+    ...(canRedrive ? [redriveButton(search, group, context, "quiet")] : []),
+  ];
+  const columns = [
+    ["Error", "truncated"],
+    ["Trend", "optional"],
+    ["Tasks", "num"],
+    ["Retrying", "num optional"],
+    ["Dead", "num"],
+    ["First", "optional"],
+    ["Last", "optional"],
+    ["Hosts and releases", "optional"],
+    ...(canRedrive ? [["Actions", "optional"]] : []),
+  ];
+  return {
+    title: "Errors",
+    refreshInterval_s: SUMMARY_REFRESH_S,
+    share: toErrors(sharedFilters),
+    nodes: [
+      viewHeader(h("h1", {}, "Errors"), sqlLink(groups.sql)),
+      filterForm(filters, toErrors),
+      estimateNote,
+      h(
+        "section",
+        { class: "panel" },
+        groups.length
+          ? [
+              table(columns, groups.map(cells)),
+              h("div", { class: "pager" }, describeShown(groups, "Grouped by cause, most tasks first")),
+            ]
+          : emptyState("No errors", "No matching task that is due in this time range has failed."),
+      ),
+      note,
+    ],
+  };
+}
+
+// Count all attempts of the affected namespaces by host and release, and those that failed while their task had
+// this error.
+function fetchWorkers(failures, fingerprint) {
+  const [clauses, params] = failures.clauses([fingerprint]),
+    { bounds, boundParams } = failures.search;
+  return queryRows(
+    `WITH affected AS (SELECT namespace, task_id, first_at, last_at ${clauses})
+SELECT ${hostOf("worker")} AS host, ${releaseOf("worker")} AS app_release, COUNT(*) AS attempts,
+  SUM(kind <> 'acked' AND at >= first_at${failures.isEstimate ? "" : " AND at <= last_at"}) AS failed
+FROM task_events LEFT JOIN affected USING (namespace, task_id)
+WHERE ${bounds} AND namespace IN (SELECT namespace FROM affected)
+  AND worker IS NOT NULL AND kind IN ('acked', 'nacked', 'dead', 'lease_expired')
+GROUP BY host, app_release ORDER BY failed DESC`,
+    [...params, ...boundParams],
+    SUMMARY_OPTIONS,
+  );
+}
+
+function workersPanel(title, column, rows) {
+  const sum = (items, name) => items.reduce((all, item) => all + Number(item[name]), 0);
+  const totals = [...Map.groupBy(rows, (row) => row[column])]
+    .map(([name, items]) => ({ name, attempts: sum(items, "attempts"), failed: sum(items, "failed") }))
+    .sort((a, b) => b.failed - a.failed || b.attempts - a.attempts);
+  return panel(
+    [`${title}s`, sqlLink(rows.sql, "quiet")],
+    totals.length > MAX_WORKERS ? `${MAX_WORKERS} of ${totals.length}` : "in the affected namespaces",
+    table(
+      [title, ["Attempts", "num"], ["With this error", "num"]],
+      totals
+        .slice(0, MAX_WORKERS)
+        .map(({ name, attempts, failed }) => [
+          name ?? h("span", { class: "muted" }, "not set"),
+          countCell(attempts),
+          failed ? `${formatCount(failed)} (${formatPercent(failed / attempts)})` : countCell(0),
+        ]),
+    ),
+  );
+}
+
+// Render the traceback and the log of a failure.
+export const failureOutput = ({ traceback, log }, isOpen) =>
+  [
+    ["Traceback", traceback],
+    ["Log", log],
+  ].map(
+    ([title, text]) => text && h("details", { open: isOpen }, h("summary", {}, title), h("pre", { tabindex: 0 }, text)),
+  );
+
+export async function errorView({ names: [fingerprint], query }, context) {
+  const { filters, search, note, sharedFilters } = await planSummary(query),
+    toView = (changed) => toError(fingerprint, changed),
+    crumbs = h(
+      "div",
+      { class: "crumbs" },
+      h("a", { href: toErrors(filters) }, "Errors"),
+      " / ",
+      h("span", { class: "mono" }, fingerprint),
+    ),
+    ids = [fingerprint];
+  const load = async (failures) => {
+    const [clauses, params] = failures.clauses(ids);
+    const [groups, [latest], tasks] = await Promise.all([
+      fetchGroups(failures, ids),
+      failures.select("namespace, task_id, error, traceback, log, worker", ids, "ORDER BY first_at DESC LIMIT 1"),
+      queryRows(
+        `SELECT ${TASK_COLUMNS} FROM tasks WHERE ${search.bounds} AND id IN (SELECT task_id ${clauses}) ORDER BY deliver_at DESC, id DESC LIMIT ${MAX_TASKS}`,
+        [...search.boundParams, ...params],
+        failures.options,
+      ),
+    ]);
+    return {
+      failures,
+      groups,
+      latest,
+      tasks,
+      trendOf: groups.length > 0 && (await fetchTrends(failures, groups, CHART_BARS)),
+    };
+  };
+  const {
+      failures,
+      groups = [],
+      latest,
+      tasks,
+      trendOf,
+      estimateNote,
+    } = search ? await loadFailures(search, context.force, load) : {},
+    [group] = groups;
+  const page = (title, ...nodes) => ({
+    title,
+    refreshInterval_s: SUMMARY_REFRESH_S,
+    share: toView(sharedFilters),
+    nodes: [viewHeader(crumbs, sqlLink(groups.sql)), filterForm(filters, toView), estimateNote, ...nodes, note],
+  });
+  if (!group)
+    return page(
+      "Error not found",
+      h(
+        "section",
+        { class: "panel empty" },
+        h("h1", {}, "Error not found"),
+        h("p", {}, "No matching task that is due in this time range has had this error."),
+      ),
+    );
+  const ofGroup = { ...filters, q: [...filters.q, exactTerm(fingerprint, "fingerprint")] };
+  const statistic = (name, value, detail) =>
+    h("div", {}, h("dt", {}, name), h("dd", {}, value), h("dd", { class: "note" }, detail));
+  const time = (name, text) => statistic(name, formatRelative(parseTimestamp(text)), formatTime(parseTimestamp(text)));
+  const error = latest?.error || group.error || "No error message";
+  return page(
+    error,
+    h(
+      "section",
+      { class: "panel heading" },
+      h("div", {}, h("h1", {}, error), h("p", { class: "muted" }, `In ${mergeLists(group.names)}`)),
+      redriveButton(search, group, context, "main"),
+    ),
+    h(
+      "dl",
+      { class: "panel stats" },
+      statistic("Tasks", formatCount(group.tasks), plural(group.occurrences, "failed attempt")),
+      statistic("Retrying", formatCount(group.retrying), `${formatCount(group.done)} succeeded later`),
+      statistic("Dead", formatCount(group.dead), "no more retries"),
+      time("First occurrence", group.first_at),
+      time("Last occurrence", group.last_at),
+    ),
+    h(
+      "div",
+      { class: "columns wide-left" },
+      h(
+        "div",
+        { class: "stack" },
+        panel(
+          "Trend",
+          "tasks by their first failure with this error",
+          taskHistogram(trendOf(fingerprint), {
+            height: 120,
+            widthRatio: document.documentElement.clientWidth > 1100 ? 0.66 : 1,
+          }),
+        ),
+        latest &&
+          panel(
+            ["Latest example", h("a", { href: toTask(latest.namespace, latest.task_id) }, "View task")],
+            latest.worker && `on ${latest.worker}`,
+            h(
+              "div",
+              { class: "failure" },
+              latest.traceback || latest.log
+                ? failureOutput(latest, true)
+                : h("p", { class: "muted" }, "The worker sent no traceback or log."),
+            ),
+          ),
+      ),
+      deferred("workers", {
+        maxAge_ms: 60_000,
+        load: () => fetchWorkers(failures, fingerprint),
+        loading: panel("Hosts", "", placeholder("Counting attempts...")),
+        render: (rows) =>
+          h(
+            "div",
+            { class: "stack" },
+            workersPanel("Host", "host", rows),
+            workersPanel("Release", "app_release", rows),
+          ),
+        renderError: unavailablePanel("Hosts"),
+      }),
+    ),
+    h(
+      "div",
+      { class: "spaced" },
+      panel(
+        ["Affected tasks", h("a", { href: toTasks(ofGroup) }, "Search and export"), sqlLink(tasks.sql, "quiet")],
+        group.tasks > tasks.length && `the latest ${tasks.length} of ${formatCount(group.tasks)}`,
+        taskTable(tasks),
+      ),
+    ),
+  );
+}

@@ -145,6 +145,7 @@ nav:
       - reference/sql-tables.md
       - reference/changes.md
       - reference/origins.md
+      - reference/failures.md
       - reference/explain.md
       - reference/metrics.md
       - reference/limits.md

@@ -24,11 +24,11 @@ MINUTE = timedelta(minutes=1)
 ERROR = "connection to smtp3.example.com:587 refused"
 
 
-def group(
-    tasks: int, dead: int = 0, recently_dead: int = 0, *namespaces: str, error: str = ERROR
-) -> ErrorGroup:
+def group(tasks: int, dead: int = 0, recently_dead: int = 0, *namespaces: str) -> ErrorGroup:
     since = NOW - 24 * MINUTE
-    return ErrorGroup(error, namespaces or ("mail",), tasks, dead, recently_dead, since, NOW)
+    return ErrorGroup(
+        "0123456789abcdef", ERROR, namespaces or ("mail",), tasks, dead, recently_dead, since, NOW
+    )
 
 
 def test_tasks_overdue_for_a_minute_raise_alert_with_cause() -> None:
@@ -58,17 +58,12 @@ def test_error_alert_requires_ten_tasks_and_a_fifth_of_attempts() -> None:
         "from": "-6h",
         "to": "+6h",
         "state": "failing",
-        "q": 'error:"connection to smtp"',
+        "fingerprint": "0123456789abcdef",
     }
     assert not check_errors([group(1284)], {"mail": 7000}), "most attempts succeed"
     (found,) = check_errors([group(20, 20, 12, "a,b", "c")], {})
     assert (found.kind, found.about) == ("dead", "a,b and 1 more")
     assert found.search is not None and found.search["ns"] == "a%2Cb,c"
-
-
-def test_search_for_numeric_error_does_not_match_all_tasks() -> None:
-    sought = {error: group(10, error=error).search["q"] for error in ("503", "1.5 s", "HTTP 503")}
-    assert sought == {"503": 'error:"503"', "1.5 s": 'error:"1.5 s"', "HTTP 503": 'error:"HTTP"'}
 
 
 def test_unreachable_or_at_risk_peers_raise_alerts() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -25,11 +24,6 @@ _MAX_CLOCK_SKEW: Final = timedelta(seconds=1)
 
 A smaller skew is harmless, because tasks are scheduled by the median of all peers' clocks. Only the SQL
 function `NOW()` uses a single peer's clock.
-"""
-_MIN_SEARCH_LENGTH: Final = 3
-"""The minimum length of the substring that is used to search for similar errors.
-
-A shorter substring would match unrelated errors.
 """
 _ATTEMPTS_DIVISOR: Final = 5
 """An error triggers an alert only if the number of failing tasks is at least the number of recent attempts
@@ -97,8 +91,9 @@ class BlockedLane:
 
 @dataclass(slots=True, frozen=True)
 class ErrorGroup:
-    """Tasks whose last error messages are identical except for numbers. `example` is one such message."""
+    """Tasks whose most recent failures have the same fingerprint. `example` is one of their errors."""
 
+    fingerprint: str
     example: str
     namespaces: Sequence[str]
     tasks: int
@@ -109,19 +104,12 @@ class ErrorGroup:
 
     @property
     def search(self) -> Mapping[str, str]:
-        """The console search parameters that find these tasks.
-
-        The search text is the longest part of the error without digits, which all the tasks share. If that
-        part is too short, as for ``503``, the whole example is used.
-        """
-        fragment = max(re.split("[0-9]+", self.example), key=len).strip()
-        if len(fragment) < _MIN_SEARCH_LENGTH:
-            fragment = self.example.strip()
+        """The console search parameters that find these tasks."""
         return {
             "ns": _join_namespaces(self.namespaces),
             "from": "-6h",
             "to": "+6h",
-            "q": f"error:{_quote_phrase(fragment)}",
+            "fingerprint": self.fingerprint,
         }
 
 

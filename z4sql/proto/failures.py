@@ -31,14 +31,14 @@ _TYPE: Final = re.compile(r"(?:[\w<>]+\.)*([A-Z_]\w*[a-z]\w*)(?:: |:?$)", re.MUL
 _PYTHON_FRAME: Final = re.compile(
     r'^[ |]+File "([^"\n]+)", line \d+, in (\S+)(?:\n[ |]{4,}(?!File ")(.*))?', re.MULTILINE
 )
-_JAVASCRIPT_FRAME: Final = re.compile(
-    r"^ +at (?:async )?(?:([^(\n]+) \()?([^\s():]+:?[^\s():]*):\d+:\d+", re.M
-)
+_JAVASCRIPT_FRAME: Final = re.compile(r"^ +at (?:async )?(?:([^(\n]+) \()?([^\s()]+):\d+:\d+", re.MULTILINE)
 _PACKAGE: Final = re.compile(r".*/(?:site-packages|dist-packages|node_modules)/([^/]+)")
 _FRAMEWORK: Final = re.compile(
-    r"^<|^node:|/lib/python3[^/]*/(?!(?:site|dist)-packages/)|/Lib/(?!site-packages/)|/z4sql/"
-    r"|/typescript/(?:src|dist)/|-packages/(?:celery|django|django_tasks|asgiref|sentry_sdk|opentelemetry|ddtrace)/"
+    r"^<frozen |^node:|/lib/python3[^/]*/(?!(?:site|dist)-packages/)|/Lib/(?!site-packages/)"
+    r"|/z4sql/(?:app|client|contrib)/|/clients/typescript/|/node_modules/z4-worker/"
+    r"|-packages/(?:celery|django|django_tasks|asgiref|sentry_sdk|opentelemetry|ddtrace)/"
 )
+"""Matches the paths of standard libraries, and of the code that calls a handler."""
 _VARIABLE: Final = re.compile(
     r"""
     (?<!\w)(?:'[^']*'|"[^"]*"|`[^`]*`)(?!\w) | \{.*\} | \[.*\]
@@ -113,8 +113,8 @@ def _parse_frames(traceback: str) -> list[Frame]:
     chain = traceback.rpartition("\nDuring handling of the above exception")[2]
     sections = chain.split("\nThe above exception was the direct cause")[::-1]
     frames = [Frame(*found) for section in sections for found in _PYTHON_FRAME.findall(section)]
-    # Anonymous functions have no name, and the stack starts with the innermost call.
-    return frames or [Frame(path, name) for name, path in _JAVASCRIPT_FRAME.findall(traceback) if name][::-1]
+    # A JavaScript stack starts with the innermost call.
+    return frames or [Frame(path, name) for name, path in _JAVASCRIPT_FRAME.findall(traceback)][::-1]
 
 
 def _select_application_frames(frames: Sequence[Frame]) -> list[Frame]:

@@ -106,7 +106,7 @@ class TaskFilter(NamedTuple):
     task_name: str = ""
 
     def matches(self, task: Task) -> bool:
-        name = task.metadata.get("task") or task.namespace
+        name = task.metadata.get("task", task.namespace)
         return self.error_fingerprint in ("", task.error_fingerprint) and self.task_name in ("", name)
 
 

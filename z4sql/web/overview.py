@@ -135,7 +135,7 @@ _LAST_HOUR: Final = (
     " FROM tasks WHERE {where} GROUP BY namespace"
 )
 _ERRORS: Final = (
-    "SELECT REGEXP_REPLACE(last_error, '[0-9]+', '#') AS error, namespace, MIN(last_error) AS example,"
+    "SELECT error_fingerprint AS error, namespace, MIN(last_error) AS example,"
     " COUNT(*) AS n, SUM(state = 'dead') AS dead, SUM(state = 'dead' AND finished_at >= ?) AS died,"
     " MIN(deliver_at) AS since, MAX(last_attempt_at) AS last FROM tasks WHERE {where}"
     " AND state IN ('scheduled', 'dead') AND last_error <> ''"
@@ -827,6 +827,7 @@ def _group_errors(rows: Sequence[Row]) -> list[ErrorGroup]:
         errors[row["error"]].append(row)
     groups = [
         ErrorGroup(
+            fingerprint=items[0]["error"],
             example=items[0]["example"],
             namespaces=[row["namespace"] for row in items],
             tasks=sum(row["n"] for row in items),

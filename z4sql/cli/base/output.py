@@ -21,7 +21,7 @@ from z4sql.proto.fields import SETTINGS, TASK_FIELDS, TASK_OPTIONS, Field, Field
 from z4sql.times import describe_time, format_duration, format_rate, format_relative, format_timestamp
 
 if TYPE_CHECKING:
-    from z4sql.client import Limit, Namespace, Task
+    from z4sql.client import Failure, Limit, Namespace, Task
 
 LIST_TITLES: Final = ("ID", "STATE", "DELIVER AT", "", "ATTEMPTS", "LAST ERROR")
 NAMESPACE_TITLES: Final = (
@@ -96,6 +96,20 @@ def bytes_json(name: str, content: bytes) -> dict[str, str]:
         return {name: content.decode()}
     except UnicodeDecodeError:
         return {f"{name}_base64": base64.b64encode(content).decode()}
+
+
+def format_failure(failure: Failure) -> str:
+    """Format a failure with its traceback and log, on several lines."""
+    lines = [
+        f"Failure {failure.fingerprint}, {format_count(failure.occurrences, 'time')}: {failure.error}",
+        f"First in attempt {failure.first_attempt} at {format_timestamp(failure.first_at)}"
+        f" on {failure.worker}",
+    ]
+    if failure.occurrences > 1:
+        lines.append(f"Last at {format_timestamp(failure.last_at)} on {failure.last_worker}")
+    return "\n".join(
+        filter(None, [*lines, failure.traceback.rstrip(), failure.log and f"Log:\n{failure.log}"])
+    )
 
 
 def task_row(task: Task, now: datetime) -> tuple[str, ...]:

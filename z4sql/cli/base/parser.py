@@ -197,7 +197,7 @@ def format_example(command_line: str) -> str:
 def add_range_flags(
     parser: argparse.ArgumentParser, *, states: bool = True, default_states: str = "all"
 ) -> None:
-    """Add ``--from`` and ``--to``, which filter by delivery time, and ``--state`` if `states` is true."""
+    """Add the flags that `read_range_flags` returns, and ``--state`` if `states` is true."""
     parser.add_argument(
         "--from",
         dest="deliver_from",
@@ -212,6 +212,15 @@ def add_range_flags(
         type=parse_time_argument,
         help="latest delivery time, exclusive (default: no limit)",
     )
+    parser.add_argument(
+        "--name", dest="task_name", metavar="NAME", help="name of the tasks to select (default: any)"
+    )
+    parser.add_argument(
+        *("--fingerprint", "--group"),
+        dest="error_fingerprint",
+        metavar="FINGERPRINT",
+        help="cause of the last failure, as listed by 'z4t dead groups' (default: any)",
+    )
     if states:
         parser.add_argument(
             *("-s", "--state"),
@@ -221,6 +230,12 @@ def add_range_flags(
             default=(),
             help=f"task states to select: {', '.join(STATES)} (default: {default_states})",
         )
+
+
+def read_range_flags(options: argparse.Namespace) -> dict[str, Any]:
+    """Return the arguments of `Client.list` and `Client.change_tasks` that select tasks, except states."""
+    names = ("deliver_from", "deliver_to", "task_name", "error_fingerprint")
+    return {name: getattr(options, name) for name in names}
 
 
 def parse_time_argument(text: str) -> datetime:

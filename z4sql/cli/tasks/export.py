@@ -15,7 +15,7 @@ from typing import IO, TYPE_CHECKING, Final, Protocol
 
 from z4sql.cli.base.connection import connect
 from z4sql.cli.base.output import format_count, open_output, task_json
-from z4sql.cli.base.parser import Commands, add_command, add_range_flags, read_namespace
+from z4sql.cli.base.parser import Commands, add_command, add_range_flags, read_namespace, read_range_flags
 from z4sql.proto.fields import TASK_FIELDS
 
 if TYPE_CHECKING:
@@ -79,8 +79,7 @@ def _export(options: argparse.Namespace) -> None:
         client.namespaces.get(namespace)
         tasks = client.list(
             namespace,
-            deliver_from=options.deliver_from,
-            deliver_to=options.deliver_to,
+            **read_range_flags(options),
             states=options.states or "all",
             with_payload=True,
             page_size=_BATCH_SIZE,

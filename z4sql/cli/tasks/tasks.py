@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -21,6 +22,7 @@ from z4sql.cli.base.output import (
     confirm,
     event_rows,
     format_count,
+    format_failure,
     print_json,
     print_pairs,
     print_table,
@@ -38,6 +40,7 @@ from z4sql.cli.base.parser import (
     parse_time_argument,
     read_field_flags,
     read_namespace,
+    read_range_flags,
     read_task_references,
 )
 from z4sql.cli.base.terminal import data_stdout
@@ -215,6 +218,15 @@ def _add_dead_commands(commands: Commands) -> None:
     )
     _add_list_flags(list_parser)
     add_range_flags(list_parser, states=False)
+    groups = add_command(
+        commands,
+        "groups",
+        _dead_groups,
+        "count the dead tasks of a namespace by the cause of their last failure",
+        example="z4t dead groups welcome_emails --from -1d",
+    )
+    groups.add_argument("name", nargs="?", metavar="NAMESPACE", help="name of the namespace (default: -ns)")
+    add_range_flags(groups, states=False)
     redrive = add_command(
         commands,
         "redrive",
@@ -341,9 +353,15 @@ def _get(options: argparse.Namespace) -> None:
                 print()
             print_pairs(task_pairs(task, now))
             print()
-            if task.traceback:
-                print(task.traceback)
+            _print_failures(task)
             print_table(EVENT_TITLES, event_rows(task, now))
+
+
+def _print_failures(task: Task) -> None:
+    for failure in task.failures:
+        print(format_failure(failure), end="\n\n")
+    if task.traceback and all(failure.traceback != task.traceback for failure in task.failures):
+        print(f"Traceback of the last error:\n{task.traceback}")
 
 
 def _wait(options: argparse.Namespace) -> None:
@@ -382,6 +400,7 @@ def _explain(options: argparse.Namespace) -> int:
                 print(" ".join(line.split()))
             if task is not None:
                 print()
+                _print_failures(task)
                 print_table(EVENT_TITLES, event_rows(task, datetime.now(UTC)))
     return code
 
@@ -394,14 +413,34 @@ def _dead_list(options: argparse.Namespace) -> None:
     _print_list(options, ("dead",))
 
 
+def _dead_groups(options: argparse.Namespace) -> None:
+    namespace, counts, examples = read_namespace(options, options.name), Counter[str](), dict[str, str]()
+    with connect(options) as client:
+        client.namespaces.get(namespace)
+        for task in client.list(namespace, states=["dead"], **read_range_flags(options)):
+            counts[task.error_fingerprint] += 1
+            examples.setdefault(task.error_fingerprint, task.last_error)
+    if options.output == "json":
+        for fingerprint, count in counts.most_common():
+            print_json(
+                {"fingerprint": fingerprint, "tasks": count, "example": examples[fingerprint]}, lines=True
+            )
+    elif counts:
+        rows = (
+            (fingerprint, str(count), examples[fingerprint]) for fingerprint, count in counts.most_common()
+        )
+        print_table(("FINGERPRINT", "TASKS", "EXAMPLE"), rows)
+    else:
+        print(f"no matching tasks in {namespace!r}", file=sys.stderr)
+
+
 def _print_list(options: argparse.Namespace, states: tuple[str, ...]) -> None:
     namespace = read_namespace(options, options.name)
     limit = None if options.all else options.limit
     with connect(options) as client:
         tasks = client.list(
             namespace,
-            deliver_from=options.deliver_from,
-            deliver_to=options.deliver_to,
+            **read_range_flags(options),
             states=states or "all",
             with_payload=options.with_payload,
             page_size=min(500, limit + 1) if limit else 500,
@@ -505,13 +544,15 @@ def _cancel_batch(options: argparse.Namespace) -> None:
 
 
 def _redrive(options: argparse.Namespace) -> int:
-    if not options.all:
+    if not options.all and options.task_name is options.error_fingerprint is None:
         words = len(options.references) + bool(options.namespace) + bool(options.unique_key)
         if words < 2 and "/" not in "".join(options.references):
             raise CommandError("missing task: specify NAMESPACE ID, or NAMESPACE --all", USAGE)
         return _change(options, lambda client, *one: client.redrive(*one))
     if len(options.references) > 1 or options.unique_key:
-        raise CommandError("--all cannot be combined with task IDs or --unique-key", USAGE)
+        raise CommandError(
+            "--all, --name and --fingerprint cannot be combined with task IDs or --unique-key", USAGE
+        )
     namespace = read_namespace(options, next(iter(options.references), None))
     states = options.states or ("dead",)
     with connect(options, needs_leader=not options.dry_run) as client:
@@ -537,7 +578,7 @@ def change_range(
     *,
     states: tuple[str, ...],
 ) -> int:
-    """Apply a bulk change to the tasks in the ``--from``/``--to`` range, and return how many changed.
+    """Apply a bulk change to the tasks that the flags select, and return how many changed.
 
     Unless ``--yes`` is given, count the tasks first and ask for confirmation. With ``--dry-run``, only count.
 
@@ -552,8 +593,7 @@ def change_range(
         return client.change_tasks(
             namespace,
             change,
-            deliver_from=options.deliver_from,
-            deliver_to=options.deliver_to,
+            **read_range_flags(options),
             states=states or "all",
             dry_run=dry_run,
             timeout_s=options.timeout_s or _DAY.total_seconds(),

@@ -6,7 +6,7 @@ import asyncio
 import json
 import math
 from datetime import timedelta
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from z4sql.client.consumer.outbox import Outbox, Outcome
 from z4sql.client.consumer.stalls import StallDetector
@@ -15,7 +15,8 @@ from z4sql.client.lease_loss import SAFE_FRACTION, LeaseLoss, lease_clock_s
 from z4sql.client.model import Task, encode_result, to_lease_ms, to_ms
 from z4sql.client.worker_log import log
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.fields import MAX_PROGRESS_BYTES, MAX_TRACEBACK_BYTES
+from z4sql.proto.failures import NO_REPORT, FailureReport
+from z4sql.proto.fields import MAX_PROGRESS_BYTES
 
 INTERRUPTED: Final = "the handler was stopped because its lease could not be confirmed"
 """The reason that a worker reports when it snoozes a task because the task's lease could not be confirmed."""
@@ -120,7 +121,14 @@ class Delivery:
         return await self._settle(pb.Ack(lease_token=self.token, result=encode_result(result)))
 
     async def nack(
-        self, error: str = "", *, delay: timedelta | float | None = None, traceback: str = ""
+        self,
+        error: str = "",
+        *,
+        delay: timedelta | float | None = None,
+        traceback: str = "",
+        log: str = "",
+        error_type: str = "",
+        fingerprint: str = "",
     ) -> Outcome:
         """Fail this attempt. The task is retried unless it has used all of its attempts.
 
@@ -128,6 +136,9 @@ class Delivery:
             error: The text to store as the task's last error, truncated to 2,000 characters (default: empty).
             delay: The time until the retry (default: the namespace's backoff).
             traceback: The error's stack trace. Its last 4,096 bytes are stored (default: empty).
+            log: The attempt's log. Its last 2,048 bytes are stored (default: empty).
+            error_type: The class of the error (default: the start of an `error` like ``Type: message``).
+            fingerprint: Any string that identifies the cause (default: derived from the other arguments).
 
         Returns:
             Whether the change was applied. See `Outcome`.
@@ -136,14 +147,21 @@ class Delivery:
             InvalidArgument: `delay` is negative or longer than 366 days.
             RuntimeError: The task is already settled.
         """
-        return await self._settle(self._build_nack(error, delay, traceback))
+        return await self._settle(
+            self._build_nack(error, delay, FailureReport(traceback, log, error_type, fingerprint))
+        )
 
-    async def dead(self, error: str, *, traceback: str = "") -> Outcome:
+    async def dead(
+        self, error: str, *, traceback: str = "", log: str = "", error_type: str = "", fingerprint: str = ""
+    ) -> Outcome:
         """Fail the task permanently. It is stored in the state ``dead`` and is not retried.
 
         Args:
             error: The text to store as the task's last error, truncated to 2,000 characters.
             traceback: The error's stack trace. Its last 4,096 bytes are stored (default: empty).
+            log: The attempt's log. Its last 2,048 bytes are stored (default: empty).
+            error_type: The class of the error (default: the start of an `error` like ``Type: message``).
+            fingerprint: Any string that identifies the cause (default: derived from the other arguments).
 
         Returns:
             Whether the change was applied. See `Outcome`.
@@ -151,7 +169,9 @@ class Delivery:
         Raises:
             RuntimeError: The task is already settled.
         """
-        return await self._settle(self._build_nack(error, None, traceback, dead=True))
+        return await self._settle(
+            self._build_nack(error, None, FailureReport(traceback, log, error_type, fingerprint), dead=True)
+        )
 
     async def release(self) -> Outcome:
         """Return the task unprocessed. Its due time is unchanged, and the attempt does not count.
@@ -237,16 +257,16 @@ class Delivery:
         self,
         error: str,
         delay: timedelta | float | None,
-        traceback: str = "",
+        report: FailureReport = NO_REPORT,
         *,
         dead: bool = False,
         snooze: bool = False,
     ) -> pb.Nack:
         delay_ms = None if delay is None else to_ms(delay, "delay", MAX_DELAY_S * 1_000)
         text = format_error(error)
-        tail = traceback.encode(errors="replace")[-MAX_TRACEBACK_BYTES:].decode(errors="ignore")
+        details: dict[str, Any] = report.truncate()._asdict()
         return pb.Nack(
-            lease_token=self.token, error=text, traceback=tail, delay_ms=delay_ms, dead=dead, snooze=snooze
+            lease_token=self.token, error=text, delay_ms=delay_ms, dead=dead, snooze=snooze, **details
         )
 
     def _check_unsettled(self) -> None:

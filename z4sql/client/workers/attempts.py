@@ -24,6 +24,7 @@ from z4sql.client.errors import HandlerVerdict
 from z4sql.client.model import Task
 from z4sql.client.origins import Parent, running_parent
 from z4sql.client.worker_log import log
+from z4sql.client.workers.failures import AttemptLog, capture_logs
 
 
 class Attempt:
@@ -34,7 +35,7 @@ class Attempt:
         timeout: The handler's timeout, or None if it has none. The namespace may have a shorter one.
         delivery: The task's lease, which belongs to the worker's event loop. It is None in a child process.
         cancel_reason: Why the handler must stop, or an empty string.
-        stores_traceback: Whether a failure stores its Python traceback with the task (default: True). A
+        stores_traceback: Whether a failure stores its Python traceback and log (default: True). A
             handler that only reports the failure of another program sets this to False.
     """
 
@@ -52,6 +53,8 @@ class Attempt:
         self._progress_sink = progress_sink
         self.cancel_reason = ""
         self.stores_traceback = True
+        self.log: AttemptLog | None = None
+        """The end of the handler's log, or None if it is not captured in this process."""
         self.has_seen_cancellation = False
         """True if the handler has noticed that it was canceled.
 
@@ -131,6 +134,11 @@ def is_lease_lost() -> bool:
     return attempt is not None and attempt.delivery is not None and attempt.delivery.lost.is_set()
 
 
+def _find_log() -> AttemptLog | None:
+    attempt = running_attempt.get()
+    return None if attempt is None else attempt.log
+
+
 class WrappedHandler:
     """A handler function together with its middleware and the logging of its exceptions.
 
@@ -142,6 +150,8 @@ class WrappedHandler:
         function: Callable[[Task], object],
         middleware: Sequence[Middleware],
         timeout: timedelta | None,
+        *,
+        capture_log: bool = False,
     ) -> None:
         """Wrap `function` in `middleware`. The first middleware in the sequence is the outermost."""
         self.timeout = timeout
@@ -150,6 +160,9 @@ class WrappedHandler:
         )
         self._function = function
         self._middleware = middleware
+        self._capture_log = capture_log
+        if capture_log:
+            capture_logs(_find_log)
 
     def __call__(self, task: Task) -> object:
         """Run the handler for `task` and return its result. For an async handler, return an awaitable."""
@@ -157,6 +170,8 @@ class WrappedHandler:
         if attempt is None or attempt.task is not task:
             running_attempt.set(attempt := Attempt(task, self.timeout))
         running_parent.set(Parent(task.namespace, task.id, task.metadata))
+        if self._capture_log:
+            attempt.log = AttemptLog()
         return self._call_async(attempt) if self.is_async else self._call(attempt)
 
     def _call(self, attempt: Attempt) -> object:

@@ -13,7 +13,6 @@ import json
 import os
 import signal
 import threading
-import traceback
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -28,7 +27,9 @@ from z4sql.client.errors import Dead, Retry, Snooze, validate_delay_s
 from z4sql.client.model import Task, encode_result
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Attempt, running_attempt
+from z4sql.client.workers.failures import report_failure
 from z4sql.client.workers.tracing import HandlerSpan
+from z4sql.proto.failures import NO_REPORT
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -36,7 +37,8 @@ T = TypeVar("T")
 _IDLE_TIMEOUT_S: Final = 10.0
 _EXIT_TIMEOUT_S: Final = 1.0
 """How long a stopping worker waits for background asyncio tasks that handlers started, in seconds."""
-_MAX_TRACEBACK_CHARACTERS: Final = 10_000
+REPORT: Final = "z4_report"
+"""The attribute in which an exception from a child process has its `FailureReport`."""
 _MAX_EXECUTOR_THREADS: Final = 32
 
 
@@ -88,8 +90,8 @@ class HandlerRun:
         self._child = process
         self._running: asyncio.Task[tuple[object, BaseException | None]] | None = None
         self.has_timed_out = False
-        self.traceback = ""
-        """The traceback of the handler's exception, which is valid once `ended` is done."""
+        self.report = NO_REPORT
+        """The details of the handler's exception, which is valid once `ended` is done."""
         if attempt.timeout is not None:
             timer = self.ended.get_loop().call_later(attempt.timeout.total_seconds(), self._on_timeout)
             self.ended.add_done_callback(lambda _: timer.cancel())
@@ -192,9 +194,10 @@ class HandlerRun:
             # The handler forked, and the child returned from it. The child must not act as a second worker.
             os._exit(1)
         if error is not None and self.attempt.stores_traceback:
-            # A child process attaches its own traceback as a note.
-            notes = getattr(error, "__notes__", [""]) if self._child is not None else None
-            self.traceback = format_traceback(error) if notes is None else notes[-1]
+            if self._child is None:
+                self.report = report_failure(error, self.attempt.log)
+            else:
+                self.report = getattr(error, REPORT, NO_REPORT)
         if self._span is not None:
             self._span.end(error)
         with suppress(RuntimeError):  # The loop is closed, so the result is not needed.
@@ -204,15 +207,6 @@ class HandlerRun:
         if not self.ended.done():
             self.ended.set_result(error)
             self._decide()
-
-
-def format_traceback(error: BaseException) -> str:
-    """Return the last part of the traceback of `error`, or an empty string if formatting it fails."""
-    try:
-        text = "".join(traceback.format_exception(error))
-    except BaseException:
-        return ""
-    return text[-_MAX_TRACEBACK_CHARACTERS:].encode(errors="replace").decode()
 
 
 _Start = tuple[HandlerRun, Callable[[], Any]]

@@ -28,6 +28,7 @@ class WorkerOptions(TypedDict, total=False):
 
     name: str
     release: str
+    capture_log: bool
     grace_s: float
     cleanup_s: float
     timeout_s: float
@@ -73,6 +74,13 @@ def add_worker_arguments(parser: ArgumentParser) -> None:
     add("--max-abandoned", "max_abandoned", "number of abandoned tasks whose slots are replaced")
     add("--stall", "stall_s", "time for which hung tasks may impair the worker before it exits")
     add("--rpc-timeout", "timeout_s", "time limit of the worker's calls to the cluster")
+    parser.add_argument(
+        "--no-capture-log",
+        dest="capture_log",
+        action="store_false",
+        default=None,
+        help="do not store the end of a task's log with its failure",
+    )
     levels = ("debug", "info", "warning", "error")
     parser.add_argument("--log-level", choices=levels, help="minimum level to log (default: info)")
 

@@ -29,9 +29,10 @@ from z4sql.client.model import Task
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Attempt, current_attempt, running_attempt
 from z4sql.client.workers.django_connections import close_pools, drop_inherited_connections
+from z4sql.client.workers.failures import report_failure
 from z4sql.client.workers.handlers import (
+    REPORT,
     capture_outcome,
-    format_traceback,
     get_verdict_delay,
     handled_signals,
     run_handlers,
@@ -477,7 +478,7 @@ def _handle(
         return to_task_result(task, returned), None
     except BaseException as error:
         picklable = _to_picklable(error)
-        picklable.add_note(format_traceback(error))
+        setattr(picklable, REPORT, report_failure(error, current_attempt().log))
         return b"", picklable
 
 

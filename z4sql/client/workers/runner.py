@@ -261,7 +261,13 @@ class HandlerRunner:
         del self._abandoned[run]
         self._free_slot(delivery)
         with suppress(Z4Error):
-            await delivery.nack(run.attempt.cancel_reason, traceback=run.traceback)
+            await _fail_interrupted(delivery, run, run.attempt.cancel_reason)
+
+
+async def _fail_interrupted(delivery: Delivery, run: HandlerRun, reason: str) -> None:
+    """Nack a run that was stopped. Its cause is `reason`, regardless of how the handler reacted."""
+    lines = run.attempt.log.format() if run.attempt.log and run.attempt.stores_traceback else ""
+    await delivery.nack(reason, traceback=run.report.traceback, log=lines)
 
 
 def _log_outcome(delivery: Delivery, outcome: str, started_s: float) -> None:
@@ -289,7 +295,7 @@ async def _settle(delivery: Delivery, run: HandlerRun, fault: str = "") -> str:
         The outcome to log.
     """
     if run.has_timed_out or fault:
-        await delivery.nack(fault or run.attempt.cancel_reason, traceback=run.traceback)
+        await _fail_interrupted(delivery, run, fault or run.attempt.cancel_reason)
         return "failed" if fault else "timed_out"
     if not run.ended.done() or run.is_interrupted:
         # If the lease is still valid, the interruption must not cost the task an attempt.
@@ -311,11 +317,11 @@ async def _settle(delivery: Delivery, run: HandlerRun, fault: str = "") -> str:
     )
     match verdict:
         case Dead():
-            await delivery.dead(format_error(verdict), traceback=run.traceback)
+            await delivery.dead(format_error(verdict), **run.report._asdict())
             return "dead"
         case Retry():
             await delivery.nack(
-                format_error(verdict), delay=get_verdict_delay(verdict), traceback=run.traceback
+                format_error(verdict), delay=get_verdict_delay(verdict), **run.report._asdict()
             )
         case Snooze():
             await delivery.snooze(get_verdict_delay(verdict), format_error(verdict))
@@ -324,5 +330,5 @@ async def _settle(delivery: Delivery, run: HandlerRun, fault: str = "") -> str:
             await delivery.nack(_CANCELLED)
         case _:
             text = "; ".join(f"{type(item).__name__}: {format_error(item)}" for item in errors)
-            await delivery.nack(text, traceback=run.traceback)
+            await delivery.nack(text, **run.report._asdict())
     return "failed"

@@ -76,6 +76,7 @@ class Worker:
         health_port: int | None = None,
         max_abandoned: int = 32,
         stall_s: float = 30.0,
+        capture_log: bool = True,
     ) -> None:
         """Create a worker. It validates the connection settings and connects when it is run.
 
@@ -103,6 +104,7 @@ class Worker:
                 32). A run is abandoned if it continues after its timeout or the loss of its lease.
             stall_s: How long a handler may have more than `max_abandoned` abandoned runs, or block the event
                 loop, before the worker fails, in seconds (default: 30).
+            capture_log: Whether a failure stores the end of the handler's log with the task (default: True).
 
         Raises:
             ValueError: A duration, `health_port` or `max_abandoned` is not a number or is out of range.
@@ -121,6 +123,7 @@ class Worker:
         self._health_port = health_port
         self._max_abandoned = max_abandoned
         self._stall_s = stall_s
+        self._capture_log = capture_log
         self._endpoints = endpoints
         self._name = name
         self._release = release
@@ -207,7 +210,9 @@ class Worker:
                 raise TypeError(
                     "a handler must not be a generator function, because its body would never run"
                 )
-            wrapped = WrappedHandler(function, (*self._middleware, *middleware), timeout)
+            wrapped = WrappedHandler(
+                function, (*self._middleware, *middleware), timeout, capture_log=self._capture_log
+            )
             self._registrations.append(
                 Registration(
                     namespaces, wrapped, concurrency, prefetch, lease, process, limit, frozenset(declared)

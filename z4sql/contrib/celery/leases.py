@@ -16,6 +16,7 @@ from z4sql.client.access import change_reason
 from z4sql.client.errors import AccessDenied, NotFound, PreconditionFailed, Z4Error
 from z4sql.contrib.celery import large_values, revocations
 from z4sql.contrib.celery.cluster import Cluster
+from z4sql.contrib.celery.failures import Failure
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import AUTOMATIC_PREFIX
 from z4sql.proto.rpcs import Rpc
@@ -67,14 +68,13 @@ class Lease:
 
 @dataclass(frozen=True)
 class Cancel:
-    """A request to cancel a leased task, with `error` as its last error.
+    """A request to cancel a leased task, with `failure` as its last error.
 
     A cancellation cannot store an error, so a nack is sent first.
     """
 
     lease_token: int
-    error: str
-    traceback: str = ""
+    failure: Failure
     revoked_id: str = ""
     """Celery's ID of the task if it was revoked, or an empty string if a retry has replaced it."""
 
@@ -204,11 +204,8 @@ class Leases:
         request = pb.SettleRequest(namespaces={self._leases[token].namespace for token in batch})
         for token, settlement in batch.items():
             if isinstance(settlement, Cancel):
-                item: pb.Ack | pb.Nack | pb.Extension = pb.Nack(
-                    lease_token=token,
-                    error=settlement.error,
-                    traceback=settlement.traceback,
-                    delay_ms=_CANCEL_WINDOW_MS,
+                item: pb.Ack | pb.Nack | pb.Extension = settlement.failure.build_nack(
+                    token, delay_ms=_CANCEL_WINDOW_MS
                 )
             else:
                 item = settlement
@@ -240,7 +237,10 @@ class Leases:
     def _cancel(self, lease: Lease, cancel: Cancel, *, is_nacked: bool) -> None:
         with suppress(AccessDenied, NotFound, PreconditionFailed):
             # A nack is also rejected if an earlier request, whose response was lost, has applied it.
-            if is_nacked or self._cluster.get_task(lease.namespace, lease.task_id).last_error == cancel.error:
+            if (
+                is_nacked
+                or self._cluster.get_task(lease.namespace, lease.task_id).last_error == cancel.failure.error
+            ):
                 reason = RETRY_REASON
                 if cancel.revoked_id:
                     reason = revocations.read_reason(self._cluster, cancel.revoked_id)

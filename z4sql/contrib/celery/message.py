@@ -3,38 +3,20 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from celery.worker.state import revoked
 from kombu.transport import virtual
 
-from z4sql.client.errors import format_error
 from z4sql.contrib.celery.envelopes import Envelope, has_expired
+from z4sql.contrib.celery.failures import Failure
 from z4sql.contrib.celery.leases import Cancel, Lease, Leases, Settlement
 from z4sql.proto import z4_pb2 as pb
 
 LEASE: Final = "z4_lease"
 """The key for the `Lease` in a kombu message dictionary. Broadcast messages have none."""
-_MAX_ERROR_BYTES: Final = 960
-"""The maximum size of a reported error. z4 stores at most 1 KiB, which must include `_RETRIED`."""
-_MAX_TRACEBACK_CHARACTERS: Final = 4_096
 _REVOKED: Final = "TaskRevokedError: "
 _RETRIED: Final = " (retried as a new task)"
-
-
-class Failure(NamedTuple):
-    """The error with which an attempt failed."""
-
-    error: str
-    traceback: str = ""
-
-    @classmethod
-    def describe(cls, error: BaseException, traceback: str | None = "") -> Failure:
-        text = f"{type(error).__name__}: {format_error(error)}".removesuffix(": ")
-        tail = (traceback or "")[-_MAX_TRACEBACK_CHARACTERS:]
-        return cls(
-            text.encode()[:_MAX_ERROR_BYTES].decode(errors="ignore"), tail.encode(errors="replace").decode()
-        )
 
 
 def is_canceled_by_worker(task: pb.Task) -> bool:
@@ -84,9 +66,8 @@ class DeliveredMessage(virtual.Message):
 
     def on_reject(self, requeue: bool) -> None:
         if requeue:
-            error, traceback = self.failure or Failure("requeued")
             self._leases.settle(
-                pb.Nack(lease_token=self.lease.token, error=error, traceback=traceback, delay_ms=0)
+                (self.failure or Failure("requeued")).build_nack(self.lease.token, delay_ms=0)
             )
             return
         error = "the consumer rejected the message; see its log"
@@ -115,11 +96,10 @@ class DeliveredMessage(virtual.Message):
             revocation = f"expired at {headers['expires']}"
         settlement: Settlement = pb.Ack(lease_token=token)
         if revocation:
-            settlement = Cancel(token, _REVOKED + revocation, revoked_id=str(headers.get("id")))
+            settlement = Cancel(token, Failure(_REVOKED + revocation), revoked_id=str(headers.get("id")))
         elif self.failure is not None:
-            error, traceback = self.failure
             if self.is_retried:
-                settlement = Cancel(token, error + _RETRIED, traceback)
+                settlement = Cancel(token, self.failure._replace(error=self.failure.error + _RETRIED))
             else:
-                settlement = pb.Nack(lease_token=token, error=error, traceback=traceback, dead=True)
+                settlement = self.failure.build_nack(token, dead=True)
         self._leases.settle(settlement)

@@ -14,6 +14,7 @@ from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from functools import wraps
 from inspect import signature
+from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
 from celery import Task
@@ -26,8 +27,8 @@ from z4sql.client.origins import Parent, parent_finders
 from z4sql.contrib.celery import envelopes, large_values
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.contrib.celery.envelopes import Envelope
+from z4sql.contrib.celery.failures import FAILURE, Failure
 from z4sql.contrib.celery.leases import RETRY_REASON
-from z4sql.contrib.celery.message import Failure
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
@@ -86,10 +87,10 @@ def observe_retries(task: Any) -> None:
         error = given.get("exc") or sys.exception()
         if not isinstance(error, BaseException):
             error = Retry(error or "the task requested a retry")
-        lines = traceback.format_exception(error)
-        if error.__traceback__ is None:
-            lines[:0] = traceback.format_stack()[:-1]
-        previous = _retrying.set((task.request, Failure.describe(error, "".join(lines))))
+        stack = takewhile(lambda frame: frame.name != "trace_task", reversed(traceback.extract_stack()[:-1]))
+        failure = Failure.capture(error, task.request, list(stack)[::-1])
+        setattr(task.request, FAILURE, failure)
+        previous = _retrying.set((task.request, failure))
         try:
             return retry(*args, **kwargs)
         finally:
@@ -158,7 +159,7 @@ def _fail_attempt(cluster: Cluster, delivery: Delivery, failure: Failure, delay:
     # The next attempt has not started, although this one may have started without `acks_late`.
     request.extensions.add(lease_token=token, progress="")
     delay_ms = delay // timedelta(milliseconds=1)
-    request.nacks.add(lease_token=token, error=failure.error, traceback=failure.traceback, delay_ms=delay_ms)
+    request.nacks.append(failure.build_nack(token, delay_ms=delay_ms))
     if not any(result.status for result in cluster.call(Rpc.SETTLE, request, pb.SettleResponse).settled):
         return True
     task = cluster.get_task(delivery.namespace, delivery.task_id)

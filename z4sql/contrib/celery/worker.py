@@ -16,10 +16,12 @@ from celery.worker.request import Request
 from z4sql.contrib.celery.backend import Backend
 from z4sql.contrib.celery.cancellations import CancellationMonitor
 from z4sql.contrib.celery.chords import ChordMonitor
-from z4sql.contrib.celery.message import DeliveredMessage, Failure
+from z4sql.contrib.celery.failures import FAILURE, Failure, observe_failures
+from z4sql.contrib.celery.message import DeliveredMessage
 from z4sql.contrib.celery.retries import observe_retries
 from z4sql.contrib.celery.revocations import list_revoked_ids
 from z4sql.contrib.celery.transport import Channel, Transport
+from z4sql.proto.failures import FailureReport
 
 _CHECK_INTERVAL_S: Final = 3.0
 _TIMED_OUT: Final = "the attempt timed out"
@@ -49,6 +51,7 @@ def extend_worker(app: Any) -> None:
     task_received.connect(_on_task_received)
     with app.connection_for_read() as connection:
         if isinstance(connection.transport, Transport):
+            observe_failures(capture_log=app.conf.get("z4_capture_log", True))
             for task in app.tasks.values():
                 observe_retries(task)
 
@@ -183,8 +186,11 @@ class ReportingRequest(Request):
             self.message.is_retried = True
             error = error.exc or error
         if not isinstance(error, Ignore) and self.message.failure is None:
-            self.message.failure = Failure.describe(
-                error, (exc_info.traceback or "") + self._warn_about_chord()
+            text, report = getattr(exc_info, FAILURE, None) or Failure.describe(
+                error, FailureReport(exc_info.traceback or "")
+            )
+            self.message.failure = Failure(
+                text, report._replace(traceback=report.traceback + self._warn_about_chord())
             )
 
     def _warn_about_chord(self) -> str:

@@ -1,0 +1,13 @@
+"""A Django task."""
+
+from gateway import charge
+
+try:
+    from django.tasks import task
+except ImportError:
+    from django_tasks import task
+
+
+@task(takes_context=True)
+def job(context, customer):
+    charge(customer, context.attempt)

@@ -1,0 +1,93 @@
+"""One cause has one fingerprint, and different causes have different ones."""
+
+from __future__ import annotations
+
+import traceback
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from z4sql.client import Dead
+from z4sql.client.workers.failures import report_failure
+from z4sql.proto.failures import FINGERPRINT, FailureReport, complete_report
+
+pytestmark = pytest.mark.fast
+
+SOURCE = """
+import json
+def send(name, depth):
+    if depth:
+        return send(name, depth - 1)
+    if name.startswith("?"):
+        raise ValueError(f"{name} is unknown")
+    if name.startswith("!"):
+        raise ValueError(f"{name} is blocked")
+    return json.loads(name)["key"]
+def resend(name, depth):
+    return send(name, depth)
+"""
+MESSAGES = [
+    ("no user 17", "no user 123456", "no user 550e8400-e29b-41d4-a716-446655440000", "no user cus_abc"),
+    ("cannot mail ada@example.com", "cannot mail bob.smith@mail.org", "cannot mail 'Eve Long'"),
+    ("GET https://a.example/x?y failed", "GET http://10.0.0.1:80/ failed", "GET db.internal failed"),
+    ("OSError: missing /tmp/a", "OSError: missing C:\\files\\b", "OSError: missing deadbeef\nline 2"),
+    ("KeyError: missing /tmp/a",),
+    ("customer Ada has no card", "customer Grace Hopper has no card", "customer Émile has no card"),
+    ("customer Ada has no address",),
+    ('rejected {"id": "a"}', 'rejected {"id": "b", "x": []}'),
+    ("HTTP 404 from /a", "HTTP 404 from /b"),
+    ("HTTP 503 from /a",),
+    ("the attempt timed out after 5 s", "the attempt timed out after 0.25 s"),
+    ("the lease expired before the task was acknowledged",),
+    ("",),
+]
+
+
+def fail(path: Path, function: str, name: str, *, depth: int = 0, shift: int = 0) -> Exception:
+    """Deploy `SOURCE` to `path` with `shift` additional lines, and return the error of a call."""
+    path.mkdir(parents=True, exist_ok=True)
+    (path / "mail.py").write_text(source := "\n" * shift + SOURCE)
+    exec(compile(source, path / "mail.py", "exec"), module := dict[str, Any]())  # noqa: S102
+    with pytest.raises((ValueError, KeyError, TypeError)) as raised:
+        module[function](name, depth)
+    return raised.value.with_traceback(raised.tb.tb_next)
+
+
+def test_messages_are_grouped_without_their_variable_parts() -> None:
+    groups = [{complete_report(text, FailureReport()).fingerprint for text in texts} for texts in MESSAGES]
+    assert [texts for texts, group in zip(MESSAGES, groups, strict=True) if len(group) > 1] == []
+    assert len(set.union(*groups)) == len(MESSAGES)
+
+
+@pytest.mark.parametrize("folder", ["app", "lib/python3.11/site-packages/shop"])
+def test_exceptions_are_grouped_by_type_and_place_across_deploys(tmp_path: Path, folder: str) -> None:
+    def identify(error: Exception) -> str:
+        """Return the worker's fingerprint, after checking that the leader derives the same one."""
+        report, text = report_failure(error, None), "".join(traceback.format_exception(error))
+        cause = error.__cause__ or error
+        derived = complete_report(f"{type(cause).__name__}: {cause}", FailureReport(text))
+        assert (derived.error_type, derived.fingerprint) == (report.error_type, report.fingerprint)
+        return report.fingerprint
+
+    old, new = tmp_path / "1" / folder, tmp_path / "2" / folder
+    wrapped = Dead("gave up")
+    wrapped.__cause__ = fail(old, "send", "?carol")
+    same = [fail(old, "send", "?ada"), fail(new, "send", "?bob smith", depth=2, shift=7), wrapped]
+    assert len(set(map(identify, same))) == 1
+    others = [fail(old, "send", name) for name in ("!ada", "{", "{}", "[]")] + [fail(old, "resend", "?ada")]
+    assert len(set(map(identify, same + others))) == 1 + len(others)
+
+
+def test_javascript_errors_are_grouped_by_function() -> None:
+    def identify(name: str, function: str, line: int) -> str:
+        error = f"TypeError: no route to {name}"
+        stack = f"{error}\n    at {function} (file:///r{line}/mail.js:{line}:9)\n    at node:internal/x:1:1"
+        return complete_report(error, FailureReport(stack)).fingerprint
+
+    assert identify("ada", "send", 1) == identify("bob", "async send", 2) != identify("ada", "render", 1)
+
+
+def test_custom_fingerprint_overrides_the_texts() -> None:
+    (found,) = {complete_report(text, FailureReport(fingerprint="smtp")).fingerprint for text in "ab"}
+    assert FINGERPRINT.fullmatch(found)

@@ -1,0 +1,74 @@
+"""Describes the failure of a Celery task in the process that runs it, which alone has the log.
+
+The description reaches the worker's main process as an attribute of the ``ExceptionInfo`` that the pool
+returns. A task that succeeds without logging runs none of this code.
+"""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from celery._state import get_current_worker_task
+from celery.signals import task_failure, task_retry
+
+from z4sql.client.errors import format_error
+from z4sql.client.workers.failures import AttemptLog, capture_logs, report_failure
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.failures import NO_REPORT, FailureReport
+
+FAILURE: Final = "z4_failure"
+"""The attribute of a task's request or of an ``ExceptionInfo`` that holds the `Failure`."""
+_LOG: Final = "z4_log"
+_MAX_ERROR_BYTES: Final = 960
+"""The maximum size of a reported error. z4 stores at most 1 KiB, which must include a note about a retry."""
+
+
+class Failure(NamedTuple):
+    """The error with which an attempt failed."""
+
+    error: str
+    report: FailureReport = NO_REPORT
+
+    @classmethod
+    def describe(cls, error: BaseException, report: FailureReport = NO_REPORT) -> Failure:
+        text = f"{type(error).__name__}: {format_error(error)}".removesuffix(": ")
+        return cls(text.encode()[:_MAX_ERROR_BYTES].decode(errors="ignore"), report)
+
+    @classmethod
+    def capture(
+        cls, error: BaseException, request: Any, callers: Sequence[traceback.FrameSummary]
+    ) -> Failure:
+        """Describe an error of the running task, with its log. See `report_failure` for `callers`."""
+        return cls.describe(error, report_failure(error, request.get(_LOG), callers))
+
+    def build_nack(self, lease_token: int, *, delay_ms: int | None = None, dead: bool = False) -> pb.Nack:
+        details: dict[str, Any] = self.report.truncate()._asdict()
+        return pb.Nack(lease_token=lease_token, error=self.error, delay_ms=delay_ms, dead=dead, **details)
+
+
+def observe_failures(*, capture_log: bool) -> None:
+    """Attach a `Failure` to the outcome of each task that fails in this process or in its future children."""
+    task_failure.connect(_on_task_failure)
+    task_retry.connect(_on_task_retry)
+    if capture_log:
+        capture_logs(_find_log)
+
+
+def _find_log() -> AttemptLog | None:
+    if (task := get_current_worker_task()) is None:
+        return None
+    log: AttemptLog = task.request.get(_LOG) or vars(task.request).setdefault(_LOG, AttemptLog())
+    return log
+
+
+def _on_task_failure(sender: Any, einfo: Any, **_: Any) -> None:
+    # The signal has only a copy of an exception that cannot be pickled. The main process also sends it.
+    if (error := sys.exception()) is not None and sender.request.id is not None:
+        setattr(einfo, FAILURE, Failure.capture(error, sender.request, ()))
+
+
+def _on_task_retry(request: Any, einfo: Any, **_: Any) -> None:
+    setattr(einfo, FAILURE, request.get(FAILURE))

@@ -21,7 +21,7 @@ SYSTEM_TOOLS := $(SYSTEM_STAMP) $(MYSQL) .tools $(TYPESCRIPT)
 
 .PHONY: help setup accelerator fuzz-accelerator upgrade-deps demo test test-system test-compose test-fast test-long coverage lint sim sql-corpus test-clients \
 	test-console fuzz bench bench-reads bench-queues bench-apps rivals bench-consensus bench-backups bench-stalls screenshots proto \
-	soak bench-bytecodes bench-archive test-celery test-apps test-engines bench-celery docs settings-doc compose_up compose_down clean
+	soak bench-bytecodes bench-archive bench-failures test-celery test-apps test-engines bench-celery docs settings-doc compose_up compose_down clean
 
 ## List the targets.
 help:
@@ -217,6 +217,10 @@ bench-reads: $(STAMP) $(MYSQL)
 ## Benchmark searches in an archive of five million tasks.
 bench-archive: $(STAMP)
 	$(BIN)/python -m benchmarks.archive $(ARGS)
+
+## Benchmark grouping a million failed tasks by cause.
+bench-failures: $(STAMP)
+	$(BIN)/python -m benchmarks.failures $(ARGS)
 
 ## Benchmark Raft, failover, restarts and snapshots against etcd.
 bench-consensus: $(STAMP)

@@ -116,7 +116,15 @@ def write_archive(root: Path, kind: str, rows: list[Row]) -> None:
         if kind == "parquet-0.2.0":
             is_truncated = len(namespace) > 245
             table = table.drop_columns(
-                ["progress", "batch", "after_batch", "traceback", "batch_result"]
+                [
+                    "progress",
+                    "batch",
+                    "after_batch",
+                    "traceback",
+                    "batch_result",
+                    "error_fingerprint",
+                    "failures",
+                ]
                 + ["namespace_name"] * (not is_truncated)
             )
         folder = root / format_folder_name(namespace) / f"day={day}"

@@ -102,6 +102,7 @@ nav:
       - Inspect and manage tasks:
           - how-to/use-the-web-console.md
           - how-to/query-tasks-with-sql.md
+          - how-to/troubleshoot-tasks.md
           - how-to/find-tasks-by-metadata.md
           - how-to/connect-sql-clients.md
           - how-to/use-the-command-line.md

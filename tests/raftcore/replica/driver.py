@@ -26,12 +26,16 @@ CONFIG = CoreConfig(commit_delay_us=0)
 class DrivenReplica:
     """A replica with an in-memory log store and a simple state machine."""
 
-    def __init__(self, node: int, voters: list[int], limits: ReplicaLimits, config: CoreConfig) -> None:
+    def __init__(
+        self, node: int, voters: list[int], limits: ReplicaLimits, config: CoreConfig, apply_delay_us: int
+    ) -> None:
         self.node = NodeId(node)
         self.store = MemoryLogStore()
         self.store.bootstrap(SHARD, self.node, membership_of(*voters))
         recovered = self.store.recover(SHARD, self.node, Index(0), config.max_tail_bytes)
-        self.replica = Replica(RaftCore(config, recovered, Random(node)), limits)
+        self.replica = Replica(
+            RaftCore(config, recovered, Random(node)), limits, apply_delay_us=apply_delay_us
+        )
         self.applies = True
         self.to_apply: list[Entry] = []
         self.applied_commands: list[bytes] = []
@@ -59,10 +63,11 @@ class Cluster:
         count: int = 3,
         limits: ReplicaLimits = ReplicaLimits(),  # noqa: B008
         config: CoreConfig = CONFIG,
+        apply_delay_us: int = 0,
     ) -> None:
         voters = list(range(1, count + 1))
         self.now = Instant(0)
-        self.nodes = {node: DrivenReplica(node, voters, limits, config) for node in voters}
+        self.nodes = {node: DrivenReplica(node, voters, limits, config, apply_delay_us) for node in voters}
         self.cut: set[int] = set()
         self.drops: Callable[[Message], bool] = lambda message: False
         for driven in self.nodes.values():

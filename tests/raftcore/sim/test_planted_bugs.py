@@ -329,6 +329,11 @@ def match_proposals_by_index_only(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(PendingTable, "decided", decided)
 
 
+def skip_the_leaders_work(patch: pytest.MonkeyPatch) -> None:
+    """Inject a bug in which a leader reports that it is idle although it has messages to send."""
+    patch.setattr(Leader, "is_idle", lambda self: True)
+
+
 def invite_blank_voters(patch: pytest.MonkeyPatch) -> None:
     """Inject a bug that lets a new, empty replica take part in elections too early (TiKV #529).
 
@@ -498,6 +503,7 @@ PLANTED = [
             read_before_the_first_own_commit,
             reject_pending_proposals,
             invite_blank_voters,
+            skip_the_leaders_work,
         )
     ],
 ]

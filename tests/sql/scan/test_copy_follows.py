@@ -14,6 +14,7 @@ import pytest
 from raftcore.core.codec import encode_group
 from raftcore.core.types import Entry, EntryKind, Index, Term
 from tests.waiting import until
+from z4sql import changefeed
 from z4sql.changefeed import ChangeFeed
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import ReplicaUnavailable, SqlError
@@ -116,6 +117,26 @@ async def test_the_copy_starts_from_a_checkpoint_and_follows(tmp_path: Path) -> 
         with copy.acquire() as view:
             assert TaskReader(view.store).count("before") == 3
             assert TaskReader(view.store).count("after") == 100
+
+
+async def test_linearizable_read_does_not_wait_for_a_batch_of_entries(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(changefeed, "_BATCH_INTERVAL_S", 3_600.0)
+    async with following(tmp_path) as (peer, copy, _):
+        for _ in range(5):
+            peer.write("after")
+        await copy.wait_for(2, WAIT_S)
+        await copy.fetch_rows("consumers", ["*"], WAIT_S)
+        assert copy.applied_index == 2, "the other entries wait in a batch"
+        assert await copy.read_index(WAIT_S) == copy.applied_index == 6
+
+
+async def test_batched_entries_arrive_without_a_read(tmp_path: Path) -> None:
+    async with following(tmp_path) as (peer, copy, _):
+        for _ in range(300):
+            peer.write("after")
+        await copy.wait_for(301, WAIT_S)
 
 
 async def test_lag_includes_the_time_since_the_peer_had_cluster_contact(tmp_path: Path) -> None:

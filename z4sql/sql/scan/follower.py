@@ -233,7 +233,7 @@ class SqlReplica:
 
     @property
     def lag_ms(self) -> int:
-        """An upper bound on the staleness of the SQL replica, in milliseconds.
+        """The staleness of the SQL replica beyond the delays of batching, in milliseconds.
 
         It is the longer of two durations:
 

@@ -20,6 +20,8 @@ from raftcore.core.types import Entry, EntryKind
 _NUMBER = struct.Struct("<I")
 _REST = struct.Struct("<IQQB")
 _HEADER = struct.Struct("<IIQQB")
+_SINGLE_COMMAND = struct.Struct("<II")
+"""The header of the most common command group, which has one command."""
 
 ENTRY_HEADER_BYTES = _HEADER.size
 
@@ -116,6 +118,8 @@ def decode_group(data: bytes) -> list[memoryview]:
     Raises:
         BadFrame: If the encoded command count and lengths do not match the size of ``data``.
     """
+    if data[:8] == _SINGLE_COMMAND.pack(1, max(len(data) - 8, 0)):
+        return [memoryview(data)[8:]]
     if len(data) < 4:
         raise BadFrame(f"truncated command group: only {len(data)} bytes")
     (count,) = _NUMBER.unpack_from(data)

@@ -459,14 +459,15 @@ class _ApplyBatch:
         results: list[bytes] = []
         self._entry = entry
         if entry.kind == _COMMANDS:
-            commands = [_parse(bytes(data)) for data in decode_group(entry.data)]
-            kinds = [command.WhichOneof("kind") for command in commands]
-            needs_lookup = not _LOOKUP_COMMANDS.isdisjoint(kinds) or any(
-                command.create_tasks.unique_tasks for command in commands
-            )
+            commands, kinds, needs_lookup, newest_us = [], [], False, self._clock_us
+            for data in decode_group(entry.data):
+                commands.append(command := _parse(bytes(data)))
+                kinds.append(kind := command.WhichOneof("kind"))
+                if kind in _LOOKUP_COMMANDS or command.create_tasks.unique_tasks:
+                    needs_lookup = True
+                newest_us = max(newest_us, command.stamp_us)
             # Request expiry scans the store, so earlier entries must be written first. Otherwise, the result
             # would depend on how entries were batched.
-            newest_us = max((command.stamp_us for command in commands), default=0)
             if self._pending and (
                 (needs_lookup and self._has_unreadable_tasks)
                 # Measuring reads many key ranges, and each read filters all unwritten tasks.
@@ -474,7 +475,7 @@ class _ApplyBatch:
                 or self._tasks.unwritten_bytes > _MAX_UNWRITTEN_BYTES
                 # Deleting a namespace walks its stored lanes in steps.
                 or "delete_namespace" in kinds
-                or self._requests.due(max(self._clock_us, newest_us))
+                or self._requests.due(newest_us)
             ):
                 self.write()
                 self._begin()

@@ -475,10 +475,10 @@ PLANTED = [
     Planted("entry skipped by the applier", host=SkipsAnEntry),
     Planted("answer though the sync failed", host=RepliesAfterFailedSync, first=8),
     Planted("installation forgotten", host=IgnoresPendingInstall),
-    Planted(spaced(match_proposals_by_index_only), plant=match_proposals_by_index_only, first=31),
-    Planted("commit what was not verified", plant=commit_unverified_entries, first=154),
+    Planted(spaced(match_proposals_by_index_only), plant=match_proposals_by_index_only, first=49),
+    Planted("commit what was not verified", plant=commit_unverified_entries, first=163),
     Planted(spaced(commit_old_terms_by_counting), plant=commit_old_terms_by_counting, first=6),
-    Planted(spaced(count_votes_per_message), plant=count_votes_per_message, first=7),
+    Planted(spaced(count_votes_per_message), plant=count_votes_per_message, first=8),
     *[
         Planted(spaced(plant), plant=plant, world=LeadersArePaused, duration_us=2_000_000)
         for plant in (read_without_confirmation, reused_read_position)
@@ -486,6 +486,7 @@ PLANTED = [
     Planted(
         spaced(change_before_own_commit),
         plant=change_before_own_commit,
+        first=45,
         world=LeadersChangeMembers,
         duration_us=3_000_000,
     ),

@@ -254,8 +254,10 @@ class ReadScheduler:
         self._iteration += 1
         is_oldest_granted = False
         for queue in (self._arrivals, self._unauthenticated, self._authenticated, self._requests):
-            queue.left_s = min(queue.left_s + queue.budget_s, queue.budget_s)
             queue.stepped_s = 0.0
+            if queue.left_s == queue.budget_s and not queue.waiting:
+                continue
+            queue.left_s = min(queue.left_s + queue.budget_s, queue.budget_s)
             if queue.waiting:
                 self._schedule_iteration()
             while queue.waiting and queue.left_s > 0:

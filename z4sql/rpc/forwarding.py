@@ -238,7 +238,7 @@ def time_left_s(context: CallHeaders) -> float:
 
 def is_forwarded(context: CallHeaders) -> bool:
     """Return True if another peer forwarded the call because it considers this peer the leader."""
-    return any(key == FORWARDED for key, _ in context.invocation_metadata() or ())
+    return FORWARDED in dict(context.invocation_metadata() or ())
 
 
 def is_printable_ascii(value: str | bytes) -> bool:

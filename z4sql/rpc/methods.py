@@ -213,16 +213,16 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         Raises:
             CallError: The header `z4-cluster-id` is present and does not name this peer's cluster.
         """
-        for key, value in metadata:
-            if key == CLUSTER_ID and value != (own := self.cluster_id()):
-                raise self.find_rejection() or CallError(
-                    StatusCode.UNAVAILABLE,
-                    f"the call is for cluster {value[:64]!r}, but this peer belongs to "
-                    f"{f'cluster {own!r}' if own else 'no cluster'}. The request was not executed; "
-                    "check the address.",
-                    reason="WRONG_CLUSTER",
-                    field=CLUSTER_ID,
-                )
+        value = dict(metadata).get(CLUSTER_ID)
+        if value is not None and value != (own := self.cluster_id()):
+            raise self.find_rejection() or CallError(
+                StatusCode.UNAVAILABLE,
+                f"the call is for cluster {value[:64]!r}, but this peer belongs to "
+                f"{f'cluster {own!r}' if own else 'no cluster'}. The request was not executed; "
+                "check the address.",
+                reason="WRONG_CLUSTER",
+                field=CLUSTER_ID,
+            )
 
     def add(self, rpc: Rpc, handler: Callable[[Q, Context], Awaitable[Message | bytes]]) -> None:
         """Register the handler of an ordinary unary RPC.

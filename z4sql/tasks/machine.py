@@ -384,6 +384,7 @@ class _ApplyBatch:
         "_counters",
         "_created",
         "_created_shards",
+        "_enabled_version",
         "_entry",
         "_first_created",
         "_has_expired",
@@ -429,6 +430,7 @@ class _ApplyBatch:
         self._used_sequences = 0
         self._clock_us = machine.clock_us
         self._cluster_version = machine.command_version
+        self._enabled_version = 0
         self._clock = machine.clock
         self._created_shards = machine.created_shards
         self._begin()
@@ -527,12 +529,17 @@ class _ApplyBatch:
         self._namespaces.written()
         self._counters.written()
 
+    def _enable_version(self, version: int) -> None:
+        self._cluster_version = self._enabled_version = version
+        self._namespaces.applies_patterns = version >= 3
+        self._tasks.archives.counts_copies = self._tasks.revoked.is_enabled = version >= 4
+        self._tasks.grants.is_stored = version >= 5
+        self._requests.expiry_step_us = requests.EXPIRY_STEP_US if version >= 5 else 1
+
     def _command(self, command: pb.Command, kind: str | None, first: int) -> bytes:
         clock_us = self._clock_us = max(self._clock_us, command.stamp_us)
-        self._cluster_version = max(self._cluster_version, command.version)
-        self._namespaces.applies_patterns = self._cluster_version >= 3
-        self._tasks.archives.counts_copies = self._tasks.revoked.is_enabled = self._cluster_version >= 4
-        self._tasks.grants.is_stored = self._cluster_version >= 5
+        if command.version > self._enabled_version:
+            self._enable_version(max(self._cluster_version, command.version))
         self._history.start_command(command.author, self._entry.index, clock_us, self._cluster_version)
         if self._requests.due(clock_us):
             self._expire_requests(command)
@@ -674,20 +681,22 @@ class _ApplyBatch:
 
     def _find_request(self, request_id: str, scope: bytes, fingerprint: bytes) -> KnownRequest | None:
         """Return the earlier request with the same request ID and namespaces, or None."""
-        find = self._requests.find
-        known = find(requests.command_key(request_id, scope), self._clock_us)
-        if known is not None or not scope:
+        table = self._requests
+        known = table.find(requests.command_key(request_id, scope), self._clock_us)
+        if known is not None or not (scope and table.may_have_unscoped):
             return known
         # The original may have been applied at cluster version 3, when IDs had no scope. The fingerprint
         # covers the namespaces, so a request of another tenant never matches.
-        known = find(requests.command_key(request_id), self._clock_us)
+        known = table.find(requests.command_key(request_id), self._clock_us)
         return known if known is not None and known.fingerprint == fingerprint else None
 
     def _find_command(self, command: pb.Command) -> KnownRequest | None:
         return self._find_request(command.request_id, command.request_scope, command.fingerprint)
 
     def _remember_request(self, command: pb.Command, result: bytes) -> None:
-        key = requests.command_key(command.request_id, command.request_scope)
+        if not (scope := command.request_scope):
+            self._requests.may_have_unscoped = True
+        key = requests.command_key(command.request_id, scope)
         self._requests.remember(self._batch, key, self._clock_us, command.fingerprint, result)
 
     def _expire_requests(self, command: pb.Command) -> None:
@@ -899,7 +908,7 @@ class _ApplyBatch:
 
     def _create(self, command: pb.Command, first: int) -> bytes:
         create = command.create_tasks
-        task_keys, records = list(create.task_keys), list(create.records)
+        task_keys, records = create.task_keys[:], create.records[:]
         count = len(task_keys)
         first += self._take_sequences(count)
         if create.requests or create.unique_tasks or create.HasField("batches"):
@@ -939,18 +948,19 @@ class _ApplyBatch:
         This is a faster version of `TaskTable.put_new` for the common case.
         """
         put = self._batch.put
-        for key, record in zip(keys, records, strict=True):
-            put(TASK + key, record)
+        index_keys, tasks = self._machine.effects.index_keys, zip(keys, records, strict=True)
         if not self._machine.with_due_index:
-            return
-        index_keys = self._machine.effects.index_keys
-        if create.clock_us:
-            for key, record in zip(keys, records, strict=True):
+            for key, record in tasks:
+                put(TASK + key, record)
+        elif create.clock_us:
+            for key, record in tasks:
+                put(TASK + key, record)
                 put(entry := initial_index_key(key, record), due_value(record))
                 index_keys.append(entry)
         else:
             # Without a clock offset, the due time equals deliver_at, so the index key repeats that time.
-            for key, record in zip(keys, records, strict=True):
+            for key, record in tasks:
+                put(TASK + key, record)
                 index = AT_TIME if record[FLAGS_AT] & FLAG_BY_CLOCK else DUE
                 value = b"" if record[EXPIRES_AT] == NEVER else record[DUE_VALUE]
                 put(entry := index + key[:-8] + key[-16:], value)

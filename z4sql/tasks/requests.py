@@ -22,6 +22,13 @@ WINDOW_US: Final = 15 * 60 * 1_000_000
 MIN_EXPIRED_PER_COMMAND: Final = 256
 EXPIRED_PER_REQUEST: Final = 2
 """How many expired request IDs are deleted for each new one, so that cleanup keeps up at any load."""
+EXPIRY_STEP_US: Final = 1_000_000
+"""The interval at which expired IDs are deleted since cluster version 5, in microseconds.
+
+Under a steady load, every log entry would otherwise scan the store to delete a single ID.
+"""
+_UNSCOPED = REQUEST + b"\0"
+_SCOPED = _UNSCOPED + b"\xff"
 _VALUE = struct.Struct("<qB")
 _TIME_BYTES = 8
 
@@ -42,7 +49,7 @@ def command_key(request_id: str, scope: bytes = b"") -> bytes:
     ``scope`` is a hash of the request's namespaces. It is preceded by the byte 0xFF, which does not occur in
     UTF-8. A key with a scope therefore cannot collide with the keys that cluster version 3 wrote without one.
     """
-    return REQUEST + b"\0" + (scope and b"\xff" + scope) + request_id.encode()
+    return (_SCOPED + scope if scope else _UNSCOPED) + request_id.encode()
 
 
 def task_request_key(ns_prefix: bytes, request_id: str) -> bytes:
@@ -66,6 +73,10 @@ class RequestTable:
         self._expired_to = EXPIRY
         self._oldest_us: int | None = None
         """A lower bound for the timestamps of all stored request IDs, or None if no IDs are stored."""
+        self.expiry_step_us = 1
+        """`due` and `expire` round the time down to a multiple of this value."""
+        self.may_have_unscoped = False
+        """False if no `command_key` without a scope is stored, so that there is no need to look for one."""
 
     def open(self, store: Store) -> None:
         """Reset the table to the state in ``store``."""
@@ -74,6 +85,8 @@ class RequestTable:
         self._unwritten_since_us = None
         self._expired_to = EXPIRY
         self._oldest_us = self._next_expiry()
+        self.expiry_step_us = 1
+        self.may_have_unscoped = next(store.keys(_UNSCOPED, _SCOPED), None) is not None
 
     def find(self, key: bytes, clock_us: int) -> KnownRequest | None:
         """Return the request stored under ``key``, or None if it is unknown or expired at ``clock_us``."""
@@ -133,12 +146,15 @@ class RequestTable:
         """
         batch.put(EXPIRY + time_bytes(stamp_us) + key, b"")
         since_us, oldest_us = self._unwritten_since_us, self._oldest_us
-        self._unwritten_since_us = stamp_us if since_us is None else min(since_us, stamp_us)
-        self._oldest_us = stamp_us if oldest_us is None else min(oldest_us, stamp_us)
+        if since_us is None or stamp_us < since_us:
+            self._unwritten_since_us = stamp_us
+        if oldest_us is None or stamp_us < oldest_us:
+            self._oldest_us = stamp_us
 
     def due(self, clock_us: int) -> bool:
         """Return True if any stored request ID may have expired by ``clock_us``, so `expire` should run."""
-        return self._oldest_us is not None and self._oldest_us <= clock_us - WINDOW_US
+        oldest_us = self._oldest_us
+        return oldest_us is not None and oldest_us <= clock_us - clock_us % self.expiry_step_us - WINDOW_US
 
     def expire(self, batch: Batch, clock_us: int, max_count: int) -> bool:
         """Delete up to ``max_count`` request IDs that have expired by ``clock_us``. Return True if any had.
@@ -146,7 +162,7 @@ class RequestTable:
         Each call resumes where the previous call stopped, so it does not revisit deletions that are still
         unwritten.
         """
-        end_us = clock_us - WINDOW_US
+        end_us = clock_us - clock_us % self.expiry_step_us - WINDOW_US
         end = EXPIRY + time_bytes(max(end_us, 0)) + b"\xff"
         expired = list(islice(self._store.keys(self._expired_to, end), max_count))
         for expiry in expired:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 from http import HTTPStatus
+from itertools import chain
 from typing import Final
 
 from h2rpc.http1_request import Http1Request
@@ -35,9 +36,9 @@ class ClientCalls:
         path, address = request.target.decode(), request.connection.client_address
         if path not in self._methods.unary_calls:
             return False
-        metadata = tuple(
-            [(name.decode("latin-1"), value.decode("latin-1")) for name, value in request.headers]
-        )
+        # No header contains a line feed, so all of them can be decoded in one call.
+        texts = b"\n".join(chain.from_iterable(request.headers)).decode("latin-1").split("\n")
+        metadata = tuple(zip(texts[::2], texts[1::2], strict=True))
         headers = dict(metadata)
         if (
             CLIENT_HEADER not in headers

@@ -240,6 +240,7 @@ class Consumer:
         """The event loop time of the last message from the consumer."""
         self._renewal_timer: asyncio.TimerHandle | None = None
         """The timer that next checks whether the consumer's leases need automatic renewal."""
+        self._renewal_at_us = 0
         self.held: dict[int, TaskLease] = {}
         self.last_round = 0
         """A sequence number that shows how recently the consumer received tasks, for round-robin delivery."""
@@ -462,7 +463,7 @@ class Consumer:
         lease.sent_s, lease.started_us = self._loop.time(), now_us
         if self.claim.report_start:
             lease.started, self._unstarted[lease.token] = False, lease
-            self._schedule_renewal(self._context.builder.stamp_us() + int(_UNREAD_S * 1e6))
+            self._schedule_renewal(now_us + int(_UNREAD_S * 1e6))
         payload = inline_payload(record, header)
         if payload is None:
             payload = self._context.reader.read_payload(task_key, record)
@@ -540,13 +541,14 @@ class Consumer:
         disconnects.
         """
         self._record_contact()
+        now_us = self._context.builder.stamp_us()
         for token in tokens:
             if (lease := self.held.get(token)) is not None:
-                self._leases.record_start(lease)
+                self._leases.record_start(lease, now_us)
                 self._unstarted.pop(token, None)
                 lease.started, lease.last_contact_s = True, self._last_contact_s
                 half_us = lease.until_us - lease.length_us // 2
-                if half_us <= self._context.builder.stamp_us() and not lease.settling:
+                if half_us <= now_us and not lease.settling:
                     # Half of the lease has passed, so the consumer was stalled and may stall again.
                     self._extend(lease)
                 # Automatic renewal protects a worker whose task holds Python's GIL. Such a worker cannot
@@ -577,11 +579,12 @@ class Consumer:
         The timer fires at ``at_us``, in monotonic cluster time. If it is already set to fire earlier, it is
         left unchanged.
         """
-        wait_s = max((at_us - self._context.builder.stamp_us()) / 1e6, _MIN_RENEWAL_DELAY_S)
         if self._renewal_timer is not None:
-            if self._renewal_timer.when() <= self._loop.time() + wait_s:
+            if self._renewal_at_us <= at_us:
                 return
             self._renewal_timer.cancel()
+        wait_s = max((at_us - self._context.builder.stamp_us()) / 1e6, _MIN_RENEWAL_DELAY_S)
+        self._renewal_at_us = at_us
         self._renewal_timer = self._loop.call_later(wait_s, self._renew_leases)
 
     def _renew_leases(self) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -330,7 +330,7 @@ class LeaseTable:
         if lease.started is False and not terms.is_unary and not terms.session:
             # The stream may have reported the start just before the leader changed, and cannot be resumed to
             # report it again.
-            self.record_start(lease)
+            self.record_start(lease, context.builder.stamp_us())
         return lease
 
     def _infer_terms(self, task_key: bytes, record: Record) -> pb.LeaseTerms:
@@ -360,13 +360,13 @@ class LeaseTable:
         started, self._started = self._started, []
         return started
 
-    def record_start(self, lease: TaskLease, running_ms: int = 0) -> None:
-        """Record that a consumer started a task ``running_ms`` ago. Only the first report has an effect.
+    def record_start(self, lease: TaskLease, started_us: int) -> None:
+        """Record that a consumer started a task at ``started_us``. Only the first report has an effect.
 
         The start is replicated with the lease's next settlement, or by `save_start` if that takes too long.
         """
         if lease.started is False:
-            lease.started_us = max(lease.started_us, self._context.builder.stamp_us() - running_ms * 1000)
+            lease.started_us = max(lease.started_us, started_us)
             lease.started = lease.has_unsaved_start = True
             self._started.append(lease.token)
 
@@ -486,7 +486,7 @@ class LeaseTable:
             self._settle_unknown(namespaces, token, kind, done, retry)
             return
         if running_ms:
-            self.record_start(lease, running_ms)
+            self.record_start(lease, self._context.builder.stamp_us() - running_ms * 1000)
         item = Settlement(lease.task_key, token, kind, 0, error, result, progress)
         if kind is SettleKind.EXTEND:
             at_us = self._context.builder.stamp_us() + (lease_ms * 1000 or lease.length_us)
@@ -893,16 +893,14 @@ class SettlementBatcher:
             self._requeue(batch)
             return
         if isinstance(result, bytes):
-            outcomes = settle_outcome(result)
-            for (item, done), outcome in zip(batch, outcomes, strict=True):
+            counts: dict[tuple[SettleKind, SettleOutcome, bytes], int] = {}
+            for (item, done), outcome in zip(batch, settle_outcome(result), strict=True):
                 done(item, outcome)
-            counts = Counter(
-                (item.kind, outcome, decode_namespace(item.task_key))
-                for (item, _), outcome in zip(batch, outcomes, strict=True)
-                if item is not _NO_TASK
-            )
-            for (kind, outcome, namespace), count in counts.items():
-                self._observer.record_settled(kind.name.lower(), outcome, namespace, count)
+                if item is not _NO_TASK:
+                    key = item.kind, outcome, item.task_key[1:-SUFFIX_BYTES]
+                    counts[key] = counts.get(key, 0) + 1
+            for (kind, outcome, name), count in counts.items():
+                self._observer.record_settled(kind.name.lower(), outcome, name.decode(), count)
         if self._waiting and not self._scheduled:
             self._scheduled = True
             self._loop.call_soon(self._flush)

@@ -1011,25 +1011,21 @@ class LifecycleCommands:
 
         Decode the result with `settle_outcome`.
         """
-        kinds = bytes([item.kind for item in items])
-        results = {position: item.result for position, item in enumerate(items) if item.result}
-        command = pb.Settle(
-            task_keys=[item.task_key for item in items],
-            tokens=[item.token for item in items],
-            kinds=kinds,
-            results=results,
-            progress={
-                position: item.progress for position, item in enumerate(items) if item.progress is not None
-            },
-            at_us=[item.at_us for item in items],
-            ends={position: item.end for position, item in enumerate(items) if item.end is not None},
-            errors={
-                position: truncate_utf8(item.error.encode(errors="replace"), MAX_LAST_ERROR_BYTES)
-                for position, item in enumerate(items)
-                if item.error
-            },
-        )
-        if any(starts := [item.started_us for item in items]) and self.cluster_version() >= 5:
+        columns = zip(*items, strict=True) if items else [()] * len(Settlement._fields)
+        task_keys, tokens, kinds, times_us, errors, results, progress, ends, starts, _ = columns
+        command = pb.Settle(task_keys=task_keys, tokens=tokens, kinds=bytes(kinds), at_us=times_us)
+        if any(errors) or any(results) or progress.count(None) + ends.count(None) < 2 * len(items):
+            for position, item in enumerate(items):
+                if item.error:
+                    error = item.error.encode(errors="replace")
+                    command.errors[position] = truncate_utf8(error, MAX_LAST_ERROR_BYTES)
+                if item.result:
+                    command.results[position] = item.result
+                if item.progress is not None:
+                    command.progress[position] = item.progress
+                if item.end is not None:
+                    command.ends[position].CopyFrom(item.end)
+        if any(starts) and self.cluster_version() >= 5:
             command.started_us.extend(starts)
         if not FAILING_KINDS.isdisjoint(kinds) and self.cluster_version() >= 5:
             for position, item in enumerate(items):

@@ -470,8 +470,8 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
     seen: set[bytes] = set()
     done: dict[bytes, bytes] = {}
     old_index_entries: list[bytes] = []
-    errors, results, failures = dict(command.errors), dict(command.results), command.failures
-    loops = accelerator.loops
+    errors, results, failures = command.errors, command.results, command.failures
+    detailed, loops = {*errors, *results}, accelerator.loops
     revoked, starts = table.revoked.leases, list(command.started_us)
     ended: dict[int, bytes] = {}
     items = zip(
@@ -490,7 +490,7 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
             continue
         if starts and starts[position]:
             data = apply_start(data, starts[position])
-        is_plain = position not in errors and position not in results and not data[FLAGS_AT] & FLAG_IN_BATCH
+        is_plain = position not in detailed and not data[FLAGS_AT] & FLAG_IN_BATCH
         if number == _ACK and is_plain:
             acked = (loops and loops.apply_ack(data, token, stamp_us)) or apply_ack(data, token, stamp_us)
             if acked is not None:

@@ -376,7 +376,12 @@ class TaskTable:
 
     def count(self, task_keys: Iterable[bytes], before: State, after: State) -> None:
         """Update the counters for tasks that changed from the state ``before`` to the state ``after``."""
-        for ns_prefix, count in Counter([task_key[:-SUFFIX_BYTES] for task_key in task_keys]).items():
+        prefixes = [task_key[:-SUFFIX_BYTES] for task_key in task_keys]
+        # A command usually has one namespace, and comparing costs less than hashing.
+        if prefixes and prefixes.count(prefixes[0]) == len(prefixes):
+            self._counters.moved(prefixes[0], before, after, len(prefixes))
+            return
+        for ns_prefix, count in Counter(prefixes).items():
             self._counters.moved(ns_prefix, before, after, count)
 
     def move(self, task_key: bytes, record: Record, deliver_at_us: int) -> bytes:

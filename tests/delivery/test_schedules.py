@@ -213,10 +213,12 @@ class Calls:
         state = SimpleNamespace(reader=lambda: world.reader)
         self.service = Schedules(build_context(forwarding=self, builder=world.builder, state=state))
 
-    async def execute(self, make: Callable[[], bytes], _timeout_s: float) -> bytes:
+    async def execute(self, make: Callable[[], bytes], _limit: object) -> bytes:
         result = await self._world.execute_command(make())
         assert isinstance(result, bytes)
         return result
+
+    execute_change = execute
 
     def time_remaining(self) -> float:
         return 10

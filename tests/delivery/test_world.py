@@ -30,7 +30,7 @@ SEEDS_LONG = int(os.environ.get("Z4_DELIVERY_SEEDS", "200"))
 
 
 async def chaos(path: Path, seed: int, worker_kind: type[Worker] = Worker) -> Counter[str]:
-    """Run one simulation, and return how many tasks were leased in the entries that created them."""
+    """Run one simulation, and count the tasks that creates leased, in total and during failovers."""
     world = World(path, seed, NEWEST if seed % 3 else OLDEST)
     random = world.random
     if random.random() < 0.8:
@@ -208,3 +208,7 @@ def test_every_task_is_delivered_in_time_and_settled_once(
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=pytest.mark.long) for n in range(2, 100))])
 def test_every_task_is_settled_once_when_workers_use_unary_calls(tmp_path: Path, seed: int) -> None:
     run(chaos(tmp_path / "state", seed, Caller))
+
+
+def test_simulation_changes_the_leader_while_a_create_leases_its_tasks(tmp_path: Path) -> None:
+    assert any(run(chaos(tmp_path / str(seed) / "state", seed))["during_failover"] for seed in range(1, 20))

@@ -55,7 +55,7 @@ def restored(file: Path, peer: PeerProcess, *flags: str) -> subprocess.Completed
 
 def rows(peer: PeerProcess, table: str) -> list[tuple[object, ...]]:
     columns = "id, deliver_at, state, attempts, metadata, created_at, finished_at, last_error, payload"
-    if table == "task_events":
+    if table != "tasks":
         columns = "*"
     port = peer.ports.sql
     with (
@@ -64,9 +64,8 @@ def rows(peer: PeerProcess, table: str) -> list[tuple[object, ...]]:
     ):
         cursor.execute("SET SESSION z4_consistency = 'linearizable'")
         bounds = "deliver_at BETWEEN '2000-01-01' AND '2100-01-01'"
-        cursor.execute(
-            f"SELECT {columns} FROM {table} WHERE namespace = 'mail' AND {bounds} ORDER BY id"  # noqa: S608
-        )
+        rest = "ORDER BY at" if table == "changes" else f"AND {bounds} ORDER BY id"
+        cursor.execute(f"SELECT {columns} FROM {table} WHERE namespace = 'mail' {rest}")  # noqa: S608
         return list(cursor.fetchall())
 
 
@@ -102,8 +101,9 @@ def test_restore_creates_a_new_cluster_with_identical_tasks(cluster: LocalCluste
         held = client.create("held")
         client.keys.set("mode", "quiet")
         client.keys.in_shard("sessions").set("ada", "7")
-    before = rows(source, "tasks"), rows(source, "task_events")
-    assert len(before[0]) == 3
+    tables = ("tasks", "task_events", "changes")
+    before = [rows(source, table) for table in tables]
+    assert list(map(len, before)) == [3, 4, 1]
     file = tmp_path / "monday.backup"
     saved = run_cli("z4t", "-t", source.service_address, "backup", file)
     assert saved.returncode == 0, saved.stderr
@@ -124,7 +124,7 @@ def test_restore_creates_a_new_cluster_with_identical_tasks(cluster: LocalCluste
         assert everywhere == [{peer.name for peer in copy.peers}] * 3
         assert sessions == {first.name}
         for peer in copy.peers:
-            assert (rows(peer, "tasks"), rows(peer, "task_events")) == before
+            assert [rows(peer, table) for table in tables] == before
         with Client(copy.peers[2].service_address) as client:
             assert client.create("mail", deliver_at=now + DAY, request_id="once") != ""
             assert len(rows(first, "tasks")) == 3

@@ -40,6 +40,8 @@ class Receiver(Protocol):
 
     def count_free_slots(self) -> int: ...
 
+    def needs_tasks(self) -> bool: ...
+
     def receive(self, deliveries: Sequence[pb.Delivery], requested_s: float) -> None: ...
 
 
@@ -82,9 +84,10 @@ class Prefetcher:
         receiver = self._receiver
         while not self._stopped.is_set():
             with receiver.slots_changed:
-                has_free_slot = receiver.slots_changed.wait_for(
-                    lambda: self._stopped.is_set() or receiver.count_free_slots() > 0, _REVOCATION_POLL_S
+                receiver.slots_changed.wait_for(
+                    lambda: self._stopped.is_set() or receiver.needs_tasks(), _REVOCATION_POLL_S
                 )
+                has_free_slot = receiver.count_free_slots() > 0
             try:
                 if not has_free_slot:
                     self._lease(self._namespaces, 0.0, max_tasks=0)

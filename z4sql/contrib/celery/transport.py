@@ -16,6 +16,7 @@ from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import quote, unquote, urlsplit
 
+from celery.worker.state import active_requests, reserved_requests
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 
@@ -315,6 +316,21 @@ class Channel(virtual.Channel):
         limit: int = self.qos.prefetch_count
         return (limit - len(self._unacked) if limit else MAX_TASKS) - waiting
 
+    def needs_tasks(self) -> bool:
+        """Return True if slots are free, unless more tasks than that are still waiting to start.
+
+        Each Lease call costs a commit, so a busy worker refills its reserve when half of it is used.
+        """
+        waiting = min(len(reserved_requests) - len(active_requests), len(self._unacked))
+        waiting += sum(map(len, list(self._prefetched.values())))
+        return self.count_free_slots() >= max(min(waiting, MAX_TASKS), 1)
+
+    def wake_prefetcher(self) -> None:
+        """Let the prefetcher lease more tasks if the channel needs them."""
+        with self.slots_changed:
+            if self.needs_tasks():
+                self.slots_changed.notify_all()
+
     def receive(self, deliveries: Sequence[pb.Delivery], requested_s: float) -> None:
         """Start renewing the leases of newly leased tasks, and buffer their messages until `deliver` is
         called.
@@ -381,8 +397,9 @@ class Channel(virtual.Channel):
 
     def _free_slot(self, delivery_tag: str) -> DeliveredMessage | None:
         with self.slots_changed:
-            self.slots_changed.notify_all()
-            return self._unacked.pop(delivery_tag, None)
+            message = self._unacked.pop(delivery_tag, None)
+            self.wake_prefetcher()
+        return message
 
     def list_namespaces(self) -> list[str]:
         """Return the namespaces of the durable queues that the channel consumes, in order of preference."""

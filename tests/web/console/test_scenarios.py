@@ -843,7 +843,7 @@ def test_blocking_groups_and_limits_are_shown_and_limits_can_be_changed(
     open_view(page, "#/namespaces/held")
     status = page.get_by_role("status")
     dialog = page.get_by_role("dialog")
-    key = rows(page).filter(has_text="acme")
+    key = page.locator("section", has_text="Groups and limit keys").get_by_role("row", name="acme")
     expect(key).to_contain_text("paused")
     key.get_by_role("button", name="Edit").click()
     dialog.get_by_label("Max concurrency").fill("3")

@@ -73,7 +73,7 @@ function matchAnyField(names, input, isQuoted = false) {
     encoded = JSON.stringify(text),
     pattern = `%${escapeLike(isPartial ? encoded.slice(1, -1) : encoded)}%`,
     collation = isQuoted ? "" : CASE_INSENSITIVE,
-    end = /^…?([0-9A-HJKMNP-TV-Z]{6,25})$/i.exec(text);
+    end = /^…?([0-9A-HJKMNP-TV-Z]{6,26})$/i.exec(text);
   return anyOf(
     [`metadata LIKE ?${collation}`, [pattern]],
     // The index supports a pattern only if the value needs no escapes in JSON.
@@ -90,7 +90,6 @@ function matchAnyField(names, input, isQuoted = false) {
     ...(names.includes(text) ? [["namespace = ?", [text]]] : []),
     ["lease_owner = ?", [text]],
     ["task_name = ?", [text]],
-    ...(isId(text) ? [["id = ?", [text.toUpperCase()]]] : []),
     ...(end && /\d/.test(text) ? [["id LIKE ?", [`%${end[1].toUpperCase()}`]]] : []),
   );
 }

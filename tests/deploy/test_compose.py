@@ -101,7 +101,7 @@ def containers() -> Iterator[dict[str, str]]:
 def test_tasks_survive_a_leader_kill_and_a_restart_of_all_containers(containers: dict[str, str]) -> None:
     wait_for_health("healthy", *containers.values())
     leader = wait_for(find_leader, TIMEOUT_S, "three voters")
-    wait_for(lambda: select_ids(3306, "departures"), TIMEOUT_S, "the tasks of the demo service")
+    wait_for(lambda: select_ids(3306, "airline.depart"), TIMEOUT_S, "the tasks of the demo service")
 
     created: list[str] = []
     stopped = threading.Event()

@@ -6,34 +6,40 @@ import signal
 import subprocess
 import sys
 
+import httpx
 import pytest
 
 from tests.cli.runner import run_cli
 from tests.waiting import wait_for
-from z4sql.client import NotFound
+from z4sql.cli.dev.demo_traffic import DEPARTURES, INCIDENT_QUERY
 from z4sql.testing import TestCluster
 from z4sql.testing.ports import free_ports
 
 
 @pytest.mark.long
-def test_demo_creates_and_delivers_tasks_on_an_existing_cluster() -> None:
+def test_demo_stages_an_incident_on_an_existing_cluster() -> None:
     """``z4 demo`` creates and consumes tasks on a cluster that it did not start itself.
 
     The demo runs this way in containers, where it may start before the peers.
     """
-    with TestCluster(sql=False) as cluster:
+    with TestCluster(timeout_s=60) as cluster:
         command = [sys.executable, "-m", "z4sql.cli.z4", "demo", "-t", cluster.address]
-        demo = subprocess.Popen(command)
+        demo = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
 
-        def is_delivered() -> bool:
-            try:
-                return any(task.state == "done" for task in cluster.client.list("departures"))
-            except NotFound:
-                return False
+        def find_incident() -> list[list[object]]:
+            response = httpx.post(
+                f"http://{cluster.address}/v1/sql", json={"query": INCIDENT_QUERY}, timeout=60
+            )
+            return [row[:2] for row in response.json().get("rows", ()) if row[0] == "ValueError"]
 
-        wait_for(is_delivered, 120, "a flight that left")
-        demo.send_signal(signal.SIGTERM)
-        assert demo.wait(30) == 0
+        try:
+            assert wait_for(find_incident, 240, "the incident") == [["ValueError", "worker-2:57/2.4.0"]]
+            assert any(task.state == "done" for task in cluster.client.list(DEPARTURES))
+            dead = next(iter(cluster.client.list("airline.send_boarding_pass", states=["dead"])))
+            assert "sending the boarding pass" in cluster.client.get(dead.namespace, dead.id).failures[0].log
+        finally:
+            demo.send_signal(signal.SIGTERM)
+        assert (demo.communicate(timeout=60)[1], demo.returncode) == ("", 0)
 
 
 def test_demo_rejects_local_cluster_options_when_a_target_is_given() -> None:

@@ -105,7 +105,7 @@ def _wait_until_writable(endpoints: Sequence[str]) -> None:
     with Client(endpoints) as client:
         while True:
             try:
-                client.namespaces.set("departures")
+                client.namespaces.set(demo_traffic.DEPARTURES)
             except (OutcomeUnknown, Unavailable) as problem:
                 print(f"z4 demo: {problem}; waiting", file=sys.stderr, flush=True)
             else:
@@ -280,4 +280,6 @@ def _print_next_steps(cluster: LocalCluster) -> None:
     # If no virtual environment is active, as under make, z4t is next to this interpreter.
     program = "z4t" if shutil.which("z4t") else os.path.relpath(Path(sys.executable).parent / "z4t")
     print(f"  {program} -t {cluster.peers[0].service_address} info")
-    print(f"\n  mysql> {QUERIES[2]};\n\nPress Ctrl-C to stop.")
+    print(f"\n  mysql> {QUERIES[2]};")
+    print("\nSome passengers get no boarding pass. To find out why, open Errors in the console, or run:")
+    print(f"\n  mysql> {demo_traffic.INCIDENT_QUERY};\n\nPress Ctrl-C to stop.")

@@ -1,18 +1,32 @@
-"""Live traffic for ``z4 demo``: tasks that become due while it runs, and a worker for them."""
+"""Live traffic for ``z4 demo``: an airline's typed tasks, two workers, and an incident to investigate.
+
+The workers run different releases, and the newer one cannot parse some phone numbers.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import threading
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from itertools import islice
 from typing import Final
+from zlib import crc32
 
-from z4sql.cli.dev.demo_flights import flight, flight_rows
-from z4sql.client import Client, Dead, NewTask, Task, Worker
+from z4sql.app import App
+from z4sql.cli.dev.demo_flights import flight_rows
+from z4sql.client import Client, NewTask, change_reason
 
+DEPARTURES: Final = "airline.depart"
+INCIDENT_QUERY: Final = (
+    "SELECT error_type, worker, COUNT(*) AS tasks, ANY_VALUE(error) AS example FROM task_failures"
+    " WHERE namespace LIKE 'airline.%' AND deliver_at > NOW() - INTERVAL 1 DAY GROUP BY error_type, worker"
+)
+_RELEASES: Final = {"worker-1:41": "2.3.0", "worker-2:57": "2.4.0"}
+"""The release of each worker, by the worker's name."""
+_FAULTY_RELEASE: Final = "2.4.0"
+_PASSENGERS: Final = ("ada", "alan", "barbara", "donald", "edsger", "frances", "grace", "leslie", "margaret")
 _WEEK: Final = range(1, 8)
 """The days of July whose flights the demo replays simultaneously, so that a flight departs every few
 seconds.
@@ -23,55 +37,89 @@ _TRAFFIC_WINDOW: Final = timedelta(hours=8)
 _BATCH_SIZE: Final = 500
 _START_DELAY: Final = timedelta(seconds=5)
 """Delay before the first task is due, so that no task is already late when it is created."""
-_MESSAGES: Final = 24
-_CONNECTION_ERROR: Final = "connection to sms.example.com:443 refused"
+_EARLY_FLIGHTS: Final = 12
+"""The number of flights that depart in the first seconds, so that the incident starts promptly."""
+
+_log = logging.getLogger("airline")
+
+
+class _Airline:
+    """One release of the demo's application."""
+
+    def __init__(self, endpoints: Sequence[str], release: str) -> None:
+        self.app = app = App("airline", endpoints, release=release, inherit_metadata=["flight"])
+
+        @app.task
+        def depart(flight: str, destination: str) -> None:
+            seed = crc32(f"{flight} {destination}".encode())
+            for number in range(seed, seed + 3):
+                email = f"{_PASSENGERS[number % len(_PASSENGERS)]}@example.com"
+                phone = (
+                    f"+44 20 7946 0{number % 1000:03}" if number % 3 == 0 else f"+1 555 01{number % 100:02}"
+                )
+                send_boarding_pass.enqueue(email, phone, flight)
+            if seed % 4 == 0:
+                update_display.enqueue(flight, destination)
+                offer_upgrade.enqueue(f"{_PASSENGERS[seed % len(_PASSENGERS)]}@example.com")
+
+        @app.task(max_attempts=1)
+        def send_boarding_pass(email: str, phone: str, flight: str) -> None:
+            _log.info("sending the boarding pass for %s to %s", flight, email)
+            if release == _FAULTY_RELEASE and not phone.startswith("+1 "):
+                raise ValueError(f"cannot parse the phone number {phone} of {email}")
+
+        @app.task(max_attempts=5)
+        def update_display(flight: str, destination: str) -> None:
+            _log.info("showing %s to %s as departed", flight, destination)
+            raise ConnectionError("connection to displays.example.com:443 refused")
+
+        @app.task
+        def offer_upgrade(email: str) -> None:
+            _log.info("offering an upgrade to %s", email)
+
+        self.depart, self.offer_upgrade = depart, offer_upgrade
 
 
 def start(endpoints: Sequence[str], historical_namespaces: Sequence[str] = ()) -> None:
-    """Start the demo worker in a background thread, and create tasks that are due over the next hours.
+    """Start the demo's workers in a background thread, and create tasks that are due over the next hours.
 
     Args:
         endpoints: The service addresses of the cluster.
         historical_namespaces: Namespaces to pause because their tasks will be years old.
     """
-    # The handler's failures are intentional, so do not log them to the terminal.
-    logging.getLogger("z4.worker").setLevel(logging.ERROR)
-    threading.Thread(target=_create_worker(endpoints).run, name="demo worker", daemon=True).start()
-    start_at = datetime.now(UTC) + _START_DELAY
+    # The failures are intentional, so their logs belong in z4 and not on the terminal.
+    logging.getLogger("z4.worker").setLevel(logging.CRITICAL)
+    _log.addHandler(logging.NullHandler())
+    _log.setLevel(logging.INFO)
+    workers = {name: _Airline(endpoints, release) for name, release in _RELEASES.items()}
+    airline = next(iter(workers.values()))
     with Client(endpoints, timeout_s=120) as client:
-        for namespace in historical_namespaces:
-            client.namespaces.pause(namespace)
-        tasks = _generate_tasks(start_at)
+        with change_reason("These tasks are historical data for queries"):
+            for namespace in historical_namespaces:
+                client.namespaces.pause(namespace)
+        with change_reason("The prices in the offers are wrong"):
+            client.namespaces.pause(airline.offer_upgrade.namespace)
+        running = _run_workers(workers)
+        threading.Thread(target=asyncio.run, args=(running,), name="demo workers", daemon=True).start()
+        tasks = _generate_departures(airline, datetime.now(UTC) + _START_DELAY)
         while batch := list(islice(tasks, _BATCH_SIZE)):
             client.create_many(batch)
 
 
-def _create_worker(endpoints: Sequence[str]) -> Worker:
-    worker = Worker(endpoints, name="demo-worker")
-
-    @worker.handler("departures", concurrency=4)
-    def depart(_task: Task) -> None:
-        """Do nothing, so that the task is acknowledged."""
-
-    @worker.handler("boarding_sms")
-    def send(task: Task) -> None:
-        if "@" in task.metadata["to"]:
-            raise Dead(f"invalid phone number: {task.metadata['to']}")
-        raise ConnectionError(_CONNECTION_ERROR)
-
-    return worker
+async def _run_workers(workers: dict[str, _Airline]) -> None:
+    await asyncio.gather(*(airline.app.run_worker(name=name) for name, airline in workers.items()))
 
 
-def _generate_tasks(start_at: datetime) -> Iterator[NewTask]:
-    for number in range(_MESSAGES):
-        to = f"+1 555 01{number:02}" if number else "newuser@example.com"
-        metadata = {"to": to, "template": "boarding"}
-        yield NewTask(
-            "boarding_sms",
-            start_at + timedelta(seconds=2 * number),
-            metadata=metadata,
-            payload=b"Boarding now",
-        )
+def _generate_departures(airline: _Airline, start_at: datetime) -> Iterator[NewTask]:
+    for number, (after, row) in enumerate(_list_flights()):
+        flight = f"{row['carrier']} {row['flight']}"
+        due_at = start_at + (timedelta(seconds=number) if number < _EARLY_FLIGHTS else after)
+        departure = airline.depart.using(deliver_at=due_at, metadata={"flight": flight})
+        yield departure.prepare(flight, row["dest"]).task
+
+
+def _list_flights() -> Iterator[tuple[timedelta, dict[str, str]]]:
+    """Yield the flights to replay, each with the time from the start of the demo to its departure."""
     for row in flight_rows():
         if row["month"] != "7" or int(row["day"]) not in _WEEK:
             continue
@@ -79,7 +127,4 @@ def _generate_tasks(start_at: datetime) -> Iterator[NewTask]:
         after = timedelta(hours=hour - _FIRST_HOUR, minutes=minute, seconds=int(row["flight"]) % 60)
         if timedelta(0) <= after < _TRAFFIC_WINDOW:
             # Offset each day, so that a daily flight does not look like a duplicate delivery.
-            after = (after + int(row["day"]) * _DAY_OFFSET) % _TRAFFIC_WINDOW
-            # Omit the delay, which is unknown before departure.
-            known = {"flight": f"{row['carrier']} {row['flight']}", "dest": row["dest"]}
-            yield replace(flight(row, "departures", start_at + after), metadata=known)
+            yield (after + int(row["day"]) * _DAY_OFFSET) % _TRAFFIC_WINDOW, row

@@ -20,7 +20,7 @@ _CACHE_FRACTION: Final = 0.75
 """The part of the remaining budget that caches get. The rest covers requests and heap fragmentation."""
 _WRITE_BUFFERS: Final = 4
 """The number of busy stores: the Raft log, the tasks, the keys and the SQL replica."""
-_STATEMENT_BYTES: Final = 64 << 10
+STATEMENT_BYTES: Final = 64 << 10
 """The approximate size of a compiled statement."""
 _LIMIT_FILES: Final = {"cgroup": ("memory.limit_in_bytes",), "cgroup2": ("memory.max", "memory.high")}
 
@@ -58,14 +58,14 @@ class CacheSizes:
             column_cache_bytes=30 * percent,
             search_index_bytes=30 * percent,
             result_cache_bytes=4 * percent,
-            statements=max(32, 4 * percent // _STATEMENT_BYTES),
+            statements=max(32, 4 * percent // STATEMENT_BYTES),
         )
 
     @property
     def sql_bytes(self) -> int:
         """The total size of the caches of the SQL process."""
         own_bytes = self.column_cache_bytes + self.search_index_bytes + self.result_cache_bytes
-        return own_bytes + self.block_cache_bytes + self.statements * _STATEMENT_BYTES
+        return own_bytes + self.block_cache_bytes + self.statements * STATEMENT_BYTES
 
 
 def choose_budget_bytes(available_bytes: int) -> int:

@@ -27,6 +27,7 @@ import uvloop
 
 from z4sql.access.tls import server_context
 from z4sql.access.users import UserStore
+from z4sql.runtime.budget import STATEMENT_BYTES
 from z4sql.runtime.logging import configure_logging
 from z4sql.runtime.memory import RELEASE_INTERVAL_S, limit_stores, measure_memory, release_unused_memory
 from z4sql.runtime.tuning import tune_memory
@@ -147,7 +148,7 @@ async def _serve(options: ProcessOptions) -> int:
     following.add_done_callback(lambda _: stopping.set())
     parent = asyncio.create_task(_watch_parent(stopping), name="parent watch")
     _notify_parent({"event": "sql_ready", "port": port})
-    reporting = asyncio.create_task(_report(front.meter, connections, replica, results, port))
+    reporting = asyncio.create_task(_report(front.meter, connections, replica, results, queries, port=port))
     releasing = asyncio.create_task(_release_memory(results))
     _log.info("sql_started", port=port)
     await stopping.wait()
@@ -171,15 +172,25 @@ def _notify_parent(event: Mapping[str, object]) -> None:
 
 
 async def _report(
-    meter: Meter, connections: ConnectionRegistry, replica: SqlReplica, results: ResultCache, port: int
+    meter: Meter,
+    connections: ConnectionRegistry,
+    replica: SqlReplica,
+    results: ResultCache,
+    queries: QueryService,
+    *,
+    port: int,
 ) -> None:
     """Report query counts and gauges to the parent once per second."""
     while True:
         await asyncio.sleep(_REPORT_INTERVAL_S)
+        caches = {
+            "result_cache": results.size_bytes,
+            "statement_cache": queries.cached_statement_count * STATEMENT_BYTES,
+        }
         gauges = {
             "connections": sum(connection.user is not None for connection in connections),
             "idle": int(replica.is_idle),
-            "memory": measure_memory({"result_cache": results.size_bytes, **replica.measure_caches()}),
+            "memory": measure_memory({**caches, **replica.measure_caches()}),
         }
         _notify_parent({"event": "sql_counts", "port": port, **gauges, **(meter.take() or {})})
 

@@ -169,6 +169,11 @@ class QueryService:
         self._statements = StatementCache(self._settings.cached_statements)
         self._builder = SegmentBuilder(replica, engine)
 
+    @property
+    def cached_statement_count(self) -> int:
+        """The number of compiled queries in the statement cache."""
+        return len(self._statements)
+
     def start_building(self) -> None:
         """Start the query threads, and the background thread that fills the column cache between queries.
 

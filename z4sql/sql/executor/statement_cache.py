@@ -20,6 +20,12 @@ from z4sql.sql.parser.tokens import MODES
 
 _MAX_TEXT: Final = 8 << 10
 """The maximum length of a cached statement, in characters. Longer statements are rarely repeated."""
+_MAX_VARIANTS: Final = 16
+"""The maximum number of cached statements of one shape.
+
+A search for a different customer each time is never reused. Without this limit, such searches would slowly
+fill the cache and evict the statements of dashboards.
+"""
 _LITERAL: Final = re.compile(r"""('[^'\\\x00-\x1f]*'|(?<![\w.@$`'"\\-])[0-9]{1,18}(?![\w.'"`]))""")
 """Matches literals that can be replaced without affecting how the surrounding text is tokenized.
 
@@ -97,6 +103,9 @@ class StatementCache:
         known = self.find(text, shape[1])
         assert known is not None
         self._compiled[_key(known, context)] = compiled
+        variants = [key for key in self._compiled if key[0] == shape]
+        if len(variants) > _MAX_VARIANTS:
+            del self._compiled[variants[0]]
         if len(self._compiled) > self._max_statements:
             self._compiled.popitem(last=False)
         if len(self._parameters) > self._max_statements:

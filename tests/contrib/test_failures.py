@@ -32,8 +32,8 @@ WHERE = "WHERE namespace = %s AND deliver_at >= '1970-01-01'"
 
 
 @contextmanager
-def run_worker(peer: TestCluster, *arguments: str, **variables: str) -> Iterator[None]:
-    environment = os.environ | {"Z4_ENDPOINT": peer.address, "Z4_APP_RELEASE": "v7", **variables}
+def run_worker(address: str, *arguments: str, **variables: str) -> Iterator[None]:
+    environment = os.environ | {"Z4_ENDPOINT": address, "Z4_APP_RELEASE": "v7", **variables}
     command = [sys.executable, "-B", "-m", *arguments]
     with subprocess.Popen(command, cwd=SHOP, env=environment, start_new_session=True) as worker:
         try:
@@ -75,7 +75,7 @@ def test_typed_tasks_store_their_failures(cluster: TestCluster) -> None:  # noqa
     cluster.client.create_many(
         [NewTask(name, payload=payload) for name in namespaces for payload in payloads]
     )
-    with run_worker(cluster, "z4sql.app", "typed_tasks:app"):
+    with run_worker(cluster.address, "z4sql.app", "typed_tasks:app"):
         for namespace in namespaces:
             check_failures(cluster, namespace, namespace)
 
@@ -85,7 +85,7 @@ def test_django_tasks_store_their_failures(cluster: TestCluster) -> None:  # noq
     for customer in CUSTOMERS:
         payload = json.dumps({"args": [customer]}).encode()
         cluster.client.create("django.default", metadata={"task": "django_jobs.job"}, payload=payload)
-    with run_worker(cluster, "django", "z4_worker", "--settings=settings"):
+    with run_worker(cluster.address, "django", "z4_worker", "--settings=settings"):
         check_failures(cluster, "django.default", "django_jobs.job")
 
 
@@ -97,7 +97,9 @@ def test_celery_tasks_store_their_failures(cluster: TestCluster, pool: str) -> N
             for customer in CUSTOMERS:
                 app.send_task(name, [customer])
     pools.reset()
-    with run_worker(cluster, "celery", "-A", "celery_tasks", "worker", "-c2", "-P", pool, BROKER_URL=url):
+    with run_worker(
+        cluster.address, "celery", "-A", "celery_tasks", "worker", "-c2", "-P", pool, BROKER_URL=url
+    ):
         for name in ("explicit", "automatic"):
             check_failures(cluster, f"{pool}.celery", name)
 

@@ -25,7 +25,9 @@ from tests.system.releases import LAST, ROOT, restart_with, run_source, source_o
 from tests.system.test_backups import restored
 from tests.system.test_long_tasks import LEASE_S, call, read_first_index, run_python_worker
 from tests.waiting import wait_for
+from tests.web.test_diagnosis import query
 from z4sql.cli.cluster.members import EQUAL, check
+from z4sql.cli.dev.local_cluster import is_serving_sql
 from z4sql.client import (
     AsyncClient,
     Client,
@@ -317,6 +319,17 @@ def finish_open_batch(cluster: FaultyCluster) -> None:
             assert [one.task.batch_result for one in deliveries] == [BatchResult(1, 1, 1, 0)]
 
 
+def check_diagnosis_tables(peer: FaultyPeer) -> None:
+    """Check that SQL shows a failure from before the upgrade, and a cancellation from after it."""
+    wait_for(lambda: is_serving_sql(peer.ports.sql), TIMEOUT_S, "the SQL port")
+    sql = (
+        "SELECT error_type FROM task_failures WHERE namespace = 'failing' AND deliver_at >= '1970-01-01' "
+        "UNION ALL SELECT kind FROM changes WHERE namespace = 'batches' AND tasks = 1 ORDER BY 1"
+    )
+    expected = [("canceled",), ("ZeroDivisionError",)]
+    wait_for(lambda: query(peer.ports.sql, sql) == expected, TIMEOUT_S, "the failure and the change")
+
+
 @pytest.mark.long
 def test_stored_features_survive_an_upgrade_a_failover_and_a_restore(tmp_path: Path) -> None:
     backup = tmp_path / "backup"
@@ -330,6 +343,7 @@ def test_stored_features_survive_an_upgrade_a_failover_and_a_restore(tmp_path: P
             use_limits_and_schedules(client, cluster.leader())
         state = read_state(cluster)
 
+        cluster.members[0].environment["Z4_SQL_ENABLED"] = "true"
         for peer in cluster.members:
             restart_with(cluster, peer.name, ROOT)
         wait_for(lambda: versions_of(cluster) == {NEWEST}, TIMEOUT_S, "the newest cluster version")
@@ -344,6 +358,7 @@ def test_stored_features_survive_an_upgrade_a_failover_and_a_restore(tmp_path: P
         saved = run_cli("z4t", "-t", cluster.leader().service_address, "backup", backup)
         assert saved.returncode == 0, saved.stderr
         finish_open_batch(cluster)
+        check_diagnosis_tables(cluster.members[0])
 
     with FaultyCluster(tmp_path / "copy", 1) as copy:
         copy.members[0].bootstrap = False

@@ -19,3 +19,8 @@ def explicit(self, customer):
 @app.task(name="automatic", bind=True, autoretry_for=(Exception,), max_retries=2, default_retry_delay=0)
 def automatic(self, customer):
     charge(customer, self.request.retries + 1)
+
+
+@app.task(name="checkout")
+def checkout(order):
+    automatic.delay(order["customer"])

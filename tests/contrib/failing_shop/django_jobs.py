@@ -1,4 +1,4 @@
-"""A Django task."""
+"""Django tasks."""
 
 from gateway import charge
 
@@ -11,3 +11,8 @@ except ImportError:
 @task(takes_context=True)
 def job(context, customer):
     charge(customer, context.attempt)
+
+
+@task
+def checkout(order):
+    job.enqueue(order["customer"])

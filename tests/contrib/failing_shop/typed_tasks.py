@@ -26,3 +26,8 @@ async def coroutine(customer: str) -> None:
 @app.task(process=True, **OPTIONS)
 def process(customer: str) -> None:
     charge(customer, current_attempt().task.attempts)
+
+
+@app.task
+def checkout(order: dict[str, str]) -> None:
+    thread.enqueue(order["customer"])

@@ -296,13 +296,18 @@ def use_limits_and_schedules(client: Client, leader: FaultyPeer) -> None:
     assert client.schedules.pause("skipping").skipped["waiting"] > 0
 
 
-def read_state(cluster: FaultyCluster) -> dict[str, object]:
-    """Return the tasks, settings and schedule history of `NAMESPACES`, once all replicas are equal."""
+def read_state(cluster: FaultyCluster, **masked: object) -> dict[str, object]:
+    """Return the tasks, settings and schedule history of `NAMESPACES`, once all replicas are equal.
+
+    `masked` replaces fields of the tasks.
+    """
     assert check(cluster.leader().service_address, TIMEOUT_S) == EQUAL
     state: dict[str, object] = {}
     with Client(addresses_of(cluster), timeout_s=TIMEOUT_S) as client:
         for name in NAMESPACES:
-            state[f"tasks of {name}"] = [client.get(name, task.id) for task in client.list(name)]
+            state[f"tasks of {name}"] = [
+                replace(client.get(name, task.id), **masked) for task in client.list(name)
+            ]
             # Each peer refreshes the number of due tasks in the background.
             state[f"settings of {name}"] = replace(client.namespaces.get(name), due_tasks=0)
         state["limit"] = client.namespaces.limit("limited", "key")
@@ -347,7 +352,9 @@ def test_stored_features_survive_an_upgrade_a_failover_and_a_restore(tmp_path: P
         for peer in cluster.members:
             restart_with(cluster, peer.name, ROOT)
         wait_for(lambda: versions_of(cluster) == {NEWEST}, TIMEOUT_S, "the newest cluster version")
-        assert read_state(cluster) == state
+        # The new release derives these fields from the last error.
+        assert read_state(cluster, error_fingerprint="", failures=()) == state
+        state = read_state(cluster)
 
         leader = cluster.leader()
         leader.kill()

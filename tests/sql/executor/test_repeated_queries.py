@@ -220,3 +220,15 @@ async def test_changing_range_values_reuses_the_plan(world: World, form: str) ->
             text = text.replace(f"{{{kind}}}", value, 1)
         texts.append(text.replace("{t}", "'2030-01-01 01:30'").replace("{u}", str(first + 5400)))
     assert await _compare(world, [text.replace("{n}", "'other'") for text in texts]) == len(texts) - 1
+
+
+async def test_searches_for_different_values_do_not_fill_the_statement_cache(world: World) -> None:
+    front, service = world.front()
+    session = front.open_session(1, "root", "localhost", "z4", {})
+    search = "SELECT id FROM tasks WHERE namespace = 'shop' AND deliver_at > '2030-01-01' AND state = 'v{}'"
+    counts = []
+    for number in range(40):
+        await _outcome(front, session, search.format(number))
+        counts.append(service.cached_statement_count)
+    assert counts[0] == 1
+    assert counts[20] == counts[-1] < 20

@@ -213,6 +213,8 @@ def test_task_view_shows_celery_retries_with_their_failures_and_the_chain(page: 
     expect(section(page, "Related tasks").get_by_role("row", name="Child")).to_contain_text("billing.charge")
     open_task(page, "grace@example.com", "shop.sign_up")
     expect(section(page, "Related tasks").get_by_role("row", name="Child")).to_contain_text("send_welcome")
+    page.get_by_role("link", name="All tasks with this root").click()
+    expect(rows(page).get_by_role("link")).to_have_text(["shop.send_welcome", "shop.sign_up"])
 
 
 def test_scoped_batch_is_shown_in_each_namespace_and_links_to_all_its_tasks(page: Page) -> None:

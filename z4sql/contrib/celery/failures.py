@@ -1,7 +1,8 @@
 """Describes the failure of a Celery task in the process that runs it, which alone has the log.
 
 The description reaches the worker's main process as an attribute of the ``ExceptionInfo`` that the pool
-returns. A task that succeeds without logging runs none of this code.
+returns. A task that succeeds without logging runs none of this code, and a producer does not import the
+worker's modules.
 """
 
 from __future__ import annotations
@@ -9,15 +10,17 @@ from __future__ import annotations
 import sys
 import traceback
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from celery._state import get_current_worker_task
 from celery.signals import task_failure, task_retry
 
 from z4sql.client.errors import format_error
-from z4sql.client.workers.failures import AttemptLog, capture_logs, report_failure
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.failures import NO_REPORT, FailureReport
+
+if TYPE_CHECKING:
+    from z4sql.client.workers.failures import AttemptLog
 
 FAILURE: Final = "z4_failure"
 """The attribute of a task's request or of an ``ExceptionInfo`` that holds the `Failure`."""
@@ -42,6 +45,8 @@ class Failure(NamedTuple):
         cls, error: BaseException, request: Any, callers: Sequence[traceback.FrameSummary]
     ) -> Failure:
         """Describe an error of the running task, with its log. See `report_failure` for `callers`."""
+        from z4sql.client.workers.failures import report_failure
+
         return cls.describe(error, report_failure(error, request.get(_LOG), callers))
 
     def build_nack(self, lease_token: int, *, delay_ms: int | None = None, dead: bool = False) -> pb.Nack:
@@ -51,6 +56,8 @@ class Failure(NamedTuple):
 
 def observe_failures(*, capture_log: bool) -> None:
     """Attach a `Failure` to the outcome of each task that fails in this process or in its future children."""
+    from z4sql.client.workers.failures import capture_logs
+
     task_failure.connect(_on_task_failure)
     task_retry.connect(_on_task_retry)
     if capture_log:
@@ -60,6 +67,8 @@ def observe_failures(*, capture_log: bool) -> None:
 def _find_log() -> AttemptLog | None:
     if (task := get_current_worker_task()) is None:
         return None
+    from z4sql.client.workers.failures import AttemptLog
+
     log: AttemptLog = task.request.get(_LOG) or vars(task.request).setdefault(_LOG, AttemptLog())
     return log
 

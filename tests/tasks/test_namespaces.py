@@ -11,6 +11,7 @@ from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import LifecycleCommands, settings_outcome
 from z4sql.tasks.errors import InvalidTask
+from z4sql.tasks.keys import HISTORY, HISTORY_INDEX
 from z4sql.tasks.lifecycle import RangeChange, RangeKind
 from z4sql.tasks.model import NewTask, task_key_range
 from z4sql.tasks.namespaces import NamespaceSettings, SettingsChange
@@ -91,7 +92,7 @@ def test_deleting_namespace_removes_all_its_keys(tmp_path: Path) -> None:
     while log.execute_command(machine, build.delete_namespace("n")) == b"\0":
         assert len(log.entries) < 20
     after = dict(machine.store.scan(b"", b"\xff"))
-    left = {key for key in after.keys() ^ before.keys() if key[:1] != b"x"}
+    left = {key for key in after.keys() ^ before.keys() if key[:1] not in (b"x", HISTORY, HISTORY_INDEX)}
     assert left == set()
     assert audit(machine.store) == []
     # The next task recreates the namespace, even within the same entry.

@@ -388,6 +388,8 @@ class LeaseRenewer:
         self._is_reported = False
         self._extending: asyncio.Task[None] | None = None
         self._loop = asyncio.get_running_loop()
+        self._extend_at_s = math.inf
+        """The event loop time of the next extension. uvloop's handle has no `when` if the delay is zero."""
         self._timer = self._schedule_extension()
         """The timer for the next lease extension.
 
@@ -428,13 +430,14 @@ class LeaseRenewer:
             self._holder.on_lease_lost(INTERRUPTED)
 
     def _schedule_extension(self) -> asyncio.TimerHandle:
-        delay_s = self._delivery.received_s + self._delivery.lease_s * _EXTEND_AT - self._loop.time()
-        return self._loop.call_later(min(max(delay_s, 0.0), _MAX_TIMER_S), self._extend)
+        now_s, due_s = self._loop.time(), self._delivery.received_s + self._delivery.lease_s * _EXTEND_AT
+        self._extend_at_s = min(max(due_s, now_s), now_s + _MAX_TIMER_S)
+        return self._loop.call_later(self._extend_at_s - now_s, self._extend)
 
     def _extend(self) -> None:
         if self._extending is not None or self._delivery.is_settled:
             return
-        if self._loop.time() - self._timer.when() > self._delivery.lease_s * _EXTEND_AT:
+        if self._loop.time() - self._extend_at_s > self._delivery.lease_s * _EXTEND_AT:
             self._late_s = self._loop.time()
         self._timer.cancel()
         self._timer = self._loop.call_later(

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
+import uvloop
 
 from tests.client.test_worker import running, state
 from tests.waiting import wait_for
-from z4sql.client import NewTask, Task, Worker
+from z4sql.client import AsyncClient, NewTask, Task, Worker
+from z4sql.client.workers.prefetch import PrefetchBuffer
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -44,6 +47,49 @@ def test_prefetched_task_waits_beyond_its_lease_and_timeout(cluster: TestCluster
     assert (task.state, task.attempts) == ("done", 1)
     assert task.last_attempt_at is not None and task.created_at is not None
     assert task.last_attempt_at - task.created_at > timedelta(seconds=2.5)
+
+
+def test_prefetched_task_does_not_start_after_it_expires(cluster: TestCluster) -> None:
+    client, worker, proceed = cluster.client, Worker(cluster.address), threading.Event()
+    started: list[str] = []
+
+    @worker.handler("prefetch.expiry", concurrency=1, prefetch=2)
+    def handle(task: Task) -> None:
+        started.append(task.id)
+        proceed.wait(60)
+
+    first = client.create("prefetch.expiry")
+    with running(worker):
+        wait_for(lambda: started)
+        expire_at = datetime.now(UTC) + timedelta(seconds=1)
+        expiring = client.create("prefetch.expiry", expire_at=expire_at)
+        last = client.create("prefetch.expiry", expire_at=expire_at + timedelta(hours=1))
+        wait_for(lambda: state(client, "prefetch.expiry", last) == "leased")
+        time.sleep(2)
+        proceed.set()
+        wait_for(lambda: state(client, "prefetch.expiry", last) == "done")
+    assert started == [first, last]
+    wait_for(lambda: state(client, "prefetch.expiry", expiring) == "expired")
+
+
+def test_lease_is_renewed_on_uvloop_when_its_extension_is_already_due(cluster: TestCluster) -> None:
+    """This happens if a prefetched task starts during an extension. uvloop has no timers without a delay."""
+
+    async def hold() -> None:
+        async with (
+            AsyncClient(cluster.address) as client,
+            client.consume("prefetch.due", lease=600) as consumer,
+        ):
+            delivery, buffer = await anext(aiter(consumer)), PrefetchBuffer()
+            delivery.received_s = old_s = delivery.received_s - 300
+            buffer.add(delivery)
+            async with asyncio.timeout(30):
+                while delivery.received_s == old_s:  # noqa: ASYNC110 - an extension sets no event
+                    await asyncio.sleep(0.01)
+            buffer.release_all()
+
+    cluster.client.create("prefetch.due")
+    uvloop.run(hold())
 
 
 def test_stopping_worker_releases_prefetched_tasks_at_no_cost(cluster: TestCluster) -> None:

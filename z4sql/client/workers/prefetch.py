@@ -2,34 +2,42 @@
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 
 from z4sql.client.consumer.leases import Delivery, LeaseRenewer
+from z4sql.client.lease_loss import lease_clock_s
 
 
 class PrefetchBuffer:
     """A queue of deliveries that have not started, whose leases are renewed while they wait."""
 
     def __init__(self) -> None:
-        self._waiting: OrderedDict[Delivery, LeaseRenewer] = OrderedDict()
+        self._waiting: OrderedDict[Delivery, tuple[LeaseRenewer, float]] = OrderedDict()
+        """Each delivery's renewer, and the time at which its task expires, measured by `lease_clock_s`."""
 
     def add(self, delivery: Delivery) -> None:
         """Queue a delivery. It is released if its lease is revoked or cannot be confirmed."""
-        self._waiting[delivery] = LeaseRenewer(delivery, _Waiter(self, delivery))
+        task, expires_s = delivery.task, math.inf
+        if task.expire_at is not None and task.last_attempt_at is not None:
+            # The leader's clock applies to both timestamps, so clock skew does not affect the difference.
+            expires_s = lease_clock_s() + (task.expire_at - task.last_attempt_at).total_seconds()
+        self._waiting[delivery] = LeaseRenewer(delivery, _Waiter(self, delivery)), expires_s
 
     def take(self) -> Delivery | None:
-        """Remove and return the oldest delivery whose lease is certain to be valid, or None."""
+        """Remove and return the oldest delivery that has a valid lease and has not expired, or None."""
         while self._waiting:
-            delivery, renewer = self._waiting.popitem(last=False)
+            delivery, (renewer, expires_s) = self._waiting.popitem(last=False)
             renewer.stop()
-            if not delivery.lost.is_set():
+            if not delivery.lost.is_set() and lease_clock_s() < expires_s:
                 return delivery
             delivery.leases.release(delivery)
         return None
 
     def release(self, delivery: Delivery) -> None:
         """Return a waiting task to the cluster, without using an attempt."""
-        self._waiting.pop(delivery).stop()
+        renewer, _ = self._waiting.pop(delivery)
+        renewer.stop()
         delivery.leases.release(delivery)
 
     def release_all(self) -> None:

@@ -408,6 +408,13 @@ def test_lists_are_bounded_filtered_and_stable(run: Run, client: Client) -> None
     assert (code, out) == (0, "") and "no matching tasks" in err
 
 
+def test_list_shows_the_name_of_each_task(run: Run, client: Client) -> None:
+    client.create("named", metadata={"task": "shop.charge"})
+    client.create("named")
+    lines = run("task", "list", "named")[1].splitlines()
+    assert [line.split()[2] for line in lines] == ["NAME", "shop.charge", "named"]
+
+
 def test_explain_describes_each_stage_of_the_task_lifecycle(run: Run, client: Client) -> None:
     task_id = client.create("why", delay=timedelta(hours=1))
     out = run("task", "explain", "why", task_id)[1]

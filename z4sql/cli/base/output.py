@@ -23,7 +23,7 @@ from z4sql.times import describe_time, format_duration, format_rate, format_rela
 if TYPE_CHECKING:
     from z4sql.client import Failure, Limit, Namespace, Task
 
-LIST_TITLES: Final = ("ID", "STATE", "DELIVER AT", "", "ATTEMPTS", "LAST ERROR")
+LIST_TITLES: Final = ("ID", "STATE", "NAME", "DELIVER AT", "", "ATTEMPTS", "LAST ERROR")
 NAMESPACE_TITLES: Final = (
     *("NAME", "PAUSED", "WAITING", "RUNNING", "DEAD"),
     *("MAX ATTEMPTS", "ACK DEADLINE", "BACKOFF", "RETENTION", "CREATED"),
@@ -117,6 +117,7 @@ def task_row(task: Task, now: datetime) -> tuple[str, ...]:
     return (
         task.id,
         task.state,
+        task.metadata.get("task") or task.namespace,
         format_timestamp(task.deliver_at.replace(microsecond=0)),
         _format_due_time(task, now),
         str(task.attempts),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -19,7 +20,7 @@ from z4sql.app import App
 from z4sql.app.policies import PolicyReconciler
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports, is_serving_sql
-from z4sql.client import Client, change_reason
+from z4sql.client import Client, NewTask, change_reason
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -86,9 +87,27 @@ def test_late_task_is_explained_by_the_pause_the_limit_and_the_missing_worker(cl
     text = explain(port, "late.mail", task_id)
     for part in ("The task completed", "was paused", "It was resumed", "no consumer", "from none to 0"):
         assert part in text
+    (_, first_end), (second_start, _) = re.findall(r"From (\S+) until (\S+) .*tasks were overdue", text)[:2]
+    assert first_end == second_start
     prompt = client.create("late.mail")
     finish(client, "late.mail")
     assert "paused" not in explain(port, "late.mail", prompt)
+
+
+def test_removal_is_explained_when_a_retry_has_moved_the_task(cluster: TestCluster) -> None:
+    """The history does not list the tasks that Celery reschedules, and an ID has the original due time."""
+    client, port = cluster.client, cluster.sql_port
+    client.create_many(NewTask("moved.purged", delay=HOUR * 2) for _ in range(100))
+    purged, retained = client.create("moved.purged"), client.create("moved.retained")
+    with change_reason("automatic: Celery retry"):
+        client.reschedule("moved.purged", purged, cluster.clock.now() + HOUR * 3)
+        client.reschedule("moved.retained", retained, cluster.clock.now() + HOUR)
+    client.change_tasks("moved.purged", "purge", states=["scheduled"])
+    assert "may have deleted it" in explain(port, "moved.purged", purged)
+    client.cancel("moved.retained", retained)
+    cluster.clock.advance(hours=25)
+    wait_for(lambda: "does not exist" in explain(port, "moved.retained", retained), 60, "retention")
+    assert "Retention may have removed it" in explain(port, "moved.retained", retained)
 
 
 def test_missing_task_is_explained_by_the_change_that_removed_it(

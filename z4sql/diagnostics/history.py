@@ -139,8 +139,13 @@ def _explain_pauses(history: Sequence[Change], start: datetime, end: datetime, n
 
 
 def _explain_backlogs(history: Sequence[Change], start: datetime, end: datetime, now: datetime) -> list[str]:
+    # A new cause is recorded some time after it starts, but it ends the previous period when it starts.
     periods = [
-        (row, after and after.at, f"tasks were overdue, and the namespace had {row.detail['cause']}")
+        (
+            row,
+            after and (after.get_time("since") or after.at),
+            f"tasks were overdue, and the namespace had {row.detail['cause']}",
+        )
         for row, after in _pair(history, "overdue", "caught_up", "namespace_deleted")
     ]
     for row in history:
@@ -239,9 +244,9 @@ def explain_missing(
         else:
             archive = row.detail["archive"]
             lines.append(
-                f"Retention may have removed it: it removed {row.tasks:,} finished "
-                f"{'task' if row.tasks == 1 else 'tasks'} with such delivery times from "
-                f"{format_timestamp(row.at)} to {row.detail['last_at']}."
+                f"Retention may have removed it: by {row.detail['last_at']}, it removed {row.tasks:,} "
+                f"finished {'task that was' if row.tasks == 1 else 'tasks that were'} due from "
+                f"{row.detail['from']} to {row.detail['to']}."
                 + (f" They were archived to {archive} first; query archived_tasks." if archive else "")
             )
     deletion = next((row for row in history if row.kind == "namespace_deleted"), None)

@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import IntEnum
-from itertools import groupby, islice
+from itertools import groupby
 from typing import Final, NamedTuple, TypeVar, assert_never
 
 from raftcore import require
@@ -27,7 +27,7 @@ from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.errors import QuotaExceeded, UnsupportedCommand
 from z4sql.tasks.events import EventKind, append_replacement, encode_author, truncate_utf8
-from z4sql.tasks.history import DAY_US, MAX_LISTED_IDS, format_time_us
+from z4sql.tasks.history import DAY_US, format_time_us
 from z4sql.tasks.keys import DUE, FINISH, SUFFIX_BYTES, decode_suffix, index_key, resolve_new_key, time_bytes
 from z4sql.tasks.leases.failures import add_failure
 from z4sql.tasks.quotas import find_violation
@@ -751,7 +751,7 @@ def change_tasks(table: TaskTable, command: pb.ChangeTasks, now: ClusterMoment) 
     table.history.record_tasks(
         "purged" if kind is ChangeKind.REMOVE else _HISTORY_KINDS[kind],
         list(changed),
-        [get_id_key(*task) for task in islice(changed.items(), MAX_LISTED_IDS)],
+        [get_id_key(*task) for task in changed.items()],
         [record.was_state for record in changed.values()],
     )
     return range_result(RangeChangeResult(len(changed), end, found[end][0] if len(found) > end else None))
@@ -883,25 +883,30 @@ def _rejection_result(problem: ChangeProblem) -> bytes:
 
 def retire(table: TaskTable, command: pb.Retire, now: ClusterMoment) -> bytes:
     """Apply a `Retire` command. Tasks that are no longer eligible for deletion or expiry are skipped."""
-    deleted: list[bytes] = []
+    id_keys: dict[bytes, bytes] = {}
     expired = 0
     forget = dict.fromkeys(command.forget)
     for task_key, data in zip(forget, table.find_many(list(forget)), strict=True):
         record = None if data is None else Record(data)
         if record is not None and record.state in FINISHED:
             table.remove(task_key, record, is_retired=True)
-            deleted.append(task_key)
-    for ns_prefix, task_keys in groupby(deleted, lambda task_key: task_key[:-SUFFIX_BYTES]):
-        archive = table.archives.get_location(ns_prefix)
+            id_keys[task_key] = get_id_key(task_key, record)
+    for ns_prefix, group in groupby(id_keys, lambda task_key: task_key[:-SUFFIX_BYTES]):
+        task_keys, archive = list(group), table.archives.get_location(ns_prefix)
         day = b"%d %d" % (now.clock_us // DAY_US, archive is None)
         table.history.record_tasks(
-            "removed_by_retention", list(task_keys), merge_key=day, detail={"archive": archive}
+            "removed_by_retention",
+            task_keys,
+            [id_keys[key] for key in task_keys],
+            merge_key=day,
+            detail={"archive": archive},
+            lists_ids=False,
         )
     expire = dict.fromkeys(command.expire)
     for task_key, data in zip(expire, table.find_many(list(expire)), strict=True):
         if data is not None:
             expired += _expire(table, task_key, Record(data), now)
-    return retire_result(RetireResult(len(deleted), expired))
+    return retire_result(RetireResult(len(id_keys), expired))
 
 
 def _expire(table: TaskTable, task_key: bytes, record: Record, now: ClusterMoment) -> bool:

@@ -111,22 +111,24 @@ class HistoryTable:
         self,
         kind: str,
         task_keys: Sequence[bytes],
-        id_keys: Sequence[bytes] = (),
+        id_keys: Sequence[bytes],
         states: Sequence[int] = (),
         *,
         merge_key: bytes = b"",
         detail: Mapping[str, object] | None = None,
+        lists_ids: bool = True,
     ) -> None:
         """Record a change to tasks of one namespace.
 
         Args:
             kind: The kind of the row.
             task_keys: The keys that the tasks had before the change.
-            id_keys: The keys that are encoded in their IDs. The row lists the first `MAX_LISTED_IDS`.
+            id_keys: The keys that are encoded in their IDs.
             states: The states that the tasks had before the change.
             merge_key: Changes of the same kind with the same key share one row. The default is the author's
                 bulk call, if there is one.
             detail: Further details for a new row.
+            lists_ids: Whether the row lists the first `MAX_LISTED_IDS` IDs.
         """
         if not (self.is_enabled and task_keys):
             return
@@ -134,14 +136,14 @@ class HistoryTable:
         ns_prefix, merge_key = task_keys[0][:-SUFFIX_BYTES], merge_key or author.call
         if not merge_key and kind != "deleted" and author.reason.startswith(AUTOMATIC_PREFIX):
             merge_key = f"{self._now_us // DAY_US} {author.user}\0{author.reason}".encode()
-            id_keys, detail = (), None
+            lists_ids, detail = False, None
         # Frequent changes of single tasks must not evict a bulk change, nor cleanup the loss of waiting work.
         is_finished = kind == "deleted" and states[0] > State.LEASED
         series = series_prefix(ns_prefix, kind, bool(merge_key) or is_finished)
         pointer = _MERGED + series + merge_key if merge_key else b""
-        first_us, last_us = (
-            decode_suffix(key[-SUFFIX_BYTES:])[0] for key in (min(task_keys), max(task_keys))
-        )
+        # Only the ID of a removed task is known, so the range must also cover the original delivery times.
+        keys = [*task_keys, *id_keys]
+        first_us, last_us = (decode_suffix(key[-SUFFIX_BYTES:])[0] for key in (min(keys), max(keys)))
         if pointer and (key := self._read(pointer)):
             row = pb.Change.FromString(self._read(key) or b"")
             row.from_us, row.to_us = min(row.from_us, first_us), max(row.to_us, last_us)
@@ -150,7 +152,7 @@ class HistoryTable:
             key, text = None, json.dumps(detail) if detail else ""
             row = pb.Change(detail=text, from_us=first_us, to_us=last_us, has_range=True, pointer=pointer)
         row.tasks += len(task_keys)
-        for id_key in id_keys[: MAX_LISTED_IDS - len(row.ids)]:
+        for id_key in id_keys[: MAX_LISTED_IDS - len(row.ids)] if lists_ids else ():
             if id_key[-SUFFIX_BYTES:] not in row.ids[-1:]:
                 row.ids.append(id_key[-SUFFIX_BYTES:])
         if states:

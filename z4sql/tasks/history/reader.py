@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator
-from datetime import datetime
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
@@ -53,21 +52,14 @@ class StoredChange(NamedTuple):
 
 
 def select_related(changes: Iterable[StoredChange], due_us: int, sequence: int) -> Iterator[StoredChange]:
-    """Yield the changes that may concern the task whose ID encodes ``due_us`` and ``sequence``.
-
-    ``changes`` must be ordered by time, so that the task can be followed through its reschedules.
-    """
+    """Yield the changes that may concern the task whose ID encodes ``due_us`` and ``sequence``."""
     suffix, created_index = encode_suffix(due_us, sequence), sequence >> SEQUENCE_BITS
     for change in changes:
         row = change.row
-        if suffix in row.ids:
-            if change.kind == "rescheduled":
-                due_us = round(
-                    datetime.fromisoformat(json.loads(row.detail)["deliver_at"]["new"]).timestamp() * 1e6
-                )
-            yield change
-        elif not row.has_range or (
-            row.index >= created_index and row.from_us <= due_us <= row.to_us and _is_partial(change)
+        if (
+            suffix in row.ids
+            or not row.has_range
+            or (row.index >= created_index and row.from_us <= due_us <= row.to_us and _is_partial(change))
         ):
             yield change
 

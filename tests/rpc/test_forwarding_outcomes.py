@@ -235,7 +235,7 @@ def test_interrupted_range_change_reports_number_of_changed_tasks(steps: int) ->
         async def unary(self, *_: object, **__: object) -> None:
             return None
 
-        async def execute(self, make: Callable[[], bytes], _: float) -> bytes:
+        async def execute_change(self, make: Callable[[], bytes], *_: object, **__: object) -> bytes:
             make()
             if not self.left:
                 raise no_leader()

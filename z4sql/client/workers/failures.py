@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import wraps
+from types import TracebackType
 from typing import Final
 
 from z4sql.client.errors import HandlerVerdict, format_error
@@ -22,6 +23,7 @@ from z4sql.proto.failures import FailureReport, Frame, compute_fingerprint
 _MAX_LINES: Final = 64
 _MAX_LINE_CHARACTERS: Final = 500
 _MAX_CAUSES: Final = 16
+_WORKER_PACKAGES: Final = ("z4sql.client.", "z4sql.app.")
 _FRAMEWORK_LOGGERS: Final = ("z4.", "z4sql.", "celery.app.trace", "django.tasks", "django_tasks")
 """The loggers that report the start and the outcome of an attempt, which the task stores anyway."""
 
@@ -94,11 +96,19 @@ def report_failure(
         name = type(main).__name__
         fingerprint = compute_fingerprint(name, frames, format_error(main))
         report = report._replace(error_type=name, fingerprint=fingerprint)
-        lines = traceback.format_exception(error)
+        lines = traceback.format_exception(type(error), error, _skip_worker_frames(error.__traceback__))
         if error.__traceback__ is None:
             lines[:0] = traceback.format_list(list(callers))
         report = report._replace(traceback="".join(lines))
     return report.truncate()
+
+
+def _skip_worker_frames(first: TracebackType | None) -> TracebackType | None:
+    """Return the traceback from the first frame outside z4, or all of it if there is no such frame."""
+    trace = first
+    while trace is not None and trace.tb_frame.f_globals.get("__name__", "").startswith(_WORKER_PACKAGES):
+        trace = trace.tb_next
+    return trace or first
 
 
 def _find_cause(error: BaseException) -> BaseException | None:

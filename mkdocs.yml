@@ -95,6 +95,7 @@ nav:
           - how-to/run-celery-on-z4.md
           - how-to/run-airflow-on-z4.md
           - how-to/consume-tasks.md
+          - how-to/resume-a-task.md
           - how-to/handle-a-lost-lease.md
           - how-to/stop-hung-and-poison-tasks.md
           - how-to/write-workers-in-any-language.md
@@ -147,6 +148,7 @@ nav:
       - reference/changes.md
       - reference/origins.md
       - reference/failures.md
+      - reference/steps.md
       - reference/explain.md
       - reference/metrics.md
       - reference/limits.md

@@ -20,8 +20,8 @@ from typing_extensions import TypedDict
 
 from tests.waiting import until
 from z4sql.app import App
-from z4sql.app.serialization import Serializer
 from z4sql.client import Dead, Retry, Snooze, TaskFailed, Z4Error, current_attempt
+from z4sql.client.serialization import Serializer
 from z4sql.testing import TestCluster
 
 PATIENCE = timedelta(seconds=60)

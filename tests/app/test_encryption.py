@@ -142,9 +142,14 @@ def test_marked_value_is_stored_nowhere(tmp_path: Path, caplog: pytest.LogCaptur
 
             @app.task(encrypt=["card", "return"], min_backoff=0.01, max_backoff=0.01)
             def charge(order: str, card: Card) -> str:
+                def authorize() -> Card:
+                    assert current_attempt().task.attempts == 1
+                    return card
+
+                authorized = current_attempt().step(f"authorize {order}", authorize)
                 if current_attempt().task.attempts == 1:
                     raise ConnectionError(f"cannot charge {order}")
-                return card.number.get_secret_value()
+                return authorized.number.get_secret_value()
 
             return app, charge.using(request_id="once")
 
@@ -179,6 +184,7 @@ def test_marked_value_is_stored_nowhere(tmp_path: Path, caplog: pytest.LogCaptur
         places = {
             "tasks": query("tasks"),
             "events": query("task_events"),
+            "steps": query("task_steps"),
             "log": caplog.text,
             "backup": zstd.decompress((tmp_path / "backup").read_bytes()),
             "archive": [

@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, SecretStr
 
 from z4sql.app import App, EnqueueOptions
-from z4sql.app.serialization import Serializer
 from z4sql.client import Attempt, Dead, NewTask, PreconditionFailed, TaskFailed, current_attempt
+from z4sql.client.serialization import Serializer
 
 pytestmark = pytest.mark.fast
 

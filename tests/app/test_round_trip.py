@@ -15,7 +15,7 @@ import pytest
 from pydantic import BaseModel, SecretStr
 from typing_extensions import TypedDict
 
-from z4sql.app.serialization import Serializer
+from z4sql.client.serialization import Serializer
 
 pytestmark = pytest.mark.fast
 

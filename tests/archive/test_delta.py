@@ -98,7 +98,7 @@ def test_table_and_staged_file_of_a_release_with_fewer_columns_stay_usable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as old:
-        added = ("traceback", "batch_result", "error_fingerprint", "failures")
+        added = ("traceback", "batch_result", "error_fingerprint", "failures", "last_step", "steps")
         fields = [field for field in delta._TABLE_SCHEMA if field.name not in added]
         old.setattr(delta, "_TABLE_SCHEMA", pa.schema(fields))
         old.setattr(DeltaDestination, "schema", pa.schema(fields[:-1]))

@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
@@ -32,14 +32,15 @@ WHERE = "WHERE namespace = %s AND deliver_at >= '1970-01-01'"
 
 
 @contextmanager
-def run_worker(address: str, *arguments: str, **variables: str) -> Iterator[None]:
+def run_worker(address: str, *arguments: str, **variables: str) -> Iterator[subprocess.Popen[bytes]]:
     environment = os.environ | {"Z4_ENDPOINT": address, "Z4_APP_RELEASE": "v7", **variables}
     command = [sys.executable, "-B", "-m", *arguments]
     with subprocess.Popen(command, cwd=SHOP, env=environment, start_new_session=True) as worker:
         try:
-            yield
+            yield worker
         finally:
-            os.killpg(worker.pid, signal.SIGKILL)
+            with suppress(ProcessLookupError):
+                os.killpg(worker.pid, signal.SIGKILL)
 
 
 def check_failures(peer: TestCluster, namespace: str, name: str) -> None:

@@ -153,7 +153,12 @@ def _statements() -> list[str]:
                 quoted = f"`{database}`.`{definition.name}`"
                 found += [f"SELECT * FROM {quoted}", f"SELECT COUNT(*) FROM {quoted}"]
     for name in OTHERS:
-        for table, instant in (("tasks", "deliver_at"), ("task_events", "at"), ("task_failures", "last_at")):
+        for table, instant in (
+            ("tasks", "deliver_at"),
+            ("task_events", "at"),
+            ("task_failures", "last_at"),
+            ("task_steps", "finished_at"),
+        ):
             bound = f"namespace = '{name}' AND {instant} >= '2023-01-01'"
             found += [
                 f"SELECT * FROM {table} WHERE {bound}",

@@ -98,6 +98,7 @@ class Delivered:
     lease_until_us: int
     task_due_us: int
     progress: str = ""
+    stored_steps: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -105,7 +106,8 @@ class LeaseRequest:
     """An ack, nack, dead-letter request or lease extension that a consumer sent, with its outcome.
 
     `span_us` is the retry delay of a nack, or the duration of an extension. `progress` is the report of an
-    extension, and `result` is the digest of an ack's result.
+    extension, and `result` is the digest of an ack's result. `step` is the name of the step that an extension
+    stores, whose value is the lease token.
     """
 
     consumer: str
@@ -118,6 +120,7 @@ class LeaseRequest:
     outcome: Outcome = Outcome.UNKNOWN
     progress: str = ""
     result: str = ""
+    step: str = ""
 
 
 @dataclass(slots=True)
@@ -200,6 +203,7 @@ class Final:
     progress: str = ""
     result: str = ""
     """The digest of the result."""
+    stored_steps: dict[str, str] = field(default_factory=dict)
 
     @property
     def is_finished(self) -> bool:
@@ -314,6 +318,8 @@ class History:
             f"{len(self.deliveries)} deliveries ({redeliveries} repeated), "
             f"{', '.join(actions)} ({', '.join(outcomes)}), "
             f"{sum(bool(one.progress) for one in self.deliveries)} deliveries with progress, "
+            f"{sum(bool(one.stored_steps) for one in self.deliveries)} with steps, "
+            f"{sum(one.outcome is Outcome.FAIL for one in self.lease_requests if one.step)} late steps, "
             f"{sum(bool(one.result) for one in self.lease_requests)} results, "
             f"{len(self.cancels)} cancels ({sum(bool(one.unique_key) for one in self.cancels)} by key), "
             f"{len(self.finishes)} retention checks, {len(self.disconnects)} disconnects, "

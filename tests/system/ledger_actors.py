@@ -10,6 +10,8 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
+from grpc import StatusCode
+
 from tests.system.ledger import (
     RETAINED_STATES,
     Canceled,
@@ -256,6 +258,7 @@ class Actors:
                 lease_until_us=timestamp_us(task.lease_until),
                 task_due_us=timestamp_us(task.deliver_at),
                 progress=task.progress,
+                stored_steps={step.name: step.value for step in task.steps},
             )
         )
 
@@ -320,6 +323,8 @@ class Actors:
             await self._send_lease_request(
                 name, delivery, LeaseAction.EXTEND, LEASE, f"report {number} of lease {delivery.token}"
             )
+        if chance > 0.45:
+            await self._run_step(name, delivery, 0)
         if chance < 0.5:
             await self._send_lease_request(name, delivery, LeaseAction.ACK)
         elif chance < 0.65:
@@ -335,7 +340,16 @@ class Actors:
             await self._send_lease_request(name, delivery, LeaseAction.ACK)
         elif chance < 0.9:
             await asyncio.sleep(LEASE.total_seconds() * generator.uniform(0.9, 1.3))
+            if chance > 0.85:
+                await self._run_step(name, delivery, 1)
             await self._send_lease_request(name, delivery, LeaseAction.ACK)
+
+    async def _run_step(self, name: str, delivery: Delivery, skipped: int) -> None:
+        """Store one of the steps that the delivery lacks, after skipping the first `skipped` of them."""
+        stored = {step.name for step in delivery.task.steps}
+        missing = (step for number in itertools.count() if (step := f"step {number}") not in stored)
+        step = next(itertools.islice(missing, skipped, None))
+        await self._send_lease_request(name, delivery, LeaseAction.EXTEND, LEASE, step=step)
 
     async def _send_lease_request(
         self,
@@ -344,10 +358,11 @@ class Actors:
         action: LeaseAction,
         span: timedelta = timedelta(0),
         progress: str = "",
+        step: str = "",
     ) -> None:
         span_us = span // timedelta(microseconds=1)
         lease_request = LeaseRequest(
-            name, delivery.task.id, delivery.token, action, now_us(), span_us, progress=progress
+            name, delivery.task.id, delivery.token, action, now_us(), span_us, progress=progress, step=step
         )
         self.history.lease_requests.append(lease_request)
         try:
@@ -361,6 +376,8 @@ class Actors:
                     outcomes = await delivery.nack("no", delay=span)
                 case LeaseAction.DEAD:
                     outcomes = await delivery.dead("poison")
+                case LeaseAction.EXTEND if step:
+                    outcomes = await delivery.store_step(step, str(delivery.token))
                 case LeaseAction.EXTEND if progress:
                     outcomes = await delivery.report_progress(progress)
                 case LeaseAction.EXTEND:
@@ -398,6 +415,15 @@ class _UnaryDelivery(Delivery):
     async def report_progress(self, progress: object) -> Told:
         return await self._extend(LEASE // timedelta(milliseconds=1), str(progress))
 
+    async def store_step(self, name: str, value: str = "") -> Told:
+        lease_ms = LEASE // timedelta(milliseconds=1)
+        extension = pb.Extension(lease_token=self.token, lease_ms=lease_ms, step=name, step_value=value)
+        settlement = await self._call(extensions=[extension])
+        if settlement.status == StatusCode.FAILED_PRECONDITION.value[0]:
+            return Told.STALE
+        # A leader of release 0.3.0 extends the lease and ignores the step.
+        return Told.DONE if settlement.step == name else Told.UNKNOWN
+
     async def _extend(self, lease_ms: int, progress: str | None = None) -> Told:
         extension = pb.Extension(lease_token=self.token, lease_ms=lease_ms, progress=progress)
         return Told.DONE if await self._send(extensions=[extension]) else Told.STALE
@@ -417,8 +443,11 @@ class _UnaryDelivery(Delivery):
         return Told.STALE if is_ack else Told.UNKNOWN
 
     async def _send(self, **fields: object) -> bool:
+        return (await self._call(**fields)).status == 0
+
+    async def _call(self, **fields: object) -> pb.Settlement:
         request = pb.SettleRequest(namespaces=[self.task.namespace], **fields)
         response = await self._client._connection.call(
             Rpc.SETTLE, request, pb.SettleResponse, _CLIENT_TIMEOUT_S
         )
-        return response.settled[0].status == 0
+        return response.settled[0]

@@ -48,6 +48,9 @@ injects, such as a crash. The invariants are:
   it. A done task has the result that was sent with its ack.
 - I16 *Dead tasks have a separate retention period.* Dead tasks are deleted according to the namespace's
   `dead_retention` setting, and done tasks according to its `retention` setting.
+- I17 *A stored step never runs again, and only a valid lease stores one.* Every later delivery of a task, and
+  the stored task, contain each confirmed step with its first value. A step is never confirmed after the task
+  was leased again, and it never appears later than in the delivery that follows its lease.
 
 I14 and the order across commands in I7 are not checked for a task if a fault was active at any time while the
 task was waiting for delivery. A fault counts as active until `Limits.aftermath_us` after it ends.
@@ -139,6 +142,7 @@ def violations(history: History, ending: Ending, limits: Limits | None = None) -
         *ledger.check_progress(),
         *ledger.check_results(),
         *ledger.check_retention(),
+        *ledger.check_steps(),
     ]
 
 
@@ -725,6 +729,31 @@ class _Ledger:
                 and (one.outcome is Outcome.FAIL or one.ended_us - one.invoked_us > self._limits.order_us)
             ]
         return possible
+
+    def check_steps(self) -> Iterator[str]:
+        for task_id, deliveries in self._deliveries.items():
+            final = [self._one_peer[task_id]] if task_id in self._one_peer else []
+            for position, delivery in enumerate(deliveries):
+                later = deliveries[position + 1 :]
+                # A replacement has another request ID, and starts without steps.
+                views = [one for one in (*later, *final) if one.request_id == delivery.request_id]
+                for view in views:
+                    if not delivery.stored_steps.items() <= view.stored_steps.items():
+                        yield f"I17: {task_id} lost or changed a step after lease {delivery.token}"
+                for request in self._lease_requests.get(delivery.token, []):
+                    if not request.step:
+                        continue
+                    name = f"{request.step} of lease {delivery.token} of {task_id}"
+                    seen = [one.stored_steps.get(request.step) == str(delivery.token) for one in views]
+                    if request.outcome is Outcome.OK and not all(seen):
+                        yield f"I17: {name} was confirmed, but a later attempt would run it again"
+                    is_late = any(
+                        one.received_us + self._limits.skew_us < request.invoked_us for one in later
+                    )
+                    if (any(seen) and not seen[0]) or (
+                        is_late and (any(seen) or request.outcome is Outcome.OK)
+                    ):
+                        yield f"I17: {name} was stored after a newer lease"
 
     def check_results(self) -> Iterator[str]:
         for task_id, final in self._one_peer.items():

@@ -224,6 +224,10 @@ def progress_is_not_stored() -> None:
     lifecycle._report_progress = lambda record, _, until_us: report(record, b"", until_us)
 
 
+def steps_are_not_stored() -> None:
+    lifecycle.add_step = lambda *_: True
+
+
 def dead_retention_is_ignored() -> None:
     NamespaceSettings.effective_dead_retention_seconds = property(lambda self: self.retention_seconds)
 
@@ -250,6 +254,7 @@ PLANTED: dict[Callable[[], None], str] = {
     skips_are_not_counted: "I12",
     progress_is_not_stored: "I15",
     dead_retention_is_ignored: "I16",
+    steps_are_not_stored: "I17",
 }
 """A mapping from each bug-injecting function to the invariant that the checker must report as violated."""
 

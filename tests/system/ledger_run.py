@@ -322,6 +322,7 @@ def _final(task: Task) -> Final:
         steps=[Step(one.kind, timestamp_us(one.at), one.attempt, one.detail) for one in task.events],
         unique_key=task.unique_key,
         progress=task.progress,
+        stored_steps={step.name: step.value for step in task.steps},
         result=digest_result(task.result),
     )
 

@@ -482,6 +482,7 @@ def _rows_about(connection: pymysql.Connection, namespace: str) -> Counter[str]:
             "tasks",
             "task_events",
             "task_failures",
+            "task_steps",
             "members",
         }
         if connection.user != b"operator":

@@ -233,6 +233,15 @@ def apply_worker_features(history: History, witness: TaskMachine, number: int) -
         log.create(witness, waiting)
         if number % 2:
             assert settle(Settlement(*member, SettleKind.ACK)) == [SettleOutcome.DONE]
+        (stepped,) = lease(NewTask(namespace, unique_key="steps"))
+        assert settle(
+            Settlement(*stepped, SettleKind.EXTEND, retry_us, step=pb.Step(name="a", value="1")),
+            Settlement(*stepped, SettleKind.SNOOZE, retry_us, step=pb.Step(name="a")),
+            Settlement(*stepped, SettleKind.SNOOZE, retry_us, step=pb.Step(name="b")),
+        ) == [SettleOutcome.DONE, SettleOutcome.REJECTED, SettleOutcome.DONE]
+        redrive = TaskChange(stepped[0], ChangeKind.REDRIVE, discard_steps=number % 2 == 1)
+        for change in (TaskChange(stepped[0], ChangeKind.CANCEL), redrive):
+            assert change_outcome(log.execute_command(witness, life.change_task(change))).problem is None
 
 
 def apply_schedule_skips(history: History, witness: TaskMachine, number: int) -> None:

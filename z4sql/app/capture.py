@@ -9,8 +9,9 @@ import uuid
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from contextvars import copy_context
-from datetime import UTC, datetime
+from contextvars import Context, copy_context
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from z4sql.app.functions import TaskFunction
@@ -23,6 +24,7 @@ from z4sql.client import (
     PreconditionFailed,
     Retry,
     Snooze,
+    Step,
     Task,
     TaskFailed,
     UniqueKeyHeld,
@@ -34,7 +36,26 @@ from z4sql.client.origins import find_origin
 from z4sql.proto import z4_pb2 as pb
 
 if TYPE_CHECKING:
+    from concurrent.futures import Future
+
+    from z4sql.client.errors import HandlerVerdict
     from z4sql.client.workers.attempts import Middleware, WrappedHandler
+    from z4sql.client.workers.steps import NewStep
+
+
+class _StepRecorder:
+    """The `StepSink` of one attempt of a captured task."""
+
+    def __init__(self, steps: list[Step], attempt: int) -> None:
+        self._steps = steps
+        self._attempt = attempt
+
+    def submit(self, step: NewStep | None) -> Future[HandlerVerdict | None]:
+        from z4sql.client.workers.steps import resolve_with
+
+        if step is not None:
+            self._steps.append(Step(*step, self._attempt, datetime.now(UTC)))
+        return resolve_with(None)
 
 
 class CapturedTask:
@@ -48,6 +69,7 @@ class CapturedTask:
             function's ``max_attempts`` are used up.
         encoded_result: The JSON result, once the task is done.
         last_error: The error of the last failed run, or an empty string.
+        steps: The steps that the runs have stored, oldest first.
     """
 
     def __init__(
@@ -59,6 +81,8 @@ class CapturedTask:
         self.state = "scheduled"
         self.encoded_result = b""
         self.last_error = ""
+        self.steps: list[Step] = []
+        self._wake_at: datetime | None = None
         self._attempts = 0
         self._handler = handler
         self._origin = find_origin(options.metadata)
@@ -77,12 +101,12 @@ class CapturedTask:
         """Run one attempt with the application's middleware. An exception propagates to the caller.
 
         Returns:
-            The function's return value, after its conversion to JSON and back.
+            The function's return value, after its conversion to JSON and back. If the task starts to sleep,
+            the result is None, and the next run continues after the sleep.
         """
         if self.function.is_async:
             return asyncio.run(self.run_async())
-        with self._attempt() as task:
-            context = copy_context()
+        with self._attempt() as (task, context):
             result = context.run(self._handler, task)
             if inspect.iscoroutine(result):
                 with asyncio.Runner() as runner:
@@ -91,8 +115,7 @@ class CapturedTask:
 
     async def run_async(self) -> Any:
         """Run one attempt asynchronously, and return the function's return value. See `run`."""
-        with self._attempt() as task:
-            context = copy_context()
+        with self._attempt() as (task, context):
             result = context.run(self._handler, task)
             if inspect.iscoroutine(result):
                 result = await asyncio.create_task(result, context=context)
@@ -112,11 +135,16 @@ class CapturedTask:
             pb.Task(**{field.name: value for field, value in requested if field.name in shared})
         )
         message.metadata.update(self._origin)
-        return Task.from_message(message)
+        last_step = self.steps[-1].name if self.steps else ""
+        return replace(Task.from_message(message), steps=tuple(self.steps), last_step=last_step)
 
     @property
     def _due_at(self) -> datetime:
         return self.options.deliver_at or self._created_at + to_timedelta(self.options.delay or 0, "delay")
+
+    @property
+    def _ready_at(self) -> datetime:
+        return self._wake_at or self._due_at
 
     @property
     def _scope(self) -> str:
@@ -134,11 +162,22 @@ class CapturedTask:
         return self._is_unfinished or (self.state in ("done", "dead") and is_reserved)
 
     @contextmanager
-    def _attempt(self) -> Iterator[Task]:
+    def _attempt(self) -> Iterator[tuple[Task, Context]]:
+        from z4sql.client.workers.attempts import Attempt, running_attempt
+        from z4sql.client.workers.steps import Sleep
+
         self.state = "leased"
         self._attempts += 1
+        task, context = self.to_task(), copy_context()
+        context.run(running_attempt.set, Attempt(task, step_sink=_StepRecorder(self.steps, self._attempts)))
         try:
-            yield self.to_task()
+            yield task, context
+        except Sleep as sleep:
+            now = datetime.now(UTC)
+            self._wake_at = max(self._ready_at, now) + timedelta(seconds=sleep.after_s or 0)
+            self.steps.append(Step(sleep.name, "", self._attempts, now, self._wake_at))
+            self.state = "scheduled"
+            self._attempts -= 1
         except Snooze:
             self.state = "scheduled"
             self._attempts -= 1
@@ -162,8 +201,8 @@ class CapturedTasks(list[CapturedTask]):
     """The tasks that were enqueued inside `App.capture`, in order.
 
     Waiting for the handle of a captured task runs that task. Options are validated, and unique keys, request
-    IDs, groups, batches and expiry take effect. A delay only affects the order of the tasks, and timeouts and
-    limits are not simulated. Use `z4sql.testing.cluster.TestCluster` to test those.
+    IDs, groups, batches and expiry take effect. Delays and sleeps only affect the order of the tasks, and
+    timeouts and limits are not simulated. Use `z4sql.testing.cluster.TestCluster` to test those.
     """
 
     def run_all(self) -> None:
@@ -179,19 +218,22 @@ class CapturedTasks(list[CapturedTask]):
     def _iterate_runnable(self, goal: CapturedTask | None = None) -> Iterator[CapturedTask]:
         """Yield each scheduled task once, in the order in which a cluster would start them.
 
+        A task is yielded again after each sleep.
+
         If `goal` is given, yield only that task and the tasks that it waits for.
         """
-        yielded: set[CapturedTask] = set()
+        yielded: set[tuple[CapturedTask, int]] = set()
         while True:
             count, now = len(yielded), datetime.now(UTC)
             wanted = list(self) if goal is None else [goal]
             for task in wanted if goal is not None else ():
                 wanted += [other for other in self._list_blockers(task) if other not in wanted]
-            for task in sorted(wanted, key=lambda item: (max(item._due_at, now), -item.options.priority)):
-                if task.state != "scheduled" or task in yielded or self._list_blockers(task):
+            for task in sorted(wanted, key=lambda item: (max(item._ready_at, now), -item.options.priority)):
+                run = task, sum(step.wake_at is not None for step in task.steps)
+                if task.state != "scheduled" or run in yielded or self._list_blockers(task):
                     continue
-                yielded.add(task)
-                if task.options.expire_at is not None and task.options.expire_at <= max(task._due_at, now):
+                yielded.add(run)
+                if task.options.expire_at is not None and task.options.expire_at <= max(task._ready_at, now):
                     task.state = "expired"
                     continue
                 if task.options.after_batch and task._batch_result is None:
@@ -254,6 +296,7 @@ class MemoryStore:
                 return holder
             if holder.state == "scheduled":
                 holder.options, holder._created_at = task, datetime.now(UTC)
+                holder.steps, holder._wake_at = [], None
                 return holder
         handler = WrappedHandler(
             function.handle_async if function.is_async else function.handle, self._middleware, None

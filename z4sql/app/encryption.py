@@ -17,7 +17,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from z4sql.app.serialization import to_json
+from z4sql.client.serialization import to_json
 
 _PREFIX: Final = b"z4enc:1:"
 _MEMBER_SUFFIX: Final = ":encrypted"

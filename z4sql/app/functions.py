@@ -14,10 +14,10 @@ from typing import Any, Generic, ParamSpec, Protocol, Self, TypedDict, TypeVar, 
 
 from z4sql.app.encryption import Keyring
 from z4sql.app.policies import TaskPolicy
-from z4sql.app.serialization import Serializer
 from z4sql.client import Conflict, Dead, NewTask, NotFound, Task
 from z4sql.client.model import to_timedelta
 from z4sql.client.origins import find_origin
+from z4sql.client.serialization import Serializer
 
 P = ParamSpec("P")
 CallT = TypeVar("CallT")
@@ -379,6 +379,11 @@ class TaskFunction(Generic[P, CallT, ResultT]):
             arguments = self.decode_arguments(task.namespace, task.payload)
             if self.encrypted:
                 self._app.keyring.check_can_encrypt()
+            if self._app.keyring.key_ids:
+                from z4sql.client.workers.attempts import running_attempt
+
+                if (attempt := running_attempt.get()) is not None:
+                    attempt.step_cipher, attempt.encrypts_steps = self._app.keyring, bool(self.encrypted)
             return arguments
         except Exception as error:  # A validator may raise anything for data that it does not expect.
             from z4sql.client.workers.deploys import postpone_incompatible

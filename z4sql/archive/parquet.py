@@ -11,7 +11,7 @@ import pyarrow as pa
 import pyarrow.parquet
 
 from z4sql.client import Task
-from z4sql.proto.fields import TASK_FIELDS, FieldType, format_failures, format_json_object
+from z4sql.proto.fields import TASK_FIELDS, FieldType, format_json_list, format_json_object
 
 _TIMESTAMP: Final = pa.timestamp("us", "UTC")
 _TYPES: Final = {FieldType.INTEGER: pa.uint32(), FieldType.BYTES: pa.binary()}
@@ -48,8 +48,8 @@ def to_record_batch(tasks: Sequence[Task], schema: pa.Schema = SCHEMA) -> pa.Rec
                 values: list[Any] = [format_json_object(task.metadata) for task in tasks]
             case "namespace_name":
                 values = [task.namespace for task in tasks]
-            case "failures":
-                values = [format_failures(map(asdict, task.failures)) for task in tasks]
+            case "failures" | "steps":
+                values = [format_json_list(map(asdict, getattr(task, field.name))) for task in tasks]
             case "batch_result":
                 values = [
                     task.batch_result and format_json_object(asdict(task.batch_result)) for task in tasks

@@ -58,6 +58,7 @@ if TYPE_CHECKING:
         Limit,
         Namespace,
         NewTask,
+        Step,
         Task,
         TaskEvent,
     )
@@ -103,6 +104,7 @@ __all__ = [
     "Schedule",
     "ScheduleOutcome",
     "Snooze",
+    "Step",
     "Task",
     "TaskEvent",
     "TaskFailed",

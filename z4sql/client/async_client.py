@@ -409,7 +409,7 @@ class AsyncClient:
             states: The states to include, such as ``["scheduled", "leased"]`` (default: all).
             task_name: The name that the tasks must have, as in SQL (default: any).
             error_fingerprint: The fingerprint that their most recent failure must have (default: any).
-            with_payload: Whether to fetch `Task.payload` and `Task.failures`, which are empty by default.
+            with_payload: Whether to fetch each task's payload, failures and steps (default: False).
             page_size: The number of tasks to fetch per call, at most 1,000 (default: 500).
 
         Yields:
@@ -553,9 +553,18 @@ class AsyncClient:
         return await self._send_change(request)
 
     async def redrive(
-        self, namespace: str, task_id: str = "", *, unique_key: str = "", etag: str = "", request_id: str = ""
+        self,
+        namespace: str,
+        task_id: str = "",
+        *,
+        unique_key: str = "",
+        etag: str = "",
+        request_id: str = "",
+        discard_steps: bool = False,
     ) -> Task:
         """Make a dead, expired or canceled task due immediately, and reset its attempt count to zero.
+
+        The task resumes after its stored steps. If it was stopped during a sleep, it sleeps until the end.
 
         Args:
             namespace: The namespace of the task.
@@ -563,6 +572,7 @@ class AsyncClient:
             unique_key: Instead of `task_id`, selects the task that took this unique key most recently.
             etag: If not empty, the change is applied only if this is the task's current `Task.etag`.
             request_id: The idempotency key of the change (default: a random ID).
+            discard_steps: Whether to delete the task's steps, so that they run again (default: False).
 
         Returns:
             The task after the change.
@@ -573,6 +583,7 @@ class AsyncClient:
         """
         request = _build_change(namespace, task_id, unique_key, etag, request_id)
         request.redrive.SetInParent()
+        request.discard_steps = discard_steps
         return await self._send_change(request)
 
     async def delete(
@@ -606,6 +617,7 @@ class AsyncClient:
         states: Sequence[str] = ALL,
         task_name: str | None = None,
         error_fingerprint: str | None = None,
+        discard_steps: bool = False,
         dry_run: bool = False,
         timeout_s: float | None = None,
     ) -> int:
@@ -620,6 +632,7 @@ class AsyncClient:
             states: The states to select (default: all states that allow the change).
             task_name: The name that the tasks must have, as in SQL (default: any).
             error_fingerprint: The fingerprint that their most recent failure must have (default: any).
+            discard_steps: Whether a redrive deletes the steps of the tasks (default: False).
             dry_run: Whether to count the tasks without changing them (default: False).
             timeout_s: The total timeout in seconds. By default, the call continues while it makes progress.
 
@@ -637,6 +650,7 @@ class AsyncClient:
             change=change,
             task_ids=_encode_selection("task_ids", task_ids),
             states=_encode_selection("states", states),
+            discard_steps=discard_steps,
             dry_run=dry_run,
             **_encode_filter(task_name=task_name, error_fingerprint=error_fingerprint),
             allow_partial=True,

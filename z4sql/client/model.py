@@ -44,7 +44,7 @@ ARGUMENT_NAMES: Final = {row.name: row.attribute for row in (*TASK_OPTIONS, *SET
 """The name of the Python argument for each task option and namespace setting."""
 _OPTION_NAMES: Final = tuple(row.name for row in TASK_OPTIONS)
 _FIELD_NAMES: Final = tuple(
-    row.name for row in TASK_FIELDS if row.type not in (FieldType.BATCH_RESULT, FieldType.FAILURES)
+    row.name for row in TASK_FIELDS if row.type not in (FieldType.BATCH_RESULT, FieldType.LIST)
 )
 _DURATIONS: Final = tuple(row for row in TASK_FIELDS if row.unit)
 _read_options: Final = attrgetter(*(row.attribute for row in TASK_OPTIONS))
@@ -269,6 +269,31 @@ class Failure:
 
 
 @dataclass(slots=True, frozen=True)
+class Step:
+    """A finished step of a task, or a sleep that has started. See `Attempt.step`.
+
+    Attributes:
+        name: The name of the step.
+        value: The step's return value as JSON or in encrypted form. It is empty for None and for a sleep.
+        attempt: The number of the attempt that stored the step.
+        finished_at: The time at which the step finished, or at which the sleep started.
+        wake_at: The planned end of a sleep, or None for other steps.
+    """
+
+    name: str
+    value: str
+    attempt: int
+    finished_at: datetime
+    wake_at: datetime | None = None
+
+    @classmethod
+    def from_message(cls, message: pb.Step) -> Step:
+        """Convert a protobuf message."""
+        wake_at = to_datetime(message.wake_at) if message.HasField("wake_at") else None
+        return cls(message.name, message.value, message.attempt, to_datetime(message.finished_at), wake_at)
+
+
+@dataclass(slots=True, frozen=True)
 class BatchResult:
     """The number of members of a batch in each final state, as reported to a callback.
 
@@ -328,6 +353,8 @@ class Task:
         error_fingerprint: The fingerprint of the most recent failure. It is empty in deliveries.
         failures: The first failure and the two most recent other ones, in the order of their first
             occurrence. It is empty in deliveries, and in lists without payloads.
+        last_step: The name of the step that was stored most recently, or an empty string.
+        steps: The stored steps, oldest first. It is empty in lists without payloads.
     """
 
     id: str
@@ -362,6 +389,8 @@ class Task:
     scope: str = ""
     error_fingerprint: str = ""
     failures: tuple[Failure, ...] = ()
+    last_step: str = ""
+    steps: tuple[Step, ...] = ()
 
     @property
     def is_redacted(self) -> bool:
@@ -379,6 +408,8 @@ class Task:
                 optional[row.attribute] = row.to_attribute(optional.pop(row.name))
         if "error_fingerprint" in optional:
             optional["failures"] = tuple(map(Failure.from_message, message.failures))
+        if "last_step" in optional:
+            optional["steps"] = tuple(map(Step.from_message, message.steps))
         if message.HasField("batch_result"):
             optional["batch_result"] = BatchResult.from_message(message.batch_result)
         return cls(

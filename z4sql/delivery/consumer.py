@@ -24,6 +24,7 @@ from z4sql.delivery.leases import (
 from z4sql.delivery.processes import WorkerProcess
 from z4sql.proto.failures import NO_REPORT, FailureReport
 from z4sql.proto.fields import INCOMPATIBLE_PREFIX
+from z4sql.tasks._pb.command_pb2 import Step
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
 from z4sql.tasks.namespaces import ANY
@@ -487,6 +488,7 @@ class Consumer:
         report: FailureReport = NO_REPORT,
         result: bytes = b"",
         progress: bytes | None = None,
+        step: Step | None = None,
         running_ms: int = 0,
     ) -> None:
         """Settle the lease ``token``, or extend it if ``kind`` is EXTEND.
@@ -504,6 +506,7 @@ class Consumer:
             report: The details of the failure, which must be truncated.
             result: The result to store for an ACK.
             progress: The progress to store for EXTEND, or None to leave it unchanged.
+            step: The step to store for EXTEND or SNOOZE.
             running_ms: The time since the task started, or 0 if the consumer does not report it.
         """
         self._record_contact()
@@ -522,6 +525,7 @@ class Consumer:
             report=report,
             result=result,
             progress=progress,
+            step=step,
             running_ms=running_ms,
         )
 

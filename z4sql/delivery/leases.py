@@ -459,6 +459,7 @@ class LeaseTable:
         report: FailureReport = NO_REPORT,
         result: bytes = b"",
         progress: bytes | None = None,
+        step: pb.Step | None = None,
         running_ms: int = 0,
     ) -> None:
         """Apply the operation ``kind``, such as an ack, a nack or an extension, to the lease ``token``.
@@ -482,12 +483,13 @@ class LeaseTable:
                 report=report,
                 result=result,
                 progress=progress,
+                step=step,
             )
             self._settle_unknown(namespaces, token, kind, done, retry)
             return
         if running_ms:
             self.record_start(lease, self._context.builder.stamp_us() - running_ms * 1000)
-        item = Settlement(lease.task_key, token, kind, 0, error, result, progress)
+        item = Settlement(lease.task_key, token, kind, 0, error, result, progress, step=step)
         if kind is SettleKind.EXTEND:
             at_us = self._context.builder.stamp_us() + (lease_ms * 1000 or lease.length_us)
             item = item._replace(at_us=at_us)
@@ -496,6 +498,10 @@ class LeaseTable:
             item = self._plan_retry(lease, item._replace(report=report), delay_ms)
 
         def ended(_: Settlement, outcome: SettleOutcome) -> None:
+            if outcome is SettleOutcome.REJECTED:
+                lease.settling &= kind is SettleKind.EXTEND
+                done(SettleResult(token, outcome))
+                return
             if kind is SettleKind.EXTEND and outcome is SettleOutcome.DONE:
                 lease.until_us = item.at_us
                 done(SettleResult(token, outcome, self._context.clock_us(item.at_us)))
@@ -564,7 +570,8 @@ class LeaseTable:
         end = pb.AttemptEnd(traceback=tail) if tail else item.end
         # A stopping worker returns its prefetched tasks only once, so this needs no limit.
         is_returned = lease.is_known_unstarted and lease.consumer is not None and lease.consumer.draining
-        if kind is SettleKind.SNOOZE or (kind is SettleKind.RELEASE and not is_returned):
+        is_snoozed = kind is SettleKind.SNOOZE and item.step is None  # Sleeps have their own limit.
+        if is_snoozed or (kind is SettleKind.RELEASE and not is_returned):
             snoozes, losses = self._read_interruptions(lease)
             end = pb.AttemptEnd(interruptions=Interruptions(snoozes + 1, losses).encode())
             if snoozes >= settings.max_snoozes:
@@ -870,6 +877,8 @@ class SettlementBatcher:
         for _ in range(min(len(self._waiting), MAX_ITEMS_PER_COMMAND)):
             batch.append(waiting := self._waiting.popleft())
             size += len(waiting[0].result) + len(waiting[0].report.traceback)
+            if (step := waiting[0].step) is not None:
+                size += step.ByteSize()
             if size >= _RESULT_BYTES_PER_COMMAND:
                 break
         return batch

@@ -29,6 +29,11 @@ MAX_PROGRESS_BYTES: Final = 1024
 MAX_TRACEBACK_BYTES: Final = 4096
 MAX_LOG_BYTES: Final = 2048
 FINGERPRINT_BYTES: Final = 16
+MAX_STEPS: Final = 100
+MAX_STEP_BYTES: Final = 16 << 10
+"""The maximum total size of the names and values of a task's steps. Both limits affect replicated state."""
+STEPS_SINCE: Final = 5
+"""The first cluster version that stores steps."""
 MAX_REASON_BYTES: Final = 500
 REASON_HEADER: Final = "z4-reason"
 """The request header with the reason for a change, as percent-encoded UTF-8."""
@@ -97,6 +102,8 @@ class Extra(IntEnum):
     """How often the task was snoozed or lost its worker. Clients do not see it, so it has no `TaskField`."""
     ERROR_FINGERPRINT = 32
     FAILURES = 33
+    LAST_STEP = 34
+    STEPS = 35
 
 
 class FieldType(IntEnum):
@@ -110,8 +117,8 @@ class FieldType(IntEnum):
     """An unsigned number of up to 32 bits, stored little-endian in as few bytes as possible."""
     BATCH_RESULT = auto()
     """The counts of a finished batch, which SQL and files present as a JSON object."""
-    FAILURES = auto()
-    """The distinct failures of a task, which SQL and files present as a JSON array."""
+    LIST = auto()
+    """The failures or the steps of a task, which SQL and files present as a JSON array."""
 
 
 @dataclass(frozen=True)
@@ -170,7 +177,10 @@ TASK_FIELDS: Final = (
     TaskField("error_fingerprint", "Fingerprint of the most recent failure, which identifies its cause",
               Extra.ERROR_FINGERPRINT, FieldType.NAME, FINGERPRINT_BYTES, is_option=False),
     TaskField("failures", "First and most recent distinct failures, as in task_failures",
-              Extra.FAILURES, FieldType.FAILURES, is_option=False),
+              Extra.FAILURES, FieldType.LIST, is_option=False),
+    TaskField("last_step", "Step that finished most recently, or sleep that started most recently",
+              Extra.LAST_STEP, FieldType.NAME, is_option=False),
+    TaskField("steps", "Finished steps, as in task_steps", Extra.STEPS, FieldType.LIST, is_option=False),
 )  # fmt: skip
 """The optional fields of a task, in the order of their columns. Add new fields at the end."""
 TASK_OPTIONS: Final = tuple(row for row in TASK_FIELDS if row.is_option)
@@ -183,15 +193,22 @@ def format_json_object(members: Mapping[str, object]) -> str:
     return json.dumps({key: members[key] for key in keys}, ensure_ascii=False)
 
 
-def format_failures(failures: Iterable[Mapping[str, object]]) -> str | None:
-    """Format failures as a JSON array, or return None if there are none. Their times must be in UTC."""
+def find_step_name_problem(name: object) -> str:
+    """Return the reason why `name` cannot be the name of a step, or an empty string."""
+    if isinstance(name, str) and name.isprintable() and 0 < len(name.encode()) <= MAX_NAME_BYTES:
+        return ""
+    return f"must be a string of 1 to {MAX_NAME_BYTES} bytes with only printable characters"
+
+
+def format_json_list(items: Iterable[Mapping[str, object]]) -> str | None:
+    """Format failures or steps as a JSON array, or return None if there are none. Times must be in UTC."""
 
     def convert(value: object) -> object:
         if isinstance(value, datetime):
             return value.replace(tzinfo=None).isoformat(" ", "microseconds")
         return None if value == "" else value
 
-    objects = [format_json_object({key: convert(value) for key, value in one.items()}) for one in failures]
+    objects = [format_json_object({key: convert(value) for key, value in one.items()}) for one in items]
     return f"[{', '.join(objects)}]" if objects else None
 
 

@@ -531,7 +531,7 @@ class WaitTaskRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., task_id: _Optional[str] = ..., wait_ms: _Optional[int] = ..., unique_key: _Optional[str] = ...) -> None: ...
 
 class Task(_message.Message):
-    __slots__ = ("id", "namespace", "metadata", "payload", "deliver_at", "last_retry", "created_at", "state", "attempts", "next_attempt_at", "lease_owner", "lease_until", "last_error", "finished_at", "expire_at", "etag", "request_id", "events", "priority", "group", "limit_key", "unique_key", "blocked_by", "result", "progress", "batch", "after_batch", "batch_result", "scope", "traceback", "error_fingerprint", "failures")
+    __slots__ = ("id", "namespace", "metadata", "payload", "deliver_at", "last_retry", "created_at", "state", "attempts", "next_attempt_at", "lease_owner", "lease_until", "last_error", "finished_at", "expire_at", "etag", "request_id", "events", "priority", "group", "limit_key", "unique_key", "blocked_by", "result", "progress", "batch", "after_batch", "batch_result", "scope", "traceback", "error_fingerprint", "failures", "last_step", "steps")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -571,6 +571,8 @@ class Task(_message.Message):
     TRACEBACK_FIELD_NUMBER: _ClassVar[int]
     ERROR_FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     FAILURES_FIELD_NUMBER: _ClassVar[int]
+    LAST_STEP_FIELD_NUMBER: _ClassVar[int]
+    STEPS_FIELD_NUMBER: _ClassVar[int]
     id: str
     namespace: str
     metadata: _containers.ScalarMap[str, str]
@@ -603,7 +605,23 @@ class Task(_message.Message):
     traceback: str
     error_fingerprint: str
     failures: _containers.RepeatedCompositeFieldContainer[Failure]
-    def __init__(self, id: _Optional[str] = ..., namespace: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_retry: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., state: _Optional[str] = ..., attempts: _Optional[int] = ..., next_attempt_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lease_owner: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_error: _Optional[str] = ..., finished_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expire_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., etag: _Optional[str] = ..., request_id: _Optional[str] = ..., events: _Optional[_Iterable[_Union[TaskEvent, _Mapping]]] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., unique_key: _Optional[str] = ..., blocked_by: _Optional[str] = ..., result: _Optional[bytes] = ..., progress: _Optional[str] = ..., batch: _Optional[str] = ..., after_batch: _Optional[str] = ..., batch_result: _Optional[_Union[BatchResult, _Mapping]] = ..., scope: _Optional[str] = ..., traceback: _Optional[str] = ..., error_fingerprint: _Optional[str] = ..., failures: _Optional[_Iterable[_Union[Failure, _Mapping]]] = ...) -> None: ...
+    last_step: str
+    steps: _containers.RepeatedCompositeFieldContainer[Step]
+    def __init__(self, id: _Optional[str] = ..., namespace: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_retry: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., state: _Optional[str] = ..., attempts: _Optional[int] = ..., next_attempt_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lease_owner: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_error: _Optional[str] = ..., finished_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expire_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., etag: _Optional[str] = ..., request_id: _Optional[str] = ..., events: _Optional[_Iterable[_Union[TaskEvent, _Mapping]]] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., unique_key: _Optional[str] = ..., blocked_by: _Optional[str] = ..., result: _Optional[bytes] = ..., progress: _Optional[str] = ..., batch: _Optional[str] = ..., after_batch: _Optional[str] = ..., batch_result: _Optional[_Union[BatchResult, _Mapping]] = ..., scope: _Optional[str] = ..., traceback: _Optional[str] = ..., error_fingerprint: _Optional[str] = ..., failures: _Optional[_Iterable[_Union[Failure, _Mapping]]] = ..., last_step: _Optional[str] = ..., steps: _Optional[_Iterable[_Union[Step, _Mapping]]] = ...) -> None: ...
+
+class Step(_message.Message):
+    __slots__ = ("name", "value", "attempt", "finished_at", "wake_at")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_AT_FIELD_NUMBER: _ClassVar[int]
+    WAKE_AT_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    value: str
+    attempt: int
+    finished_at: _timestamp_pb2.Timestamp
+    wake_at: _timestamp_pb2.Timestamp
+    def __init__(self, name: _Optional[str] = ..., value: _Optional[str] = ..., attempt: _Optional[int] = ..., finished_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., wake_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class Failure(_message.Message):
     __slots__ = ("fingerprint", "error_type", "error", "traceback", "log", "worker", "last_worker", "occurrences", "first_attempt", "first_at", "last_at")
@@ -713,12 +731,13 @@ class ListTasksResponse(_message.Message):
     def __init__(self, tasks: _Optional[_Iterable[_Union[Task, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class ChangeTaskRequest(_message.Message):
-    __slots__ = ("request_id", "namespace", "task_id", "etag", "unique_key", "cancel", "reschedule", "run_now", "update", "redrive", "remove")
+    __slots__ = ("request_id", "namespace", "task_id", "etag", "unique_key", "discard_steps", "cancel", "reschedule", "run_now", "update", "redrive", "remove")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     TASK_ID_FIELD_NUMBER: _ClassVar[int]
     ETAG_FIELD_NUMBER: _ClassVar[int]
     UNIQUE_KEY_FIELD_NUMBER: _ClassVar[int]
+    DISCARD_STEPS_FIELD_NUMBER: _ClassVar[int]
     CANCEL_FIELD_NUMBER: _ClassVar[int]
     RESCHEDULE_FIELD_NUMBER: _ClassVar[int]
     RUN_NOW_FIELD_NUMBER: _ClassVar[int]
@@ -730,13 +749,14 @@ class ChangeTaskRequest(_message.Message):
     task_id: str
     etag: str
     unique_key: str
+    discard_steps: bool
     cancel: _empty_pb2.Empty
     reschedule: _timestamp_pb2.Timestamp
     run_now: _empty_pb2.Empty
     update: TaskUpdate
     redrive: _empty_pb2.Empty
     remove: _empty_pb2.Empty
-    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., task_id: _Optional[str] = ..., etag: _Optional[str] = ..., unique_key: _Optional[str] = ..., cancel: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ..., reschedule: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., run_now: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ..., update: _Optional[_Union[TaskUpdate, _Mapping]] = ..., redrive: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ..., remove: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., task_id: _Optional[str] = ..., etag: _Optional[str] = ..., unique_key: _Optional[str] = ..., discard_steps: _Optional[bool] = ..., cancel: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ..., reschedule: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., run_now: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ..., update: _Optional[_Union[TaskUpdate, _Mapping]] = ..., redrive: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ..., remove: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ...) -> None: ...
 
 class TaskUpdate(_message.Message):
     __slots__ = ("metadata", "payload")
@@ -768,7 +788,7 @@ class ChangeTaskResponse(_message.Message):
     def __init__(self, task: _Optional[_Union[Task, _Mapping]] = ..., forwarded_to: _Optional[str] = ...) -> None: ...
 
 class ChangeTasksRequest(_message.Message):
-    __slots__ = ("namespace", "to", "states", "change", "dry_run", "task_ids", "allow_partial", "page_token", "error_fingerprint", "task_name")
+    __slots__ = ("namespace", "to", "states", "change", "dry_run", "task_ids", "allow_partial", "page_token", "error_fingerprint", "task_name", "discard_steps")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     FROM_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
@@ -780,6 +800,7 @@ class ChangeTasksRequest(_message.Message):
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     ERROR_FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     TASK_NAME_FIELD_NUMBER: _ClassVar[int]
+    DISCARD_STEPS_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     to: _timestamp_pb2.Timestamp
     states: _containers.RepeatedScalarFieldContainer[str]
@@ -790,7 +811,8 @@ class ChangeTasksRequest(_message.Message):
     page_token: str
     error_fingerprint: str
     task_name: str
-    def __init__(self, namespace: _Optional[str] = ..., to: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., states: _Optional[_Iterable[str]] = ..., change: _Optional[str] = ..., dry_run: _Optional[bool] = ..., task_ids: _Optional[_Iterable[str]] = ..., allow_partial: _Optional[bool] = ..., page_token: _Optional[str] = ..., error_fingerprint: _Optional[str] = ..., task_name: _Optional[str] = ..., **kwargs) -> None: ...
+    discard_steps: bool
+    def __init__(self, namespace: _Optional[str] = ..., to: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., states: _Optional[_Iterable[str]] = ..., change: _Optional[str] = ..., dry_run: _Optional[bool] = ..., task_ids: _Optional[_Iterable[str]] = ..., allow_partial: _Optional[bool] = ..., page_token: _Optional[str] = ..., error_fingerprint: _Optional[str] = ..., task_name: _Optional[str] = ..., discard_steps: _Optional[bool] = ..., **kwargs) -> None: ...
 
 class ChangeTasksResponse(_message.Message):
     __slots__ = ("changed", "forwarded_to", "next_page_token")
@@ -1287,7 +1309,7 @@ class Ack(_message.Message):
     def __init__(self, lease_token: _Optional[int] = ..., result: _Optional[bytes] = ..., running_ms: _Optional[int] = ...) -> None: ...
 
 class Nack(_message.Message):
-    __slots__ = ("lease_token", "error", "delay_ms", "dead", "release", "snooze", "traceback", "log", "error_type", "fingerprint", "running_ms")
+    __slots__ = ("lease_token", "error", "delay_ms", "dead", "release", "snooze", "traceback", "log", "error_type", "fingerprint", "step", "running_ms")
     LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     DELAY_MS_FIELD_NUMBER: _ClassVar[int]
@@ -1298,6 +1320,7 @@ class Nack(_message.Message):
     LOG_FIELD_NUMBER: _ClassVar[int]
     ERROR_TYPE_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    STEP_FIELD_NUMBER: _ClassVar[int]
     RUNNING_MS_FIELD_NUMBER: _ClassVar[int]
     lease_token: int
     error: str
@@ -1309,20 +1332,25 @@ class Nack(_message.Message):
     log: str
     error_type: str
     fingerprint: str
+    step: str
     running_ms: int
-    def __init__(self, lease_token: _Optional[int] = ..., error: _Optional[str] = ..., delay_ms: _Optional[int] = ..., dead: _Optional[bool] = ..., release: _Optional[bool] = ..., snooze: _Optional[bool] = ..., traceback: _Optional[str] = ..., log: _Optional[str] = ..., error_type: _Optional[str] = ..., fingerprint: _Optional[str] = ..., running_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, lease_token: _Optional[int] = ..., error: _Optional[str] = ..., delay_ms: _Optional[int] = ..., dead: _Optional[bool] = ..., release: _Optional[bool] = ..., snooze: _Optional[bool] = ..., traceback: _Optional[str] = ..., log: _Optional[str] = ..., error_type: _Optional[str] = ..., fingerprint: _Optional[str] = ..., step: _Optional[str] = ..., running_ms: _Optional[int] = ...) -> None: ...
 
 class Extension(_message.Message):
-    __slots__ = ("lease_token", "lease_ms", "progress", "running_ms")
+    __slots__ = ("lease_token", "lease_ms", "progress", "step", "step_value", "running_ms")
     LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    STEP_VALUE_FIELD_NUMBER: _ClassVar[int]
     RUNNING_MS_FIELD_NUMBER: _ClassVar[int]
     lease_token: int
     lease_ms: int
     progress: str
+    step: str
+    step_value: str
     running_ms: int
-    def __init__(self, lease_token: _Optional[int] = ..., lease_ms: _Optional[int] = ..., progress: _Optional[str] = ..., running_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, lease_token: _Optional[int] = ..., lease_ms: _Optional[int] = ..., progress: _Optional[str] = ..., step: _Optional[str] = ..., step_value: _Optional[str] = ..., running_ms: _Optional[int] = ...) -> None: ...
 
 class ConsumeResponse(_message.Message):
     __slots__ = ("deliveries", "settled", "started", "revoked")
@@ -1363,20 +1391,24 @@ class Delivery(_message.Message):
     def __init__(self, task: _Optional[_Union[Task, _Mapping]] = ..., lease_token: _Optional[int] = ...) -> None: ...
 
 class Settlement(_message.Message):
-    __slots__ = ("lease_token", "status", "message", "lease_until", "reason", "field")
+    __slots__ = ("lease_token", "status", "message", "lease_until", "reason", "field", "step", "cluster_version")
     LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     LEASE_UNTIL_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     FIELD_FIELD_NUMBER: _ClassVar[int]
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
     lease_token: int
     status: int
     message: str
     lease_until: _timestamp_pb2.Timestamp
     reason: str
     field: str
-    def __init__(self, lease_token: _Optional[int] = ..., status: _Optional[int] = ..., message: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., reason: _Optional[str] = ..., field: _Optional[str] = ...) -> None: ...
+    step: str
+    cluster_version: int
+    def __init__(self, lease_token: _Optional[int] = ..., status: _Optional[int] = ..., message: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., reason: _Optional[str] = ..., field: _Optional[str] = ..., step: _Optional[str] = ..., cluster_version: _Optional[int] = ...) -> None: ...
 
 class LeaseRequest(_message.Message):
     __slots__ = ("namespaces", "consumer", "lease_ms", "max_tasks", "wait_ms", "session", "session_call", "held", "acks", "nacks", "timeout_ms", "process_id", "report_start")

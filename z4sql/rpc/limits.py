@@ -24,6 +24,7 @@ from z4sql.proto.fields import (
     MAX_PROGRESS_BYTES,
     MAX_REQUEST_ID_BYTES,
     MAX_RESULT_BYTES,
+    MAX_STEP_BYTES,
     MAX_TRACEBACK_BYTES,
     SCHEDULE_OPTIONS,
     TASK_OPTIONS,
@@ -132,7 +133,7 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
     "ChangeTasksRequest": {"task_ids": Limit(64, 10_000)},
     # Delivery
     "Ack": _per_item(result=Limit(MAX_RESULT_BYTES)),
-    "Extension": _per_item(progress=Limit(MAX_PROGRESS_BYTES)),
+    "Extension": _per_item(progress=Limit(MAX_PROGRESS_BYTES), step=_NAME, step_value=Limit(MAX_STEP_BYTES)),
     # A longer error is truncated: rejecting it would lose the nack.
     "Nack": _per_item(
         error=Limit(MAX_LAST_ERROR_BYTES),
@@ -140,6 +141,7 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
         log=Limit(MAX_LOG_BYTES),
         error_type=_NAME,
         fingerprint=_NAME,
+        step=_NAME,
     ),
     # Schedules
     "Schedule": {"cron": Limit(MAX_CRON_LENGTH), **_limit_options(SCHEDULE_OPTIONS)},

@@ -28,6 +28,8 @@ from z4sql.tasks import accelerator
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.events import EVENT_NAMES
 from z4sql.tasks.keys import BIAS, SUFFIX_BYTES, TIME_BYTES
+from z4sql.tasks.leases.failures import Failure
+from z4sql.tasks.leases.steps import Step, read_steps
 from z4sql.tasks.model import INVALID_NANOS_US, BatchResult, Task
 from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.record import FLAG_EXTRAS, HEADER_BYTES, NONE, STATE_NAMES, Header, Record, etag, read_header
@@ -51,7 +53,7 @@ _LOW_BITS: Final = 21
 _LOW_MASK: Final = (1 << _LOW_BITS) - 1
 _HISTORY: Final = (Extra.ERROR_FINGERPRINT, Extra.FAILURES)
 """The optional fields that deliveries omit."""
-_FIELD_NAMES: Final = tuple(row.name for row in TASK_FIELDS if row.extra not in _HISTORY)
+_FIELD_NAMES: Final = tuple(row.name for row in TASK_FIELDS if row.extra not in (*_HISTORY, Extra.STEPS))
 _read_fields: Final = attrgetter(*_FIELD_NAMES)
 _read = JSONDecoder().raw_decode
 
@@ -103,14 +105,12 @@ def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
     ):
         if time_us is not None:
             set_timestamp(stamp, time_us)
+    for step in task.steps:
+        message.steps.add(**_convert_item(step))
     if with_events:
         message.error_fingerprint = task.error_fingerprint
         for failure in task.failures:
-            fields = failure._asdict()
-            for name in ("first_at", "last_at"):
-                fields[name] = Timestamp()
-                set_timestamp(fields[name], fields.pop(f"{name}_us"))
-            message.failures.add(**fields)
+            message.failures.add(**_convert_item(failure))
         for event in task.events:
             added = message.events.add(
                 kind=EVENT_NAMES[event.kind],
@@ -121,6 +121,15 @@ def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
             )
             set_timestamp(added.at, event.at_us)
     return message
+
+
+def _convert_item(item: Failure | Step) -> dict[str, Any]:
+    """Return the fields of the API message of a failure or a step."""
+    fields = item._asdict()
+    for name in item._fields:
+        if name.endswith("_us") and (at_us := fields.pop(name)) is not None:
+            set_timestamp(fields.setdefault(name.removesuffix("_us"), Timestamp()), at_us)
+    return fields
 
 
 def namespace_message(name: str, settings: NamespaceSettings, clock: ClockSteps) -> pb.Namespace:
@@ -334,7 +343,7 @@ def encode_task(delivery: Delivery) -> bytes:
     if request_id:
         parts += (b"\x9a\x01", _length(len(request_id)), request_id)
     if header.flags & FLAG_EXTRAS:
-        parts += _encode_extras(record)
+        parts += _encode_extras(Record(record), delivery.clock)
     return b"".join(parts)
 
 
@@ -351,16 +360,18 @@ def _read_wall_clock_header(delivery: Delivery) -> Header:
     return header
 
 
-def _encode_extras(record: bytes) -> list[bytes]:
+def _encode_extras(record: Record, clock: ClockSteps) -> list[bytes]:
     """Encode the optional fields of a stored task as fields of a Task message."""
     parts: list[bytes] = []
-    for extra, value in Record(record).extras.items():
+    for extra, value in record.extras.items():
         if extra in _STRING_TAGS:
             parts += (_STRING_TAGS[extra], _length(len(value)), value)
         elif extra in _INTEGER_TAGS:
             parts += (_INTEGER_TAGS[extra], _length(int.from_bytes(value, "little")))
         elif extra == Extra.BATCH_RESULT:
             parts.append(pb.Task(batch_result=BatchResult.decode(value)._asdict()).SerializeToString())
+        elif extra == Extra.STEPS:
+            parts.append(pb.Task(steps=map(_convert_item, read_steps(record, clock))).SerializeToString())
     return parts
 
 

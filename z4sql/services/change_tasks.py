@@ -200,6 +200,7 @@ class TaskChanges:
         kind = _RANGE_KINDS.get(request.change)
         if kind is None:
             raise invalid("change", f"must be one of {', '.join(_RANGE_KINDS)}")
+        _check_discard(request, CHANGE_OF_RANGE[kind])
         allowed = ALLOWED_STATES[CHANGE_OF_RANGE[kind]]
         states_to_change = allowed & (parse_states(request.states) or allowed)
         from_us, to_us = time_range(request)
@@ -227,7 +228,8 @@ class TaskChanges:
             if request.page_token:
                 lo = max(lo, id_key(request.namespace, request.page_token))
             # Tasks that enter the range meanwhile are changed too, so only the deadline bounds the work.
-            steps = self._change_range(RangeChange(lo, hi, kind, states_to_change), context, call)
+            change = RangeChange(lo, hi, kind, states_to_change, discard_steps=request.discard_steps)
+            steps = self._change_range(change, context, call)
         run = _BulkRun(context, allow_partial=request.allow_partial, dry_run=request.dry_run)
         try:
             next_page_token = await run.take_steps(steps)
@@ -312,9 +314,11 @@ class TaskChanges:
                     searches.append((name, position))
             yield tasks
 
-    async def _change_unmodified(self, task: Task, kind: ChangeKind, context: Context, call: bytes) -> bool:
+    async def _change_unmodified(
+        self, task: Task, kind: ChangeKind, context: Context, call: bytes, *, discard_steps: bool = False
+    ) -> bool:
         """Change a task unless it was modified since it was read. Return True if it was changed."""
-        change = TaskChange(id_key(task.namespace, task.id), kind, task.etag)
+        change = TaskChange(id_key(task.namespace, task.id), kind, task.etag, discard_steps=discard_steps)
         result = await self._forwarding.execute_change(
             partial(self._commands.change_task, change), context, call
         )
@@ -382,7 +386,7 @@ class TaskChanges:
 
         async def changed(task: Task) -> bool:
             return request.dry_run or await self._change_unmodified(
-                task, CHANGE_OF_RANGE[kind], context, call
+                task, CHANGE_OF_RANGE[kind], context, call, discard_steps=request.discard_steps
             )
 
         ids = sorted(
@@ -426,7 +430,14 @@ class TaskChanges:
             if page.tasks and not request.dry_run:
                 keys = [task.task_key for task in page.tasks]
                 suffixes = [key[-SUFFIX_BYTES:] for key in keys]
-                change = RangeChange(keys[0], keys[-1] + b"\0", kind, states, suffixes=suffixes)
+                change = RangeChange(
+                    keys[0],
+                    keys[-1] + b"\0",
+                    kind,
+                    states,
+                    suffixes=suffixes,
+                    discard_steps=request.discard_steps,
+                )
                 async for step in self._change_range(change, context, call):
                     yield _Step(step.changed, "")
             yield _Step(len(page.tasks) if request.dry_run else 0, page.after or "")
@@ -482,6 +493,11 @@ def _check_task_ids(request: pb.ChangeTasksRequest) -> None:
         id_key(request.namespace, task_id)
 
 
+def _check_discard(request: pb.ChangeTaskRequest | pb.ChangeTasksRequest, kind: ChangeKind) -> None:
+    if request.discard_steps and kind is not ChangeKind.REDRIVE:
+        raise invalid("discard_steps", "applies only to a redrive")
+
+
 def _change(request: pb.ChangeTaskRequest) -> TaskChange:
     """Convert a request to a `TaskChange`.
 
@@ -493,6 +509,7 @@ def _change(request: pb.ChangeTaskRequest) -> TaskChange:
     if name is None:
         raise invalid("change", f"is required and must be one of {', '.join(_KINDS)}")
     kind = _KINDS[name]
+    _check_discard(request, kind)
     update = request.update
     return TaskChange(
         id_key(request.namespace, _NO_TASK_ID if request.unique_key else request.task_id),
@@ -502,4 +519,5 @@ def _change(request: pb.ChangeTaskRequest) -> TaskChange:
         dict(update.metadata.pairs) if update.HasField("metadata") else None,
         update.payload if update.HasField("payload") else None,
         request.unique_key.encode(),
+        request.discard_steps,
     )

@@ -128,7 +128,9 @@ class TaskReads:
             field = "page_token" if problem.field == "task_id" else problem.field
             raise invalid(field, problem.problem) from None
         tasks = (
-            replace(task, failures=()) if task.failures and not request.with_payload else task
+            replace(task, failures=(), steps=())
+            if (task.failures or task.steps) and not request.with_payload
+            else task
             for task in page.tasks
         )
         return pb.ListTasksResponse(tasks=map(task_message, tasks), next_page_token=page.after or "")

@@ -19,8 +19,15 @@ from z4sql.delivery.dispatcher import SLICE_S
 from z4sql.delivery.leases import SettleResult
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.failures import NO_REPORT, FailureReport
-from z4sql.proto.fields import MAX_PROGRESS_BYTES, MAX_RESULT_BYTES
-from z4sql.rpc.errors import CallError, invalid
+from z4sql.proto.fields import (
+    MAX_PROGRESS_BYTES,
+    MAX_RESULT_BYTES,
+    MAX_STEP_BYTES,
+    MAX_STEPS,
+    STEPS_SINCE,
+    find_step_name_problem,
+)
+from z4sql.rpc.errors import CallError, invalid, upgrade_incomplete
 from z4sql.rpc.limits import MAX_SETTLEMENTS
 from z4sql.rpc.messages import (
     encode_repeated,
@@ -28,6 +35,7 @@ from z4sql.rpc.messages import (
     encode_success,
     set_timestamp,
 )
+from z4sql.tasks._pb.command_pb2 import Step
 from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
 from z4sql.tasks.record import MAX_LAST_ERROR_BYTES
 
@@ -44,6 +52,9 @@ At this limit, the server stops reading from the consumer's stream.
 _STARTS_PER_STEP: Final = 500
 _MAX_DELAY_MS: Final = 366 * 86_400_000
 _STALE: Final = "the lease has already expired or been settled"
+_STEP_REJECTED: Final = invalid(
+    "step", f"exceeds the task's limits of {MAX_STEPS} steps and {MAX_STEP_BYTES} bytes, or repeats a sleep"
+)
 _NACKS: Final = {"dead": SettleKind.DEAD, "release": SettleKind.RELEASE, "snooze": SettleKind.SNOOZE}
 
 
@@ -156,14 +167,27 @@ class Settler:
         elif progress is not None and len(progress) > MAX_PROGRESS_BYTES:
             problem = f"has {len(progress)} bytes; the limit is {MAX_PROGRESS_BYTES}"
             self._reject(extension.lease_token, invalid("progress", problem))
+        elif (extension.step or extension.step_value) and (
+            error := self._check_step(extension.step, extension.step_value)
+        ):
+            self._reject(extension.lease_token, error)
         else:
             self._settle(
                 extension.lease_token,
                 SettleKind.EXTEND,
                 lease_ms=lease_ms,
                 progress=progress,
+                step=Step(name=extension.step, value=extension.step_value) if extension.step else None,
                 running_ms=extension.running_ms,
             )
+
+    def _check_step(self, name: str, value: str) -> CallError | None:
+        """Return the error for a step that no task could store, or None."""
+        if self._consumer.cluster_version < STEPS_SINCE:
+            return upgrade_incomplete("step: cannot be used", "step")
+        if problem := find_step_name_problem(name):
+            return invalid("step", problem)
+        return _STEP_REJECTED if len(value.encode()) > MAX_STEP_BYTES else None
 
     def _nack(self, nack: pb.Nack) -> None:
         kinds = [kind for name, kind in _NACKS.items() if getattr(nack, name)]
@@ -176,6 +200,13 @@ class Settler:
         if delay_ms is not None and delay_ms > _MAX_DELAY_MS:
             self._reject(nack.lease_token, invalid("delay_ms", f"must not exceed {_MAX_DELAY_MS}"))
             return
+        if nack.step and (
+            rejection := self._check_step(nack.step, "")
+            if nack.snooze
+            else invalid("step", "requires snooze")
+        ):
+            self._reject(nack.lease_token, rejection)
+            return
         error = nack.error[:MAX_LAST_ERROR_BYTES]
         self._settle(
             nack.lease_token,
@@ -183,6 +214,7 @@ class Settler:
             delay_ms=delay_ms,
             error=error,
             report=FailureReport(nack.traceback, nack.log, nack.error_type, nack.fingerprint).truncate(),
+            step=Step(name=nack.step) if nack.step else None,
             running_ms=nack.running_ms,
         )
 
@@ -197,13 +229,16 @@ class Settler:
         report: FailureReport = NO_REPORT,
         result: bytes = b"",
         progress: bytes | None = None,
+        step: Step | None = None,
         running_ms: int = 0,
     ) -> None:
-        def on_settled(settled: SettleResult) -> None:
-            self._pending_result_bytes -= len(result)
-            self._on_settled(settled)
+        size_bytes = len(result) if step is None else step.ByteSize()
 
-        self._pending_result_bytes += len(result)
+        def on_settled(settled: SettleResult) -> None:
+            self._pending_result_bytes -= size_bytes
+            self._on_settled(settled, "" if step is None else step.name)
+
+        self._pending_result_bytes += size_bytes
         self._on_submitted(1)
         self._consumer.settle(
             token,
@@ -215,6 +250,7 @@ class Settler:
             report=report,
             result=result,
             progress=progress,
+            step=step,
             running_ms=running_ms,
         )
 
@@ -235,19 +271,26 @@ class Settler:
         else:
             self._on_settled(SettleResult(token, outcome))
 
-    def _on_settled(self, settled: SettleResult) -> None:
+    def _on_settled(self, settled: SettleResult, step: str = "") -> None:
+        if settled.outcome is SettleOutcome.REJECTED:
+            self._respond_invalid(settled.token, _STEP_REJECTED)
+            return
         message = pb.Settlement(lease_token=settled.token)
         if settled.outcome is SettleOutcome.STALE:
             message.status, message.message = StatusCode.FAILED_PRECONDITION.value[0], _STALE
         if settled.lease_until_us is not None:
             set_timestamp(message.lease_until, settled.lease_until_us)
+            message.step, message.cluster_version = step, self._consumer.cluster_version
         self._respond(message)
 
     def _reject(self, token: int, error: CallError) -> None:
+        self._on_submitted(1)
+        self._respond_invalid(token, error)
+
+    def _respond_invalid(self, token: int, error: CallError) -> None:
         # Do not use FAILED_PRECONDITION, which the consumer would interpret as a lost lease.
         message = pb.Settlement(lease_token=token, status=StatusCode.INVALID_ARGUMENT.value[0])
         message.message, message.reason, message.field = error.message, error.reason, error.field
-        self._on_submitted(1)
         self._respond(message)
 
     def _respond(self, message: pb.Settlement) -> None:

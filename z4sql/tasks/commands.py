@@ -31,6 +31,7 @@ from z4sql.proto.fields import (
     MAX_PAYLOAD_BYTES,
     MAX_REQUEST_ID_BYTES,
     MAX_UNIQUE_FOR_MS,
+    STEPS_SINCE,
 )
 from z4sql.tasks import accelerator
 from z4sql.tasks._pb import command_pb2 as pb
@@ -1012,7 +1013,7 @@ class LifecycleCommands:
         Decode the result with `settle_outcome`.
         """
         columns = zip(*items, strict=True) if items else [()] * len(Settlement._fields)
-        task_keys, tokens, kinds, times_us, errors, results, progress, ends, starts, _ = columns
+        task_keys, tokens, kinds, times_us, errors, results, progress, ends, starts, _, steps = columns
         command = pb.Settle(task_keys=task_keys, tokens=tokens, kinds=bytes(kinds), at_us=times_us)
         if any(errors) or any(results) or progress.count(None) + ends.count(None) < 2 * len(items):
             for position, item in enumerate(items):
@@ -1025,6 +1026,11 @@ class LifecycleCommands:
                     command.progress[position] = item.progress
                 if item.end is not None:
                     command.ends[position].CopyFrom(item.end)
+        if steps.count(None) < len(items):
+            require(self.cluster_version() >= STEPS_SINCE, "steps require a newer cluster version")
+            for position, step in enumerate(steps):
+                if step is not None:
+                    command.steps[position].CopyFrom(step)
         if any(starts) and self.cluster_version() >= 5:
             command.started_us.extend(starts)
         if not FAILING_KINDS.isdisjoint(kinds) and self.cluster_version() >= 5:
@@ -1047,6 +1053,7 @@ class LifecycleCommands:
         command = pb.ChangeTask(
             id_key=change.id_key, kind=pb.ChangeTask.Kind.Name(change.kind), unique_key=change.unique_key
         )
+        command.discard_steps = change.discard_steps
         if change.etag:
             command.etag = parse_etag(change.etag)
         if change.kind is ChangeKind.RESCHEDULE:
@@ -1076,6 +1083,7 @@ class LifecycleCommands:
             kind=pb.ChangeTasks.Kind.Name(change.kind),
             limit=max(1, min(change.limit, MAX_RANGE_LIMIT)),
             suffixes=change.suffixes,
+            discard_steps=change.discard_steps,
         )
         return self._command(change_tasks=command)
 

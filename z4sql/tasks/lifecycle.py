@@ -30,6 +30,7 @@ from z4sql.tasks.events import EventKind, append_replacement, encode_author, tru
 from z4sql.tasks.history import DAY_US, format_time_us
 from z4sql.tasks.keys import DUE, FINISH, SUFFIX_BYTES, decode_suffix, index_key, resolve_new_key, time_bytes
 from z4sql.tasks.leases.failures import add_failure
+from z4sql.tasks.leases.steps import add_step, find_resume_us, remove_steps
 from z4sql.tasks.quotas import find_violation
 from z4sql.tasks.record import (
     FINISHED,
@@ -74,7 +75,6 @@ _DEFAULT_EXPIRY_ERROR: Final = b"the lease ended without an answer"
 _SCHEDULED, _LEASED, _DONE = int(State.SCHEDULED), int(State.LEASED), int(State.DONE)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _PLAIN_END: Final = pb.AttemptEnd()
-_EMPTY_CHANGE: Final = pb.ChangeTask()
 OVER_QUOTA_RESULT: Final = b"\xff"
 """The first byte of a command result that reports an exceeded quota. The details follow as JSON."""
 _RANGE_OVER_QUOTA: Final = OVER_QUOTA_RESULT * 4
@@ -136,6 +136,8 @@ class Settlement(NamedTuple):
     """The time at which the attempt started, or 0 to leave it unchanged. This requires cluster version 5."""
     report: FailureReport = NO_REPORT
     """The details of a failed attempt, which are stored from cluster version 5 on."""
+    step: pb.Step | None = None
+    """The step to store with an extension or a snooze. This requires cluster version 5."""
 
 
 class SettleOutcome(IntEnum):
@@ -144,6 +146,8 @@ class SettleOutcome(IntEnum):
     """The task no longer exists or no longer has this lease. Nothing was changed."""
     REPEATED = 2
     """The acknowledgment was already applied. Nothing was changed, and the request counts as a success."""
+    REJECTED = 3
+    """The item's step cannot be stored. Nothing was changed, and the lease continues."""
 
 
 _OUTCOMES: Final = tuple(SettleOutcome)
@@ -165,6 +169,8 @@ class ChangeKind(IntEnum):
 
     The attempt count is reset, and an expire_at in the past is cleared. The change is rejected if another
     unfinished task holds the task's unique key.
+
+    A task that was stopped during a sleep is due at the end of that sleep, unless its steps are discarded.
     """
     REMOVE = 5
     """Delete the task, regardless of its state."""
@@ -234,6 +240,7 @@ class TaskChange:
         payload: The new payload for UPDATE, or None to leave it unchanged.
         unique_key: If given, the change applies to the task that most recently acquired this unique key, and
             ``id_key`` supplies only the namespace.
+        discard_steps: Whether REDRIVE deletes the task's steps. This requires cluster version 5.
     """
 
     id_key: bytes
@@ -243,6 +250,7 @@ class TaskChange:
     metadata: Mapping[str, str] | None = None
     payload: bytes | None = None
     unique_key: bytes = b""
+    discard_steps: bool = False
 
 
 @dataclass(slots=True, frozen=True)
@@ -260,6 +268,7 @@ class RangeChange:
     limit: int = MAX_RANGE_LIMIT
     suffixes: Sequence[bytes] = ()
     """If not empty, only the tasks whose keys end in one of these are changed. This requires version 5."""
+    discard_steps: bool = False
 
 
 @dataclass(slots=True, frozen=True)
@@ -488,8 +497,7 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
         if data is None or (number == _ACK and data[STATE_AT] == _DONE and decode_token(data) == token):
             outcomes[position] = SettleOutcome.STALE if data is None else SettleOutcome.REPEATED
             continue
-        if starts and starts[position]:
-            data = apply_start(data, starts[position])
+        data = apply_start(data, starts[position]) if starts and starts[position] else data
         is_plain = position not in detailed and not data[FLAGS_AT] & FLAG_IN_BATCH
         if number == _ACK and is_plain:
             acked = (loops and loops.apply_ack(data, token, stamp_us)) or apply_ack(data, token, stamp_us)
@@ -506,6 +514,10 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
             continue
         error = truncate_utf8(errors.get(position, b""), MAX_LAST_ERROR_BYTES)
         size_bytes = record.size_bytes
+        step, is_extension = command.steps.get(position), number == SettleKind.EXTEND
+        if step is not None and not add_step(record, step, stamp_us, None if is_extension else at_us):
+            outcomes[position] = SettleOutcome.REJECTED
+            continue
         if position in results:
             record.result = results[position]
         end = command.ends.get(position, _PLAIN_END)
@@ -514,8 +526,8 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
         if position in failures:
             details = _fit_quota(table, task_key, failures[position])
             add_failure(record, error, end.traceback, details, stamp_us)
-        if position in command.progress:
-            _report_progress(record, command.progress[position], at_us)
+        if position in command.progress or (step is not None and is_extension):
+            _report_progress(record, command.progress.get(position), at_us)
         elif not _settle(record, known_kind(SettleKind, number), stamp_us, at_us, error):
             continue
         _record_end(record, end)
@@ -537,15 +549,15 @@ def _fit_quota(table: TaskTable, task_key: bytes, details: pb.Failure) -> pb.Fai
     return details
 
 
-def _report_progress(record: Record, progress: bytes, lease_until_us: int) -> None:
-    """Store a worker's progress report in a task's record, and extend the lease.
+def _report_progress(record: Record, progress: bytes | None, lease_until_us: int) -> None:
+    """Extend the lease for a step or a progress report, and store the report if there is one.
 
     No event is added to the task's history, because frequent reports would displace the other events.
     """
     record.lease_until_us = lease_until_us
     if progress:
         record.extras[Extra.PROGRESS] = progress
-    else:
+    elif progress is not None:
         record.extras.pop(Extra.PROGRESS, None)
 
 
@@ -728,7 +740,7 @@ def change_tasks(table: TaskTable, command: pb.ChangeTasks, now: ClusterMoment) 
     found = table.walk(command.from_key, command.to_key, limit + 1)
     changed: dict[bytes, Record] = {}
     copied_bytes, end = 0, min(len(found), limit)
-    selected = set(command.suffixes)
+    selected, requested = set(command.suffixes), pb.ChangeTask(discard_steps=command.discard_steps)
     for examined, (task_key, data) in enumerate(found[:limit]):
         if selected and task_key[-SUFFIX_BYTES:] not in selected:
             continue
@@ -746,7 +758,7 @@ def change_tasks(table: TaskTable, command: pb.ChangeTasks, now: ClusterMoment) 
                 end = examined
                 break
             copied_bytes += record.size_bytes
-        _change(table, task_key, record, kind, now, requested=_EMPTY_CHANGE)
+        _change(table, task_key, record, kind, now, requested=requested)
         changed[task_key] = record
     table.history.record_tasks(
         "purged" if kind is ChangeKind.REMOVE else _HISTORY_KINDS[kind],
@@ -808,7 +820,11 @@ def _change(
             record.add_event(EventKind.REDRIVEN, stamp_us, author)
             record.state = int(State.SCHEDULED)
             record.finished_at_us = NONE
-            record.wait_until(stamp_us)
+            if requested.discard_steps:
+                size_bytes = record.size_bytes
+                remove_steps(record)
+                table.quotas.count(task_key, 0, record.size_bytes - size_bytes)
+            record.wait_until(find_resume_us(record, stamp_us))
             if record.expire_at_us != NONE and record.expire_at_us <= now.clock_us:
                 record.expire_at_us = NONE
             if (name := record.extras.get(Extra.UNIQUE_KEY)) is not None:

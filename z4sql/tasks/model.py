@@ -36,6 +36,7 @@ from z4sql.tasks.keys import (
     parse_id,
 )
 from z4sql.tasks.leases.failures import Failure, read_failures, read_fingerprint
+from z4sql.tasks.leases.steps import Step, read_steps
 from z4sql.tasks.record import NONE, Record, State, etag, metadata_json
 
 MAX_NAMESPACE_BYTES: Final = MAX_NAME_BYTES
@@ -396,6 +397,8 @@ class Task:
     scope: str = ""
     error_fingerprint: str = ""
     failures: tuple[Failure, ...] = ()
+    last_step: str = ""
+    steps: tuple[Step, ...] = ()
 
     @classmethod
     def from_record(cls, task_key: bytes, data: bytes, payload: bytes, clock: ClockSteps = NEVER_SET) -> Task:
@@ -418,6 +421,8 @@ class Task:
                 optional[name] = decode(value)
         if failures:
             optional |= {"failures": failures, "error_fingerprint": read_fingerprint(record)}
+        if "last_step" in optional:
+            optional["steps"] = read_steps(record, clock)
         if record.large_result:
             optional["result"] = record.large_result
         return cls(

@@ -308,11 +308,11 @@ class Record(Header):
 
     @property
     def size_bytes(self) -> int:
-        """The number of bytes that the task counts toward quotas: its metadata, payload, failures and any
-        large result.
+        """The number of bytes that the task counts toward quotas: its metadata, payload, failures, steps and
+        any large result.
         """
-        failures = self.extras.get(Extra.FAILURES, b"")
-        return len(self.metadata) + self.payload_length + len(failures) + len(self.large_result)
+        lists = len(self.extras.get(Extra.FAILURES, b"")) + len(self.extras.get(Extra.STEPS, b""))
+        return len(self.metadata) + self.payload_length + lists + len(self.large_result)
 
     @property
     def result(self) -> bytes:

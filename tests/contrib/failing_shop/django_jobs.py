@@ -1,5 +1,6 @@
 """Django tasks."""
 
+import onboarding
 from gateway import charge
 
 try:
@@ -16,3 +17,8 @@ def job(context, customer):
 @task
 def checkout(order):
     job.enqueue(order["customer"])
+
+
+@task
+def onboard(path):
+    return onboarding.onboard(path)

@@ -128,7 +128,13 @@ def test_mysql_client_works_interactively(peer: MatrixPeer) -> None:
         (("--no-data", "--databases", "z4"), "CREATE DATABASE /*!32312 IF NOT EXISTS*/ `z4`"),
         (("--no-data", "--all-databases"), "Current Database: `mysql`"),
         (
-            (*(f"--ignore-table=z4.{name}" for name in ("tasks", "task_events", "task_failures")), "z4"),
+            (
+                *(
+                    f"--ignore-table=z4.{name}"
+                    for name in ("tasks", "task_events", "task_failures", "task_steps")
+                ),
+                "z4",
+            ),
             "CREATE TABLE `members`",
         ),
         (("--xml", "z4", "namespaces"), '<field name="name">welcome_emails</field>'),

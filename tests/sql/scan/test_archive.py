@@ -124,6 +124,8 @@ def write_archive(root: Path, kind: str, rows: list[Row]) -> None:
                     "batch_result",
                     "error_fingerprint",
                     "failures",
+                    "last_step",
+                    "steps",
                 ]
                 + ["namespace_name"] * (not is_truncated)
             )

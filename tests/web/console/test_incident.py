@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import socket
@@ -215,6 +216,17 @@ def test_task_view_shows_celery_retries_with_their_failures_and_the_chain(page: 
     expect(section(page, "Related tasks").get_by_role("row", name="Child")).to_contain_text("send_welcome")
     page.get_by_role("link", name="All tasks with this root").click()
     expect(rows(page).get_by_role("link")).to_have_text(["shop.send_welcome", "shop.sign_up"])
+
+
+def test_task_view_shows_the_steps_and_the_sleep(page: Page, incident: Incident) -> None:
+    task_id = incident.client.create("onboarding")
+    with incident.client.consume("onboarding", limit=1) as deliveries:
+        for delivery in deliveries:
+            delivery.store_step("create account", json.dumps(MARKUP))
+            delivery.sleep("trial", timedelta(days=14))
+    open_view(page, f"#/tasks/onboarding/{task_id}")
+    expect(section(page, "Steps")).to_contain_text("sleeping in trial")
+    expect(section(page, "Steps").locator("code")).to_have_text(json.dumps(MARKUP))
 
 
 def test_scoped_batch_is_shown_in_each_namespace_and_links_to_all_its_tasks(page: Page) -> None:

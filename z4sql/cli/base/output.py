@@ -30,11 +30,12 @@ NAMESPACE_TITLES: Final = (
 )
 LIMIT_TITLES: Final = ("LIMIT KEY", "LIMITS", "SET FOR", "RUNNING", "WAITING")
 EVENT_TITLES: Final = ("AT", "", "EVENT", "ATTEMPT", "DETAIL")
+STEP_TITLES: Final = ("STEP", "AT", "ATTEMPT", "VALUE")
 _MAX_PREVIEW_LENGTH: Final = 200
 _REPORTED_FIELDS: Final = tuple(
     row
     for row in TASK_FIELDS
-    if not row.is_option and row.name not in ("batch_result", "traceback", "failures")
+    if not row.is_option and row.name not in ("batch_result", "traceback", "failures", "steps")
 )
 """The fields that the cluster or a worker sets, other than those that ``task get`` displays separately."""
 _PLAIN_SETTINGS: Final = tuple(row for row in SETTINGS if not row.is_limit and "backoff" not in row.name)
@@ -68,10 +69,12 @@ def task_json(task: Task, *, with_payload: bool = True, with_events: bool = Fals
         if value := row.read(task):
             if row.type is FieldType.BYTES:
                 fields |= bytes_json(row.name, value)
-            elif row.type is FieldType.FAILURES:
+            elif row.type is FieldType.LIST:
                 fields[row.name] = [
-                    asdict(one)
-                    | {name: format_timestamp(getattr(one, name)) for name in ("first_at", "last_at")}
+                    {
+                        name: format_timestamp(member) if isinstance(member, datetime) else member
+                        for name, member in asdict(one).items()
+                    }
                     for one in value
                 ]
             else:
@@ -166,6 +169,21 @@ def _format_pair(row: Field, source: Task | Namespace) -> tuple[str, str]:
     if isinstance(value, bytes):
         return label, _format_content(value)
     return label, "" if value is None else str(value)
+
+
+def step_rows(task: Task) -> list[tuple[str, ...]]:
+    """Format a task's steps as table rows with the columns in `STEP_TITLES`."""
+    return [
+        (
+            step.name,
+            format_timestamp(step.finished_at),
+            str(step.attempt),
+            f"sleep until {format_timestamp(step.wake_at)}"
+            if step.wake_at
+            else _format_content(step.value.encode()),
+        )
+        for step in task.steps
+    ]
 
 
 def event_rows(task: Task, now: datetime) -> list[tuple[str, ...]]:

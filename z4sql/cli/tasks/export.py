@@ -138,7 +138,7 @@ class _CsvWriter:
     def write(self, tasks: Sequence[Task]) -> None:
         for task in tasks:
             fields = task_json(task)
-            for name in fields.keys() & {"metadata", "batch_result", "failures"}:
+            for name in fields.keys() & {"metadata", "batch_result", "failures", "steps"}:
                 fields[name] = json.dumps(fields[name], ensure_ascii=False)
             self._writer.writerow({name: _quote_formula(value) for name, value in fields.items()})
 

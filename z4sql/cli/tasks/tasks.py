@@ -18,6 +18,7 @@ from z4sql.cli.base.errors import FAILED, NOT_FOUND, OK, USAGE, CommandError, ch
 from z4sql.cli.base.output import (
     EVENT_TITLES,
     LIST_TITLES,
+    STEP_TITLES,
     bytes_json,
     confirm,
     event_rows,
@@ -26,6 +27,7 @@ from z4sql.cli.base.output import (
     print_json,
     print_pairs,
     print_table,
+    step_rows,
     task_json,
     task_pairs,
     task_row,
@@ -239,6 +241,9 @@ def _add_dead_commands(commands: Commands) -> None:
     redrive.add_argument(
         "--dry-run", action="store_true", help="with --all, count the tasks without redriving them"
     )
+    redrive.add_argument(
+        "--discard-steps", action="store_true", help="delete the stored steps, so that they run again"
+    )
     redrive.add_argument("--yes", action="store_true", help="skip the confirmation prompt")
     add_range_flags(redrive, default_states="dead")
 
@@ -354,6 +359,9 @@ def _get(options: argparse.Namespace) -> None:
             print_pairs(task_pairs(task, now))
             print()
             _print_failures(task)
+            if task.steps:
+                print_table(STEP_TITLES, step_rows(task))
+                print()
             print_table(EVENT_TITLES, event_rows(task, now))
 
 
@@ -548,7 +556,9 @@ def _redrive(options: argparse.Namespace) -> int:
         words = len(options.references) + bool(options.namespace) + bool(options.unique_key)
         if words < 2 and "/" not in "".join(options.references):
             raise CommandError("missing task: specify NAMESPACE ID, or NAMESPACE --all", USAGE)
-        return _change(options, lambda client, *one: client.redrive(*one))
+        return _change(
+            options, lambda client, *one: client.redrive(*one, discard_steps=options.discard_steps)
+        )
     if len(options.references) > 1 or options.unique_key:
         raise CommandError(
             "--all, --name and --fingerprint cannot be combined with task IDs or --unique-key", USAGE
@@ -556,7 +566,9 @@ def _redrive(options: argparse.Namespace) -> int:
     namespace = read_namespace(options, next(iter(options.references), None))
     states = options.states or ("dead",)
     with connect(options, needs_leader=not options.dry_run) as client:
-        count = change_range(options, client, namespace, "redrive", states=states)
+        count = change_range(
+            options, client, namespace, "redrive", states=states, discard_steps=options.discard_steps
+        )
     if options.output == "json":
         print_json({"changed": count, "dry_run": options.dry_run})
     else:
@@ -577,6 +589,7 @@ def change_range(
     change: str,
     *,
     states: tuple[str, ...],
+    discard_steps: bool = False,
 ) -> int:
     """Apply a bulk change to the tasks that the flags select, and return how many changed.
 
@@ -595,6 +608,7 @@ def change_range(
             change,
             **read_range_flags(options),
             states=states or "all",
+            discard_steps=discard_steps,
             dry_run=dry_run,
             timeout_s=options.timeout_s or _DAY.total_seconds(),
         )

@@ -38,6 +38,8 @@ class BlockingDelivery(Blocking[Delivery]):
     snooze = blocking_call(Delivery.snooze)
     extend = blocking_call(Delivery.extend)
     report_progress = blocking_call(Delivery.report_progress)
+    store_step = blocking_call(Delivery.store_step)
+    sleep = blocking_call(Delivery.sleep)
 
 
 class BlockingConsumer:

@@ -8,6 +8,7 @@ import math
 from datetime import timedelta
 from typing import Any, Final, Protocol
 
+from z4sql.client.compatibility import upgrade_incomplete
 from z4sql.client.consumer.outbox import Outbox, Outcome
 from z4sql.client.consumer.stalls import StallDetector
 from z4sql.client.errors import MAX_DELAY_S, format_error, invalid
@@ -16,7 +17,7 @@ from z4sql.client.model import Task, encode_result, to_lease_ms, to_ms
 from z4sql.client.worker_log import log
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.failures import NO_REPORT, FailureReport
-from z4sql.proto.fields import MAX_PROGRESS_BYTES
+from z4sql.proto.fields import MAX_PROGRESS_BYTES, STEPS_SINCE, find_step_name_problem
 
 INTERRUPTED: Final = "the handler was stopped because its lease could not be confirmed"
 """The reason that a worker reports when it snoozes a task because the task's lease could not be confirmed."""
@@ -231,10 +232,63 @@ class Delivery:
             TypeError: `progress` cannot be encoded as JSON.
             RuntimeError: The task is already settled.
         """
-        lease_ms = 0 if self.lease_s == self.first_lease_s else round(self.lease_s * 1000)
-        return await self._extend(lease_ms, encode_progress(progress))
+        return await self._extend(self._current_lease_ms, progress=encode_progress(progress))
 
-    async def _extend(self, lease_ms: int, progress: str | None = None) -> Outcome:
+    async def store_step(self, name: str, value: str = "") -> Outcome:
+        """Store a finished step, and renew the lease for its current duration. Handlers use `Attempt.step`.
+
+        Later deliveries have the step in `Task.steps`. A repeated name retains its first value.
+
+        Args:
+            name: The name of the step, at most 255 bytes.
+            value: The result of the step (default: empty).
+
+        Returns:
+            Whether the change was applied. See `Outcome`.
+
+        Raises:
+            InvalidArgument: `name` is invalid, or the task would have more than 100 steps or 16 KiB of them.
+            PreconditionFailed: The cluster has a peer that does not support steps.
+            RuntimeError: The task is already settled.
+        """
+        await self._check_step(name)
+        return await self._extend(self._current_lease_ms, step=name, step_value=value)
+
+    async def sleep(self, name: str, delay: timedelta | float) -> Outcome:
+        """Snooze the task and store a step in one command. Handlers use `Attempt.sleep`.
+
+        Args:
+            name: The name of a new step, at most 255 bytes.
+            delay: The time until the task is due again.
+
+        Returns:
+            Whether the change was applied. See `Outcome`.
+
+        Raises:
+            InvalidArgument: `name` or `delay` is invalid, or the task cannot have another step.
+            PreconditionFailed: The cluster has a peer that does not support steps.
+            RuntimeError: The task is already settled.
+        """
+        nack = self._build_nack(f"sleeping in step {name!r}", delay, snooze=True)
+        await self._check_step(name)
+        nack.step = name
+        return await self._settle(nack)
+
+    async def _check_step(self, name: str) -> None:
+        """Reject a step that the leader would ignore."""
+        if problem := find_step_name_problem(name):
+            raise invalid("step", problem)
+        # The cluster may have been upgraded since the stream started. An extension reports its version.
+        if self.leases.outbox.cluster_version < STEPS_SINCE:
+            await self._extend(self._current_lease_ms)
+        if self.leases.outbox.cluster_version < STEPS_SINCE:
+            raise upgrade_incomplete("step")
+
+    @property
+    def _current_lease_ms(self) -> int:
+        return 0 if self.lease_s == self.first_lease_s else round(self.lease_s * 1000)
+
+    async def _extend(self, lease_ms: int, **reported: Any) -> Outcome:
         self._check_unsettled()
         if not self.leases.is_open(self):
             return Outcome.STALE
@@ -244,7 +298,7 @@ class Delivery:
         # An extension can also shorten the lease, even if its response is lost.
         self.lost.deadline_s = min(self.lost.deadline_s, lease_clock_s() + lease_s * SAFE_FRACTION)
         outcome = await self.leases.outbox.submit(
-            pb.Extension(lease_token=self.token, lease_ms=lease_ms, progress=progress)
+            pb.Extension(lease_token=self.token, lease_ms=lease_ms, **reported)
         )
         if outcome is Outcome.DONE:
             self.received_s, self.lease_s = requested_s, lease_s

@@ -22,7 +22,7 @@ from z4sql.proto import z4_pb2 as pb
 
 _MAX_ITEMS_PER_MESSAGE: Final = 1_000
 _RESULT_BYTES_PER_MESSAGE: Final = 1 << 20
-"""The total size of results and nacks, in bytes, after which nothing more is added to an outgoing message."""
+"""The size of results, nacks and extensions, in bytes, after which nothing more is added to a message."""
 _FAILED_PRECONDITION: Final = 9
 
 
@@ -77,6 +77,8 @@ class Outbox:
         self.is_closing = False
         self.is_closed = False
         """Whether the last stream has ended, so that nothing can be sent any more."""
+        self.cluster_version = 0
+        """The cluster version that the leader reported most recently."""
         self.pending: dict[int, deque[_Request]] = {}
         """The requests without a response, by lease token. Only the first one of each lease is in flight."""
         self.started_tokens: set[int] = set()
@@ -159,7 +161,7 @@ class Outbox:
             (unsent := self._unsent.popleft()).add_to(request)
             if isinstance(unsent.message, pb.Ack):
                 size += len(unsent.message.result)
-            elif isinstance(unsent.message, pb.Nack):
+            else:
                 size += unsent.message.ByteSize()
             if size >= _RESULT_BYTES_PER_MESSAGE:
                 return
@@ -176,9 +178,12 @@ class Outbox:
         if not requests or not (request := requests[0]).is_sent:
             return
         if settlement.status == 0:
-            if settlement.HasField("lease_until") != request.is_extension:
+            step = request.message.step if isinstance(request.message, pb.Extension) else ""
+            if settlement.HasField("lease_until") != request.is_extension or settlement.step != step:
                 # This is a late response to an earlier request that timed out.
                 return
+            if request.is_extension:
+                self.cluster_version = max(self.cluster_version, settlement.cluster_version)
             request.resolve(Outcome.DONE)
         elif settlement.status == _FAILED_PRECONDITION:
             is_uncertain = request.is_resent and not request.is_extension

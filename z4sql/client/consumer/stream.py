@@ -190,6 +190,7 @@ class ConsumeStream:
             log.info("cluster_reconnected namespaces=%s", ",".join(self.start.namespaces))
         if response.HasField("started"):
             self.start.consumer = response.started.consumer
+            self._outbox.cluster_version = response.started.cluster_version
             if session_loss.is_set():
                 # The leader may have released these tasks. Only an extension can confirm their leases.
                 for delivery in self._leases.open.values():

@@ -17,6 +17,8 @@ from contextlib import (
 )
 from contextvars import Context, ContextVar, copy_context
 from datetime import timedelta
+from functools import partial
+from typing import ParamSpec, TypeVar, cast
 
 from z4sql.client.consumer.leases import Delivery, encode_progress
 from z4sql.client.consumer.progress import ProgressSink
@@ -25,6 +27,10 @@ from z4sql.client.model import Task
 from z4sql.client.origins import Parent, running_parent
 from z4sql.client.worker_log import log
 from z4sql.client.workers.failures import AttemptLog, capture_logs
+from z4sql.client.workers.steps import StepCipher, StepRunner, StepSink, Suspended
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 class Attempt:
@@ -45,12 +51,19 @@ class Attempt:
         timeout: timedelta | None = None,
         delivery: Delivery | None = None,
         progress_sink: ProgressSink | None = None,
+        step_sink: StepSink | None = None,
     ) -> None:
         """Create an attempt that is not canceled."""
         self.task = task
         self.timeout = timeout
         self.delivery = delivery
         self._progress_sink = progress_sink
+        self.step_sink = step_sink
+        self._step_runners: list[StepRunner] = []
+        """The runner of the attempt's steps, once it has any. If threads race to add it, the first wins."""
+        self.step_cipher: StepCipher | None = None
+        """The keys that decrypt the values of steps, and that encrypt them if `encrypts_steps` is True."""
+        self.encrypts_steps = False
         self.cancel_reason = ""
         self.stores_traceback = True
         self.log: AttemptLog | None = None
@@ -99,6 +112,64 @@ class Attempt:
         text = encode_progress(progress)
         if self._progress_sink is not None:
             self._progress_sink.report(text)
+
+    def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call `function` and store its value, or return the value that an earlier attempt has stored.
+
+        The call returns once the value is durable. A step can run again only if the worker fails or loses its
+        lease before that. If the lease is lost or the worker is stopping, the attempt ends here instead.
+
+        Args:
+            name: The name that identifies the step within the task, at most 255 bytes.
+            function: The function to call. Its return annotation determines how the value is stored as JSON.
+            *args: The function's positional arguments.
+            **kwargs: The function's keyword arguments.
+
+        Returns:
+            The function's return value, after its conversion to JSON and back.
+
+        Raises:
+            ValueError: `name` is invalid, or this attempt has already used it.
+            TypeError: `function` is asynchronous.
+            Dead: The value cannot be stored, or the task would have more than 100 steps or 16 KiB of them.
+        """
+        return cast("T", self._steps.run(name, function, partial(function, *args, **kwargs)))
+
+    async def step_async(
+        self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Return the value of a step whose function is asynchronous. This is the async form of `step`."""
+        return cast("T", await self._steps.run_async(name, function, partial(function, *args, **kwargs)))
+
+    def sleep(self, name: str, duration: timedelta | float) -> None:
+        """End the attempt without counting it, and run the task again after `duration`.
+
+        In the later attempts, this call returns immediately. Async handlers also call it without ``await``.
+
+        Args:
+            name: The name that identifies the sleep among the task's steps, at most 255 bytes.
+            duration: The time to sleep, as a timedelta or in seconds. A negative duration counts as zero.
+
+        Raises:
+            ValueError: `name` is invalid or was already used, or `duration` is longer than 366 days.
+            Dead: The task would have more than 100 steps or 16 KiB of them.
+        """
+        self._steps.sleep(name, duration)
+
+    @property
+    def _steps(self) -> StepRunner:
+        if not self._step_runners:
+            if self.step_sink is None:
+                raise RuntimeError("steps require a handler that a Worker or App.capture runs")
+            self._step_runners.append(StepRunner(self, self.step_sink))
+        return self._step_runners[0]
+
+    def _raise_step_verdict(self, error: BaseException | None) -> None:
+        """Raise the verdict with which a step ended the attempt, unless the handler failed with `error`."""
+        verdict = self._step_runners[0].verdict if self._step_runners else None
+        errors = [] if error is None else flatten_errors(error)
+        if verdict is not None and all(isinstance(item, Suspended) for item in errors):
+            raise verdict from None
 
     def cancel(self, reason: str) -> None:
         """Set the cancellation flag. The worker calls this method, and the first `reason` is retained."""
@@ -175,7 +246,7 @@ class WrappedHandler:
         return self._call_async(attempt) if self.is_async else self._call(attempt)
 
     def _call(self, attempt: Attempt) -> object:
-        failure = _FailureLog(attempt.task)
+        failure = _FailureLog(attempt)
         with ExitStack() as stack:
             stack.enter_context(failure.report())
             for middleware in self._middleware:
@@ -189,7 +260,7 @@ class WrappedHandler:
             return _await_within(stack.pop_all(), result) if inspect.isawaitable(result) else result
 
     async def _call_async(self, attempt: Attempt) -> object:
-        failure = _FailureLog(attempt.task)
+        failure = _FailureLog(attempt)
         async with AsyncExitStack() as stack:
             stack.enter_context(failure.report())
             for middleware in self._middleware:
@@ -208,10 +279,13 @@ async def _await_within(stack: ExitStack, result: Awaitable[object]) -> object:
 
 
 class _FailureLog:
-    """Logs an exception that the middleware did not catch, using the handler's context variables."""
+    """Logs an exception that the middleware did not catch, using the handler's context variables.
 
-    def __init__(self, task: Task) -> None:
-        self._task = task
+    It also raises the verdict of a step, even if the handler has caught the exception that ended the attempt.
+    """
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
         self._context: Context | None = None
 
     def capture_context(self) -> None:
@@ -224,13 +298,15 @@ class _FailureLog:
             try:
                 yield
             except BaseException as error:
+                self._attempt._raise_step_verdict(error)
                 if _is_unexpected(error):
-                    task = self._task
+                    task = self._attempt.task
                     fields = {"task_id": task.id, "namespace": task.namespace, "attempt": task.attempts}
                     (self._context or copy_context()).run(
                         log.error, "handler_failed task=%s", task.id, exc_info=error, extra=fields
                     )
                 raise
+            self._attempt._raise_step_verdict(None)
 
 
 def flatten_errors(error: BaseException) -> list[BaseException]:
@@ -242,5 +318,5 @@ def flatten_errors(error: BaseException) -> list[BaseException]:
 
 def _is_unexpected(error: BaseException) -> bool:
     """Return True if `error` includes anything but a cancellation, `Retry`, `Snooze` or `Dead`."""
-    expected = HandlerVerdict | asyncio.CancelledError | GeneratorExit
+    expected = HandlerVerdict | asyncio.CancelledError | GeneratorExit | Suspended
     return not all(isinstance(item, expected) for item in flatten_errors(error))

@@ -28,6 +28,7 @@ from z4sql.client.model import Task, encode_result
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Attempt, running_attempt
 from z4sql.client.workers.failures import report_failure
+from z4sql.client.workers.steps import Sleep
 from z4sql.client.workers.tracing import HandlerSpan
 from z4sql.proto.failures import NO_REPORT
 
@@ -199,7 +200,7 @@ class HandlerRun:
             else:
                 self.report = getattr(error, REPORT, NO_REPORT)
         if self._span is not None:
-            self._span.end(error)
+            self._span.end(None if isinstance(error, Sleep) else error)
         with suppress(RuntimeError):  # The loop is closed, so the result is not needed.
             self.ended.get_loop().call_soon_threadsafe(self._set_outcome, error)
 

@@ -17,6 +17,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Awaitable, Callable, Collection, Mapping
+from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import copy_context
 from itertools import count
@@ -24,7 +25,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, Self
 from weakref import WeakSet
 
-from z4sql.client.errors import Dead, Retry, Snooze, format_error
+from z4sql.client.errors import Dead, HandlerVerdict, Retry, Snooze, format_error
 from z4sql.client.model import Task
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Attempt, current_attempt, running_attempt
@@ -38,6 +39,7 @@ from z4sql.client.workers.handlers import (
     run_handlers,
     to_task_result,
 )
+from z4sql.client.workers.steps import NewStep, Sleep, resolve_with
 from z4sql.client.workers.tracing import continue_trace, export_trace_context, flush_spans
 
 if TYPE_CHECKING:
@@ -218,8 +220,8 @@ class ProcessCall:
         returned: bytes = b""
         error: BaseException | None
         try:
-            while isinstance(message := process.connection.recv(), str):
-                current_attempt().report_progress(message)
+            while isinstance(message := process.connection.recv(), str | NewStep | None):
+                _forward(message, process.connection)
             returned, error = message
         except Exception:
             # The template was killed first, or the handler wrote to the connection's file descriptor.
@@ -243,6 +245,18 @@ class ProcessCall:
             self._is_killed = True
             if self._process is not None:
                 self._processes.kill(self._process)
+
+
+def _forward(message: str | NewStep | None, connection: Connection) -> None:
+    """Handle a message that `_AttemptPipe` has sent from a handler's process."""
+    attempt = current_attempt()
+    if isinstance(message, str):
+        attempt.report_progress(message)
+        return
+    assert attempt.step_sink is not None
+    verdict = attempt.step_sink.submit(message).result()
+    with suppress(OSError):  # If the process has exited, its exit report can still be read.
+        connection.send(verdict)
 
 
 _controls: WeakSet[socket.socket] = WeakSet()
@@ -417,8 +431,8 @@ def _build_exit_error(code: int) -> ProcessExited:
     return ProcessExited(f"the handler's process was killed by {names.get(-code, f'signal {-code}')}")
 
 
-class _ProgressPipe:
-    """Sends the progress of one attempt from a handler's process to the worker."""
+class _AttemptPipe:
+    """Sends the progress and the steps of one attempt from a handler's process to the worker."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection: Connection | None = connection
@@ -429,8 +443,16 @@ class _ProgressPipe:
             if self._connection is not None:
                 self._connection.send(progress)
 
+    def submit(self, step: NewStep | None) -> Future[HandlerVerdict | None]:
+        """Forward a call of `StepSink.submit`, and block until the worker has responded."""
+        with self._lock, suppress(OSError, EOFError):  # The worker has exited.
+            if self._connection is not None:
+                self._connection.send(step)
+                return resolve_with(self._connection.recv())
+        return resolve_with(Snooze(0, "the attempt has ended"))
+
     def close(self) -> None:
-        """Stop forwarding progress.
+        """Stop forwarding progress and steps.
 
         Otherwise, a report from a thread that outlives the attempt would be stored with the next task.
         """
@@ -448,9 +470,9 @@ def _handle_tasks(connection: Connection, functions: Mapping[int, Callable[[Task
             flush_spans()
             log.flush()
             return
-        context, progress = copy_context(), _ProgressPipe(connection)
+        context, pipe = copy_context(), _AttemptPipe(connection)
         timeout = getattr(functions[function], "timeout", None)
-        context.run(running_attempt.set, Attempt(task, timeout, progress_sink=progress))
+        context.run(running_attempt.set, Attempt(task, timeout, progress_sink=pipe, step_sink=pipe))
         report = context.run(_handle, functions[function], task, trace, loop)
         if os.getpid() != process:
             # The handler forked, and the child returned from it.
@@ -458,7 +480,7 @@ def _handle_tasks(connection: Connection, functions: Mapping[int, Callable[[Task
         for stream in (sys.stdout, sys.stderr):
             with suppress(Exception):
                 stream.flush()
-        progress.close()
+        pipe.close()
         connection.send(report)
 
 
@@ -511,6 +533,8 @@ def _to_picklable(error: BaseException) -> BaseException:
             return Dead(text)
         case Retry():
             return Retry(text, after_s=get_verdict_delay(error))
+        case Sleep():
+            return Sleep(error.after_s, error.name)
         case Snooze():
             return Snooze(get_verdict_delay(error), text)
         case asyncio.CancelledError():

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 import time
 from contextlib import suppress
 from contextvars import Context
@@ -34,6 +35,7 @@ from z4sql.client.workers.handlers import (
 from z4sql.client.workers.health import CHECK_INTERVAL_S, HealthMonitor
 from z4sql.client.workers.prefetch import PrefetchBuffer
 from z4sql.client.workers.processes import HandlerProcesses, ProcessCall
+from z4sql.client.workers.steps import Sleep, StepWriter
 
 _DRAIN_POLL_S: Final = 0.1
 _STOPPED: Final = "the worker stopped before the handler finished"
@@ -73,7 +75,7 @@ class HandlerRunner:
         self._in_slots: set[Delivery] = set()
         """The deliveries whose handlers are starting or running, unless they were abandoned."""
         self._prefetched = PrefetchBuffer()
-        self._is_stopping = False
+        self._stopping = threading.Event()
         self._function = function = registration.function
         self._registration = registration
         self._health = health
@@ -113,7 +115,7 @@ class HandlerRunner:
         async for delivery in self._consumer:
             if self._has_free_slot():
                 self._start(delivery)
-            elif self._is_stopping:
+            elif self._stopping.is_set():
                 delivery.leases.release(delivery)
             else:
                 self._prefetched.add(delivery)
@@ -144,7 +146,7 @@ class HandlerRunner:
         Handlers that are still running after `grace_s` seconds, or when `forced` is set, are canceled.
         """
         await self._consumer.drain()
-        self._is_stopping = True
+        self._stopping.set()
         self._prefetched.release_all()
         forced_wait = asyncio.create_task(forced.wait())
         deadline = asyncio.get_running_loop().time() + grace_s
@@ -183,7 +185,13 @@ class HandlerRunner:
         progress, started_s = ProgressReporter(delivery), time.monotonic()
         run = HandlerRun(
             process or self._function,
-            Attempt(delivery.task, self._function.timeout, delivery, progress),
+            Attempt(
+                delivery.task,
+                self._function.timeout,
+                delivery,
+                progress,
+                StepWriter(delivery, self._stopping),
+            ),
             starter=self._starter,
             threads=self._threads,
             context=self._context.copy(),
@@ -323,6 +331,9 @@ async def _settle(delivery: Delivery, run: HandlerRun, fault: str = "") -> str:
             await delivery.nack(
                 format_error(verdict), delay=get_verdict_delay(verdict), **run.report._asdict()
             )
+        case Sleep():
+            await delivery.sleep(verdict.name, verdict.after_s or 0)
+            return "sleeping"
         case Snooze():
             await delivery.snooze(get_verdict_delay(verdict), format_error(verdict))
             return "snoozed"

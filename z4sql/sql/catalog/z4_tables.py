@@ -16,13 +16,9 @@ MAX_CHANGES = 100_000
 
 KEYS: dict[str, tuple[tuple[str, bool, tuple[str, ...]], ...]] = {
     "tasks": (("PRIMARY", True, ("namespace", "id")), ("deliver", False, ("namespace", "deliver_at"))),
-    "task_events": (
-        ("task", False, ("namespace", "task_id")),
-        ("deliver", False, ("namespace", "deliver_at")),
-    ),
-    "task_failures": (
-        ("task", False, ("namespace", "task_id")),
-        ("deliver", False, ("namespace", "deliver_at")),
+    **dict.fromkeys(
+        ("task_events", "task_failures", "task_steps"),
+        (("task", False, ("namespace", "task_id")), ("deliver", False, ("namespace", "deliver_at"))),
     ),
     "namespaces": (("PRIMARY", True, ("name",)),),
     "lanes": (("PRIMARY", True, ("namespace", "kind", "name")),),
@@ -65,7 +61,7 @@ _FIELD_TYPES: Final = {
     FieldType.BYTES: "longblob",
     FieldType.INTEGER: "int unsigned",
     FieldType.BATCH_RESULT: "json",
-    FieldType.FAILURES: "json",
+    FieldType.LIST: "json",
 }
 _DEFINITIONS: Final = {
     table.name: replace(table, columns=tuple(_column(table.name, one) for one in table.columns))
@@ -81,19 +77,15 @@ _DEFINITIONS: Final = {
 _COMPUTED: Final = _DEFINITIONS["computed"].columns
 """The computed columns of a task. ``SELECT *`` omits them, because most of them parse the payload."""
 TASKS = replace(_DEFINITIONS["tasks"], bounded=True, aliases={"queue": "namespace"}, computed=_COMPUTED)
-TASK_EVENTS = replace(
-    _DEFINITIONS["task_events"],
-    bounded=True,
-    one_row_per_key=False,
-    aliases={"queue": "namespace", "id": "task_id"},
-    computed=tuple(column for column in _COMPUTED if column.name != "duration_ms"),
-)
-TASK_FAILURES = replace(
-    _DEFINITIONS["task_failures"],
-    bounded=True,
-    one_row_per_key=False,
-    aliases=TASK_EVENTS.aliases,
-    computed=TASK_EVENTS.computed,
+TASK_EVENTS, TASK_FAILURES, TASK_STEPS = (
+    replace(
+        _DEFINITIONS[name],
+        bounded=True,
+        one_row_per_key=False,
+        aliases={"queue": "namespace", "id": "task_id"},
+        computed=tuple(column for column in _COMPUTED if column.name != "duration_ms"),
+    )
+    for name in ("task_events", "task_failures", "task_steps")
 )
 ARCHIVED_TASKS = replace(
     TASKS,
@@ -170,7 +162,7 @@ _VIEW_TABLES = replace(
     TASKS, bounded=False, view=True, columns=tuple(replace(column, key="") for column in TASKS.columns)
 )
 TABLES = (
-    *(TASKS, TASK_EVENTS, TASK_FAILURES, NAMESPACES, LANES, BATCHES, SCHEDULES, *LIVE),
+    *(TASKS, TASK_EVENTS, TASK_FAILURES, TASK_STEPS, NAMESPACES, LANES, BATCHES, SCHEDULES, *LIVE),
     *(CHANGES, TASK_EXPLANATIONS, ALERTS),
     *(replace(_VIEW_TABLES, name=name, comment=view.comment) for name, view in VIEWS.items()),
 )

@@ -29,7 +29,7 @@ from z4sql.sql.scan.column_cache import is_narrow
 from z4sql.sql.scan.store_scan import MAX_BATCH_ROWS
 from z4sql.sql.values.temporal import fixed_offset_us
 
-_UNCACHED: Final = frozenset({"payload", "events", "failures"})
+_UNCACHED: Final = frozenset({"payload", "events", "failures", "steps"})
 
 
 @dataclass(slots=True, frozen=True)

@@ -45,8 +45,8 @@ from z4sql.sql.scan.archive_scan import ArchiveSource
 from z4sql.sql.scan.builder import QueryActivity, ReplicaSource, SegmentBuilder
 from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import Dependencies, ReplicaView
-from z4sql.sql.scan.failure_scan import FailureSource
 from z4sql.sql.scan.limits import QueryLimits
+from z4sql.sql.scan.list_scan import FailureSource, StepSource
 from z4sql.sql.scan.nearest import NearestSource
 from z4sql.sql.scan.store_scan import (
     EventSource,
@@ -75,9 +75,10 @@ _UNCONDITIONAL_PATHS: Final = frozenset(
     }
 )
 """The access paths that are used whenever they are chosen. The scans report their use of the others."""
-_EXPANSIONS: Final[dict[str, type[EventSource | FailureSource]]] = {
+_EXPANSIONS: Final[dict[str, type[EventSource | FailureSource | StepSource]]] = {
     "task_events": EventSource,
     "task_failures": FailureSource,
+    "task_steps": StepSource,
 }
 """The sources of the tables that have several rows for each task."""
 _TRUNCATED_MESSAGE: Final = (

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import json
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, lru_cache
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import numpy as np
 import pyarrow as pa
@@ -20,7 +20,7 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from raftcore import require
-from z4sql.proto.fields import TASK_FIELDS, Extra, FieldType, format_failures, format_json_object
+from z4sql.proto.fields import TASK_FIELDS, Extra, FieldType, format_json_list, format_json_object
 from z4sql.sql.planner.requests import (
     MEMBER_PREFIX,
     MINUTE,
@@ -31,7 +31,8 @@ from z4sql.sql.planner.requests import (
 )
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.keys import BIAS, ID_CHARACTERS, SUFFIX_BYTES, decode_suffix, format_id, format_ids
-from z4sql.tasks.leases.failures import read_failures, read_fingerprint
+from z4sql.tasks.leases.failures import Failure, read_failures, read_fingerprint
+from z4sql.tasks.leases.steps import Step, read_steps
 from z4sql.tasks.model import BatchResult
 from z4sql.tasks.record import (
     EXTRAS_LENGTH_BYTES,
@@ -62,9 +63,32 @@ _PADDING: Final = bytes(16)
 KEY_COLUMNS: Final = frozenset({"namespace", "deliver_at"})
 """The columns that can be derived from a task's key, without reading its record."""
 
-FAILED_RECORD: Final = "failed_record"
-"""An internal column that holds the whole record of a task that has failed, and NULL for other tasks."""
-_FAILURE_COLUMNS: Final = (FAILED_RECORD, "error_fingerprint", "failures")
+
+class RecordList(NamedTuple):
+    """A list in a task's record.
+
+    Attributes:
+        column: The internal column that holds the whole record if the list has items, and otherwise NULL.
+        has_items: The function that returns True if a record has items.
+        read: The function that decodes the items.
+    """
+
+    column: str
+    has_items: Callable[[Record], bool]
+    read: Callable[[Record, ClockSteps], Sequence[Failure | Step]]
+
+
+LISTS: Final = {
+    "failures": RecordList(
+        "failed_record",
+        lambda record: bool(record.last_error) or Extra.FAILURES in record.extras,
+        read_failures,
+    ),
+    "steps": RecordList("stepped_record", lambda record: Extra.STEPS in record.extras, read_steps),
+}
+"""The lists by the name of their JSON column."""
+_RECORD_COLUMNS: Final = {item.column: item for item in LISTS.values()}
+_LIST_COLUMNS: Final = (*_RECORD_COLUMNS, "error_fingerprint", *LISTS)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 _EXTRAS: Final = {row.column: row for row in TASK_FIELDS}
@@ -88,7 +112,7 @@ TYPES: Final[dict[str, pa.DataType]] = {
     "expire_at": _TIMESTAMP,
     "lease_token": pa.uint64(),
     "events": pa.binary_view(),
-    FAILED_RECORD: pa.binary_view(),
+    **dict.fromkeys(_RECORD_COLUMNS, pa.binary_view()),
     "lateness_ms": pa.int64(),
     **{row.column: _EXTRA_TYPES.get(row.type, pa.string_view()) for row in TASK_FIELDS},
 }
@@ -109,18 +133,19 @@ def _convert_extras(name: str, stored: Sequence[bytes | None]) -> Sequence[objec
             return stored
 
 
-def _read_failure_column(name: str, data: bytes, clock: ClockSteps) -> str | bytes | None:
-    """Return the value of one of `_FAILURE_COLUMNS` for the record `data`."""
+def _read_list_column(name: str, data: bytes, clock: ClockSteps) -> str | bytes | None:
+    """Return the value of one of `_LIST_COLUMNS` for the record `data`."""
     record = Record(data)
-    if name == FAILED_RECORD:
-        return data if record.last_error or Extra.FAILURES in record.extras else None
+    if name in _RECORD_COLUMNS:
+        return data if _RECORD_COLUMNS[name].has_items(record) else None
     if name == "error_fingerprint":
         return read_fingerprint(record) or None
-    failures = [failure._asdict() for failure in read_failures(record, clock)]
-    for failure in failures:
-        for key in ("first_at", "last_at"):
-            failure[key] = _EPOCH + timedelta(microseconds=failure.pop(f"{key}_us"))
-    return format_failures(failures)
+    items = [item._asdict() for item in LISTS[name].read(record, clock)]
+    for item in items:
+        for key in [key for key in item if key.endswith("_us")]:
+            at_us = item.pop(key)
+            item[key.removesuffix("_us")] = None if at_us is None else _EPOCH + timedelta(microseconds=at_us)
+    return format_json_list(items)
 
 
 def join_key_suffixes(keys: Sequence[bytes]) -> bytes:
@@ -252,8 +277,8 @@ class Rows:
                 return self._payload(payloads)
             case "metadata" | "lease_owner" | "last_error" | "request_id":
                 return self._text(name)
-            case _ if name in _FAILURE_COLUMNS:
-                return self._failure_column(name)
+            case _ if name in _LIST_COLUMNS:
+                return self._list_column(name)
             case _ if name in _EXTRAS:
                 return self._extra(name)
             case _:
@@ -331,8 +356,8 @@ class Rows:
                 values[row] = Record(data[self._starts[row] : self._ends[row]]).result
         return pa.array(values, TYPES[name])
 
-    def _failure_column(self, name: str) -> pa.Array:
-        """Return one of `_FAILURE_COLUMNS`, decoding only the records of tasks that may have failed."""
+    def _list_column(self, name: str) -> pa.Array:
+        """Return one of `_LIST_COLUMNS`, decoding only the records of tasks that may have a list."""
         header = self._header
         values: list[object] = [None] * self.count
         has_extras = (header["flags"] & FLAG_EXTRAS != 0) & (header["events_length"] > 0)
@@ -340,7 +365,7 @@ class Rows:
         for row, start, end in zip(
             rows.tolist(), self._starts[rows].tolist(), self._ends[rows].tolist(), strict=True
         ):
-            values[row] = _read_failure_column(name, self._data[start:end], self._clock)
+            values[row] = _read_list_column(name, self._data[start:end], self._clock)
         return pa.array(values, TYPES[name])
 
     def _events_at(self) -> NDArray[np.int64]:
@@ -415,7 +440,7 @@ class Rows:
 
 
 CALL_COLUMNS: Final = ("metadata", "payload")
-"""The columns that a table of events or failures copies from each task to compute its name and arguments."""
+"""The columns that a table of events, failures or steps copies from a task for its name and arguments."""
 
 
 def take_rows(column: pa.Array, rows: pa.Array) -> pa.Array:
@@ -514,8 +539,8 @@ class SmallRowBatch:
                 return payloads
             case "result":
                 return [record.result or None for record in self._records]
-            case _ if name in _FAILURE_COLUMNS:
-                return [_read_failure_column(name, data, self._clock) for _, data in self._items]
+            case _ if name in _LIST_COLUMNS:
+                return [_read_list_column(name, data, self._clock) for _, data in self._items]
             case _ if name in _EXTRAS:
                 extra = _EXTRAS[name].extra
                 return _convert_extras(name, [record.extras.get(extra) for record in self._records])

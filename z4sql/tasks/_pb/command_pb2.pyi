@@ -227,7 +227,7 @@ class Grant(_message.Message):
     def __init__(self, terms: _Optional[_Union[LeaseTerms, _Mapping]] = ..., first_token: _Optional[int] = ..., ns_prefix: _Optional[bytes] = ..., suffixes: _Optional[bytes] = ...) -> None: ...
 
 class Settle(_message.Message):
-    __slots__ = ("task_keys", "tokens", "kinds", "at_us", "errors", "results", "progress", "ends", "started_us", "failures")
+    __slots__ = ("task_keys", "tokens", "kinds", "at_us", "errors", "results", "progress", "ends", "started_us", "failures", "steps")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         ACK: _ClassVar[Settle.Kind]
@@ -283,6 +283,13 @@ class Settle(_message.Message):
         key: int
         value: Failure
         def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[Failure, _Mapping]] = ...) -> None: ...
+    class StepsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: Step
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[Step, _Mapping]] = ...) -> None: ...
     TASK_KEYS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     KINDS_FIELD_NUMBER: _ClassVar[int]
@@ -293,6 +300,7 @@ class Settle(_message.Message):
     ENDS_FIELD_NUMBER: _ClassVar[int]
     STARTED_US_FIELD_NUMBER: _ClassVar[int]
     FAILURES_FIELD_NUMBER: _ClassVar[int]
+    STEPS_FIELD_NUMBER: _ClassVar[int]
     task_keys: _containers.RepeatedScalarFieldContainer[bytes]
     tokens: _containers.RepeatedScalarFieldContainer[int]
     kinds: bytes
@@ -303,7 +311,16 @@ class Settle(_message.Message):
     ends: _containers.MessageMap[int, AttemptEnd]
     started_us: _containers.RepeatedScalarFieldContainer[int]
     failures: _containers.MessageMap[int, Failure]
-    def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., tokens: _Optional[_Iterable[int]] = ..., kinds: _Optional[bytes] = ..., at_us: _Optional[_Iterable[int]] = ..., errors: _Optional[_Mapping[int, bytes]] = ..., results: _Optional[_Mapping[int, bytes]] = ..., progress: _Optional[_Mapping[int, bytes]] = ..., ends: _Optional[_Mapping[int, AttemptEnd]] = ..., started_us: _Optional[_Iterable[int]] = ..., failures: _Optional[_Mapping[int, Failure]] = ...) -> None: ...
+    steps: _containers.MessageMap[int, Step]
+    def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., tokens: _Optional[_Iterable[int]] = ..., kinds: _Optional[bytes] = ..., at_us: _Optional[_Iterable[int]] = ..., errors: _Optional[_Mapping[int, bytes]] = ..., results: _Optional[_Mapping[int, bytes]] = ..., progress: _Optional[_Mapping[int, bytes]] = ..., ends: _Optional[_Mapping[int, AttemptEnd]] = ..., started_us: _Optional[_Iterable[int]] = ..., failures: _Optional[_Mapping[int, Failure]] = ..., steps: _Optional[_Mapping[int, Step]] = ...) -> None: ...
+
+class Step(_message.Message):
+    __slots__ = ("name", "value")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    value: str
+    def __init__(self, name: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
 
 class Failure(_message.Message):
     __slots__ = ("fingerprint", "error_type", "log")
@@ -340,7 +357,7 @@ class RevokedLease(_message.Message):
     def __init__(self, task_key: _Optional[bytes] = ..., order: _Optional[bytes] = ..., until_us: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class ChangeTask(_message.Message):
-    __slots__ = ("id_key", "kind", "etag", "deliver_at_us", "metadata", "payload", "unique_key")
+    __slots__ = ("id_key", "kind", "etag", "deliver_at_us", "metadata", "payload", "unique_key", "discard_steps")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         CANCEL: _ClassVar[ChangeTask.Kind]
@@ -362,6 +379,7 @@ class ChangeTask(_message.Message):
     METADATA_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     UNIQUE_KEY_FIELD_NUMBER: _ClassVar[int]
+    DISCARD_STEPS_FIELD_NUMBER: _ClassVar[int]
     id_key: bytes
     kind: ChangeTask.Kind
     etag: bytes
@@ -369,10 +387,11 @@ class ChangeTask(_message.Message):
     metadata: bytes
     payload: bytes
     unique_key: bytes
-    def __init__(self, id_key: _Optional[bytes] = ..., kind: _Optional[_Union[ChangeTask.Kind, str]] = ..., etag: _Optional[bytes] = ..., deliver_at_us: _Optional[int] = ..., metadata: _Optional[bytes] = ..., payload: _Optional[bytes] = ..., unique_key: _Optional[bytes] = ...) -> None: ...
+    discard_steps: bool
+    def __init__(self, id_key: _Optional[bytes] = ..., kind: _Optional[_Union[ChangeTask.Kind, str]] = ..., etag: _Optional[bytes] = ..., deliver_at_us: _Optional[int] = ..., metadata: _Optional[bytes] = ..., payload: _Optional[bytes] = ..., unique_key: _Optional[bytes] = ..., discard_steps: _Optional[bool] = ...) -> None: ...
 
 class ChangeTasks(_message.Message):
-    __slots__ = ("from_key", "to_key", "states", "kind", "limit", "suffixes")
+    __slots__ = ("from_key", "to_key", "states", "kind", "limit", "suffixes", "discard_steps")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         PURGE: _ClassVar[ChangeTasks.Kind]
@@ -389,13 +408,15 @@ class ChangeTasks(_message.Message):
     KIND_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
     SUFFIXES_FIELD_NUMBER: _ClassVar[int]
+    DISCARD_STEPS_FIELD_NUMBER: _ClassVar[int]
     from_key: bytes
     to_key: bytes
     states: int
     kind: ChangeTasks.Kind
     limit: int
     suffixes: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, from_key: _Optional[bytes] = ..., to_key: _Optional[bytes] = ..., states: _Optional[int] = ..., kind: _Optional[_Union[ChangeTasks.Kind, str]] = ..., limit: _Optional[int] = ..., suffixes: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    discard_steps: bool
+    def __init__(self, from_key: _Optional[bytes] = ..., to_key: _Optional[bytes] = ..., states: _Optional[int] = ..., kind: _Optional[_Union[ChangeTasks.Kind, str]] = ..., limit: _Optional[int] = ..., suffixes: _Optional[_Iterable[bytes]] = ..., discard_steps: _Optional[bool] = ...) -> None: ...
 
 class Retire(_message.Message):
     __slots__ = ("forget", "expire")

@@ -22,11 +22,12 @@ export async function fetchArchivedTask(namespace, id) {
   if (!(await hasArchive().catch(() => false))) return null;
   const [row] = await queryRows(ARCHIVED_TASK_QUERY, [namespace, id.toUpperCase()], ARCHIVE_QUERY_OPTIONS);
   if (!row) return null;
-  const { metadata, batch_result, failures, group_name, ...columns } = row;
+  const { metadata, batch_result, failures, steps, group_name, ...columns } = row;
   const parsed = {
     metadata: JSON.parse(metadata) ?? {},
     batchResult: JSON.parse(batch_result),
     failures: JSON.parse(failures)?.map(toFields),
+    steps: JSON.parse(steps)?.map(toFields),
   };
   return { ...toFields({ ...columns, group: group_name }), ...parsed, isArchived: true };
 }

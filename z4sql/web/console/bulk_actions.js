@@ -86,7 +86,7 @@ function splitIntoBatches(tasks, limit) {
 const UNEXPORTED_COLUMNS = [
   ...["id", "state", "created_at", "attempts", "next_attempt_at", "lease_owner", "lease_until", "lease_token"],
   ...["last_error", "traceback", "finished_at", "last_attempt_at", "lateness_ms", "request_id", "result", "progress"],
-  ...["batch_result", "error_fingerprint", "failures"],
+  ...["batch_result", "error_fingerprint", "failures", "last_step", "steps"],
 ];
 // A Date would drop the microseconds, and the recreated task could then be delivered early.
 const toIsoTimestamp = (text) => (text.includes("T") ? text : `${text.replace(" ", "T")}Z`);

@@ -81,7 +81,7 @@ const PLACED_FIELDS = [
   ...["id", "namespace", "state", "metadata", "payload", "payloadText", "attempts", "events", "etag", "requestId"],
   ...["deliverAt", "createdAt", "expireAt", "finishedAt", "lastRetry", "nextAttemptAt", "leaseOwner", "leaseUntil"],
   ...["lastError", "traceback", "blockedBy", "result", "resultText", "progress", "lastAttemptAt", "latenessMs"],
-  ...["errorFingerprint", "failures", "taskName", "arguments"],
+  ...["errorFingerprint", "failures", "lastStep", "steps", "taskName", "arguments"],
 ];
 const SEARCHABLE_FIELDS = ["group", "limitKey", "uniqueKey", "batch", "afterBatch"];
 
@@ -206,6 +206,30 @@ function failuresPanel({ namespace, deliverAt, failures }) {
     );
   };
   return panel("Failures", "one entry for each cause, oldest first", failures.map(item));
+}
+
+// Render the stored steps of a task, and where an unfinished or dead task has stopped.
+function stepsPanel({ steps, state, lastError, lastAttemptAt, lastRetry }) {
+  const time = (at) => formatTime(parseTimestamp(at)),
+    last = steps.at(-1),
+    isAsleep = last.wakeAt && parseTimestamp(lastAttemptAt ?? lastRetry) <= parseTimestamp(last.finishedAt);
+  const item = ({ name, value, attempt, finishedAt, wakeAt }) =>
+    h(
+      "div",
+      { class: "failure" },
+      h("strong", {}, name),
+      value && [" ", h("code", {}, value)],
+      h(
+        "p",
+        { class: "muted" },
+        wakeAt ? `Sleep from ${time(finishedAt)} until ${time(wakeAt)}` : `Attempt ${attempt} at ${time(finishedAt)}`,
+      ),
+    );
+  let summary = "oldest first";
+  if (state === "scheduled" && isAsleep) summary = `sleeping in ${last.name}`;
+  else if (state === "leased") summary = `running after ${last.name}`;
+  else if (state !== "done") summary = `${lastError ? "failed" : "stopped"} after ${last.name}`;
+  return panel("Steps", summary, steps.map(item));
 }
 
 const hexDump = (bytes) =>
@@ -594,6 +618,7 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
         h(
           "div",
           { class: "stack" },
+          task.steps?.length > 0 && stepsPanel(task),
           task.failures?.length > 0 && failuresPanel(task),
           task.isArchived
             ? panel("History", "", placeholder("The archive does not store a task's events."))

@@ -1,4 +1,4 @@
-"""Converts the arguments and the result of a task function to and from JSON."""
+"""Converts the arguments and results of task functions, and the values of steps, to and from JSON."""
 
 from __future__ import annotations
 
@@ -6,14 +6,15 @@ import inspect
 import json
 import logging
 import math
+import sys
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import cached_property
-from types import GenericAlias
-from typing import Any, Final, get_origin, get_type_hints
+from functools import cached_property, lru_cache, partial
+from types import GenericAlias, SimpleNamespace
+from typing import Any, Final, Self, get_args, get_origin, get_type_hints
 
-from z4sql.app.round_trip import find_change, find_missing_type, resolve_hints
+from z4sql.client.serialization.round_trip import find_change, find_missing_type, resolve_hints
 
 _PLAIN: Final[AbstractContextManager[None]] = nullcontext()
 _log = logging.getLogger(__name__)
@@ -327,6 +328,11 @@ class Serializer:
             )
         return b"" if value is None else to_json(value)
 
+    def load_result(self, data: bytes) -> Any:
+        """Return a result of `encode_result` as the function's return type, or raise `ValueError`."""
+        with _concealing("return", ValueError) if "return" in self._confidential else _PLAIN:
+            return self._converters["return"].load_completely(json.loads(data or b"null"))
+
     def decode_result(self, data: bytes) -> Any:
         """Return the JSON result of a task as the function's return type.
 
@@ -334,13 +340,65 @@ class Serializer:
             ValueError: The result does not match the return annotation, or has an unknown field.
         """
         try:
-            with _concealing("return", ValueError) if "return" in self._confidential else _PLAIN:
-                return self._converters["return"].load_completely(json.loads(data or b"null"))
+            return self.load_result(data)
         except ValueError as error:
             raise ValueError(
                 f"the task is done, but its result does not match the return annotation: {error}. Another "
                 "version of the code may have run it. The stored JSON is in handle.get().result."
             ) from error
+
+
+def build_result_serializer(function: Callable[..., object], *, is_confidential: bool) -> Serializer:
+    """Return a serializer for only the result of any callable. Its parameters may have any annotations.
+
+    Raises:
+        NameError: The return annotation names a type that is not defined at run time.
+        TypeError: pydantic cannot convert the return type.
+    """
+    while isinstance(function := inspect.unwrap(function), partial):
+        function = function.func
+    if not (inspect.isroutine(function) or inspect.isclass(function)):
+        function = inspect.unwrap(type(function).__call__)
+    name = getattr(function, "__qualname__", repr(function))
+    hint: Any = function if inspect.isclass(function) else _resolve_return(function, name)
+    if get_origin(hint) in (Awaitable, Coroutine):
+        hint = (Any, *get_args(hint))[-1]
+    try:
+        hash(hint)
+    except TypeError:
+        return _build_for_hint.__wrapped__(name, hint, is_confidential)
+    return _build_for_hint(name, hint, is_confidential)
+
+
+def _resolve_return(function: Callable[..., object], name: str) -> Any:
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format, get_annotations
+
+        annotations = get_annotations(function, format=Format.FORWARDREF)
+    else:
+        annotations = getattr(function, "__annotations__", {})
+    holder = SimpleNamespace(__annotations__={"return": annotations.get("return", Any)})
+    try:
+        hint = get_type_hints(holder, getattr(function, "__globals__", {}), include_extras=True)["return"]
+    except NameError as error:
+        raise _explain_unresolved(name, error) from error
+    owner = getattr(function, "__self__", None)
+    return (owner if inspect.isclass(owner) else type(owner)) if hint is Self else hint
+
+
+@lru_cache(1024)
+def _build_for_hint(name: str, hint: Any, is_confidential: bool) -> Serializer:
+    def stand_in() -> None: ...
+
+    stand_in.__qualname__, stand_in.__annotations__ = name, {"return": hint}
+    return Serializer(stand_in, ("return",) if is_confidential else ())
+
+
+def _explain_unresolved(name: str, error: NameError) -> NameError:
+    return NameError(
+        f"cannot resolve the annotations of {name}: {error}; define or import the type "
+        "at the top level of the module, and not under TYPE_CHECKING"
+    )
 
 
 def _build_pydantic_converters(
@@ -351,10 +409,7 @@ def _build_pydantic_converters(
     try:
         hints = get_type_hints(function, include_extras=True)
     except NameError as error:
-        raise NameError(
-            f"cannot resolve the annotations of {function.__qualname__}: {error}; define or import the type "
-            "at the top level of the module, and not under TYPE_CHECKING"
-        ) from error
+        raise _explain_unresolved(function.__qualname__, error) from error
     return {name: _PydanticConverter(hint) for name, hint in _list_annotations(hints, signature).items()}
 
 

@@ -1,0 +1,270 @@
+"""Runs the steps of an attempt, and skips the steps that earlier attempts have stored.
+
+A step is identified by its name. If an attempt must not continue, `StepRunner` records the *verdict* that
+will settle the task, and unwinds the handler with `Suspended`. The verdict applies even if the handler
+catches that exception.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import CancelledError, Future
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from typing import Any, Final, NamedTuple, NoReturn, Protocol
+
+from z4sql.client.consumer.leases import INTERRUPTED, Delivery
+from z4sql.client.consumer.outbox import Outcome
+from z4sql.client.errors import Dead, HandlerVerdict, Snooze, Z4Error
+from z4sql.client.model import Task, to_timedelta
+from z4sql.client.serialization import Serializer, build_result_serializer
+from z4sql.client.workers.deploys import postpone_incompatible, postpone_until_upgrade
+from z4sql.proto.fields import MAX_STEP_BYTES, MAX_STEPS, STEPS_SINCE, find_step_name_problem
+
+_RETRY_S: Final = 0.05
+
+
+class Suspended(BaseException):
+    """Ends an attempt at a step. It is not an `Exception`, so that ``except Exception`` does not catch it."""
+
+
+class Sleep(Snooze):
+    """The verdict that postpones a task and stores the step `name` in the same command."""
+
+    def __init__(self, after_s: float | timedelta | None, name: str) -> None:
+        super().__init__(after_s, name)
+        self.name = name
+
+
+class NewStep(NamedTuple):
+    """A step to store."""
+
+    name: str
+    value: str
+
+
+class StepSink(Protocol):
+    """An object that stores the steps of one attempt."""
+
+    def submit(self, step: NewStep | None, /) -> Future[HandlerVerdict | None]:
+        """Store `step`, or check that a step may start if it is None. This method is thread-safe.
+
+        Returns:
+            A future of the verdict that must end the attempt, or of None if the attempt may continue.
+        """
+
+
+class StepCipher(Protocol):
+    """The keys for the values of steps. `z4sql.app.encryption.Keyring` implements this interface."""
+
+    def encrypt(self, data: bytes, namespace: str, name: str) -> bytes:
+        """Return the encrypted form of `data`."""
+
+    def decrypt(self, data: bytes, namespace: str, name: str) -> bytes:
+        """Return the plaintext of `data`, which may not be encrypted."""
+
+
+def resolve_with(verdict: HandlerVerdict | None) -> Future[HandlerVerdict | None]:
+    """Return a completed future for `StepSink.submit`."""
+    future: Future[HandlerVerdict | None] = Future()
+    future.set_result(verdict)
+    return future
+
+
+class StepWriter:
+    """The `StepSink` that stores steps in the cluster. Create it on the consumer's event loop."""
+
+    def __init__(self, delivery: Delivery, stopping: threading.Event) -> None:
+        self._delivery = delivery
+        self._stopping = stopping
+        self._loop = asyncio.get_running_loop()
+
+    def submit(self, step: NewStep | None) -> Future[HandlerVerdict | None]:
+        """Store `step`, or check that a step may start. See `StepSink.submit`."""
+        if step is None:
+            if self._stopping.is_set():
+                return resolve_with(Snooze(0, "the worker is stopping, so another one runs the next step"))
+            if self._is_supported() and not (self._delivery.lost.is_set() or self._delivery.is_settled):
+                return resolve_with(None)
+        sending = self._send(step)
+        try:
+            return asyncio.run_coroutine_threadsafe(sending, self._loop)
+        except RuntimeError:  # The loop is closed.
+            sending.close()
+            return resolve_with(Snooze(0, INTERRUPTED))
+
+    def _is_supported(self) -> bool:
+        return self._delivery.leases.outbox.cluster_version >= STEPS_SINCE
+
+    async def _send(self, step: NewStep | None) -> HandlerVerdict | None:
+        """Store `step`. Without one, an extension confirms the lease and reports the cluster's version."""
+        delivery, outcome = self._delivery, Outcome.UNKNOWN
+        while not (delivery.is_settled or delivery.leases.outbox.is_closed):
+            try:
+                outcome = await (delivery.extend() if step is None else delivery.store_step(*step))
+            except Z4Error as error:
+                return Dead(f"cannot store a step: {error}")
+            if outcome is not Outcome.UNKNOWN:
+                break
+            await asyncio.sleep(_RETRY_S)
+        if outcome is not Outcome.DONE:
+            return Snooze(0, INTERRUPTED)
+        return None if self._is_supported() else postpone_until_upgrade(delivery.task, "steps")
+
+
+class StepState(Protocol):
+    """The parts of an `Attempt` that its steps use."""
+
+    task: Task
+    step_cipher: StepCipher | None
+    encrypts_steps: bool
+
+    @property
+    def is_canceled(self) -> bool:
+        """True if the handler must stop."""
+
+
+class StepRunner:
+    """Implements `Attempt.step`, `Attempt.step_async` and `Attempt.sleep` for one attempt."""
+
+    def __init__(self, attempt: StepState, sink: StepSink) -> None:
+        self.verdict: HandlerVerdict | None = None
+        """The verdict that ends the attempt, after which no step starts."""
+        self._attempt = attempt
+        self._sink = sink
+        self._values = {step.name: step.value for step in attempt.task.steps}
+        self._used_names: set[str] = set()
+        self._lock = threading.Lock()
+
+    def run(self, name: str, function: Callable[..., Any], call: Callable[[], Any]) -> Any:
+        """Return the value of the step `name`. If it is not stored, `call` runs `function` to compute it."""
+        with self._claim(name):
+            if name in self._values:
+                return self._load(name, function)
+            serializer = self._prepare(name, function)
+            self._submit(None)
+            if inspect.isawaitable(returned := call()):
+                if inspect.iscoroutine(returned):
+                    returned.close()
+                raise TypeError(f"the function of step {name!r} is asynchronous; use await step_async(...)")
+            step, value = self._encode(name, returned, serializer)
+            self._submit(step)
+            return value
+
+    async def run_async(self, name: str, function: Callable[..., Any], call: Callable[[], Any]) -> Any:
+        """Return the value of the step `name`. This is the async form of `run`."""
+        with self._claim(name):
+            if name in self._values:
+                return self._load(name, function)
+            serializer = self._prepare(name, function)
+            await self._submit_async(None)
+            if isinstance(returned := call(), Awaitable):
+                returned = await returned
+            step, value = self._encode(name, returned, serializer)
+            await self._submit_async(step)
+            return value
+
+    def sleep(self, name: str, duration: timedelta | float) -> None:
+        """Suspend the attempt for `duration`, unless the step `name` is stored."""
+        with self._claim(name):
+            if name not in self._values:
+                # A duration that is computed from a deadline is negative once the deadline has passed.
+                verdict = Sleep(max(to_timedelta(duration, "duration"), timedelta(0)), name)
+                self._reserve(name, "")
+                self._submit(None)
+                self._end(verdict)
+
+    @contextmanager
+    def _claim(self, name: str) -> Iterator[None]:
+        """Use the name of a step. The name of a step that fails can be used again."""
+        if problem := find_step_name_problem(name):
+            raise ValueError(f"invalid step name {name!r}: it {problem}")
+        self._end_if(self.verdict)
+        with self._lock:
+            if name in self._used_names:
+                raise ValueError(
+                    f"the step name {name!r} is used twice in one attempt; in a loop, add the item to it"
+                )
+            self._used_names.add(name)
+        try:
+            yield
+        except BaseException as error:
+            if name not in self._values:
+                self._used_names.discard(name)
+            with suppress(Exception):  # The exception may be immutable.
+                error.add_note(f"in step {name!r}")
+            raise
+
+    def _prepare(self, name: str, function: Callable[..., Any]) -> Serializer:
+        """Reject a step that could never be stored before it has any effect, and return its serializer."""
+        with self._lock:
+            self._check_size(name, "")
+        return build_result_serializer(function, is_confidential=self._attempt.encrypts_steps)
+
+    def _load(self, name: str, function: Callable[..., Any]) -> Any:
+        task, cipher = self._attempt.task, self._attempt.step_cipher
+        stored = self._values[name].encode()
+        try:
+            data = stored if cipher is None else cipher.decrypt(stored, task.namespace, f"step {name}")
+            is_confidential = self._attempt.encrypts_steps or data != stored
+            return build_result_serializer(function, is_confidential=is_confidential).load_result(data)
+        except Exception as error:  # A validator may raise anything for data that it does not expect.
+            self._end(postpone_incompatible(task, f"cannot load the value of step {name!r}: {error}"))
+
+    def _encode(self, name: str, returned: object, serializer: Serializer) -> tuple[NewStep, Any]:
+        """Return the step to store, and its value as a later attempt would load it."""
+        attempt = self._attempt
+        try:
+            value = serializer.load_result(data := serializer.encode_result(returned))
+        except Exception as error:  # A retry would repeat the step's effects and fail again.
+            self._end(Dead(f"step {name!r} finished, but its value cannot be stored: {error}"))
+        if attempt.encrypts_steps and attempt.step_cipher is not None:
+            data = attempt.step_cipher.encrypt(data, attempt.task.namespace, f"step {name}")
+        self._reserve(name, data.decode())
+        return NewStep(name, data.decode()), value
+
+    def _reserve(self, name: str, value: str) -> None:
+        with self._lock:
+            self._check_size(name, value)
+            self._values[name] = value
+
+    def _check_size(self, name: str, value: str) -> None:
+        steps = [*self._values.items(), (name, value)]
+        size_bytes = sum(len(text.encode()) for step in steps for text in step)
+        if len(steps) > MAX_STEPS or size_bytes > MAX_STEP_BYTES:
+            problem = (
+                f"cannot store step {name!r}: the task would have {len(steps)} steps with {size_bytes} "
+                f"bytes, but the limits are {MAX_STEPS} and {MAX_STEP_BYTES}. Return IDs, or split the task"
+            )
+            self._end(Dead(problem))
+
+    def _submit(self, step: NewStep | None) -> None:
+        self._check_canceled(step)
+        try:
+            self._end_if(self._sink.submit(step).result())
+        except CancelledError:  # The worker's event loop has stopped.
+            self._end(Snooze(0, INTERRUPTED))
+
+    async def _submit_async(self, step: NewStep | None) -> None:
+        self._check_canceled(step)
+        future = self._sink.submit(step)
+        # A step that has finished is stored even if the handler is canceled in the meantime.
+        self._end_if(future.result() if future.done() else await asyncio.shield(asyncio.wrap_future(future)))
+
+    def _check_canceled(self, step: NewStep | None) -> None:
+        if step is None and self._attempt.is_canceled:
+            self._end(Snooze(0, INTERRUPTED))
+
+    def _end_if(self, verdict: HandlerVerdict | None) -> None:
+        if verdict is not None:
+            self._end(verdict)
+
+    def _end(self, verdict: HandlerVerdict) -> NoReturn:
+        # A concurrent step that cannot be stored takes precedence over a sleep.
+        if self.verdict is None or isinstance(verdict, Dead):
+            self.verdict = verdict
+        # Frameworks must see a permanent failure, so that they can report it.
+        raise self.verdict if isinstance(self.verdict, Dead) else Suspended(repr(self.verdict)) from None

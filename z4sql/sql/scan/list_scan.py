@@ -1,0 +1,77 @@
+"""Reads ``task_failures`` and ``task_steps``, which have one row for each item of a list in a record."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import ClassVar, Final
+
+import pyarrow as pa
+
+from z4sql.sql.planner.requests import ScanRequest
+from z4sql.sql.scan.record_columns import CALL_COLUMNS, LISTS, TYPES, RecordList, take_rows
+from z4sql.sql.scan.store_scan import TaskSource
+from z4sql.tasks.clock_steps import ClockSteps
+from z4sql.tasks.record import Record
+
+_TASK_COLUMNS: Final = {
+    "namespace": "namespace",
+    "task_id": "id",
+    "deliver_at": "deliver_at",
+    "state": "state",
+    **{name: name for name in CALL_COLUMNS},
+}
+"""The columns that are copied from the task, with their names in ``tasks``."""
+_TYPES: Final = {
+    **dict.fromkeys(("occurrences", "first_attempt", "attempt"), pa.uint64()),
+    **dict.fromkeys(("first_at", "last_at", "finished_at", "wake_at"), TYPES["created_at"]),
+    **{name: TYPES[column] for name, column in _TASK_COLUMNS.items()},
+}
+"""The types of the columns that are not strings."""
+
+
+class _ListSource:
+    """A `TableSource` that expands each task of a `TaskSource` into the items of one of its lists."""
+
+    _list: ClassVar[RecordList]
+
+    def __init__(self, tasks: TaskSource) -> None:
+        self._tasks = tasks
+
+    def schema(self, columns: tuple[str, ...]) -> pa.Schema:
+        return pa.schema([(name, _TYPES.get(name, pa.string())) for name in columns])
+
+    def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
+        copied = (_TASK_COLUMNS[name] for name in request.columns if name in _TASK_COLUMNS)
+        batches, clock = self._tasks.scan_and_clock(replace(request, columns=(self._list.column, *copied)))
+        return (self._expand(batch, clock, request.columns) for batch in batches)
+
+    def _expand(self, batch: pa.RecordBatch, clock: ClockSteps, columns: tuple[str, ...]) -> pa.RecordBatch:
+        records = batch.column(self._list.column).to_pylist()
+        found = [
+            (row, item)
+            for row, record in enumerate(records)
+            if record is not None
+            for item in self._list.read(Record(record), clock)
+        ]
+        rows, arrays, schema = pa.array([row for row, _ in found], pa.int64()), [], self.schema(columns)
+        for field in schema:
+            if field.name in _TASK_COLUMNS:
+                arrays.append(take_rows(batch.column(_TASK_COLUMNS[field.name]), rows))
+            else:
+                name = f"{field.name}_us" if pa.types.is_timestamp(field.type) else field.name
+                values = [getattr(item, name) for _, item in found]
+                arrays.append(pa.array([None if value == "" else value for value in values], field.type))
+        return pa.RecordBatch.from_arrays(arrays, schema=schema)
+
+
+class FailureSource(_ListSource):
+    """The source of ``task_failures``."""
+
+    _list = LISTS["failures"]
+
+
+class StepSource(_ListSource):
+    """The source of ``task_steps``."""
+
+    _list = LISTS["steps"]

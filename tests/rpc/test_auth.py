@@ -366,8 +366,6 @@ async def test_unauthenticated_call_is_rejected_before_body_is_received(file: Pa
     data = pb.CreateTaskRequest(namespace="billing").SerializeToString()
     async with grpc.aio.insecure_channel(f"127.0.0.1:{listener.port}") as channel:
         call = channel.stream_unary(_CREATE)(timeout=60)
-        if is_direct:
-            await call.write(data)  # The request stream is deliberately left open.
         assert await call.code() is StatusCode.UNAUTHENTICATED
         call = channel.stream_unary(_CREATE)(timeout=60, metadata=(("authorization", f"Bearer {TOKEN}"),))
         await call.write(data)

@@ -19,9 +19,9 @@ from tests.tasks.stores import open_machine
 from z4sql.proto.fields import Extra
 from z4sql.sql.scan.column_cache import SegmentCache
 from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.attempts.failures import add_failure
 from z4sql.tasks.events import EventKind
 from z4sql.tasks.keys import TASK, encode_suffix, namespace_prefix
-from z4sql.tasks.leases.failures import add_failure
 from z4sql.tasks.record import Record, State, new_record
 
 CAUSES: Final = 20

@@ -25,11 +25,11 @@ from z4sql.proto.fields import SETTINGS, TASK_FIELDS, Extra, FieldType
 from z4sql.rpc.errors import CallError, invalid, malformed
 from z4sql.rpc.limits import check_limits
 from z4sql.tasks import accelerator
+from z4sql.tasks.attempts.failures import Failure
+from z4sql.tasks.attempts.steps import Step, read_steps
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.events import EVENT_NAMES
 from z4sql.tasks.keys import BIAS, SUFFIX_BYTES, TIME_BYTES
-from z4sql.tasks.leases.failures import Failure
-from z4sql.tasks.leases.steps import Step, read_steps
 from z4sql.tasks.model import INVALID_NANOS_US, BatchResult, Task
 from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.record import FLAG_EXTRAS, HEADER_BYTES, NONE, STATE_NAMES, Header, Record, etag, read_header

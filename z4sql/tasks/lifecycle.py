@@ -24,13 +24,13 @@ from z4sql.proto.failures import NO_REPORT, FailureReport
 from z4sql.proto.fields import Extra
 from z4sql.tasks import accelerator
 from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.attempts.failures import add_failure
+from z4sql.tasks.attempts.steps import add_step, find_resume_us, remove_steps
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.errors import QuotaExceeded, UnsupportedCommand
 from z4sql.tasks.events import EventKind, append_replacement, encode_author, truncate_utf8
 from z4sql.tasks.history import DAY_US, format_time_us
 from z4sql.tasks.keys import DUE, FINISH, SUFFIX_BYTES, decode_suffix, index_key, resolve_new_key, time_bytes
-from z4sql.tasks.leases.failures import add_failure
-from z4sql.tasks.leases.steps import add_step, find_resume_us, remove_steps
 from z4sql.tasks.quotas import find_violation
 from z4sql.tasks.record import (
     FINISHED,

@@ -22,6 +22,8 @@ from z4sql.proto.fields import (
     TASK_OPTIONS,
     FieldType,
 )
+from z4sql.tasks.attempts.failures import Failure, read_failures, read_fingerprint
+from z4sql.tasks.attempts.steps import Step, read_steps
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.errors import InvalidTask, UpgradeRequired
 from z4sql.tasks.events import EventKind, TaskEvent, decode_events
@@ -35,8 +37,6 @@ from z4sql.tasks.keys import (
     namespace_prefix,
     parse_id,
 )
-from z4sql.tasks.leases.failures import Failure, read_failures, read_fingerprint
-from z4sql.tasks.leases.steps import Step, read_steps
 from z4sql.tasks.record import NONE, Record, State, etag, metadata_json
 
 MAX_NAMESPACE_BYTES: Final = MAX_NAME_BYTES

@@ -29,10 +29,10 @@ from z4sql.sql.planner.requests import (
     TRIMMED_PREFIX,
     member_column,
 )
+from z4sql.tasks.attempts.failures import Failure, read_failures, read_fingerprint
+from z4sql.tasks.attempts.steps import Step, read_steps
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.keys import BIAS, ID_CHARACTERS, SUFFIX_BYTES, decode_suffix, format_id, format_ids
-from z4sql.tasks.leases.failures import Failure, read_failures, read_fingerprint
-from z4sql.tasks.leases.steps import Step, read_steps
 from z4sql.tasks.model import BatchResult
 from z4sql.tasks.record import (
     EXTRAS_LENGTH_BYTES,

@@ -481,6 +481,7 @@ def _rows_about(connection: pymysql.Connection, namespace: str) -> Counter[str]:
         tables = {name for (name,) in cursor.fetchall()} - {
             "tasks",
             "task_events",
+            "task_explanations",
             "task_failures",
             "task_steps",
             "members",

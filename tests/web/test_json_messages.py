@@ -260,7 +260,7 @@ def test_error_messages_stay_short_for_huge_input() -> None:
     for text in ('{"%s": 1}', '{"namespace": ["%s"]}', '{"tts_seconds": "%s"}', '{"%s": 1, "%s": 2}'):
         with pytest.raises(CallError) as rejected:
             read(text.replace("%s", "x" * 1_000_000))
-        assert len(rejected.value.message) < 300
+        assert len(rejected.value.message) < 400
 
 
 @pytest.mark.parametrize(

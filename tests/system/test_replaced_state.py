@@ -69,7 +69,9 @@ class TaskPeer:
         )
         self.host = Host(config, self.state.machine_for)
         self.feed = ChangeFeed(
-            FeedSource(self.host, self.state, NoLive()), self.socket_path, self.directory / "db" / "sql"
+            FeedSource(self.host, self.state, NoLive(), None, None),
+            self.socket_path,
+            self.directory / "db" / "sql",
         )
         self.host.on_apply(self.feed.applied)
         self.host.on_install(self.feed.replaced)
@@ -217,11 +219,11 @@ def is_leader(peer: TaskPeer) -> bool:
 async def test_leader_reports_time_since_last_contact_when_it_loses_quorum(
     leader: TaskPeer, tmp_path: Path
 ) -> None:
-    source = FeedSource(leader.host, leader.state, NoLive())
+    source = FeedSource(leader.host, leader.state, NoLive(), None, None)
     assert source.since_contact_ms() == 0
     async with running(TaskPeer("peer2", tmp_path / "peer2")) as follower:
         await leader.host.add_member(follower.name, follower.address, WAIT_S)
-        follower_source = FeedSource(follower.host, follower.state, NoLive())
+        follower_source = FeedSource(follower.host, follower.state, NoLive(), None, None)
         await until(lambda: follower_source.since_contact_ms() == 0)
         await until(lambda: source.since_contact_ms() == 0)
     # The leader steps down after the election timeout, but retains its time of last contact.

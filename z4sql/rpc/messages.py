@@ -25,7 +25,7 @@ from z4sql.proto.fields import SETTINGS, TASK_FIELDS, Extra, FieldType
 from z4sql.rpc.errors import CallError, invalid, malformed
 from z4sql.rpc.limits import check_limits
 from z4sql.tasks import accelerator
-from z4sql.tasks.attempts.failures import Failure
+from z4sql.tasks.attempts.failures import Failure, read_failures, read_fingerprint
 from z4sql.tasks.attempts.steps import Step, read_steps
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.events import EVENT_NAMES
@@ -295,6 +295,18 @@ def encode_success(token: int) -> bytes:
 def encode_repeated(field_number: int, messages: Sequence[bytes]) -> bytes:
     """Encode `messages`, each of which is already preceded by its length, as a repeated field."""
     return _length(field_number << 3 | 2).join((b"", *messages))
+
+
+def encode_failures(data: bytes, clock: ClockSteps) -> bytes:
+    """Encode the failures in the record `data` as fields that can be appended to `encode_task`'s result."""
+    header = read_header(data)
+    if not (header.last_error_length or header.flags & FLAG_EXTRAS):
+        return b""
+    record = Record(data)
+    message = pb.Task(error_fingerprint=read_fingerprint(record))
+    for failure in read_failures(record, clock):
+        message.failures.add(**_convert_item(failure))
+    return message.SerializeToString()
 
 
 def encode_task(delivery: Delivery) -> bytes:

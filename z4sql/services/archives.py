@@ -11,7 +11,7 @@ from z4sql.delivery.consumer import Delivery
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError, invalid, namespace_not_found
-from z4sql.rpc.messages import encode_task, varint
+from z4sql.rpc.messages import encode_failures, encode_task, varint
 from z4sql.rpc.methods import Context, Methods, require_open
 from z4sql.rpc.paging import page_limit
 from z4sql.services.context import ServiceContext
@@ -87,7 +87,7 @@ class Archives:
 
         All tasks in a page finished on the same UTC day. The tasks are encoded directly from their stored
         records, in the same way as tasks that are delivered to a consumer. They therefore do not include
-        their event history.
+        their event history, but their failures are added.
         """
         limit = page_limit(request.page_size, _PAGE_SIZE)
         reader = require_open(self._state.reader())
@@ -100,6 +100,7 @@ class Archives:
                 end = None
                 break
             task = encode_task(Delivery(item.task_id, item.task_key, item.record, item.payload, 0, clock))
+            task += encode_failures(item.record, clock)
             parts += (_TASKS_TAG, varint(len(task)), task)
             after, day = item.position, task_day
         rest = pb.ReadFinishedResponse(after=after if end is None else end, is_end=end is not None)

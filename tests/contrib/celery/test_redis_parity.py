@@ -205,12 +205,15 @@ def rpc_backend(app: Celery, path: Path) -> Any:
 def chains_groups_and_chunks(app: Celery, path: Path) -> Any:
     saved = group(echo.s(1), echo.s(2))()
     saved.save()
+    # Redis's backend notifies only one result object for each ID, so `get` could wait forever on this copy.
+    restored = GroupResult.restore(saved.id)
+    wait_for(restored.ready, TIMEOUT_S, "the restored group")
     return [
         get(chain(add.s(1, 2), add.s(3), add.s(4))()),
         get(group(add.s(1, 2), add.s(3, 4))()),
         get(add.chunks([(1, 2), (3, 4), (5, 6)], 2).group()()),
         get(add.starmap([(1, 2), (3, 4)]).delay()),
-        get(GroupResult.restore(saved.id)),
+        [member.result for member in restored.results],
     ]
 
 

@@ -469,7 +469,8 @@ def test_sql_tables_hide_rows_of_namespaces_without_permission(secured: Secured)
                 assert not _rows_about(connection, "other")
                 assert {"consumers", "leases", "namespaces"} <= set(_rows_about(connection, "mail_out"))
         seen = {"backlog", "consumers", "leases", "metrics", "namespaces", "running"}
-        assert set(everything) == seen, "it was there to be seen"
+        # `changes` and `alerts` also name the namespace if its tasks have been overdue for long enough.
+        assert set(everything) - {"changes", "alerts"} == seen, "it was there to be seen"
 
 
 def _rows_about(connection: pymysql.Connection, namespace: str) -> Counter[str]:

@@ -147,12 +147,14 @@ class StoreMemory:
         """Divide `block_cache_bytes` among the open stores. Call this periodically.
 
         RocksDB does not evict the blocks of deleted files, so a cache would fill up however little data its
-        store holds. Each cache is therefore also limited to the uncompressed size of the store's files.
+        store holds. Each cache is therefore also limited to the uncompressed size of the store's files, and
+        is emptied when a compaction has replaced all of them.
         """
         wanted = []
         for store in self._list_stores():
             with suppress(StorageError):
                 totals = store._read_table_totals()
+                store._evict_replaced_files()
                 data_bytes = totals.get("raw key size", 0) + totals.get("raw value size", 0)
                 wanted.append(
                     (min(data_bytes + _SPARE_CACHE_BYTES, self._limit_cache(store._options)), store)
@@ -376,6 +378,7 @@ class Store:
     __slots__ = (
         "__weakref__",
         "_cache",
+        "_cached_files",
         "_database",
         "_flush_at_s",
         "_get",
@@ -390,6 +393,8 @@ class Store:
     def __init__(self, database: Any, cache: Any, path: Path, *, wal: bool, options: StoreOptions) -> None:
         self._options, self._wal = options, wal
         self._database, self._cache = database, cache
+        self._cached_files: set[str] = set()
+        """The names of the table files at the last call of `StoreMemory.resize_caches`."""
         self._get = database.get
         self.path = path
         self._flush_at_s = 0.0
@@ -634,6 +639,16 @@ class Store:
         totals = self._read_table_totals()
         deletions = totals.get("# deletions", 0)
         return min(1.0, deletions / max(1, totals.get("# entries", 0) - deletions))
+
+    def _evict_replaced_files(self) -> None:
+        """Set the block cache's capacity to 0 if all files that existed at the previous call are deleted."""
+        try:
+            files = {file["name"] for file in self._database.live_files()}
+        except Exception as error:
+            raise self._record_error(error) from error
+        if self._cached_files and self._cached_files.isdisjoint(files):
+            self._cache.set_capacity(0)
+        self._cached_files = files
 
     def _read_table_totals(self) -> dict[str, int]:
         """Return RocksDB's statistics of all table files, such as ``# entries``, or raise `StorageError`."""

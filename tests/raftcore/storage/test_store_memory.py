@@ -50,3 +50,24 @@ def test_block_caches_share_the_limit_and_follow_their_data(
         assert memory.measure()["block_cache"] <= 8 * MIB
     memory.resize_caches()
     assert not any(memory.measure().values())
+
+
+def test_block_cache_is_emptied_only_when_a_compaction_has_replaced_all_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    memory = StoreMemory()
+    monkeypatch.setattr(kv, "STORE_MEMORY", memory)
+    with closing(Store.open(tmp_path / "a", wal=False)) as store:
+        fill(store, 4)
+        memory.resize_caches()
+        assert sum(1 for _ in store.scan(b"", b"\xff")) == 4 * 64
+        fill(store, 1)
+        memory.resize_caches()
+        assert memory.measure()["block_cache"] > 3 * MIB
+
+        store.compact(b"", b"\xff")
+        memory.resize_caches()
+        assert memory.measure()["block_cache"] < MIB
+        assert sum(1 for _ in store.scan(b"", b"\xff")) == 4 * 64
+        memory.resize_caches()
+        assert memory.measure()["block_cache"] > 3 * MIB

@@ -75,7 +75,9 @@ nav:
       - how-to/index.md
       - Use a framework:
           - how-to/write-typed-tasks.md
+          - how-to/run-celery-on-z4.md
           - how-to/run-django-tasks-on-z4.md
+          - how-to/run-airflow-on-z4.md
           - how-to/deploy-task-code.md
           - how-to/encrypt-arguments.md
       - Create tasks:
@@ -92,8 +94,6 @@ nav:
           - how-to/run-a-worker.md
           - how-to/report-progress-and-results.md
           - how-to/autoscale-workers.md
-          - how-to/run-celery-on-z4.md
-          - how-to/run-airflow-on-z4.md
           - how-to/consume-tasks.md
           - how-to/resume-a-task.md
           - how-to/handle-a-lost-lease.md
@@ -141,6 +141,13 @@ nav:
       - concepts/raft.md
   - Reference:
       - reference/python.md
+      - reference/client.md
+      - reference/workers.md
+      - reference/leases.md
+      - reference/celery.md
+      - reference/django.md
+      - reference/webhooks.md
+      - reference/keys.md
       - reference/cli.md
       - reference/settings.md
       - reference/rpcs.md

@@ -188,7 +188,7 @@ def test_server_works_alone_and_with_the_client(tmp_path: Path, wheels: dict[str
     run(venv / "bin/z4t", "--help", cwd=tmp_path)
     run(venv / "bin/python", "-I", "-c", USE_SERVER, cwd=tmp_path)
 
-    # This is the procedure in docs/how-to/connect-from-python.md.
+    # This is the procedure in docs/reference/client.md.
     pip(venv, "install", wheels["z4sql_client"])
     run(venv / "bin/python", "-I", "-c", USE_SERVER, cwd=tmp_path)
     pip(venv, "uninstall", "--yes", "z4sql-client")

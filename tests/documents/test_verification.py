@@ -50,8 +50,8 @@ def test_make_test_runs_an_end_to_end_test_of_each_guarantee_and_interface() -> 
 
 
 def test_no_other_page_cites_tests() -> None:
-    # The Celery guide names tests from Celery's own suite, to explain where z4 differs.
-    pages = [page for page in DOCS.rglob("*.md") if page != PAGE and page.name != "run-celery-on-z4.md"]
+    # The Celery reference names tests from Celery's own suite, to explain where z4 differs.
+    pages = [page for page in DOCS.rglob("*.md") if page != PAGE and page.name != "celery.md"]
     assert len(pages) > 30
     citing = [str(page) for page in pages if re.search(r"::test_|`test_\w+`", page.read_text())]
     assert citing == [], "move the test IDs to docs/verification.md"

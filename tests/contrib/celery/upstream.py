@@ -2,7 +2,7 @@
 
 The suites come from their source distributions, and run in a separate environment under ``.celery/``.
 Celery's tasks record what they did in Redis, so ``redis-server`` is needed. Arguments after the suite's name
-replace the list of test files. docs/how-to/run-celery-on-z4.md explains the expected failures.
+replace the list of test files. docs/reference/celery.md explains the expected failures.
 """
 
 from __future__ import annotations

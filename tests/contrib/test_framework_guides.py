@@ -1,0 +1,65 @@
+"""Follows the openings of the Celery and Django guides in an empty directory, with real workers."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from z4sql.testing import TestCluster
+
+pytestmark = pytest.mark.system
+
+GUIDES = Path(__file__).parents[2] / "docs/how-to"
+DJANGO_PYTHON = os.environ.get("Z4_DJANGO_PYTHON", sys.executable)
+
+
+@pytest.fixture(autouse=True)
+def enter_project(cluster: TestCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("Z4_ENDPOINT", cluster.address)
+    monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
+
+
+def find_opening_blocks(guide: str, language: str) -> list[str]:
+    opening = (GUIDES / guide).read_text().partition("\n## ")[0]
+    return re.findall(rf"^```{language}\n(.*?)^```$", opening, re.MULTILINE | re.DOTALL)
+
+
+@contextmanager
+def run_worker(*command: str) -> Iterator[None]:
+    with subprocess.Popen(command, start_new_session=True) as worker:
+        try:
+            yield
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(worker.pid, signal.SIGKILL)
+
+
+def test_celery_guide_runs_a_task_and_returns_its_result(cluster: TestCluster) -> None:
+    module, send = find_opening_blocks("run-celery-on-z4.md", "python")
+    _, worker = find_opening_blocks("run-celery-on-z4.md", "bash")
+    Path("tasks.py").write_text(module)
+    with run_worker(sys.executable, "-m", *shlex.split(worker)):
+        subprocess.run([sys.executable, "-c", send], check=True, timeout=120)
+    assert sum(cluster.client.namespaces.get("shop.celery").tasks.values()) == 1
+
+
+def test_django_guide_runs_a_task_in_a_new_project(cluster: TestCluster) -> None:
+    settings, module, enqueue = find_opening_blocks("run-django-tasks-on-z4.md", "python")
+    _, worker = find_opening_blocks("run-django-tasks-on-z4.md", "bash")
+    subprocess.run([DJANGO_PYTHON, "-m", "django", "startproject", "shop", "."], check=True)
+    with Path("shop/settings.py").open("a") as file:
+        file.write(settings)
+    Path("shop/tasks.py").write_text(module)
+    with run_worker(DJANGO_PYTHON, *shlex.split(worker)[1:]):
+        subprocess.run([DJANGO_PYTHON, "manage.py", "shell", "--command", enqueue], check=True, timeout=120)
+    assert cluster.client.namespaces.get("django.default").tasks["done"] == 1

@@ -151,7 +151,15 @@ nav:
       - reference/cli.md
       - reference/settings.md
       - reference/rpcs.md
+      - reference/http-api.md
+      - reference/sql.md
       - reference/sql-tables.md
+      - reference/sql-recipes.md
+      - reference/sql-clients.md
+      - reference/search.md
+      - reference/archive.md
+      - reference/query-engines.md
+      - reference/audit-log.md
       - reference/changes.md
       - reference/origins.md
       - reference/failures.md

@@ -25,6 +25,8 @@ from z4sql.cli.base.errors import OK, UNAVAILABLE
 from z4sql.testing import TestCluster
 
 GUIDE = Path(__file__).parents[2] / "docs/how-to/query-several-clusters.md"
+REFERENCE = Path(__file__).parents[2] / "docs/reference/query-engines.md"
+"""The page that continues the guide with the recipes for Spark, Trino and Delta Lake."""
 ARCHIVE_ROOT = "/var/archive/tasks"
 """The directory that holds the archives in the guide."""
 NAMESPACES = ("emails", "Mail/ü %41+", "007")
@@ -89,13 +91,13 @@ class Deployment:
         return sorted((*key, count) for key, count in counts.items())
 
     def read_recipe(self, title: str, replacements: dict[str, str] | None = None) -> str:
-        """Return the code block that has the given `title` in `GUIDE`, adapted to run in a test.
+        """Return the code block that has the given `title` in `GUIDE` or `REFERENCE`, adapted for a test.
 
         Each key of `replacements` is replaced with its value, and the example addresses are replaced with the
         addresses of the test clusters.
         """
         pattern = rf'^```\w+ title="{re.escape(title)}"\n(.*?)^```'
-        (code,) = re.findall(pattern, GUIDE.read_text(), re.MULTILINE | re.DOTALL)
+        (code,) = re.findall(pattern, GUIDE.read_text() + REFERENCE.read_text(), re.MULTILINE | re.DOTALL)
         for example, actual in (replacements or {}).items():
             code = code.replace(example, actual)
         for name, cluster in self._clusters.items():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -24,32 +25,28 @@ from z4sql.tasks.model import NewTask
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.versions import NEWEST
 
-PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "query-tasks-with-sql.md"
+_DOCS = Path(__file__).parents[2] / "docs"
+PAGES = (_DOCS / "how-to/query-tasks-with-sql.md", _DOCS / "reference/sql-recipes.md")
 NOON_US = 1_649_937_600_000_000
 """The timestamp 2022-04-14 12:00:00 UTC, in microseconds since the epoch."""
 NOW_US = NOON_US + 3600 * 1_000_000
 _SECOND_US = 1_000_000
-_RECIPE = re.compile(
-    r"^## (?P<title>\d+\. .+?)$.*?^```sql\n(?P<sql>.*?)^```\n+^```\n(?P<answer>.*?)^```$", re.M | re.S
-)
+_RECIPE = re.compile(r"^```sql\n(?P<sql>[^`]*)```\n\n```text\n(?P<answer>[^`]*)```$", re.MULTILINE)
 
 
 @dataclass(slots=True, frozen=True)
 class Recipe:
-    title: str
     sql: str
     answer: str
 
 
-def recipes() -> list[Recipe]:
-    """Return every recipe in the cookbook, with its documented result."""
-    return [
-        Recipe(found["title"], found["sql"], found["answer"]) for found in _RECIPE.finditer(PAGE.read_text())
-    ]
+def recipes(page: Path) -> list[Recipe]:
+    """Return every recipe on `page`, with its documented result."""
+    return [Recipe(found["sql"], found["answer"]) for found in _RECIPE.finditer(page.read_text())]
 
 
 class CookbookRunner:
-    """A sample store of email, billing and report tasks, some of them done, late or dead."""
+    """A sample store of the typed tasks of a shop, some of them done, late or dead."""
 
     def __init__(self, directory: Path) -> None:
         self.machine = TaskMachine(directory)
@@ -79,7 +76,7 @@ class CookbookRunner:
             "consumers": [
                 {
                     "name": "mailer-1",
-                    "namespace": "welcome_emails",
+                    "namespace": "shop.send_welcome",
                     "credit": 9,
                     "leases": 1,
                     "draining": False,
@@ -145,33 +142,45 @@ class CookbookRunner:
         self._create(
             *(
                 NewTask(
-                    "welcome_emails",
-                    {"user_id": f"user{n}@example.com", "template": "welcome" if n % 2 else "hello"},
-                    b'{"subject": "Hello"}',
+                    "shop.send_welcome",
+                    {},
+                    _encode_arguments(email=f"user{n}@example.com", template="welcome" if n % 2 else "hello"),
                     NOON_US + 60 * n * _SECOND_US,
                 )
                 for n in range(6)
             ),
-            *(NewTask("bills", {"customer": str(n)}, b"", NOON_US + n * 1800 * _SECOND_US) for n in range(4)),
+            *(
+                NewTask(
+                    "shop.charge",
+                    {"tenant": f"tenant{n}"},
+                    _encode_arguments(customer_id=n),
+                    NOON_US + n * 1800 * _SECOND_US,
+                )
+                for n in range(4)
+            ),
             NewTask(
-                "reports",
-                {"kind": "daily"},
-                b"",
+                "shop.build_report",
+                {},
+                _encode_arguments(kind="daily"),
                 NOON_US + 9 * 3600 * _SECOND_US,
                 request_id="daily-2022-04-14",
             ),
         )
-        taken = self._lease("welcome_emails", "mailer-1", NOON_US + 65 * _SECOND_US, 2)
+        taken = self._lease("shop.send_welcome", "mailer-1", NOON_US + 65 * _SECOND_US, 2)
         self._settle(NOON_US + 66 * _SECOND_US, SettleKind.ACK, taken)
-        taken = self._lease("welcome_emails", "mailer-1", NOON_US + 130 * _SECOND_US, 1)
-        error = "connection to smtp.example.com refused"
+        taken = self._lease("shop.send_welcome", "mailer-1", NOON_US + 130 * _SECOND_US, 1)
+        error = "TimeoutError: timed out"
         self._settle(
             NOON_US + 131 * _SECOND_US, SettleKind.NACK, taken, at_us=NOW_US + 60 * _SECOND_US, error=error
         )
-        taken = self._lease("welcome_emails", "mailer-2", NOON_US + 200 * _SECOND_US, 1)
-        self._settle(NOON_US + 260 * _SECOND_US, SettleKind.DEAD, taken, error="no such mailbox")
-        self._lease("welcome_emails", "mailer-1", NOW_US - 60 * _SECOND_US, 1)
-        self._apply(self._builder.set_namespace("bills", SettingsChange(paused=True)))
+        taken = self._lease("shop.send_welcome", "mailer-2", NOON_US + 200 * _SECOND_US, 1)
+        self._settle(NOON_US + 260 * _SECOND_US, SettleKind.DEAD, taken, error="ValueError: no such mailbox")
+        self._lease("shop.send_welcome", "mailer-1", NOW_US - 60 * _SECOND_US, 1)
+        self._apply(self._builder.set_namespace("shop.charge", SettingsChange(paused=True)))
+
+
+def _encode_arguments(**arguments: object) -> bytes:
+    return json.dumps(arguments, separators=(",", ":")).encode()
 
 
 def _table(names: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

@@ -20,7 +20,7 @@ _MACROS = (
     # These expansions match those of Grafana's MySQL data source.
     (r"\$__timeFilter\((\w+)\)", r"\1 BETWEEN FROM_UNIXTIME(1649894400) AND FROM_UNIXTIME(1649980800)"),
     (r"\$__timeGroup\((\w+), '5m'\)", r"UNIX_TIMESTAMP(\1) DIV 300 * 300"),
-    (r"\$namespace", "welcome_emails"),
+    (r"\$namespace", "shop.send_welcome"),
 )
 
 

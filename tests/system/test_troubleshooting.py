@@ -76,15 +76,15 @@ class Investigation:
         """Run a statement of the guide about the staged task `task`, replacing only its example values."""
         values = {
             "'shop.%'": self.shop.pattern,
-            "'shop.mail'": self.shop.namespace,
-            "'shop.send_receipt'": self.shop.name,
+            "namespace = 'shop.send_receipt'": self.shop.namespace,
+            "task_name = 'shop.send_receipt'": self.shop.name,
             "'400SHRJ2P9RA2G000000060000'": self.shop.ids.get(task, task),
             "'ada@example.com'": task,
             "'895e14970dcb2ef6'": fingerprint,
         }
         sql = STATEMENTS[question][part]
         for example, value in values.items():
-            sql = sql.replace(example, f"'{value}'")
+            sql = sql.replace(example, example.partition("'")[0] + f"'{value}'")
         return run_statement(self.peer.ports.sql, sql)
 
     def explain(self, question: int, task: str) -> str:

@@ -370,7 +370,7 @@ class Settings:
         _parse_port,
         "6355",
         "port for gRPC and HTTP clients",
-        details="It also serves the [JSON API, health checks and metrics](../how-to/call-the-http-api.md).",
+        details="It also serves the [JSON API, health checks and metrics](http-api.md).",
     )
     peer_port: int = _setting(_parse_port, str(_PEER_PORT), "port for gRPC traffic between peers")
     metrics_port: int = _setting(
@@ -427,7 +427,7 @@ class Settings:
         f"maximum number of rows (0 to {_MAX_PREVIEW_ROWS}) that a query without a time range may request "
         "from the `tasks` table with LIMIT",
         details="Many SQL tools preview a table with `SELECT * FROM tasks LIMIT n`. By default, z4 rejects "
-        "this query. See [Previewing a table](../how-to/connect-sql-clients.md#previewing-a-table).",
+        "this query. See [Previewing a table](sql.md#previewing-a-table).",
     )
     archive_location: str | None = _setting(
         _parse_archive_location,
@@ -511,7 +511,7 @@ class Settings:
         _parse_origins,
         "",
         "comma-separated origins of other websites that may call this peer, such as https://tools.example",
-        details="See [Web pages](../how-to/call-the-http-api.md#web-pages).",
+        details="See [Web pages](http-api.md#web-pages).",
     )
     cluster_name: str = _setting(
         _parse_text,

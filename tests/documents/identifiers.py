@@ -39,7 +39,7 @@ _FRAMEWORKS = {
     "django": ("django_tasks", "django.conf", "django.db", "django.test"),
     "pydantic": ("pydantic",),
 }
-"""The packages whose names a page may cite if it mentions the framework."""
+"""The packages whose names a paragraph may cite if it, its heading or the title mentions the framework."""
 _SUFFIXES = (".py", ".pyi", ".proto", ".c", ".h", ".js", ".ts", ".yaml", ".yml", ".txt", ".service", ".env")
 _COMMENT = re.compile(r'^ *""".*?"""$|(?:^| )(?:#|//) [^\n]*', re.MULTILINE | re.DOTALL)
 _WORD = re.compile(r"[A-Za-z_]\w*")
@@ -74,7 +74,7 @@ class Vocabulary:
 
 
 @cache
-def _read_code(location: Path) -> dict[Path, str]:
+def read_code(location: Path) -> dict[Path, str]:
     """Return the source files at a location, without comments and docstrings."""
     files = [location] if location.is_file() else location.rglob("*")
     return {
@@ -91,7 +91,7 @@ def _build_vocabulary(*locations: Path) -> Vocabulary:
     return Vocabulary(
         f"{file.parent.name} {file.stem}\n{code}"
         for location in locations
-        for file, code in _read_code(location).items()
+        for file, code in read_code(location).items()
     )
 
 
@@ -100,7 +100,7 @@ def _index_definitions() -> dict[str, set[Path]]:
     """Return the files that define a class or function, by its name."""
     files = defaultdict(set)
     for package in _PACKAGES:
-        for file, code in _read_code(ROOT / package).items():
+        for file, code in read_code(ROOT / package).items():
             if file.suffix in (".py", ".pyi"):
                 for name in re.findall(r"(?:class|def) (\w+)", code):
                     files[name].add(file)
@@ -180,6 +180,11 @@ def _is_library_method(name: str) -> bool:
     return all(definition.col_offset > 0 for definition in _find_definitions(name))
 
 
+def _locate_package(name: str) -> Path:
+    top, _, subpackage = name.partition(".")
+    return Path(find_spec(top).origin).parent / subpackage
+
+
 def _can_import(name: str) -> bool:
     try:
         pkgutil.resolve_name(name)
@@ -197,15 +202,8 @@ class IdentifierCheck:
         self._locations = [tuple(ROOT / name for name in _PRODUCT + _PROJECT_FILES)]
         if page.path.stem in _CONTRIBUTOR_PAGES:
             self._locations.append(tuple(ROOT / name for name in _TOOLS))
-        self._external = [
-            tuple(
-                Path(find_spec(top).origin).parent / rest
-                for top, _, rest in (package.partition(".") for package in packages)
-            )
-            for framework, packages in _FRAMEWORKS.items()
-            if framework in page.text.lower()
-        ]
-        self._external.insert(0, tuple(ROOT / name for name in _INTEGRATION_TESTS))
+        self._span = ""
+        """The code span that is being checked."""
 
     def find_unknown(self) -> list[str]:
         """Return the unknown identifiers, each with the code span that contains it."""
@@ -223,7 +221,11 @@ class IdentifierCheck:
         """Yield the vocabularies that the page may use. Each is only read if the earlier ones lack a name."""
         yield self._examples
         yield from self._load_own_vocabularies()
-        yield from (_build_vocabulary(*locations) for locations in self._external)
+        yield _build_vocabulary(*(ROOT / name for name in _INTEGRATION_TESTS))
+        context = self._page.find_context(self._span).lower()
+        for framework, packages in _FRAMEWORKS.items():
+            if framework in context:
+                yield _build_vocabulary(*map(_locate_package, packages))
 
     def _has_word(self, word: str) -> bool:
         return (
@@ -240,6 +242,7 @@ class IdentifierCheck:
         return any(name in group for group in groups)
 
     def _check_span(self, span: str) -> Iterator[str]:
+        self._span = span
         words = span.split() or [""]
         if words[0] in build_parsers():
             yield from find_unknown_words(span.partition(" | ")[0].split())

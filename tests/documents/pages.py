@@ -73,6 +73,16 @@ class Page:
         spans = (" ".join(span[2].replace(r"\|", "|").split()) for span in _SPAN.finditer(self.prose))
         return list(dict.fromkeys(spans))
 
+    def find_context(self, span: str) -> str:
+        """Return the title, and each paragraph that contains a code span together with its heading."""
+        title, heading, found = self.prose.partition("\n")[0], "", []
+        for paragraph in self.prose.split("\n\n"):
+            if paragraph.startswith("#"):
+                heading = paragraph
+            if f"`{span}`" in " ".join(paragraph.replace(r"\|", "|").split()):
+                found += [heading, paragraph]
+        return "\n".join([title, *found])
+
     @property
     def links(self) -> list[str]:
         """The targets of the relative links and images."""

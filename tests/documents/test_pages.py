@@ -97,6 +97,7 @@ def test_guide_opens_with_a_short_section(guide: Page) -> None:
         ("`{}(...)`", "current_attempt", "opened"),
         ("`{}`", "WaitTimeout", "WaitTimedOut"),
         ("`{}`", "max_attempts", "max_atempts"),
+        ("# A\n\nUse Django{}`on_conflict`", " with ", ".\n\n"),
         ("`z4sql.{}.App`", "app", "client"),
         ("`using({}=60)`", "delay", "max_backoff"),
         ("`@app.task({}=5)`", "max_attempts", "delay"),

@@ -62,7 +62,9 @@ def listening_sockets(host: str, port: int) -> list[socket.socket]:
     except OSError as error:
         for opened in sockets:
             opened.close()
-        raise CannotListen(f"cannot listen on {host}:{port}: {error.strerror}") from None
+        is_taken = error.errno == errno.EADDRINUSE
+        remedy = "; stop the program that uses this port, or choose another port" if is_taken else ""
+        raise CannotListen(f"cannot listen on {host}:{port}: {error.strerror}{remedy}") from None
     return sockets
 
 

@@ -85,6 +85,7 @@ def test_port_in_use_error_names_the_variable(tmp_path: Path, variable: str) -> 
         port = str(holder.getsockname()[1])
         message = serve(tmp_path, **{variable: port})[-1]
     assert message.startswith(f"z4 server: {variable}: cannot listen on localhost:{port}"), message
+    assert message.endswith("choose another port"), message
 
 
 @pytest.mark.parametrize("variable", ["Z4_DB_DATA_DIR", "Z4_PEER_DATA_DIR"])

@@ -243,7 +243,8 @@ class AuthorizedCall:
         self._guard.log.record_denial(user.name, parse_host(self._call.address), self._call.path, namespace)
         return CallError(
             StatusCode.PERMISSION_DENIED,
-            f"user {user.name!r} lacks the role {role.value!r} {where}",
+            f"user {user.name!r} lacks the role {role.value!r} {where}. Grant it in the access file, or "
+            "use another user's token",
             reason="ROLE_REQUIRED",
         )
 

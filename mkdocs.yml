@@ -167,6 +167,7 @@ nav:
       - reference/explain.md
       - reference/metrics.md
       - reference/limits.md
+      - reference/errors.md
   - verification.md
   - Project:
       - project/contributing.md

@@ -33,7 +33,7 @@ from z4sql.client import Worker  # noqa: F401 - The children share the imported 
 
 OUTPUT = "examples.log"
 _TIMEOUT_S = 120
-_DRAIN_TIMEOUT_S = 5
+_DRAIN_TIMEOUT_S = 30
 _DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Import, ast.ImportFrom)
 
 

@@ -12,6 +12,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import pymysql
@@ -21,6 +22,7 @@ from tests.documents.example_runner import OUTPUT
 from tests.documents.pages import GUIDES, ROOT, Page
 from tests.waiting import wait_for
 from z4sql.server.config import without_settings
+from z4sql.sql.errors import ReplicaUnavailable
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -53,21 +55,29 @@ class Examples:
 
     def _connect(self) -> pymysql.Connection | None:
         with suppress(pymysql.OperationalError):
-            port = self._cluster.sql_port
-            connection = pymysql.connect(host="127.0.0.1", port=port, user="root", database="z4")
-            connection.cursor().execute("SELECT COUNT(*) FROM namespaces")
-            return connection
+            return pymysql.connect(host="127.0.0.1", port=self._cluster.sql_port, user="root", database="z4")
         return None
 
     def _run_statements(self, guide: Page) -> Iterator[str]:
         with wait_for(self._connect, 60, "the SQL port") as connection, connection.cursor() as cursor:
             for block in guide.find_examples("sql"):
-                for statement in re.split(r"(?:;|\\G) *(?:-- .*)?$", block.code, flags=re.MULTILINE):
+                statements = re.split(r"(?:;|\\G) *(?:-- .*)?$", block.code, flags=re.MULTILINE)
+                for statement in filter(str.strip, statements):
                     try:
-                        if statement.strip():
-                            cursor.execute(statement)
+                        wait_for(partial(try_execute, cursor, statement), 60, "the SQL replica")
                     except pymysql.Error as error:
                         yield f"{guide.path.name}:{block.line}: {error}"
+
+
+def try_execute(cursor: pymysql.cursors.Cursor, statement: str) -> bool:
+    """Execute a statement. Return False if the SQL replica is not ready, as happens on a busy machine."""
+    try:
+        cursor.execute(statement)
+    except pymysql.OperationalError as error:
+        if error.args[0] != ReplicaUnavailable.code:
+            raise
+        return False
+    return True
 
 
 @pytest.fixture(scope="module")

@@ -5,11 +5,9 @@ from __future__ import annotations
 import argparse
 import subprocess
 import sys
-import tarfile
 import tempfile
 import tomllib
 from dataclasses import dataclass
-from io import BytesIO
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -46,8 +44,9 @@ def extract_commit(commit: str, directory: Path, *excluded: str) -> None:
         subprocess.CalledProcessError: The clone does not have the commit.
     """
     archive = _run_git("archive", commit, *(f":!{path}" for path in ("docs", "clients", *excluded)))
-    with tarfile.open(fileobj=BytesIO(archive)) as files:
-        files.extractall(directory, filter="data")
+    directory.mkdir(parents=True, exist_ok=True)
+    # The extraction filters of `tarfile` are missing before Python 3.11.4, and thus in Debian 12.
+    subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
 
 
 def prepare_release(revision: str) -> Release:

@@ -11,7 +11,6 @@ import argparse
 import os
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
 from benchmarks.processes import connect_when_listening
@@ -73,8 +72,7 @@ def download() -> None:
         for name in TEST_FILES:
             options = ["--no-deps", "--no-binary", name, "--dest", DIRECTORY]
             subprocess.run([*pip, "download", *options, f"{name}=={VERSION}"], check=True)
-            with tarfile.open(DIRECTORY / f"{name}-{VERSION}.tar.gz") as archive:
-                archive.extractall(DIRECTORY, filter="data")
+            subprocess.run(["tar", "-xzf", f"{name}-{VERSION}.tar.gz"], cwd=DIRECTORY, check=True)
     kombu_tests.write_text(KOMBU_TESTS)
     client = ["--no-deps", "--force-reinstall", ROOT / "clients/python"]
     subprocess.run([*pip, "--python", PYTHON, "install", *client], check=True)

@@ -21,7 +21,7 @@ SYSTEM_TOOLS := $(SYSTEM_STAMP) $(MYSQL) .tools $(TYPESCRIPT)
 
 .PHONY: help setup accelerator fuzz-accelerator upgrade-deps demo test test-system test-compose test-fast test-long coverage lint sim sql-corpus test-clients \
 	test-console fuzz bench bench-reads bench-queues bench-apps rivals bench-consensus bench-backups bench-stalls screenshots proto \
-	soak bench-bytecodes bench-archive bench-failures test-celery test-apps test-engines bench-celery docs settings-doc compose_up compose_down clean
+	soak bench-bytecodes bench-archive bench-failures test-celery test-apps test-engines bench-celery dist docs settings-doc compose_up compose_down clean
 
 ## List the targets.
 help:
@@ -266,6 +266,11 @@ soak: $(STAMP)
 ## Regenerate the protobuf code.
 proto: $(STAMP)
 	proto/generate
+
+## Build the sdist and wheel of both distributions into dist/, and test them in new virtual environments.
+dist: $(STAMP)
+	rm -rf dist
+	$(BIN)/pytest -q tests/deploy/test_distributions.py --outdir=dist $(ARGS)
 
 ## Build the documentation site into build/site. Any warning fails the build.
 docs: $(VENV)/.docs-installed

@@ -131,6 +131,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         choices=("main", "system"),
         help="run only the tests that are not marked `system`, or only those that are (default: both)",
     )
+    parser.addoption(
+        "--outdir",
+        type=Path,
+        help="directory for the sdists and wheels that test_distributions.py builds (default: temporary)",
+    )
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

@@ -1,4 +1,7 @@
-"""The distributions ``z4sql`` and ``z4sql-client`` build, install and run independently of each other."""
+"""The distributions ``z4sql`` and ``z4sql-client`` build, install and run independently of each other.
+
+``make dist`` runs this module with ``--outdir dist``, so that the files to publish are the tested ones.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.documents.quickstart import Quickstart
 from z4sql.testing import TestCluster
 from z4sql.versions import RELEASE
 
@@ -112,13 +116,33 @@ def test_entry_points_of_the_server_configure_grpc(package: str) -> None:
 
 
 @pytest.fixture(scope="module")
-def wheels(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """Build the sdist of each distribution, and then its wheel from that sdist."""
-    directory = tmp_path_factory.mktemp("wheels")
-    pip(directory / "venv", "install", "build")
+def build_tools(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return the Python interpreter of an environment that has only build and twine."""
+    venv = tmp_path_factory.mktemp("tools") / "venv"
+    pip(venv, "install", "--no-compile", "build", "twine")
+    return venv / "bin/python"
+
+
+@pytest.fixture(scope="module")
+def outdir(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory, build_tools: Path) -> Path:
+    """Build the sdist of each distribution and then its wheel from that sdist, and return their directory."""
+    temporary = tmp_path_factory.mktemp("dist")
+    directory = (pytestconfig.getoption("--outdir") or temporary).resolve()
     for project in (ROOT, CLIENT):
-        run(directory / "venv/bin/python", "-m", "build", "--outdir", directory, project, cwd=directory)
-    return {wheel.name.partition("-")[0]: wheel for wheel in directory.glob("*.whl")}
+        run(build_tools, "-m", "build", "--outdir", directory, project, cwd=temporary)
+    return directory
+
+
+@pytest.fixture(scope="module")
+def wheels(outdir: Path) -> dict[str, Path]:
+    return {wheel.name.partition("-")[0]: wheel for wheel in outdir.glob(f"*-{RELEASE}-*.whl")}
+
+
+@pytest.mark.long
+def test_metadata_is_valid(outdir: Path, build_tools: Path) -> None:
+    files = list(outdir.glob(f"*-{RELEASE}[-.]*"))
+    assert sorted(file.suffix for file in files) == [".gz", ".gz", ".whl", ".whl"]
+    run(build_tools, "-m", "twine", "check", "--strict", *files, cwd=outdir)
 
 
 @pytest.mark.long
@@ -131,8 +155,9 @@ def test_wheels_contain_all_of_their_files(wheels: dict[str, Path]) -> None:
 
 
 @pytest.mark.long
-def test_wheel_is_pure_python_when_there_is_no_compiler(tmp_path: Path) -> None:
-    run("env", "CC=no-such-compiler", sys.executable, "-m", "pip", "wheel", "--no-deps", ROOT, cwd=tmp_path)
+def test_wheel_is_pure_python_when_there_is_no_compiler(tmp_path: Path, outdir: Path) -> None:
+    sdist = outdir / f"z4sql-{RELEASE}.tar.gz"
+    run("env", "CC=no-such-compiler", sys.executable, "-m", "pip", "wheel", "--no-deps", sdist, cwd=tmp_path)
     (wheel,) = tmp_path.glob("*-py3-none-any.whl")
     assert list_wheel_files(wheel) == list_tracked_files(ROOT, "h2rpc", "raftcore", "z4sql")
 
@@ -141,13 +166,13 @@ def test_wheel_is_pure_python_when_there_is_no_compiler(tmp_path: Path) -> None:
 @pytest.mark.parametrize("grpcio", ["oldest", "newest"])
 @pytest.mark.parametrize("protobuf", ["oldest", "newest"])
 def test_client_works_without_the_server(
-    tmp_path: Path, cluster: TestCluster, grpcio: str, protobuf: str
+    tmp_path: Path, cluster: TestCluster, wheels: dict[str, Path], grpcio: str, protobuf: str
 ) -> None:
     minimums = dict(re.findall(r"(\w+)>=([\d.]+)", " ".join(CLIENT_PROJECT["project"]["dependencies"])))
     ages = {"grpcio": grpcio, "protobuf": protobuf}
     pins = [f"{name}=={minimums[name]}.*" for name, age in ages.items() if age == "oldest"]
     venv = tmp_path / "venv"
-    pip(venv, "install", CLIENT, *pins)
+    pip(venv, "install", wheels["z4sql_client"], *pins)
     installed = list_installed(venv)
     size = sum(path.stat().st_size for path in (venv / "lib").rglob("*") if path.is_file())
     print(installed, size)
@@ -160,10 +185,10 @@ def test_client_works_without_the_server(
 @pytest.mark.long
 @pytest.mark.parametrize("versions", [("celery==5.6.0", "kombu==5.6.0"), ()], ids=["oldest", "newest"])
 def test_celery_example_works_with_the_client_and_its_extra(
-    tmp_path: Path, cluster: TestCluster, versions: tuple[str, ...]
+    tmp_path: Path, cluster: TestCluster, wheels: dict[str, Path], versions: tuple[str, ...]
 ) -> None:
     venv, example = tmp_path / "venv", ROOT / "examples" / "celery"
-    pip(venv, "install", "--no-compile", f"{CLIENT}[celery]", *versions)
+    pip(venv, "install", "--no-compile", f"{wheels['z4sql_client']}[celery]", *versions)
     environment = ENVIRONMENT | {"Z4_ENDPOINT": cluster.address}
     # Without an application, nothing but the entry point can register the URL scheme.
     run(venv / "bin/celery", "-b", f"z4://{cluster.address}/shop", "purge", "-f", cwd=tmp_path)
@@ -187,6 +212,11 @@ def test_server_works_alone_and_with_the_client(tmp_path: Path, wheels: dict[str
     assert run(venv / "bin/z4", "--version", cwd=tmp_path) == f"z4 {RELEASE}\ntask loops: C accelerator\n"
     run(venv / "bin/z4t", "--help", cwd=tmp_path)
     run(venv / "bin/python", "-I", "-c", USE_SERVER, cwd=tmp_path)
+
+    client_venv = tmp_path / "client"
+    pip(client_venv, "install", "--no-compile", wheels["z4sql_client"])
+    with Quickstart(tmp_path, server_bin=venv / "bin", client_bin=client_venv / "bin") as quickstart:
+        quickstart.follow()
 
     # This is the procedure in docs/reference/client.md.
     pip(venv, "install", wheels["z4sql_client"])

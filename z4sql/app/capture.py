@@ -77,6 +77,11 @@ class CapturedTask:
     ) -> None:
         self.id = task_id
         self.function = function
+        self._handler = handler
+        self._reset(options)
+
+    def _reset(self, options: NewTask) -> None:
+        """Start over with `options`, as a task does that is replaced through its unique key."""
         self.options = options
         self.state = "scheduled"
         self.encoded_result = b""
@@ -84,7 +89,6 @@ class CapturedTask:
         self.steps: list[Step] = []
         self._wake_at: datetime | None = None
         self._attempts = 0
-        self._handler = handler
         self._origin = find_origin(options.metadata)
         self._created_at = datetime.now(UTC)
         self._batch_result: pb.BatchResult | None = None
@@ -205,6 +209,9 @@ class CapturedTasks(list[CapturedTask]):
     timeouts and limits are not simulated. Use `z4sql.testing.cluster.TestCluster` to test those.
     """
 
+    _write_count = 0
+    """The number of tasks that were added or replaced."""
+
     def run_all(self) -> None:
         """Run every scheduled task once, including those that the tasks enqueue."""
         for task in self._iterate_runnable():
@@ -218,18 +225,21 @@ class CapturedTasks(list[CapturedTask]):
     def _iterate_runnable(self, goal: CapturedTask | None = None) -> Iterator[CapturedTask]:
         """Yield each scheduled task once, in the order in which a cluster would start them.
 
-        A task is yielded again after each sleep.
+        A task is yielded again after each sleep, and after it was replaced.
 
         If `goal` is given, yield only that task and the tasks that it waits for.
         """
-        yielded: set[tuple[CapturedTask, int]] = set()
+        yielded: set[tuple[CapturedTask, datetime, int]] = set()
         while True:
             count, now = len(yielded), datetime.now(UTC)
+            write_count, is_order_outdated = self._write_count, False
             wanted = list(self) if goal is None else [goal]
             for task in wanted if goal is not None else ():
                 wanted += [other for other in self._list_blockers(task) if other not in wanted]
             for task in sorted(wanted, key=lambda item: (max(item._ready_at, now), -item.options.priority)):
-                run = task, sum(step.wake_at is not None for step in task.steps)
+                if is_order_outdated and task._ready_at > now:
+                    break  # A task that was enqueued or has started to sleep meanwhile may be due earlier.
+                run = task, task._created_at, sum(step.wake_at is not None for step in task.steps)
                 if task.state != "scheduled" or run in yielded or self._list_blockers(task):
                     continue
                 yielded.add(run)
@@ -240,6 +250,7 @@ class CapturedTasks(list[CapturedTask]):
                     states = Counter(member.state for member in self._list_members(task))
                     task._batch_result = pb.BatchResult(**states)
                 yield task
+                is_order_outdated |= self._write_count != write_count or task.state == "scheduled"
             if len(yielded) == count:
                 return
 
@@ -295,8 +306,8 @@ class MemoryStore:
             if task.on_existing != "replace":
                 return holder
             if holder.state == "scheduled":
-                holder.options, holder._created_at = task, datetime.now(UTC)
-                holder.steps, holder._wake_at = [], None
+                holder._reset(task)
+                self.tasks._write_count += 1
                 return holder
         handler = WrappedHandler(
             function.handle_async if function.is_async else function.handle, self._middleware, None
@@ -306,6 +317,7 @@ class MemoryStore:
         if task.unique_key:
             self._by_unique_key[task.namespace, task.unique_key] = captured
         self.tasks.append(captured)
+        self.tasks._write_count += 1
         return captured
 
     def get(self, namespace: str, task_id: str) -> Task:

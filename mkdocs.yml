@@ -73,33 +73,38 @@ nav:
       - glossary.md
   - How-to guides:
       - how-to/index.md
-      - Use a framework:
+      - Write an application:
+          - how-to/run-a-development-server.md
           - how-to/write-typed-tasks.md
+          - how-to/run-a-worker.md
+          - how-to/test-your-application.md
+          - how-to/deploy-task-code.md
+      - Use a framework:
           - how-to/run-celery-on-z4.md
           - how-to/run-django-tasks-on-z4.md
           - how-to/run-airflow-on-z4.md
-          - how-to/deploy-task-code.md
-          - how-to/encrypt-arguments.md
       - Create tasks:
-          - how-to/run-a-development-server.md
-          - how-to/connect-from-python.md
           - how-to/create-and-change-tasks.md
           - how-to/schedule-recurring-tasks.md
           - how-to/prevent-duplicate-tasks.md
+          - how-to/debounce-a-task.md
           - how-to/prioritize-and-limit-tasks.md
-          - how-to/run-a-task-after-a-batch.md
           - how-to/create-tasks-in-a-transaction.md
-          - how-to/handle-client-errors.md
-      - Handle tasks:
-          - how-to/run-a-worker.md
-          - how-to/report-progress-and-results.md
-          - how-to/autoscale-workers.md
-          - how-to/consume-tasks.md
+          - how-to/encrypt-arguments.md
+      - Coordinate tasks:
           - how-to/resume-a-task.md
-          - how-to/handle-a-lost-lease.md
+          - how-to/wait-for-an-event.md
+          - how-to/run-a-task-after-a-batch.md
+      - Run tasks:
+          - how-to/report-progress-and-results.md
           - how-to/stop-hung-and-poison-tasks.md
+          - how-to/handle-a-lost-lease.md
+          - how-to/autoscale-workers.md
+      - Use the client directly:
+          - how-to/connect-from-python.md
+          - how-to/handle-client-errors.md
+          - how-to/consume-tasks.md
           - how-to/write-workers-in-any-language.md
-          - how-to/test-your-application.md
       - Inspect and manage tasks:
           - how-to/use-the-web-console.md
           - how-to/query-tasks-with-sql.md
@@ -141,6 +146,11 @@ nav:
       - concepts/raft.md
   - Reference:
       - reference/python.md
+      - reference/typed-tasks.md
+      - reference/task-options.md
+      - reference/schedules.md
+      - reference/attempts.md
+      - reference/testing.md
       - reference/client.md
       - reference/workers.md
       - reference/leases.md

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import runpy
 import signal
 import subprocess
@@ -12,6 +13,7 @@ import time
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
 import httpx
 import pytest
@@ -49,6 +51,16 @@ async def test_waiting_reports_that_no_worker_serves_the_function(
     waiting = asyncio.create_task(handle.wait_async())
     await until(lambda: "No worker serves unserved.run" in caplog.text)
     waiting.cancel()
+
+
+async def test_documented_test_with_a_real_server_passes(monkeypatch: pytest.MonkeyPatch) -> None:
+    guide = (Path(__file__).parents[2] / "docs/how-to/test-your-application.md").read_text()
+    examples: dict[str, Any] = {}
+    exec("\n".join(re.findall(r"```python\n(.*?)```", guide, re.DOTALL)), examples)  # noqa: S102
+    others = asyncio.all_tasks()
+    with TestCluster(sql=False) as cluster:
+        await examples["test_welcome_is_sent_after_three_hours"](cluster, monkeypatch)
+        await asyncio.gather(*asyncio.all_tasks() - others, return_exceptions=True)
 
 
 def test_every_declared_option_reaches_the_cluster(cluster: TestCluster, client: Client) -> None:

@@ -18,6 +18,7 @@ from grpc import StatusCode
 from tests.rpc.plain_calls import call, create, create_in_batches
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import MAX_METADATA_BYTES, MAX_METADATA_PAIRS
 from z4sql.rpc.errors import TOO_LARGE, CallError
 from z4sql.rpc.limits import LIMITS, get_limit
 from z4sql.rpc.messages import parse
@@ -101,6 +102,11 @@ def test_every_request_field_has_a_limit() -> None:
         )
 
 
+def test_parsing_a_batch_does_not_visit_its_tasks() -> None:
+    """A limit that is not per item would slow down every batch, and let one task fail the others."""
+    assert all(get_limit(path[-1]).per_item for path in walk(pb.CreateTaskRequest.DESCRIPTOR))
+
+
 def test_values_at_the_limit_are_accepted() -> None:
     for kind in {method.input_type for method in METHODS}:
         for request, _ in build_cases(kind, 0):
@@ -179,6 +185,8 @@ def test_peer_rejects_each_oversized_field_without_quoting_it(
         for request, path in build_cases(method.input_type, 1):
             if path[-1].containing_type.name in ("Ack", "Nack", "Extension"):
                 continue  # They need a lease, and have their own test.
+            if path[-1].name == "origin":
+                continue  # It is omitted instead, and has its own test.
             if isinstance(request, pb.CreateTasksRequest) and not request.tasks:
                 request.tasks.add(namespace="limits")
             if protocol == "grpc":
@@ -191,6 +199,29 @@ def test_peer_rejects_each_oversized_field_without_quoting_it(
             assert message.partition(":")[0].endswith(path[-1].name.replace("pairs", "metadata")), context
             assert message.split()[-1] in (str(limit.max_bytes), str(limit.max_items)), context
             assert MARK not in message, context
+
+
+@pytest.mark.parametrize(
+    ("origin", "is_stored"),
+    [
+        ({"a": "x" * (MAX_METADATA_BYTES - 20)}, True),
+        ({"a": "x" * MAX_METADATA_BYTES}, False),
+        ({str(number): "" for number in range(MAX_METADATA_PAIRS + 1)}, False),
+    ],
+    ids=["fits", "bytes", "pairs"],
+)
+def test_origin_is_stored_if_it_fits_and_never_fails_its_batch(
+    channel: grpc.Channel, origin: dict[str, str], is_stored: bool
+) -> None:
+    request = pb.CreateTasksRequest(
+        tasks=[{"namespace": "origin", "origin": origin}, {"namespace": "origin"}]
+    )
+    results = pb.CreateTasksResponse.FromString(call(channel, "Collection/CreateTasks", request)).results
+    assert [result.status for result in results] == [0, 0]
+    found = call(
+        channel, "Collection/GetTask", pb.GetTaskRequest(namespace="origin", task_id=results[0].task_id)
+    )
+    assert dict(pb.Task.FromString(found).metadata) == (origin if is_stored else {})
 
 
 def test_oversized_result_is_rejected_and_oversized_error_is_truncated(channel: grpc.Channel) -> None:

@@ -121,10 +121,13 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
     "ListLimitsRequest": {"page_token": _NAME},
     "ListQuotasRequest": {"page_token": _NAMESPACE},
     # Tasks
+    # Every limit must be per item, or `check_limits` would visit each task of a batch. An origin that exceeds
+    # its limit is omitted.
     "CreateTaskRequest": _per_item(
         request_id=_REQUEST_ID,
         namespace=_NAMESPACE,
         metadata=_METADATA,
+        origin=_METADATA,
         payload=_PAYLOAD,
         on_existing=_NAME,
         **_limit_options(TASK_OPTIONS),

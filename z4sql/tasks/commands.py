@@ -912,6 +912,8 @@ def _request_scope(cluster_version: int, parts: Iterable[bytes]) -> bytes:
 
 def _merge_origin(task: NewTask, metadata_text: bytes) -> bytes:
     """Return the encoded metadata of a task with its origin, or `metadata_text` if that does not fit."""
+    if len(task.origin) > MAX_METADATA_PAIRS:
+        return metadata_text
     try:
         return check_sizes(replace(task, metadata={**task.origin, **task.metadata}))
     except InvalidTask:

@@ -348,12 +348,12 @@ def _too_large(request: pb.CreateTaskRequest) -> CallError:
 
 
 def _measure_metadata(request: pb.CreateTaskRequest) -> int:
-    """Return the total number of characters in the keys and values of a task's metadata.
+    """Return the total number of characters in the keys and values of a task's metadata and origin.
 
     The metadata can become six times as large when it is encoded as JSON.
     """
-    metadata = request.metadata
-    return sum([len(name) + len(metadata[name]) for name in metadata])
+    maps = request.metadata, request.origin
+    return sum([len(name) + len(pairs[name]) for pairs in maps for name in pairs])
 
 
 def _check_batch(request: pb.CreateTasksRequest, size_bytes: int) -> None:

@@ -94,6 +94,11 @@ def test_payload_that_does_not_fit_the_signature_is_rejected(payload: bytes) -> 
         Serializer(every_kind).decode_arguments(payload)
 
 
+def test_payload_without_a_required_argument_is_rejected_by_name() -> None:
+    with pytest.raises(TypeError, match="'second'"):
+        Serializer(lambda first, second, third=0: None).decode_arguments(b'{"first": 1}')
+
+
 def test_using_offers_every_option_of_create() -> None:
     assert EnqueueOptions.__optional_keys__ == {field.name for field in fields(NewTask)} - {
         "namespace",

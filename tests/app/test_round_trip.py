@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from enum import StrEnum
+from functools import partial
 from typing import Any, Literal
 from zoneinfo import ZoneInfo
 
@@ -15,6 +16,7 @@ import pytest
 from pydantic import BaseModel, SecretStr
 from typing_extensions import TypedDict
 
+from z4sql.client import serialization
 from z4sql.client.serialization import Serializer
 
 pytestmark = pytest.mark.fast
@@ -54,6 +56,52 @@ def send(annotation: Any, value: Any) -> Any:
     payload = serializer.encode_arguments((value,), {})
     json.loads(payload, parse_constant=pytest.fail)
     return serializer.decode_arguments(payload).arguments["value"]
+
+
+@pytest.mark.parametrize(
+    "annotation",
+    [Any, None, str, int, float, bool, int | None, float | int, float | str, bool | int, Color | str],
+)
+def test_scalars_are_converted_as_if_they_were_validated(
+    annotation: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    serializer = build(annotation)
+    values = [
+        None,
+        True,
+        0,
+        -(2**63),
+        2**64,
+        1.0,
+        -0.0,
+        5e-324,
+        0.1,
+        1e308,
+        math.inf,
+        "",
+        "1",
+        "red",
+        "\ud800",
+    ]
+
+    def list_outcomes() -> list[str]:
+        outcomes = []
+        for value in values:
+            for convert in (
+                partial(serializer.encode_arguments, (value,), {}),
+                partial(serializer.decode_arguments, json.dumps({"value": value}).encode()),
+                partial(serializer.encode_result, value),
+                partial(serializer.decode_result, json.dumps(value).encode()),
+            ):
+                try:
+                    outcomes.append(repr(convert()))
+                except (TypeError, ValueError) as error:
+                    outcomes.append(repr(error))
+        return outcomes
+
+    outcomes = list_outcomes()
+    monkeypatch.setattr(serialization._PlainConverter, "is_plain_scalar", lambda *_: False)
+    assert outcomes == list_outcomes()
 
 
 @pytest.mark.parametrize(

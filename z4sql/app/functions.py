@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
@@ -368,8 +368,11 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         return self._encode_result(task, await running)
 
     def _encode_result(self, task: Task, result: object) -> bytes:
-        with _failing_permanently():
+        try:
             data = self.serializer.encode_result(result)
+        except (TypeError, ValueError) as error:
+            # A retry would repeat the function's effects.
+            raise Dead(f"the function finished, but its result is invalid: {error}") from error
         return (
             self._app.keyring.encrypt(data, task.namespace, "return") if "return" in self.encrypted else data
         )
@@ -390,15 +393,6 @@ class TaskFunction(Generic[P, CallT, ResultT]):
 
             problem = error if isinstance(error, TypeError | ValueError) else repr(error)
             raise postpone_incompatible(task, problem) from error
-
-
-@contextmanager
-def _failing_permanently() -> Iterator[None]:
-    """Mark the task dead if its result is invalid, because a retry would repeat the function's effects."""
-    try:
-        yield
-    except (TypeError, ValueError) as error:
-        raise Dead(f"the function finished, but its result is invalid: {error}") from error
 
 
 def _to_seconds(timeout: timedelta | float | None) -> float | None:

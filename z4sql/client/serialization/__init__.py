@@ -7,16 +7,18 @@ import json
 import logging
 import math
 import sys
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property, lru_cache, partial
-from types import GenericAlias, SimpleNamespace
-from typing import Any, Final, Self, get_args, get_origin, get_type_hints
+from types import GenericAlias, NoneType, SimpleNamespace, UnionType
+from typing import Any, Final, Self, Union, get_args, get_origin, get_type_hints
 
 from z4sql.client.serialization.round_trip import find_change, find_missing_type, resolve_hints
 
 _PLAIN: Final[AbstractContextManager[None]] = nullcontext()
+_SCALARS: Final = (str, int, float, bool, NoneType)
+_encode_json: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode
 _log = logging.getLogger(__name__)
 
 
@@ -27,12 +29,18 @@ class _PlainConverter:
 
     def __init__(self, annotation: Any) -> None:
         self._annotation = annotation
+        members = get_args(annotation) if get_origin(annotation) in (Union, UnionType) else (annotation,)
+        is_scalar = all(member in _SCALARS for member in members)
+        self._scalars = _SCALARS if annotation is Any else members if is_scalar else ()
 
     def is_plain_scalar(self, value: Any) -> bool:
         """Return True if `value` is valid and survives JSON unchanged, so that it needs no further check."""
         kind = type(value)
-        return kind is self._annotation and (
-            (kind is str and value.isascii()) or (kind in (int, bool) and value.bit_length() < 64)
+        return kind in self._scalars and (
+            value is None
+            or (kind is str and value.isascii())
+            or (kind in (int, bool) and value.bit_length() < 64)
+            or (kind is float and math.isfinite(value))
         )
 
     def validate(self, value: Any) -> Any:
@@ -89,17 +97,20 @@ class _PydanticConverter(_PlainConverter):
         Raises:
             ValueError: The value is invalid, or loading it would drop a field or change a type.
         """
+        if self.is_plain_scalar(value):
+            return value
         from pydantic import ValidationError
 
+        text = json.dumps(value)
         try:
             # Dumping consumes a lazy iterable, so the result is loaded separately.
             loaded = self._adapter.dump_python(
-                self.load(value), mode="json", by_alias=True, round_trip=True, warnings=False
+                self._adapter.validate_json(text), mode="json", by_alias=True, round_trip=True, warnings=False
             )
             loaded = _spell_nonfinite(loaded)
-            if json.dumps(loaded) != json.dumps(value):
+            if json.dumps(loaded) != text:
                 self._check_differences(value, loaded)
-            return self.load(value)
+            return self._adapter.validate_json(text)
         except ValidationError as error:
             raise ValueError(_describe_error(error.errors()[0])) from error
 
@@ -215,6 +226,11 @@ class Serializer:
             TypeError: pydantic cannot convert an annotated type.
         """
         self._signature = inspect.signature(function)
+        self._fixed_names = {
+            name
+            for name, parameter in self._signature.parameters.items()
+            if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        }
         self._hints = resolve_hints(function)
         self._name = getattr(function, "__qualname__", repr(function))
         self._has_warned = False
@@ -295,7 +311,7 @@ class Serializer:
             raise TypeError("the payload must be a JSON object of arguments by parameter name")
         if unknown := members.keys() - self._signature.parameters.keys():
             raise TypeError(f"unknown argument {min(unknown)!r}")
-        bound = self._signature.bind_partial()
+        bound = inspect.BoundArguments(self._signature, OrderedDict())
         for name, value in members.items():
             with _concealing(name, ValueError) if name in decrypted else _PLAIN:
                 try:
@@ -303,6 +319,9 @@ class Serializer:
                 except ValueError as error:
                     raise ValueError(f"invalid argument {name!r}: {error}") from error
         bound.apply_defaults()
+        if bound.arguments.keys() == self._fixed_names:
+            return bound
+        # Binding reports an argument that is missing, or that a variadic argument repeats.
         return self._signature.bind(*bound.args, **bound.kwargs)
 
     def encode_result(self, result: object) -> bytes:
@@ -312,6 +331,8 @@ class Serializer:
             TypeError: The result cannot be represented as JSON.
             ValueError: The result does not match the return annotation.
         """
+        if self._converters["return"].is_plain_scalar(result):
+            return b"" if result is None else to_json(result)
         is_confidential = "return" in self._confidential
         with _concealing("return", ValueError) if is_confidential else _PLAIN:
             valid = self._converters["return"].validate(result)
@@ -427,4 +448,4 @@ def _list_annotations(hints: Mapping[str, Any], signature: inspect.Signature) ->
 
 def to_json(value: object) -> bytes:
     """Return a JSON value as compact UTF-8 text."""
-    return json.dumps(value, separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode()
+    return _encode_json(value).encode()

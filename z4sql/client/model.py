@@ -590,7 +590,7 @@ class ConnectedConsumer:
 
 def to_datetime(timestamp: Timestamp) -> datetime:
     """Convert a protobuf timestamp to a UTC datetime, truncated to microseconds."""
-    return _EPOCH + timedelta(seconds=timestamp.seconds, microseconds=timestamp.nanos // 1000)
+    return _EPOCH + timedelta(0, timestamp.seconds, timestamp.nanos // 1000)
 
 
 def to_timedelta(duration: timedelta | float, field_name: str) -> timedelta:

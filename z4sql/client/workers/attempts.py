@@ -261,16 +261,18 @@ class WrappedHandler:
 
     async def _call_async(self, attempt: Attempt) -> object:
         failure = _FailureLog(attempt)
-        async with AsyncExitStack() as stack:
-            stack.enter_context(failure.report())
-            for middleware in self._middleware:
-                manager = middleware(attempt)
-                if isinstance(manager, AbstractAsyncContextManager):
-                    await stack.enter_async_context(manager)
-                else:
-                    stack.enter_context(manager)
-            stack.callback(failure.capture_context)
-            return await self._function(attempt.task)  # type: ignore[misc]  # `is_async` is True
+        with failure.report():
+            async with AsyncExitStack() as stack:
+                for middleware in self._middleware:
+                    manager = middleware(attempt)
+                    if isinstance(manager, AbstractAsyncContextManager):
+                        await stack.enter_async_context(manager)
+                    else:
+                        stack.enter_context(manager)
+                try:
+                    return await self._function(attempt.task)  # type: ignore[misc]  # `is_async` is True
+                finally:
+                    failure.capture_context()
 
 
 async def _await_within(stack: ExitStack, result: Awaitable[object]) -> object:

@@ -7,8 +7,7 @@ spans" in OpenTelemetry's semantic conventions.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import Context, ContextVar
 from datetime import timedelta
 from typing import Final
@@ -53,11 +52,13 @@ class HandlerSpan:
         context.run(current_traceparent.set, get_traceparent(task))
         self._span: trace.Span | None = None
         if _IS_INSTALLED:
-            with _suppress_errors():
+            with _IGNORING_ERRORS:
                 self._start(task, context)
 
     def _start(self, task: Task, context: Context) -> None:
-        creation = propagate.extract(task.metadata, telemetry.Context())
+        creation = telemetry.Context()
+        if task.metadata:
+            creation = propagate.extract(task.metadata, creation)
         origin = trace.get_current_span(creation).get_span_context()
         # A task that enqueues its own successor would otherwise extend one trace forever.
         if task.created_at is not None and task.deliver_at - task.created_at > _MAX_DELAY_IN_TRACE:
@@ -84,28 +85,31 @@ class HandlerSpan:
         if self._span is None:
             return
         if error is not None:
-            with _suppress_errors():
+            with _IGNORING_ERRORS:
                 self._span.set_attribute("error.type", type(error).__qualname__)
                 self._span.set_status(trace.StatusCode.ERROR, format_error(error))
                 self._span.record_exception(error)
-        with _suppress_errors():
+        with _IGNORING_ERRORS:
             self._span.end()
 
 
-@contextmanager
-def _suppress_errors() -> Iterator[None]:
-    """Log and suppress any exception from tracing, which runs user code such as samplers and exporters."""
-    try:
-        yield
-    except BaseException as error:
-        log.warning("tracing_failed", exc_info=error)
+class _ErrorSuppressor(AbstractContextManager[object]):
+    """Logs and suppresses any exception from tracing, which runs user code such as samplers and exporters."""
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
+        if error is not None:
+            log.warning("tracing_failed", exc_info=error)
+        return True
+
+
+_IGNORING_ERRORS: Final = _ErrorSuppressor()
 
 
 def export_trace_context() -> dict[str, str]:
     """Serialize the current trace context for `continue_trace` in another process."""
     carrier: dict[str, str] = {}
     if _IS_INSTALLED:
-        with _suppress_errors():
+        with _IGNORING_ERRORS:
             propagate.inject(carrier)
     return carrier
 
@@ -114,13 +118,13 @@ def continue_trace(task: Task, carrier: dict[str, str]) -> None:
     """Set the current trace context for a handler of `task`, using the result of `export_trace_context`."""
     current_traceparent.set(get_traceparent(task))
     if _IS_INSTALLED:
-        with _suppress_errors():
+        with _IGNORING_ERRORS:
             telemetry.attach(propagate.extract(carrier))
 
 
 def flush_spans() -> None:
     """Export the buffered spans. Call this before a process exits without running its exit hooks."""
     if _IS_INSTALLED:
-        with _suppress_errors():
+        with _IGNORING_ERRORS:
             # Only the SDK's tracer provider has `force_flush`.
             getattr(trace.get_tracer_provider(), "force_flush", bool)()

@@ -116,6 +116,8 @@ class ReplicaRunner:
         self.node = node
         self.replica = replica
         self.machine = machine
+        # Checking a protocol is slow, and `store` is polled.
+        self._store_machine = machine if isinstance(machine, StoreMachine) else None
         self.estimate_cost_us: Callable[[bytes], int] = (
             machine.estimate_cost_us if isinstance(machine, CostedMachine) else lambda _command: 0
         )
@@ -191,7 +193,7 @@ class ReplicaRunner:
         """The state machine's store, or None if the store is closed or the machine is not a
         `StoreMachine`.
         """
-        return self.machine.open_store if isinstance(self.machine, StoreMachine) else None
+        return None if self._store_machine is None else self._store_machine.open_store
 
     def record_damage(self, error: StorageError, *, halt: bool = False) -> None:
         """Record that the state is damaged.

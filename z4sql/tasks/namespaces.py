@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from operator import attrgetter
 from typing import Final
 
 from raftcore import Batch, Store
@@ -71,7 +72,7 @@ class NamespaceSettings:
     @property
     def has_limits(self) -> bool:
         """True if any concurrency or rate limit is set."""
-        return any(getattr(self, name) is not None for name in _NO_LIMIT)
+        return _read_limits(self).count(None) < len(_NO_LIMIT)
 
     def is_paused(self, now_us: int) -> bool:
         """Return True if delivery is paused at the wall-clock time ``now_us``."""
@@ -80,6 +81,7 @@ class NamespaceSettings:
 
 _NO_LIMIT: Final = {setting.name: setting.unset for setting in SETTINGS if setting.is_limit}
 """The special value that removes each kind of limit in a `SettingsChange`."""
+_read_limits: Final[Callable[[NamespaceSettings], tuple[float | None, ...]]] = attrgetter(*_NO_LIMIT)
 _OMITTED_DEFAULTS: Final = {
     setting.name: getattr(NamespaceSettings(), setting.name) for setting in SETTINGS if setting.since
 }

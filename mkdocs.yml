@@ -129,6 +129,7 @@ nav:
           - how-to/monitor-a-cluster.md
           - how-to/back-up-and-restore.md
           - how-to/recover-from-failures.md
+          - how-to/run-a-standby-in-another-region.md
           - how-to/upgrade-a-cluster.md
           - how-to/scale-beyond-one-cluster.md
       - Protect data:

@@ -831,6 +831,12 @@ class Host:
         return () if identity is None else identity.former_cluster_ids
 
     @property
+    def replaced_cluster_ids(self) -> tuple[str, ...]:
+        """The IDs of the predecessors that a recovery has replaced, whose members must stop."""
+        identity = self._context.identity
+        return () if identity is None else identity.replaced_cluster_ids
+
+    @property
     def is_removed(self) -> bool:
         """Whether this host has been removed from its cluster."""
         return self._context.identity is not None and self._context.identity.is_removed

@@ -537,6 +537,9 @@ class IncomingSnapshots:
     async def finish(self, shard: ShardId, node: NodeId, machine: StateMachine, applied: Index) -> Index:
         """Complete any installation that a restart has interrupted, and return the applied index.
 
+        A snapshot without an ID has no files, and only skips indexes. It is canceled unless the state has
+        already skipped them.
+
         Raises:
             DataLost: If the state is older than the pending snapshot and the snapshot's files are missing.
         """
@@ -551,7 +554,7 @@ class IncomingSnapshots:
         files = replica_directory / meta.id / _FILES
         if applied < meta.index and files.exists():
             applied = await asyncio.to_thread(machine.install, files)
-        if applied < meta.index:
+        if applied < meta.index and meta.id:
             raise DataLost(
                 f"cannot resume the installation of the snapshot at index {meta.index}: its files are "
                 f"missing, and the state is at index {applied}"

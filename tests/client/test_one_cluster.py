@@ -19,6 +19,7 @@ from tests.system.releases import run_source, source_of
 from z4sql.cli.base.errors import USAGE
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, Client, ClusterMismatch, Outcome, Unavailable
+from z4sql.client.discovery import Discovery, ProbeResult
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.forwarding import Dialer
@@ -177,6 +178,16 @@ async def test_consumer_abandons_its_leases_when_all_endpoints_move_to_a_new_clu
                 with pytest.raises(grpc.aio.AioRpcError) as raised:
                     await channel.unary_unary(path)(request, timeout=60)
                 assert CallError.from_rpc_error(raised.value).reason == "WRONG_CLUSTER"
+
+
+@pytest.mark.parametrize("known_id", ["", "old", "new"])
+def test_client_ignores_a_replaced_cluster_but_not_the_original_of_a_restored_one(known_id: str) -> None:
+    old = ProbeResult("old", (), pb.ClusterInfo(server_id="peer1", leader_id="peer1"))
+    recovered = ProbeResult("new", ["old"], pb.ClusterInfo(), replaced_cluster_ids=["old"])
+    restored = ProbeResult("new", ["old"], pb.ClusterInfo())
+    assert Discovery(["a:1", "b:1"], known_id).choose({"a:1": old, "b:1": recovered}, ()) == "b:1"
+    with pytest.raises(ClusterMismatch):
+        Discovery(["a:1", "b:1"], known_id).choose({"a:1": old, "b:1": restored}, ())
 
 
 @pytest.mark.long

@@ -11,7 +11,7 @@ import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import wraps
 from itertools import islice
 from pathlib import Path
@@ -29,6 +29,7 @@ from raftcore import (
     MemoryTable,
     NodeId,
     ShardId,
+    Stalled,
     StorageError,
     Term,
     UnsupportedFormat,
@@ -65,10 +66,10 @@ _MAX_EXAMINED: Final = 10_000
 _NEVER_US: Final = (1 << 63) - 1
 _MAX_TAIL_BYTES: Final = 1 << 20
 _MAX_LATER_ENTRIES: Final = 1 << 32
-"""The number of Raft log indexes that a restored cluster skips.
+"""The number of Raft log indexes that a restored or recovered cluster skips.
 
-Task IDs are derived from log indexes, and the original cluster may have written more entries after the backup
-was taken. Skipping more indexes than it can have used keeps new task IDs from repeating its IDs.
+Task IDs and lease tokens are derived from log indexes, and the original cluster may have written more entries
+than the backup or the survivor has. Skipping more indexes than it can have used prevents their reuse.
 """
 STAGING_DIRECTORY: Final = "restored"
 """The subdirectory of the state directory into which a restore unpacks the backup.
@@ -535,7 +536,7 @@ def create_single_peer_cluster(state_dir: Path, log_dir: Path, address: str) -> 
         address: The address that the peer advertises to other peers.
 
     Raises:
-        RecoveryError: If the peer is running or its data is unusable. Nothing was changed.
+        RecoveryError: If the peer is running or its data is unusable.
     """
     store, machine = _open_stores(state_dir, log_dir)
     identity = store.identity()
@@ -552,9 +553,32 @@ def create_single_peer_cluster(state_dir: Path, log_dir: Path, address: str) -> 
 
     try:
         force_new_cluster(store, applied, address)
+        _skip_lost_indexes(store, machine, dict(identity.replicas)[TASKS])
     finally:
         machine.close()
         store.close()
+
+
+def _skip_lost_indexes(store: RocksLogStore, machine: TaskMachine, node: NodeId) -> None:
+    """Apply the whole log, which must be committed, and restart it after `_MAX_LATER_ENTRIES` indexes."""
+    _, last_index = store.bounds(TASKS, node)
+    while (applied := machine.applied_index) < last_index:
+        entries = store.entries(TASKS, node, Index(applied + 1), Index(last_index + 1), _MAX_TAIL_BYTES)
+        assert entries
+        try:
+            machine.apply(entries)
+        except Stalled:
+            machine.sync()
+    machine.sync()
+    # If this process is killed between the two writes, the peer finds the pending installation at startup.
+    meta = store.describe(TASKS, node, machine.applied_index, id="")
+    meta = replace(meta, index=Index(meta.index + _MAX_LATER_ENTRIES))
+    store.begin_install(TASKS, node, meta)
+    store.sync()
+    machine.skip_to(meta.index)
+    machine.sync()
+    store.install(TASKS, node, meta)
+    store.sync()
 
 
 def _open_stores(state_dir: Path, log_dir: Path) -> tuple[RocksLogStore, TaskMachine]:

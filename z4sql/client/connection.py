@@ -359,7 +359,9 @@ class ClusterConnection(ABC):
                 # A caller without the `read` role can still make other calls.
                 if failure.is_retryable:
                     return replace(failure)
-        return ProbeResult(identity.cluster_id, identity.former_cluster_ids, info)
+        return ProbeResult(
+            identity.cluster_id, identity.former_cluster_ids, info, identity.replaced_cluster_ids
+        )
 
     def on_call_failed(self, endpoint: str, failure: AttemptFailed, *, has_response: bool) -> bool:
         """Record that a call or stream to `endpoint` failed.

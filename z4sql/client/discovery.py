@@ -44,6 +44,8 @@ class ProbeResult:
 
     The message is empty if the address belongs to another cluster or the caller lacks the `read` role.
     """
+    replaced_cluster_ids: Sequence[str] = ()
+    """The IDs of the earlier clusters that the peer's cluster has replaced in a recovery."""
 
 
 class Discovery:
@@ -160,6 +162,14 @@ class Discovery:
             ClusterMismatch: The endpoints belong to more than one cluster.
         """
         self.problem = ""
+        # A member of a replaced cluster responds until it finds the new cluster, after each of its restarts.
+        replaced = {
+            cluster_id
+            for address, result in results.items()
+            if address in self.endpoints
+            for cluster_id in result.replaced_cluster_ids
+        }
+        results = {address: one for address, one in results.items() if one.cluster_id not in replaced}
         endpoint_results = {
             address: result for address, result in results.items() if address in self.endpoints
         }

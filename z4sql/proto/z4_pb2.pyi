@@ -29,14 +29,16 @@ class GetClusterInfoRequest(_message.Message):
     def __init__(self, request_id: _Optional[str] = ..., from_leader: _Optional[bool] = ...) -> None: ...
 
 class ClusterId(_message.Message):
-    __slots__ = ("cluster_id", "former_cluster_ids", "max_cluster_version")
+    __slots__ = ("cluster_id", "former_cluster_ids", "max_cluster_version", "replaced_cluster_ids")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     FORMER_CLUSTER_IDS_FIELD_NUMBER: _ClassVar[int]
     MAX_CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
+    REPLACED_CLUSTER_IDS_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     former_cluster_ids: _containers.RepeatedScalarFieldContainer[str]
     max_cluster_version: int
-    def __init__(self, cluster_id: _Optional[str] = ..., former_cluster_ids: _Optional[_Iterable[str]] = ..., max_cluster_version: _Optional[int] = ...) -> None: ...
+    replaced_cluster_ids: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, cluster_id: _Optional[str] = ..., former_cluster_ids: _Optional[_Iterable[str]] = ..., max_cluster_version: _Optional[int] = ..., replaced_cluster_ids: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ClusterInfo(_message.Message):
     __slots__ = ("server_id", "leader_address", "members", "cluster_id", "leader_id", "leader_service_address", "term", "commit_index", "applied_index", "host", "not_member_reason", "log_damage", "now", "version", "max_cluster_version", "cluster_version", "shards", "faults")

@@ -93,6 +93,7 @@ class Admin:
             cluster_id=self._host.cluster_id,
             former_cluster_ids=self._host.former_cluster_ids,
             max_cluster_version=NEWEST,
+            replaced_cluster_ids=self._host.replaced_cluster_ids,
         )
 
     async def get_cluster_info(self, request: pb.GetClusterInfoRequest, context: Context) -> pb.ClusterInfo:

@@ -289,10 +289,16 @@ class TaskMachine:
         The replica ``node`` becomes the only initial member of each child shard.
         """
         batch = Batch()
-        batch.put(APPLIED_KEY, POSITION.pack(index, self.applied_term, self.clock_us))
         for created in self.created_shards:
             founded = replace(created, membership=Membership(frozenset((node,))))
             batch.put(SHARD_PREFIX + b"%d" % created.shard, founded.encode())
+        self.store.write(batch)
+        self.skip_to(index)
+
+    def skip_to(self, index: Index) -> None:
+        """Advance the applied index to ``index``, as if the entries up to it had been empty."""
+        batch = Batch()
+        batch.put(APPLIED_KEY, POSITION.pack(index, self.applied_term, self.clock_us))
         self.store.write(batch)
         self._read_position()
 

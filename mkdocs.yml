@@ -120,6 +120,7 @@ nav:
           - how-to/use-the-key-value-store.md
           - how-to/create-a-dedicated-store.md
       - Operate a cluster:
+          - how-to/prepare-for-production.md
           - how-to/run-a-cluster.md
           - how-to/size-a-peer.md
           - how-to/deploy-as-a-service.md
@@ -176,6 +177,10 @@ nav:
       - reference/failures.md
       - reference/steps.md
       - reference/explain.md
+      - reference/cluster.md
+      - reference/recovery.md
+      - reference/security.md
+      - reference/quotas.md
       - reference/metrics.md
       - reference/limits.md
       - reference/errors.md

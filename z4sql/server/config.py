@@ -329,7 +329,7 @@ class Settings:
         "",
         "comma-separated HOST:PORT addresses of the cluster's peers; use each peer's `Z4_PEER_PORT` as PORT",
         details="Give every peer the same list. The peers form a new cluster, or join the existing one. "
-        "See [Start a cluster](../how-to/run-a-cluster.md#start-a-cluster).",
+        "See [Joining](cluster.md#joining).",
     )
     tags: tuple[str, ...] = _setting(
         _parse_tags,
@@ -538,14 +538,14 @@ class Settings:
         parse_size,
         None,
         "free space to reserve on each disk, such as 2GB, or 0 for none",
-        details="See [Disks that fill up](../how-to/recover-from-failures.md#disks-that-fill-up).",
+        details="See [Full disks](recovery.md#full-disks).",
         default_text="depends on the size of the disk",
     )
     scrub_interval: timedelta = _setting(
         _parse_interval,
         "1d",
         "time between checksum verifications of the state, or 0 to disable them",
-        details="See [Damaged states](../how-to/recover-from-failures.md#damaged-states).",
+        details="See [Damaged states](recovery.md#damaged-states).",
     )
     rewrite_interval: timedelta = _setting(
         _parse_interval,

@@ -1,9 +1,12 @@
 """Tests that encrypted arguments and results reach only the processes that have the key."""
 
-import asyncio
 import json
+import logging
 import os
+import re
 import secrets
+import subprocess
+import sys
 import traceback
 from base64 import b64encode
 from pathlib import Path
@@ -14,14 +17,17 @@ import pyarrow.parquet
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from pydantic import BaseModel, SecretStr, field_validator
+from pydantic import BaseModel, SecretStr, TypeAdapter, field_validator
 
+from tests.app import payments
 from tests.waiting import wait_for
 from z4sql.app import App
 from z4sql.backup.format import zstd
 from z4sql.cli import z4, z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports, is_serving_sql
-from z4sql.client import Conflict, Dead, Snooze, Task, current_attempt
+from z4sql.client import Conflict, Dead, Snooze, Task, TaskFailed, current_attempt
+from z4sql.client.worker_log import log as worker_log
+from z4sql.client.workers.redaction import Redactor
 from z4sql.proto import z4_pb2 as pb
 
 pytestmark = pytest.mark.system
@@ -100,6 +106,8 @@ def test_invalid_options_are_rejected() -> None:
     for keys in ({"a:b": OLD["old"]}, {"short": b"1234"}, {"text": "not base64!"}):
         with pytest.raises(ValueError, match="encryption_keys"):
             App("shop", encryption_keys=keys)
+    with pytest.raises(TypeError, match="must map IDs to keys"):
+        App("shop", encryption_keys=NEW["new"])
     with pytest.raises(TypeError, match="unknown name 'secrets'"):
         build_echo(OLD, ["secrets"])
 
@@ -130,69 +138,112 @@ def contains(content: object, value: str) -> bool:
     return any(value[start : start + 12] in text for start in range(0, len(value), 12))
 
 
-def test_marked_value_is_stored_nowhere(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    public = secrets.token_hex(48)
+@given(value=st.text(min_size=4, max_size=60) | st.integers(min_value=1000) | st.floats(1000, 1e9))
+def test_quoted_value_is_redacted_in_every_form(value: str | float) -> None:
+    redactor = Redactor()
+    redactor.add({"field": [value, True, None, "abc"], "ada@example.com": 7})
+    for quote in (str, repr, ascii, json.dumps, lambda _: repr(str(value).encode())):
+        assert re.fullmatch(r"""b?['"]?\*\*\*['"]?""", redactor.redact(quote(value)))
+    assert redactor.redact("\0 ada@example.com") == "\0 ***" or isinstance(value, str)
+
+
+def test_failure_reveals_no_encrypted_value_to_log_handlers(caplog: pytest.LogCaptureFixture) -> None:
+    log = logging.getLogger("shop")
+
+    @(app := App("shop", encryption_keys=OLD)).task(name="echo")
+    def echo(secret: Any, public: Any = None) -> None:
+        log.warning("%s has %d", secret["holder"], secret["pin"], extra={"card": secret, "order": public})
+        log.warning({"event": "charging", "holder": secret["holder"]})
+        log.warning("%d", secret["holder"])
+        log.warning("field holder of %s", public)
+        current_attempt().step("token", str, secret["holder"])
+        TypeAdapter(int).validate_python(secret["holder"])
+
+    # The worker's code does not have `encrypt` yet, and pydantic quotes only the ends of a long value.
+    task = build_echo(OLD, ["secret"]).prepare({"holder": MARK, "pin": 98765}, "order 7").task
+    with app.capture() as tasks, pytest.raises(ValueError, match=MARK[:12]):
+        app.store.create(echo, task)
+        tasks.run_all()
+    worker_log.flush()
+    first, second, _, public, failure = caplog.records
+    assert (first.message, first.card, first.order) == (
+        "*** has ***",
+        {"holder": "***", "pin": "***"},
+        "order 7",
+    )
+    assert (second.msg, public.args) == ({"event": "charging", "holder": "***"}, ("order 7",))
+    assert "input_value='***...***'" in tasks[0].last_error and "in echo\n" in failure.exc_text
+    assert not contains([caplog.text, str(failure.exc_info[1]), tasks[0].steps, tasks[0].last_error], MARK)
+
+
+def test_marked_value_is_stored_nowhere(tmp_path: Path) -> None:
+    public, log = secrets.token_hex(12), tmp_path / "worker.log"
+    card = payments.Card(number=SecretStr(MARK[:48]), holder=f"{MARK[48:]}\n'é\"")
     with LocalCluster(tmp_path / "peers", free_ports(1)) as cluster:
         cluster.start_joining()
         ports = cluster.peers[0].ports
         address = f"127.0.0.1:{ports.service}"
-
-        def build(keys: dict[str, Any]) -> Any:
-            app = App("shop", address, encryption_keys=keys)
-
-            @app.task(encrypt=["card", "return"], min_backoff=0.01, max_backoff=0.01)
-            def charge(order: str, card: Card) -> str:
-                def authorize() -> Card:
-                    assert current_attempt().task.attempts == 1
-                    return card
-
-                authorized = current_attempt().step(f"authorize {order}", authorize)
-                if current_attempt().task.attempts == 1:
-                    raise ConnectionError(f"cannot charge {order}")
-                return authorized.number.get_secret_value()
-
-            return app, charge.using(request_id="once")
-
-        (app, charge), (_, rotated) = build(OLD | NEW), build(NEW | OLD)
-        card = Card(number=SecretStr(MARK), holder=MARK)
-        handle = charge.enqueue(public, card)
-        assert charge.enqueue(public, card).id == rotated.enqueue(public, card).id == handle.id
+        app = payments.build_app(payments.KEYS, address)
+        rotated = payments.build_app(dict(reversed(payments.KEYS.items())), address)
+        handles = [one.using(request_id="once").enqueue(public, card) for one in app.functions.values()]
+        repeat = rotated.functions[handles[0].namespace].using(request_id="once")
+        assert repeat.enqueue(public, card).id == handles[0].id
         with pytest.raises(Conflict):
-            rotated.enqueue(public, Card(number=SecretStr("other"), holder=MARK))
+            repeat.enqueue(public, payments.Card(number=SecretStr("other"), holder=card.holder))
 
-        async def run() -> None:
-            worker = asyncio.create_task(app.run_worker())
+        command = [sys.executable, "-m", "z4sql.app", "tests.app.payments:app", "--log-level=debug"]
+        environment = os.environ | {"Z4_ENDPOINT": address, "PYTHONPATH": str(Path(__file__).parents[2])}
+        errors = []
+        with (
+            log.open("w") as output,
+            subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=output, stderr=output) as worker,
+        ):
             try:
-                assert await handle.wait_async(PATIENCE_S) == MARK
+                for handle in handles:
+                    with pytest.raises(TaskFailed) as raised:
+                        handle.wait(PATIENCE_S)
+                    errors.append(str(raised.value))
+                    assert handle.get().attempts == 3
+                    assert handle.get().failures[0].error == (
+                        f"ValueError: declined {public} *** '***' \"***\" (in step 'charge')"
+                    )
+                (tmp_path / "accept").touch()
+                for handle in handles:
+                    app.client.redrive(handle.namespace, handle.id)
+                    assert handle.wait(PATIENCE_S) == card.holder[::-1]
             finally:
-                worker.cancel()
-                await asyncio.wait([worker])
-
-        asyncio.run(run())
-        assert handle.get().attempts == 2
+                worker.terminate()
         wait_for(lambda: is_serving_sql(ports.sql), PATIENCE_S, "the SQL port")
 
         def query(table: str, condition: str = "") -> str:
-            bounds = "namespace = 'shop.charge' AND deliver_at > '2000-01-01'"
+            bounds = "namespace LIKE 'shop.%' AND deliver_at > '2000-01-01'"
             statement = f"SELECT * FROM {table} WHERE {bounds} {condition}"
             return httpx.post(f"http://{address}/v1/sql", json={"query": statement}, timeout=PATIENCE_S).text
 
         searched = f"AND state = 'done' AND payload_json->>'$.order' = '{public}'"
-        wait_for(lambda: handle.id in query("tasks", searched), PATIENCE_S, "the task in SQL")
+        wait_for(lambda: handles[-1].id in query("tasks", searched), PATIENCE_S, "the tasks in SQL")
         assert z4t.main(["--endpoint", address, "backup", str(tmp_path / "backup")]) == 0
         assert z4.main(["archive", "--endpoint", address, "--to", str(tmp_path / "archive"), "--once"]) == 0
+        failures = [failure for handle in handles for failure in handle.get().failures]
         places = {
-            "tasks": query("tasks"),
-            "events": query("task_events"),
-            "steps": query("task_steps"),
-            "log": caplog.text,
+            **{table: query(table) for table in ("tasks", "task_events", "task_failures", "task_steps")},
+            "errors": errors,
+            "tracebacks": [failure.traceback for failure in failures],
+            "stored logs": [failure.log for failure in failures],
+            "progress": [handle.get().progress for handle in handles],
+            "worker log": log.read_text(),
             "backup": zstd.decompress((tmp_path / "backup").read_bytes()),
             "archive": [
                 pyarrow.parquet.read_table(path).to_pylist()
                 for path in (tmp_path / "archive").rglob("*.parquet")
             ],
         }
-    places["files"] = [path.read_bytes() for path in (tmp_path / "peers").rglob("*") if path.is_file()]
-    # The public argument shows that each search could find a plaintext.
-    found = {name: (contains(content, public), contains(content, MARK)) for name, content in places.items()}
+    places["files and peer log"] = [
+        path.read_bytes() for path in (tmp_path / "peers").rglob("*") if path.is_file()
+    ]
+    # The public argument shows that each search could find a plaintext. The step and result are reversed.
+    found = {
+        name: (contains(content, public), contains(content, MARK + MARK[::-1]))
+        for name, content in places.items()
+    }
     assert found == dict.fromkeys(places, (True, False))

@@ -5,23 +5,29 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import threading
 import traceback
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from contextvars import copy_context
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, timedelta
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 import pytest
+from pydantic import SecretStr
 
 from z4sql.app import App
 from z4sql.app.capture import CapturedTask
-from z4sql.client import Attempt, Dead, Snooze, TaskFailed, current_attempt
+from z4sql.client import Attempt, Dead, Snooze, Task, TaskFailed, current_attempt
 from z4sql.client.consumer.credit import Credit
+from z4sql.client.consumer.leases import Delivery, LeaseTable
 from z4sql.client.consumer.outbox import Outbox, Outcome
+from z4sql.client.workers.attempts import WrappedHandler, running_attempt
+from z4sql.client.workers.steps import NewStep, StepWriter, Suspended, resolve_with
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import STEPS_SINCE
 
 if TYPE_CHECKING:
     from sqlite3 import Connection
@@ -197,9 +203,90 @@ def test_waiting_continues_through_concurrent_steps_and_sleeps() -> None:
             collect.using(expire_at=datetime.now(UTC) + timedelta(days=10)).enqueue().wait()
 
 
-def test_guide_examples_run() -> None:
-    guide = Path(__file__).parents[2] / "docs/how-to/resume-a-task.md"
-    exec("\n".join(re.findall(r"```python\n(.*?)```", guide.read_text(), re.DOTALL)), {})  # noqa: S102
+@pytest.mark.parametrize("case", ["gather and sleep", "gather and stop", "group and stop", "nested and stop"])
+def test_running_step_is_stored_when_another_one_ends_the_attempt(case: str) -> None:
+    stored, is_stopping = [], False
+
+    class Sink:
+        def submit(self, step: NewStep | None) -> Any:
+            stored.extend([step.name] if step else [])
+            return resolve_with(Snooze(0) if is_stopping and step is None else None)
+
+    async def interrupt() -> None:
+        nonlocal is_stopping
+        is_stopping = "stop" in case
+        if is_stopping:
+            await attempt.step_async("next", asyncio.sleep, 0)
+        attempt.sleep("pause", 60)
+
+    async def handle(_: Task) -> None:
+        other = attempt.step_async("outer", interrupt) if "nested" in case else interrupt()
+        branches = attempt.step_async("slow", asyncio.sleep, 0.01), other
+        if "group" not in case:
+            await asyncio.gather(*branches)
+        async with asyncio.TaskGroup() as group:
+            for branch in branches:
+                group.create_task(branch)
+
+    attempt, context = Attempt(Task.from_message(pb.Task()), step_sink=Sink()), copy_context()
+    context.run(running_attempt.set, attempt)
+    with pytest.raises(Snooze):
+        context.run(lambda: asyncio.run(WrappedHandler(handle, (), None)(attempt.task)))
+    assert stored == ["slow"]
+
+
+def test_step_that_outlives_its_timeout_counts_as_interrupted() -> None:
+    class Sink:
+        def submit(self, step: NewStep | None) -> Any:
+            return resolve_with(step and Snooze(0))
+
+    attempt = Attempt(Task.from_message(pb.Task()), step_sink=Sink())
+    with pytest.raises(Suspended):
+        attempt.step("slow", attempt.cancel, "the attempt timed out")
+    assert attempt.has_seen_cancellation
+
+
+def test_secret_is_never_replaced_with_asterisks() -> None:
+    def read_token() -> list[SecretStr]:
+        return [SecretStr("token")]
+
+    def body(attempt: Attempt) -> str:
+        return attempt.step("plain", str, "*" * 10) + attempt.step("token", read_token)[0].get_secret_value()
+
+    assert capture(body, encrypt=["secret"]).run() == "**********token"
+    with pytest.raises(Dead, match=r"step 'token'.*option encrypt"):
+        capture(body).run()
+
+
+def test_errors_name_the_step_and_the_remedy() -> None:
+    child = capture(str).function
+    for body, error in (
+        (lambda one: one.step("divide", divmod, 1, 0), r"ZeroDivisionError: .*zero \(in step 'divide'\)"),
+        (lambda one: one.step("notify", child.enqueue), r"TypeError: .*TaskHandle.*enqueue\(user\)\.id"),
+        (
+            lambda one: one.sleep("year", timedelta(days=367)),
+            "ValueError: duration: must be at most 366 days",
+        ),
+    ):
+        task = capture(body)
+        with pytest.raises((ArithmeticError, TypeError, ValueError)):
+            task.run()
+        assert re.match(error, task.last_error)
+
+
+def test_concurrent_steps_do_not_queue_ahead_of_a_renewal() -> None:
+    async def scenario() -> None:
+        outbox = Outbox(Credit(1, None), 10)
+        outbox.cluster_version, leases = STEPS_SINCE, LeaseTable(outbox)
+        leases.open[1] = Delivery(leases, Task.from_message(pb.Task()), 1, 0)
+        writer = StepWriter(leases.open[1], threading.Event())
+        for name in "abc":
+            writer.submit(NewStep(name, ""))
+        for _ in range(5):
+            await asyncio.sleep(0)
+        assert [request.message.step for request in outbox.pending[1]] == ["a"]
+
+    asyncio.run(scenario())
 
 
 def test_late_response_to_an_extension_does_not_confirm_a_step() -> None:

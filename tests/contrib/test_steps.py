@@ -42,12 +42,14 @@ def check_onboarding(peer: TestCluster, namespace: str, path: Path, **options: o
     wait_for(lambda: get().state == "done", PATIENCE_S, "the task to finish")
     assert (get().result, read_runs(path)) == (b"2030", ["create", "offer", "offer"])
     assert "in step 'offer'" in get().traceback
+    assert get().last_error.endswith("mail is down (in step 'offer')")
     sql = f"SELECT name, attempt, value, wake_at > NOW() FROM task_steps {WHERE} ORDER BY finished_at"
     assert [tuple(row.values()) for row in query(peer, sql, namespace)] == [
         ("create", 1, '{"number":7,"since":"2030-01-02"}', None),
         ("trial", 1, None, 1),
         ("offer", 2, "2030", None),
     ]
+    peer.client.delete(namespace, task_id)
 
 
 def test_typed_tasks_resume_after_their_steps(cluster: TestCluster, tmp_path: Path) -> None:  # noqa: F811
@@ -57,12 +59,26 @@ def test_typed_tasks_resume_after_their_steps(cluster: TestCluster, tmp_path: Pa
             check_onboarding(cluster, f"steps.{name}", tmp_path / name, payload=payload)
 
 
+def test_step_costs_one_commit(cluster: TestCluster) -> None:  # noqa: F811
+    def count_commits(steps: int) -> int:
+        before = cluster.client.cluster_info().commit_index
+        task_id = cluster.client.create("steps.count", payload=json.dumps({"steps": steps}).encode())
+        cluster.client.wait("steps.count", task_id, timeout_s=PATIENCE_S)
+        return cluster.client.cluster_info().commit_index - before
+
+    with run_worker(cluster.address, *TYPED):
+        # Background commands, such as renewals, can only add to a count.
+        plain, stepped = (min(count_commits(steps) for _ in range(4)) for steps in (0, 20))
+    assert stepped - plain in range(19, 23)
+
+
 def test_django_tasks_resume_after_their_steps(cluster: TestCluster, tmp_path: Path) -> None:  # noqa: F811
     cluster.client.namespaces.set("django.default", min_backoff=0, max_backoff=0)
-    payload = json.dumps({"args": [str(tmp_path / "runs")]}).encode()
     with run_worker(cluster.address, "django", "z4_worker", "--settings=settings"):
-        metadata = {"task": "django_jobs.onboard"}
-        check_onboarding(cluster, "django.default", tmp_path / "runs", metadata=metadata, payload=payload)
+        for name in ("onboard", "onboard_async"):
+            payload = json.dumps({"args": [str(tmp_path / name)]}).encode()
+            metadata = {"task": f"django_jobs.{name}"}
+            check_onboarding(cluster, "django.default", tmp_path / name, metadata=metadata, payload=payload)
 
 
 def test_stored_steps_survive_a_kill_and_a_deploy(cluster: TestCluster, tmp_path: Path) -> None:  # noqa: F811

@@ -100,7 +100,7 @@ class App:
 
         Raises:
             ValueError: `name` or a key is invalid.
-            TypeError: `inherit_metadata` is a single string.
+            TypeError: `inherit_metadata` is a single string, or `encryption_keys` is not a mapping.
         """
         if isinstance(inherit_metadata, str):
             raise TypeError(f"inherit_metadata: must be a list of keys, such as [{inherit_metadata!r}]")

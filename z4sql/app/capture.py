@@ -168,12 +168,14 @@ class CapturedTask:
     @contextmanager
     def _attempt(self) -> Iterator[tuple[Task, Context]]:
         from z4sql.client.workers.attempts import Attempt, running_attempt
+        from z4sql.client.workers.failures import describe_error
         from z4sql.client.workers.steps import Sleep
 
         self.state = "leased"
         self._attempts += 1
         task, context = self.to_task(), copy_context()
-        context.run(running_attempt.set, Attempt(task, step_sink=_StepRecorder(self.steps, self._attempts)))
+        attempt = Attempt(task, step_sink=_StepRecorder(self.steps, self._attempts))
+        context.run(running_attempt.set, attempt)
         try:
             yield task, context
         except Sleep as sleep:
@@ -190,7 +192,7 @@ class CapturedTask:
             is_last = self._attempts >= get_setting(self.function.policy, "max_attempts")
             self.state = "dead" if is_last or isinstance(error, Dead) else "scheduled"
             prefix = "" if isinstance(error, Dead | Retry) else f"{type(error).__name__}: "
-            self.last_error = f"{prefix}{error}"
+            self.last_error = prefix + describe_error(error, attempt.redact)
             raise
 
     def _finish(self, result: object) -> Any:

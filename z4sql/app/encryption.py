@@ -38,8 +38,11 @@ class Keyring:
 
         Raises:
             ValueError: A key or its ID is invalid.
+            TypeError: `keys` is not a mapping.
             ModuleNotFoundError: There are keys, but ``cryptography`` is not installed.
         """
+        if not isinstance(keys, Mapping):
+            raise TypeError('encryption_keys: must map IDs to keys, such as {"2026a": key}')
         self.key_ids = tuple(keys)
         if not keys:
             return

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import json
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from copy import copy
@@ -373,26 +374,35 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         except (TypeError, ValueError) as error:
             # A retry would repeat the function's effects.
             raise Dead(f"the function finished, but its result is invalid: {error}") from error
-        return (
-            self._app.keyring.encrypt(data, task.namespace, "return") if "return" in self.encrypted else data
-        )
+        if "return" not in self.encrypted:
+            return data
+        self._protect([json.loads(data or b"null")])
+        return self._app.keyring.encrypt(data, task.namespace, "return")
 
     def _decode(self, task: Task) -> inspect.BoundArguments:
         try:
-            arguments = self.decode_arguments(task.namespace, task.payload)
+            payload, decrypted = self._app.keyring.decrypt_arguments(task.payload, task.namespace)
             if self.encrypted:
                 self._app.keyring.check_can_encrypt()
             if self._app.keyring.key_ids:
-                from z4sql.client.workers.attempts import running_attempt
-
-                if (attempt := running_attempt.get()) is not None:
-                    attempt.step_cipher, attempt.encrypts_steps = self._app.keyring, bool(self.encrypted)
-            return arguments
+                self._protect(list(decrypted.values()))
+            return self.serializer.decode_arguments(payload, decrypted)
         except Exception as error:  # A validator may raise anything for data that it does not expect.
             from z4sql.client.workers.deploys import postpone_incompatible
 
             problem = error if isinstance(error, TypeError | ValueError) else repr(error)
             raise postpone_incompatible(task, problem) from error
+
+    def _protect(self, values: list[object]) -> None:
+        """Give the running attempt the keys for its steps, and the JSON values that it must not reveal."""
+        from z4sql.client.workers.attempts import running_attempt
+
+        if (attempt := running_attempt.get()) is not None:
+            attempt.step_cipher = self._app.keyring
+            # During a deploy, the producer may already encrypt although this worker's code does not.
+            if self.encrypted or values:
+                attempt.encrypts_steps = True
+                attempt.add_secret(values)
 
 
 def _to_seconds(timeout: timedelta | float | None) -> float | None:

@@ -22,3 +22,8 @@ def checkout(order):
 @task
 def onboard(path):
     return onboarding.onboard(path)
+
+
+@task
+async def onboard_async(path):
+    return await onboarding.onboard_async(path)

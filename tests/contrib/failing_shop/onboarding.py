@@ -1,5 +1,6 @@
 """The steps that every interface runs. Each run of a step is appended to a file."""
 
+import asyncio
 import os
 import time
 from dataclasses import dataclass
@@ -50,15 +51,23 @@ thread = app.task(name="thread", **OPTIONS)(onboard)
 process = app.task(name="process", process=True, **OPTIONS)(onboard)
 
 
-@app.task(**OPTIONS)
-async def coroutine(path: str) -> int:
+async def onboard_async(path: str) -> int:
+    """Start the sleep while the first step is still running."""
+
     async def create_async() -> Account:
-        return create(path)
+        account = create(path)
+        await asyncio.sleep(0.05)
+        return account
+
+    async def sleep() -> None:
+        attempt.sleep("trial", timedelta(days=14))
 
     attempt = current_attempt()
-    account = await attempt.step_async("create", create_async)
-    attempt.sleep("trial", timedelta(days=14))
+    account, _ = await asyncio.gather(attempt.step_async("create", create_async), sleep())
     return attempt.step("offer", offer, path, account)
+
+
+coroutine = app.task(name="coroutine", **OPTIONS)(onboard_async)
 
 
 def wait_at_gate(path: str) -> int:
@@ -79,3 +88,9 @@ def interrupted(path: str) -> None:
 WORKER = os.getpid()
 app.task(name="interrupted", **OPTIONS)(interrupted)
 app.task(name="interrupted_process", process=True, **OPTIONS)(interrupted)
+
+
+@app.task
+def count(steps: int) -> None:
+    for number in range(steps):
+        current_attempt().step(str(number), int)

@@ -349,6 +349,13 @@ class Serializer:
             )
         return b"" if value is None else to_json(value)
 
+    def has_masked_secret(self, result: object, data: bytes) -> bool:
+        """Return True if `data`, the encoded form of `result`, has asterisks in place of a secret."""
+        if b'"**********"' not in data or "return" in self._confidential:
+            return False
+        converter = self._converters["return"]
+        return bool(converter.dump_secrets(converter.validate(result)) != json.loads(data))
+
     def load_result(self, data: bytes) -> Any:
         """Return a result of `encode_result` as the function's return type, or raise `ValueError`."""
         with _concealing("return", ValueError) if "return" in self._confidential else _PLAIN:
@@ -412,7 +419,13 @@ def _build_for_hint(name: str, hint: Any, is_confidential: bool) -> Serializer:
     def stand_in() -> None: ...
 
     stand_in.__qualname__, stand_in.__annotations__ = name, {"return": hint}
-    return Serializer(stand_in, ("return",) if is_confidential else ())
+    try:
+        return Serializer(stand_in, ("return",) if is_confidential else ())
+    except Exception as error:  # The class of pydantic's errors depends on its version.
+        raise TypeError(
+            f"cannot store the value of {name} as JSON: it returns {inspect.formatannotation(hint)}. Use a "
+            "function that returns an ID, such as lambda: send.enqueue(user).id"
+        ) from error
 
 
 def _explain_unresolved(name: str, error: NameError) -> NameError:

@@ -27,6 +27,7 @@ from z4sql.client.model import Task
 from z4sql.client.origins import Parent, running_parent
 from z4sql.client.worker_log import log
 from z4sql.client.workers.failures import AttemptLog, capture_logs
+from z4sql.client.workers.redaction import Redactor, redact_logs
 from z4sql.client.workers.steps import StepCipher, StepRunner, StepSink, Suspended
 
 P = ParamSpec("P")
@@ -64,6 +65,8 @@ class Attempt:
         self.step_cipher: StepCipher | None = None
         """The keys that decrypt the values of steps, and that encrypt them if `encrypts_steps` is True."""
         self.encrypts_steps = False
+        self.redactor: Redactor | None = None
+        """The confidential values of the attempt, or None if it has none in this process."""
         self.cancel_reason = ""
         self.stores_traceback = True
         self.log: AttemptLog | None = None
@@ -109,7 +112,7 @@ class Attempt:
             InvalidArgument: `progress` is too long.
             TypeError: `progress` cannot be encoded as JSON.
         """
-        text = encode_progress(progress)
+        text = self.redact(encode_progress(progress))
         if self._progress_sink is not None:
             self._progress_sink.report(text)
 
@@ -130,7 +133,7 @@ class Attempt:
 
         Raises:
             ValueError: `name` is invalid, or this attempt has already used it.
-            TypeError: `function` is asynchronous.
+            TypeError: `function` is asynchronous, or its return type cannot be stored as JSON.
             Dead: The value cannot be stored, or the task would have more than 100 steps or 16 KiB of them.
         """
         return cast("T", self._steps.run(name, function, partial(function, *args, **kwargs)))
@@ -155,6 +158,21 @@ class Attempt:
             Dead: The task would have more than 100 steps or 16 KiB of them.
         """
         self._steps.sleep(name, duration)
+
+    def add_secret(self, value: object) -> None:
+        """Redact a value from this attempt's errors, logs and progress. Typed tasks add what they encrypt.
+
+        Args:
+            value: A JSON value. Its strings and numbers are redacted if they have at least four characters.
+        """
+        if self.redactor is None:
+            redact_logs(_find_redactor)
+            self.redactor = Redactor()
+        self.redactor.add(value)
+
+    def redact(self, text: str) -> str:
+        """Return `text` with asterisks in place of the values that were passed to `add_secret`."""
+        return text if self.redactor is None else self.redactor.redact(text)
 
     @property
     def _steps(self) -> StepRunner:
@@ -208,6 +226,20 @@ def is_lease_lost() -> bool:
 def _find_log() -> AttemptLog | None:
     attempt = running_attempt.get()
     return None if attempt is None else attempt.log
+
+
+def _find_redactor() -> Redactor | None:
+    attempt = running_attempt.get()
+    return None if attempt is None else attempt.redactor
+
+
+async def await_handler(running: Awaitable[T]) -> T:
+    """Return the result of an async handler. If a step suspends it, let its concurrent steps finish."""
+    try:
+        return await running
+    except Suspended:
+        await current_attempt()._steps.wait_for_others()
+        raise
 
 
 class WrappedHandler:
@@ -271,13 +303,16 @@ class WrappedHandler:
                         stack.enter_context(manager)
                 try:
                     return await self._function(attempt.task)  # type: ignore[misc]  # `is_async` is True
+                except Suspended:
+                    await attempt._steps.wait_for_others()
+                    raise
                 finally:
                     failure.capture_context()
 
 
 async def _await_within(stack: ExitStack, result: Awaitable[object]) -> object:
     with stack:
-        return await result
+        return await await_handler(result)
 
 
 class _FailureLog:

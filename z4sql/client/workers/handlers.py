@@ -18,16 +18,15 @@ from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import Context
-from datetime import timedelta
 from functools import partial
 from typing import Any, Final, ParamSpec, Protocol, TypeVar
 
 from z4sql.client.consumer.leases import INTERRUPTED, format_timeout
-from z4sql.client.errors import Dead, Retry, Snooze, validate_delay_s
+from z4sql.client.errors import Dead
 from z4sql.client.model import Task, encode_result
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Attempt, running_attempt
-from z4sql.client.workers.failures import report_failure
+from z4sql.client.workers.failures import copy_error, report_failure
 from z4sql.client.workers.steps import Sleep
 from z4sql.client.workers.tracing import HandlerSpan
 from z4sql.proto.failures import NO_REPORT
@@ -196,9 +195,11 @@ class HandlerRun:
             os._exit(1)
         if error is not None and self.attempt.stores_traceback:
             if self._child is None:
-                self.report = report_failure(error, self.attempt.log)
+                self.report = report_failure(error, self.attempt.log, redact=self.attempt.redact)
             else:
                 self.report = getattr(error, REPORT, NO_REPORT)
+        if error is not None and self.attempt.redactor is not None:
+            error = copy_error(error, self.attempt.redact)
         if self._span is not None:
             self._span.end(None if isinstance(error, Sleep) else error)
         with suppress(RuntimeError):  # The loop is closed, so the result is not needed.
@@ -443,16 +444,3 @@ def to_task_result(task: Task, returned: object) -> bytes:
     except Exception as error:  # Encoding a container can run the handler's code.
         log.error("result_rejected task=%s: %s", task.id, error)
         raise Dead(f"the handler finished, but its result cannot be stored: {error}") from None
-
-
-def get_verdict_delay(verdict: Retry | Snooze) -> timedelta | None:
-    """Return the delay that `verdict` requests, or None for the default.
-
-    A user-defined subclass may have a missing or invalid `after_s`, which also selects the default.
-    """
-    try:
-        after_s = validate_delay_s(getattr(verdict, "after_s", None))
-    except (TypeError, ValueError) as error:
-        log.warning("retry_delay_ignored exception=%s: %s", type(verdict).__name__, error)
-        return None
-    return None if after_s is None else timedelta(seconds=after_s)

@@ -25,21 +25,20 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, Self
 from weakref import WeakSet
 
-from z4sql.client.errors import Dead, HandlerVerdict, Retry, Snooze, format_error
+from z4sql.client.errors import HandlerVerdict, Retry, Snooze
 from z4sql.client.model import Task
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Attempt, current_attempt, running_attempt
 from z4sql.client.workers.django_connections import close_pools, drop_inherited_connections
-from z4sql.client.workers.failures import report_failure
+from z4sql.client.workers.failures import copy_error, report_failure
 from z4sql.client.workers.handlers import (
     REPORT,
     capture_outcome,
-    get_verdict_delay,
     handled_signals,
     run_handlers,
     to_task_result,
 )
-from z4sql.client.workers.steps import NewStep, Sleep, resolve_with
+from z4sql.client.workers.steps import NewStep, resolve_with
 from z4sql.client.workers.tracing import continue_trace, export_trace_context, flush_spans
 
 if TYPE_CHECKING:
@@ -499,8 +498,9 @@ def _handle(
             returned = _run_to_completion(returned, loop)
         return to_task_result(task, returned), None
     except BaseException as error:
-        picklable = _to_picklable(error)
-        setattr(picklable, REPORT, report_failure(error, current_attempt().log))
+        attempt = current_attempt()
+        picklable = copy_error(error, attempt.redact)
+        setattr(picklable, REPORT, report_failure(error, attempt.log, redact=attempt.redact))
         return b"", picklable
 
 
@@ -518,35 +518,3 @@ def _run_to_completion(awaitable: Awaitable[object], loop: asyncio.AbstractEvent
     if error is not None:
         raise error
     return returned
-
-
-def _to_picklable(error: BaseException) -> BaseException:
-    """Return a picklable exception that the worker treats like `error`.
-
-    The worker may lack the original's class, and the original may not be picklable.
-    """
-    text = format_error(error)
-    match error:
-        case BaseExceptionGroup():
-            return BaseExceptionGroup(error.message, [_to_picklable(item) for item in error.exceptions])
-        case Dead():
-            return Dead(text)
-        case Retry():
-            return Retry(text, after_s=get_verdict_delay(error))
-        case Sleep():
-            return Sleep(error.after_s, error.name)
-        case Snooze():
-            return Snooze(get_verdict_delay(error), text)
-        case asyncio.CancelledError():
-            return asyncio.CancelledError(text)
-    return _build_surrogate(type(error).__module__, type(error).__qualname__, text)
-
-
-def _build_surrogate(module: str, name: str, text: str) -> Exception:
-    """Return a picklable exception with the message `text`, of a new class with the given module and name."""
-
-    def copy(self: Exception) -> tuple[Any, ...]:
-        return _build_surrogate, (module, name, text), self.__dict__
-
-    kind: type[Exception] = type(name, (Exception,), {"__module__": module, "__reduce__": copy})
-    return kind(text)

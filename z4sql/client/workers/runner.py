@@ -25,11 +25,11 @@ from z4sql.client.errors import Dead, Retry, Snooze, Z4Error, format_error
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Attempt, WrappedHandler, flatten_errors
 from z4sql.client.workers.django_connections import enlarge_pools
+from z4sql.client.workers.failures import describe_error, get_verdict_delay
 from z4sql.client.workers.handlers import (
     DaemonThreads,
     HandlerRun,
     LoopStarter,
-    get_verdict_delay,
     to_task_result,
 )
 from z4sql.client.workers.health import CHECK_INTERVAL_S, HealthMonitor
@@ -275,7 +275,7 @@ class HandlerRunner:
 async def _fail_interrupted(delivery: Delivery, run: HandlerRun, reason: str) -> None:
     """Nack a run that was stopped. Its cause is `reason`, regardless of how the handler reacted."""
     lines = run.attempt.log.format() if run.attempt.log and run.attempt.stores_traceback else ""
-    await delivery.nack(reason, traceback=run.report.traceback, log=lines)
+    await delivery.nack(reason, traceback=run.report.traceback, log=run.attempt.redact(lines))
 
 
 def _log_outcome(delivery: Delivery, outcome: str, started_s: float) -> None:
@@ -325,11 +325,11 @@ async def _settle(delivery: Delivery, run: HandlerRun, fault: str = "") -> str:
     )
     match verdict:
         case Dead():
-            await delivery.dead(format_error(verdict), **run.report._asdict())
+            await delivery.dead(describe_error(verdict), **run.report._asdict())
             return "dead"
         case Retry():
             await delivery.nack(
-                format_error(verdict), delay=get_verdict_delay(verdict), **run.report._asdict()
+                describe_error(verdict), delay=get_verdict_delay(verdict), **run.report._asdict()
             )
         case Sleep():
             await delivery.sleep(verdict.name, verdict.after_s or 0)
@@ -340,6 +340,6 @@ async def _settle(delivery: Delivery, run: HandlerRun, fault: str = "") -> str:
         case _ if isinstance(error, asyncio.CancelledError):
             await delivery.nack(_CANCELLED)
         case _:
-            text = "; ".join(f"{type(item).__name__}: {format_error(item)}" for item in errors)
+            text = "; ".join(f"{type(item).__name__}: {describe_error(item)}" for item in errors)
             await delivery.nack(text, **run.report._asdict())
     return "failed"

@@ -9,22 +9,28 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import json
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import CancelledError, Future
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from datetime import timedelta
+from functools import cached_property
 from typing import Any, Final, NamedTuple, NoReturn, Protocol
 
 from z4sql.client.consumer.leases import INTERRUPTED, Delivery
 from z4sql.client.consumer.outbox import Outcome
-from z4sql.client.errors import Dead, HandlerVerdict, Snooze, Z4Error
+from z4sql.client.errors import MAX_DELAY_S, Dead, HandlerVerdict, Snooze, Z4Error
 from z4sql.client.model import Task, to_timedelta
 from z4sql.client.serialization import Serializer, build_result_serializer
 from z4sql.client.workers.deploys import postpone_incompatible, postpone_until_upgrade
 from z4sql.proto.fields import MAX_STEP_BYTES, MAX_STEPS, STEPS_SINCE, find_step_name_problem
 
+STEP_NOTE_PREFIX: Final = "in step "
+"""The start of the note that names the step in which an exception was raised."""
 _RETRY_S: Final = 0.05
+_is_in_step: ContextVar[bool] = ContextVar("is_in_step", default=False)
 
 
 class Suspended(BaseException):
@@ -96,6 +102,11 @@ class StepWriter:
             sending.close()
             return resolve_with(Snooze(0, INTERRUPTED))
 
+    @cached_property
+    def _sending(self) -> asyncio.Lock:
+        """The lock that keeps concurrent steps from queuing ahead of the lease's renewal."""
+        return asyncio.Lock()
+
     def _is_supported(self) -> bool:
         return self._delivery.leases.outbox.cluster_version >= STEPS_SINCE
 
@@ -104,7 +115,9 @@ class StepWriter:
         delivery, outcome = self._delivery, Outcome.UNKNOWN
         while not (delivery.is_settled or delivery.leases.outbox.is_closed):
             try:
-                outcome = await (delivery.extend() if step is None else delivery.store_step(*step))
+                async with self._sending:
+                    if not delivery.is_settled:
+                        outcome = await (delivery.extend() if step is None else delivery.store_step(*step))
             except Z4Error as error:
                 return Dead(f"cannot store a step: {error}")
             if outcome is not Outcome.UNKNOWN:
@@ -126,6 +139,9 @@ class StepState(Protocol):
     def is_canceled(self) -> bool:
         """True if the handler must stop."""
 
+    def add_secret(self, value: object) -> None:
+        """Redact the JSON value `value` from the attempt's errors and logs."""
+
 
 class StepRunner:
     """Implements `Attempt.step`, `Attempt.step_async` and `Attempt.sleep` for one attempt."""
@@ -137,6 +153,8 @@ class StepRunner:
         self._sink = sink
         self._values = {step.name: step.value for step in attempt.task.steps}
         self._used_names: set[str] = set()
+        self._running: set[Future[None]] = set()
+        """A future for the end of each running step."""
         self._lock = threading.Lock()
 
     def run(self, name: str, function: Callable[..., Any], call: Callable[[], Any]) -> Any:
@@ -156,6 +174,19 @@ class StepRunner:
 
     async def run_async(self, name: str, function: Callable[..., Any], call: Callable[[], Any]) -> Any:
         """Return the value of the step `name`. This is the async form of `run`."""
+        try:
+            return await self._run_async(name, function, call)
+        except Suspended:
+            # A task group would cancel the other steps as soon as this one raises.
+            await self.wait_for_others()
+            raise
+
+    async def wait_for_others(self) -> None:
+        """Wait until the running steps are stored, unless the caller is itself part of a step."""
+        if not _is_in_step.get() and (running := self._running.copy()):
+            await asyncio.wait([asyncio.wrap_future(finished) for finished in running])
+
+    async def _run_async(self, name: str, function: Callable[..., Any], call: Callable[[], Any]) -> Any:
         with self._claim(name):
             if name in self._values:
                 return self._load(name, function)
@@ -171,8 +202,10 @@ class StepRunner:
         """Suspend the attempt for `duration`, unless the step `name` is stored."""
         with self._claim(name):
             if name not in self._values:
+                if (span := to_timedelta(duration, "duration")).total_seconds() > MAX_DELAY_S:
+                    raise ValueError(f"duration: must be at most 366 days, got {span}; use several sleeps")
                 # A duration that is computed from a deadline is negative once the deadline has passed.
-                verdict = Sleep(max(to_timedelta(duration, "duration"), timedelta(0)), name)
+                verdict = Sleep(max(span, timedelta(0)), name)
                 self._reserve(name, "")
                 self._submit(None)
                 self._end(verdict)
@@ -189,14 +222,22 @@ class StepRunner:
                     f"the step name {name!r} is used twice in one attempt; in a loop, add the item to it"
                 )
             self._used_names.add(name)
+        finished: Future[None] = Future()
+        self._running.add(finished)
+        token = _is_in_step.set(True)
         try:
             yield
         except BaseException as error:
             if name not in self._values:
                 self._used_names.discard(name)
             with suppress(Exception):  # The exception may be immutable.
-                error.add_note(f"in step {name!r}")
+                error.add_note(f"{STEP_NOTE_PREFIX}{name!r}")
             raise
+        finally:
+            self._running.discard(finished)
+            finished.set_result(None)
+            with suppress(ValueError):  # The garbage collector closes a coroutine in another context.
+                _is_in_step.reset(token)
 
     def _prepare(self, name: str, function: Callable[..., Any]) -> Serializer:
         """Reject a step that could never be stored before it has any effect, and return its serializer."""
@@ -209,7 +250,8 @@ class StepRunner:
         stored = self._values[name].encode()
         try:
             data = stored if cipher is None else cipher.decrypt(stored, task.namespace, f"step {name}")
-            is_confidential = self._attempt.encrypts_steps or data != stored
+            if is_confidential := self._attempt.encrypts_steps or data != stored:
+                self._attempt.add_secret(json.loads(data or b"null"))
             return build_result_serializer(function, is_confidential=is_confidential).load_result(data)
         except Exception as error:  # A validator may raise anything for data that it does not expect.
             self._end(postpone_incompatible(task, f"cannot load the value of step {name!r}: {error}"))
@@ -219,9 +261,12 @@ class StepRunner:
         attempt = self._attempt
         try:
             value = serializer.load_result(data := serializer.encode_result(returned))
+            if serializer.has_masked_secret(returned, data):
+                raise ValueError("it contains a secret, which requires the task option encrypt")
         except Exception as error:  # A retry would repeat the step's effects and fail again.
             self._end(Dead(f"step {name!r} finished, but its value cannot be stored: {error}"))
         if attempt.encrypts_steps and attempt.step_cipher is not None:
+            attempt.add_secret(json.loads(data or b"null"))
             data = attempt.step_cipher.encrypt(data, attempt.task.namespace, f"step {name}")
         self._reserve(name, data.decode())
         return NewStep(name, data.decode()), value
@@ -260,6 +305,8 @@ class StepRunner:
 
     def _end_if(self, verdict: HandlerVerdict | None) -> None:
         if verdict is not None:
+            # A canceled attempt is settled by the reason for its cancellation, such as its timeout.
+            self._check_canceled(None)
             self._end(verdict)
 
     def _end(self, verdict: HandlerVerdict) -> NoReturn:

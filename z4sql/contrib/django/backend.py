@@ -20,6 +20,7 @@ from functools import cache, partial
 from importlib import import_module
 from typing import Any, Final
 
+from asgiref.sync import async_to_sync
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
@@ -196,7 +197,7 @@ class Z4Backend(BaseTaskBackend):
         context = [TaskContext(task_result=result)] if result.task.takes_context else []
         has_returned = False
         try:
-            value = result.task.call(*context, *result.args, **result.kwargs)
+            value = _call(result.task, [*context, *result.args], result.kwargs)
             has_returned = True
             value = normalize_json(value)
             encoded = encode_result(_to_json(value))
@@ -274,6 +275,18 @@ class Z4Backend(BaseTaskBackend):
             _return_value=json.loads(stored.result or b"null"),
         )
         return result
+
+
+def _call(task: Task, args: Sequence[object], kwargs: Mapping[str, object]) -> object:
+    """Return the result of a task's function. `Task.call` would cancel an async one's running steps."""
+    from z4sql.client.workers.attempts import await_handler
+
+    async def call_async() -> object:
+        return await await_handler(task.func(*args, **kwargs))
+
+    if inspect.iscoroutinefunction(task.func):
+        return async_to_sync(call_async)()
+    return task.call(*args, **kwargs)
 
 
 class _SignatureMismatch(TypeError):

@@ -11,11 +11,12 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partialmethod
 from itertools import count
+from typing import Any
 
 from z4sql.delivery.attempts import AttemptMonitor
 from z4sql.delivery.consumer import Consumer, Delivery
 from z4sql.delivery.due_queue import DueQueue, DueQueues
-from z4sql.delivery.leases import SettleCallback, SettlementBatcher, TaskLease
+from z4sql.delivery.leases import LeaseTable, SettleCallback, SettlementBatcher, TaskLease
 from z4sql.delivery.retention import Retention
 from z4sql.delivery.scheduler import Scheduler, _DueSchedule
 from z4sql.sql.__main__ import main as sql_main
@@ -225,7 +226,27 @@ def progress_is_not_stored() -> None:
 
 
 def steps_are_not_stored() -> None:
-    lifecycle.add_step = lambda *_: True
+    """Inject a bug that confirms steps without storing them. Sleeps are stored, so that tasks finish."""
+    add = lifecycle.add_step
+    lifecycle.add_step = lambda record, step, at_us, wake_us: not wake_us or add(record, step, at_us, wake_us)
+
+
+def steps_are_not_fenced() -> None:
+    """Inject a bug that stores the step of an ended lease under the task's current lease."""
+    remove, settle, task_keys = LeaseTable._remove, LeaseTable.settle, {}
+
+    def remove_and_record(self: LeaseTable, lease: TaskLease) -> bool:
+        task_keys[lease.token] = lease.task_key
+        return remove(self, lease)
+
+    def settle_current(
+        self: LeaseTable, namespaces: Any, token: int, kind: Any, done: Any, **options: Any
+    ) -> None:
+        leases = self._leases.values() if options.get("step") else ()
+        current = max((one.token for one in leases if one.task_key == task_keys.get(token)), default=token)
+        settle(self, namespaces, current, kind, lambda result: done(result._replace(token=token)), **options)
+
+    LeaseTable._remove, LeaseTable.settle = remove_and_record, settle_current
 
 
 def dead_retention_is_ignored() -> None:
@@ -255,6 +276,7 @@ PLANTED: dict[Callable[[], None], str] = {
     progress_is_not_stored: "I15",
     dead_retention_is_ignored: "I16",
     steps_are_not_stored: "I17",
+    steps_are_not_fenced: "I17",
 }
 """A mapping from each bug-injecting function to the invariant that the checker must report as violated."""
 

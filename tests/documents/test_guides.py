@@ -91,7 +91,7 @@ def examples(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Examples]:
             subprocess.Popen(
                 [sys.executable, "-m", "tests.documents.example_runner"],
                 cwd=ROOT,
-                env=environment | {"Z4_ENDPOINT": cluster.address},
+                env=environment | {"Z4_ENDPOINT": cluster.address, "SHOP_KEY": "A" * 43 + "="},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,

@@ -16,8 +16,9 @@ from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from z4sql.client import Task, Worker, current_traceparent
+from z4sql.client import Attempt, Task, Worker, current_traceparent
 from z4sql.client.workers import tracing
+from z4sql.client.workers.handlers import HandlerRun, LoopStarter
 from z4sql.proto import z4_pb2 as pb
 from z4sql.testing import TestCluster
 
@@ -60,6 +61,22 @@ def test_delayed_task_starts_a_new_trace_with_a_link(
     tracing.HandlerSpan(Task.from_message(message), copy_context()).end(None)
     span = exporter.get_finished_spans()[-1]
     assert (span.context.trace_id == span.links[0].context.trace_id) == is_child
+
+
+def test_span_does_not_quote_a_secret(exporter: InMemorySpanExporter) -> None:
+    attempt, card = Attempt(Task.from_message(pb.Task(namespace="secret"))), "a card number"
+    attempt.add_secret(card)
+
+    async def decline(_: Task) -> None:
+        raise ValueError(f"declined {card}")
+
+    async def run() -> None:
+        starter = LoopStarter(asyncio.get_running_loop())
+        await HandlerRun(decline, attempt, starter=starter, threads=None, context=copy_context()).ended
+
+    asyncio.run(run())
+    span = exporter.get_finished_spans()[-1].to_json()
+    assert "declined ***" in span and card not in span
 
 
 def test_handler_continues_the_producer_trace(exporter: InMemorySpanExporter) -> None:

@@ -25,3 +25,4 @@ def test_errors_page_leads_to_the_traceback_and_the_task(tmp_path: Path) -> None
         page.get_by_role("table").get_by_role("link", name="KeyError: 'fr'").click()
         for text in (TRACEBACK.replace("...", str(tmp_path)), "Marie"):
             expect(page.get_by_role("main")).to_contain_text(text, timeout=TIMEOUT_MS)
+        assert page.locator(".legend span").all_inner_texts() == ["done", "due", "failing", "dead"]

@@ -328,9 +328,5 @@ export const legend = () =>
   h(
     "span",
     { class: "legend" },
-    [
-      ["done", "done"],
-      ["failing", "dead"],
-      ["due", "due"],
-    ].map(([name, variant]) => h("span", {}, h("i", { class: `k-${variant}` }), name)),
+    BAR_STYLES.map(([kind]) => h("span", {}, h("i", { class: `k-${kind}` }), kind)),
   );

@@ -2,7 +2,7 @@
 
 import { QUERY_TIMEOUT, describeShown, placeholders, queryRows } from "./api.js";
 import { findEligibleTasks, runBulkAction } from "./bulk_actions.js";
-import { barsFromRows, chooseStep_s, sparkline, taskHistogram } from "./charts.js";
+import { barsFromRows, chooseStep_s, legend, sparkline, taskHistogram } from "./charts.js";
 import { deferred } from "./deferred.js";
 import {
   actionButton,
@@ -333,7 +333,7 @@ export async function errorView({ names: [fingerprint], query }, context) {
         "div",
         { class: "stack" },
         panel(
-          "Trend",
+          ["Trend", legend()],
           "tasks by their first failure with this error",
           taskHistogram(trendOf(fingerprint), {
             height: 120,

@@ -1,92 +1,101 @@
 """Generates the README's screenshot of the console. Run it with ``make screenshots``.
 
-A real peer and its worker first run for six simulated hours, using the adjustable clock of `TestCluster`.
+A real peer and real workers first run `shop.py` for a simulated hour, using the adjustable clock of
+`TestCluster`. During that hour, one of the two hosts receives a faulty release.
 """
 
 from __future__ import annotations
 
+import asyncio
+import linecache
 import logging
 import random
-import threading
 import time
 from base64 import b64decode
-from collections.abc import Iterator
-from datetime import datetime, timedelta
+from collections.abc import Callable
+from datetime import timedelta
 from pathlib import Path
 
 from playwright.sync_api import Page, sync_playwright
 
+from tests.waiting import wait_for
 from tests.web.console.test_scenarios import CHROMIUM
-from z4sql.client import Dead, NewTask, Task, Worker
+from z4sql.app import App
 from z4sql.testing import TestCluster
 
 SCREENSHOT = Path(__file__).parents[3] / "docs" / "console.webp"
-STEP = timedelta(minutes=10)
-PAST, AHEAD = 36, 36
-"""The numbers of simulated time steps before and after the moment that the screenshot shows."""
-STEP_S = 0.5
-"""The real time allowed for delivering the tasks that become due in one step, in seconds."""
-TASKS = {"search_index": 30, "password_resets": 12, "webhooks": 24, "welcome_emails": 16, "invoices": 8}
-"""The maximum number of tasks to create for each simulated time step, by namespace."""
-FAILS_FROM = PAST - 4
-WITHOUT_CONSUMER = "payouts"
+DEPLOYED_PATH = "/srv/shop/tasks.py"
+"""The path that tracebacks show for `shop.py`, so that the image does not depend on the checkout."""
+MINUTES_BEFORE_DEPLOY, MINUTES_AFTER_DEPLOY = 20, 40
 
 
-def tasks(begin: datetime, rng: random.Random) -> Iterator[NewTask]:
-    for step in range(1, PAST + AHEAD):
-        for namespace, most in TASKS.items():
-            for _ in range(rng.randrange(most // 2, most)):
-                within = timedelta(milliseconds=rng.randrange(300)) if step <= PAST else STEP * rng.random()
-                user = {"user_id": f"user{rng.randrange(10_000)}@example.com"}
-                yield NewTask(namespace, begin + STEP * step + within, metadata=user)
-    for number in range(37):
-        yield NewTask(WITHOUT_CONSUMER, begin + STEP * FAILS_FROM + timedelta(seconds=number))
+def load_shop() -> Callable[[str, str], App]:
+    """Return the function `create_app` of `shop.py`."""
+    source = Path(__file__).with_name("shop.py").read_text()
+    linecache.cache[DEPLOYED_PATH] = (len(source), None, source.splitlines(keepends=True), DEPLOYED_PATH)
+    module = {"__name__": "tasks"}
+    exec(compile(source, DEPLOYED_PATH, "exec"), module)
+    return module["create_app"]
 
 
-def worker(cluster: TestCluster, rng: random.Random, fails_from: datetime) -> Worker:
-    worker = Worker(cluster.address, name="worker-1")
-
-    def work(task: Task) -> None:
-        if task.namespace == "welcome_emails" and task.deliver_at >= fails_from:
-            raise ConnectionError("connection to smtp.example.com:587 refused")
-        if task.namespace == "webhooks" and rng.random() < 0.04:
-            raise Dead("HTTP 410 from old.example.com")
-
-    for namespace in TASKS:
-        worker.handler(namespace, concurrency=8)(work)
-    return worker
+def place_orders(cluster: TestCluster, app: App, minutes: int, rng: random.Random) -> None:
+    """Enqueue and run the tasks of each simulated minute."""
+    (send_receipt,) = app.functions.values()
+    for _ in range(minutes):
+        cluster.clock.advance(timedelta(minutes=1))
+        for _ in range(rng.randrange(8, 16)):
+            prefix = rng.choice(["+1 202 555 01", "+44 20 7946 00"])
+            send_receipt.enqueue(rng.randrange(10_000, 99_999), f"{prefix}{rng.randrange(100):02}")
+        wait_for(lambda: not any(cluster.client.list(send_receipt.namespace, states=["leased"])), 60, "acks")
 
 
-def webp(page: Page) -> bytes:
+async def stage_incident(cluster: TestCluster) -> None:
+    rng = random.Random(4)
+    create_app = load_shop()
+    stable = create_app(cluster.address, "2.3.0")
+
+    async def run_host(app: App, name: str, minutes: int) -> None:
+        worker = asyncio.create_task(app.run_worker(name=name))
+        await asyncio.to_thread(place_orders, cluster, stable, minutes, rng)
+        worker.cancel()
+        await asyncio.wait([worker])
+
+    first_host = asyncio.create_task(stable.run_worker(name="worker-1:41"))
+    await run_host(create_app(cluster.address, "2.3.0"), "worker-2:57", MINUTES_BEFORE_DEPLOY)
+    await run_host(create_app(cluster.address, "2.4.0"), "worker-2:63", MINUTES_AFTER_DEPLOY)
+    first_host.cancel()
+    await asyncio.wait([first_host])
+
+
+def capture_webp(page: Page) -> bytes:
     """Return a WebP screenshot. Playwright's own API supports only PNG and JPEG, which are larger."""
     content = page.context.new_cdp_session(page).send("Page.captureScreenshot", {"format": "webp"})
     return b64decode(content["data"])
 
 
 def main() -> None:
-    logging.getLogger("z4.worker").setLevel(logging.ERROR)
-    rng = random.Random(4)
-    with TestCluster() as cluster:
-        begin = cluster.clock.now()
-        cluster.client.create_many(tasks(begin, rng))
-        demo_worker = worker(cluster, rng, begin + STEP * FAILS_FROM)
-        thread = threading.Thread(target=demo_worker.run, daemon=True)
-        thread.start()
-        for step in range(1, PAST + 1):
-            cluster.clock.advance_to(begin + STEP * step)
-            time.sleep(STEP_S)
+    logging.basicConfig(level=logging.INFO, handlers=[logging.NullHandler()])
+    with TestCluster(timeout_s=120) as cluster:
+
+        def use_cluster_time(record: logging.LogRecord) -> bool:
+            record.created = cluster.clock.now().timestamp()
+            return True
+
+        logging.getLogger("shop").addFilter(use_cluster_time)
+        asyncio.run(stage_incident(cluster))
         ahead_ms = round((cluster.clock.now().timestamp() - time.time()) * 1000)
         with sync_playwright() as playwright:
             browser = playwright.chromium.launch(executable_path=CHROMIUM)
-            page = browser.new_page(viewport={"width": 1360, "height": 840})
+            page = browser.new_page(viewport={"width": 1360, "height": 997})
+            page.set_default_timeout(120_000)
             page.add_init_script(f"{{ const now = Date.now; Date.now = () => now() + {ahead_ms}; }}")
             page.goto(f"http://{cluster.address}/")
-            # The charts are computed in the background, and can lag far behind on a busy machine.
-            page.get_by_text("2 alerts").wait_for(timeout=120_000)
-            SCREENSHOT.write_bytes(webp(page))
+            page.get_by_role("navigation").get_by_role("link", name="Errors").click()
+            page.get_by_role("table").get_by_role("link", name="ValueError").click()
+            page.get_by_role("heading", name="Releases").wait_for()
+            page.mouse.move(0, 0)
+            SCREENSHOT.write_bytes(capture_webp(page))
             browser.close()
-        demo_worker.stop()
-        thread.join(10)
 
 
 if __name__ == "__main__":

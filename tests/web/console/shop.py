@@ -1,0 +1,25 @@
+"""The application in the README's screenshot. Its release 2.4.0 cannot parse foreign phone numbers."""
+
+import logging
+
+from z4sql.app import App
+
+log = logging.getLogger("shop")
+
+
+def parse_phone(phone: str) -> int:
+    if not phone.startswith("+1 "):
+        raise ValueError(f"cannot parse the phone number {phone}")
+    return int(phone.replace(" ", ""))
+
+
+def create_app(endpoint: str, release: str) -> App:
+    app = App("shop", endpoint, release=release)
+
+    @app.task(max_attempts=2, min_backoff=300, max_backoff=300)
+    def send_receipt(order_id: int, phone: str) -> None:
+        log.info("sending the receipt for order %d", order_id)
+        if release == "2.4.0":
+            parse_phone(phone)
+
+    return app

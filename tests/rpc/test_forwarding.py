@@ -18,10 +18,12 @@ from grpc import StatusCode
 from grpc_status import rpc_status
 
 from tests.rpc.plain_calls import call
-from tests.waiting import wait_for
+from tests.waiting import until, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, InvalidArgument, NewTask
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
+from z4sql.rpc.forwarding import Dialer
 
 pytestmark = pytest.mark.system
 
@@ -380,3 +382,15 @@ def test_keys_are_written_read_and_watched_at_any_peer(peers: Peers, namespace: 
             call(peers.channel(role), "KeyValue/SetKey", late)
         expected = (StatusCode.FAILED_PRECONDITION, "KEY_CHANGED", "expected_version")
         assert parse_error(rejection.value) == expected
+
+
+async def test_stream_to_a_dead_peer_leaves_no_pending_task() -> None:
+    """The garbage collector would log each such task as an error."""
+    (dead,) = free_ports(1)
+    async with Dialer().dial(f"127.0.0.1:{dead.service}") as channel:
+        before = asyncio.all_tasks()
+        stream = channel.stream_stream(Rpc.CONSUME)()
+        with pytest.raises(grpc.aio.AioRpcError):
+            await stream.read()
+        stream.cancel()
+        await until(lambda: asyncio.all_tasks() <= before, 2, "the tasks of the stream to finish")

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast
@@ -624,4 +624,14 @@ class _UnaryToken(_Token, grpc.aio.UnaryUnaryClientInterceptor):  # type: ignore
 
 class _StreamToken(_Token, grpc.aio.StreamStreamClientInterceptor):  # type: ignore[misc]  # as above
     async def intercept_stream_stream(self, continuation: Any, details: Any, requests: Any) -> Any:
-        return await continuation(self._with_token(details), requests)
+        async def read_requests() -> AsyncIterator[bytes]:
+            # If an intercepted call fails, gRPC abandons the task that reads its requests, and asyncio would
+            # log that task as an error.
+            reading = asyncio.current_task()
+            assert reading is not None
+            call.add_done_callback(lambda _: reading.cancel())
+            async for request in requests:
+                yield request
+
+        call = await continuation(self._with_token(details), read_requests())
+        return call

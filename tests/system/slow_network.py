@@ -88,6 +88,13 @@ class DistantCluster(FaultyCluster):
     def wait_ready(self) -> None:
         for peer in self.members:
             wait_for(lambda peer=peer: readiness(peer) == "ok\n", 60, f"{peer.name} to be ready")
+        # The other shards get their voters after the tasks do, which takes many round trips.
+        with self.connect(self.members[0]) as client:
+            wait_for(
+                lambda: [len(shard.member_ids) for shard in client.cluster_info().shards] == [3] * 3,
+                60,
+                "three voters in every shard",
+            )
 
 
 def report(step: str) -> None:

@@ -11,6 +11,7 @@ import grpc
 import pymysql
 import pytest
 
+from tests.rpc.plain_calls import call, create
 from tests.system.releases import ROOT, run_source, source_of
 from tests.waiting import wait_for
 from z4sql.archive import archiver as archive
@@ -146,7 +147,12 @@ def test_archiver_ignores_forged_records_that_0_2_0_stored(tmp_path: Path) -> No
         run_source(peer, source_of("0.2.0", tmp_path))
         cluster.form()
         tenants = [f"tenant{number}" for number in range(len(foreign_names("n", outside)))]
-        finish(peer, "secret", *tenants)
+        # The current client does not support peers of that release.
+        with grpc.insecure_channel(peer.service_address) as channel:
+            for namespace in ("secret", *tenants):
+                task_id = create(channel, namespace, tts_seconds=86_400).id
+                change = pb.ChangeTaskRequest(namespace=namespace, task_id=task_id, cancel={})
+                call(channel, "Collection/ChangeTask", change)
         for number, namespace in enumerate(tenants):
             set_archive(peer, namespace, f"file://{root}", foreign_names(namespace, outside)[number])
         assert set_archive(peer, "secret", SECRET_URL).location == SECRET_URL

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import grpc
@@ -13,11 +15,28 @@ from tests.system.peers import FaultyCluster, FaultyPeer
 from tests.system.releases import ROOT, restart_with, run_source, source_of, versions_of
 from tests.waiting import wait_for
 from z4sql.cli.cluster.members import EQUAL, check
-from z4sql.client import Client, NewTask, Quota, QuotaExceeded
+from z4sql.client import Client, Quota, QuotaExceeded
 from z4sql.proto import z4_pb2 as pb
 from z4sql.versions import NEWEST
 
 pytestmark = pytest.mark.system
+
+WRITER = """
+import sys, time
+from datetime import timedelta
+from z4sql.client import Client, NewTask
+
+with Client(sys.argv[1:], timeout_s=120) as client:
+    for number in range(5):
+        client.create_many([NewTask(f"a_{number}", payload=bytes(8))] * 1_000)
+    print(client.keys.set("a_key", b"1", request_id="nightly"))
+    client.schedule("long_cron", cron="*," * 2_000 + "* * * * *")
+    client.schedule("heavy", every=timedelta(seconds=2), payload=bytes(1 << 20))
+    client.schedule("ticks", every=timedelta(seconds=1), overlap="all")
+    while any(len(shard.member_ids) < 3 for shard in client.cluster_info().shards):
+        time.sleep(0.1)
+"""
+"""A program for the client of release 0.3.0, which is the last one that supports peers of 0.2.0."""
 
 
 def create_batch(peer: FaultyPeer, namespace: str) -> pb.CreateTaskResult:
@@ -32,16 +51,12 @@ def test_tenants_are_isolated_with_data_from_release_0_2_0(tmp_path: Path) -> No
     with FaultyCluster(tmp_path) as cluster:
         for peer in cluster.members:
             run_source(peer, source)
-        cluster.form()
-        with Client([peer.service_address for peer in cluster.members], timeout_s=60) as client:
-            for number in range(5):
-                client.create_many([NewTask(f"a_{number}", payload=bytes(8))] * 1_000)
-            first = create_batch(cluster.leader(), "a_jobs").task_id
-            version = client.keys.set("a_key", b"1", request_id="nightly")
-            client.schedule("long_cron", cron="*," * 2_000 + "* * * * *")
-            client.schedule("heavy", every=timedelta(seconds=2), payload=bytes(1 << 20))
-            client.schedule("ticks", every=timedelta(seconds=1), overlap="all")
-
+        cluster.start_joining()
+        endpoints = [peer.service_address for peer in cluster.members]
+        environment = os.environ | {"PYTHONPATH": str(source_of("0.3.0", tmp_path)), "PYTHONSAFEPATH": "1"}
+        version = int(subprocess.check_output([sys.executable, "-c", WRITER, *endpoints], env=environment))
+        first = create_batch(cluster.leader(), "a_jobs").task_id
+        with Client(endpoints, timeout_s=60) as client:
             for source, expected_version in ((source_of("0.3.0", tmp_path), 4), (ROOT, NEWEST)):
                 for peer in cluster.members:
                     restart_with(cluster, peer.name, source)

@@ -152,8 +152,10 @@ def test_token_and_certificates_rotate_without_a_restart(tmp_path: Path) -> None
                 os.replace(
                     cluster.keys / f"{peer.name}-renewed{suffix}", cluster.keys / f"{peer.name}{suffix}"
                 )
-            write_access(cluster.keys / f"{peer.name}.toml")
         cluster.wait_until_all_write()
+        # Peers cannot forward calls without a token, so no write follows.
+        for peer in cluster.peers:
+            write_access(cluster.keys / f"{peer.name}.toml")
         for peer in cluster.peers:
             until(
                 lambda peer=peer: peer.log.read_text().count("access_file_reloaded") == 4, "the file is read"

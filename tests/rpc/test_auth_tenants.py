@@ -439,7 +439,8 @@ def test_user_cannot_take_all_sql_connections(peers: list[PeerProcess]) -> None:
 
 @pytest.mark.long
 def test_deleted_namespaces_free_their_metric_labels_on_every_peer(peers: list[PeerProcess]) -> None:
-    names = [f"many_{number}" for number in range(MAX_LABELS + 1)]
+    # A single name too many would only displace another one, and nothing would be reported as "other".
+    names = [f"many_{number}" for number in range(2 * MAX_LABELS)]
 
     def get_labels(peer: PeerProcess) -> set[str]:
         return set(re.findall(r'namespace="([^"]*)"', http(peer, "/metrics", "root")[1]))

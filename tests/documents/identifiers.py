@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import fields
 from functools import cache, cached_property
-from importlib.util import find_spec
+from importlib.machinery import PathFinder
 from pathlib import Path
 
 from tests.documents.command_lines import FLAG, build_parsers, collect_all_flags, find_unknown_words
@@ -182,7 +182,8 @@ def _is_library_method(name: str) -> bool:
 
 def _locate_package(name: str) -> Path:
     top, _, subpackage = name.partition(".")
-    return Path(find_spec(top).origin).parent / subpackage
+    # `importlib.util.find_spec` fails once Celery or kombu is imported, because their modules have no spec.
+    return Path(PathFinder.find_spec(top).origin).parent / subpackage
 
 
 def _can_import(name: str) -> bool:

@@ -166,16 +166,14 @@ async def run_until_idle(world: World, created: dict[str, str]) -> None:
     never acks or nacks.
     """
     reader = TaskReader(world.machine.store)
+    left = list(created)
     for _ in range(40 + int(MAX_AUTO_RENEWAL_S * 1000 / LEASE_MS)):
         await asyncio.sleep(LEASE_MS / 1000)
-        left = [
-            task
-            for task_id, namespace in created.items()
-            if (task := reader.get(namespace, task_id)) is not None and task.state not in FINISHED
-        ]
+        while left and ((task := reader.get(created[left[-1]], left[-1])) is None or task.state in FINISHED):
+            left.pop()
         if not left:
             break
-    assert not left, f"{len(left)} of {len(created)} tasks were not delivered, such as {left[0]}"
+    assert not left, f"a task was not delivered: {task}"
     for task_id, namespace in created.items():
         task = reader.get(namespace, task_id)
         assert task is not None

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import traceback
 from base64 import b64encode
+from datetime import date
 from pathlib import Path
 from typing import Any
 
@@ -145,6 +146,38 @@ def test_quoted_value_is_redacted_in_every_form(value: str | float) -> None:
     for quote in (str, repr, ascii, json.dumps, lambda _: repr(str(value).encode())):
         assert re.fullmatch(r"""b?['"]?\*\*\*['"]?""", redactor.redact(quote(value)))
     assert redactor.redact("\0 ada@example.com") == "\0 ***" or isinstance(value, str)
+
+
+@pytest.mark.parametrize(
+    ("value", "quoted"),
+    [
+        (SecretStr("s3cret"), "s3cret"),
+        (b"s3cret", "s3cret"),
+        (b"\xff\xfe\0\1", r"\xff\xfe\x00\x01"),
+        ({"s3cret"}, "s3cret"),
+        ([Card(number="4111", holder="Marie")], "4111Marie"),
+        (date(1984, 3, 7), "1984, 3, 7"),
+        (date(1984, 3, 7), "1984-03-07"),
+    ],
+)
+def test_secret_of_any_type_is_redacted(value: object, quoted: str) -> None:
+    redactor, cycle = Redactor(), [value]
+    cycle.append(cycle)
+    redactor.add(cycle)
+    assert redactor.redact(f"holder {quoted}") == "holder ***"
+
+
+@pytest.mark.parametrize("arguments", [(), ("from an old producer",)], ids=["default", "plaintext"])
+def test_argument_is_redacted_although_it_did_not_arrive_encrypted(arguments: tuple[str, ...]) -> None:
+    def charge(card: str = MARK) -> None:
+        raise ValueError(card)
+
+    function = (app := App("shop", encryption_keys=OLD)).task(encrypt=["card"])(charge)
+    task = App("shop").task(charge).prepare(*arguments).task
+    with app.capture() as tasks, pytest.raises(ValueError):
+        app.store.create(function, task)
+        tasks[0].run()
+    assert tasks[0].last_error == "ValueError: ***"
 
 
 def test_failure_reveals_no_encrypted_value_to_log_handlers(caplog: pytest.LogCaptureFixture) -> None:

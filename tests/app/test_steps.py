@@ -108,6 +108,37 @@ def test_caught_sleep_still_ends_the_attempt_and_later_steps_do_not_run() -> Non
     )
 
 
+@pytest.mark.parametrize("combine", [list, sum, str], ids=["invalid result", "error", "wrong result"])
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_suspension_that_gather_returns_does_not_affect_the_result(combine: Any, is_nested: bool) -> None:
+    async def pause() -> int:
+        current_attempt().sleep("pause", 60)
+        return 7
+
+    async def collect() -> Any:
+        return combine(await asyncio.gather(pause(), return_exceptions=True))
+
+    @(app := App("steps")).task(max_attempts=1)
+    async def task() -> Any:
+        return await (current_attempt().step_async("outer", collect) if is_nested else collect())
+
+    with app.capture():
+        assert task.enqueue().wait() == combine([7])
+
+
+def test_concurrent_sleep_does_not_hide_the_failure_of_a_step() -> None:
+    @(app := App("steps")).task(max_attempts=1)
+    async def task() -> None:
+        async def pause() -> None:
+            current_attempt().sleep("pause", 60)
+
+        await asyncio.gather(current_attempt().step_async("divide", divmod, 1, 0), pause())
+
+    with app.capture() as tasks, pytest.raises(ZeroDivisionError):
+        task.enqueue().wait()
+    assert (tasks[0].state, tasks[0].steps) == ("dead", [])
+
+
 def test_name_can_be_reused_only_after_its_step_has_failed() -> None:
     def body(attempt: Attempt) -> None:
         with suppress(ZeroDivisionError):
@@ -262,6 +293,7 @@ def test_errors_name_the_step_and_the_remedy() -> None:
     child = capture(str).function
     for body, error in (
         (lambda one: one.step("divide", divmod, 1, 0), r"ZeroDivisionError: .*zero \(in step 'divide'\)"),
+        (lambda one: one.step("called", None), "TypeError: step 'called' needs a function"),
         (lambda one: one.step("notify", child.enqueue), r"TypeError: .*TaskHandle.*enqueue\(user\)\.id"),
         (
             lambda one: one.sleep("year", timedelta(days=367)),

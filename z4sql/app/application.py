@@ -382,8 +382,8 @@ def _check_function(function: Callable[..., Any], namespace: str, policy: TaskPo
 
 
 def _check_encrypted(function: Callable[..., Any], namespace: str, names: Sequence[str]) -> None:
-    if isinstance(names, str):
-        raise TypeError(f"encrypt of {namespace}: must be a list of parameter names, such as [{names!r}]")
+    if isinstance(names, str | bool):
+        raise TypeError(f"encrypt of {namespace}: must be a list of parameter names, got {names!r}")
     if not names:
         return
     options: dict[str, Any] = {}

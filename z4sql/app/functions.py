@@ -386,7 +386,12 @@ class TaskFunction(Generic[P, CallT, ResultT]):
                 self._app.keyring.check_can_encrypt()
             if self._app.keyring.key_ids:
                 self._protect(list(decrypted.values()))
-            return self.serializer.decode_arguments(payload, decrypted)
+            names = self.encrypted.union(decrypted)
+            bound = self.serializer.decode_arguments(payload, names)
+            if names:
+                # Defaults and converted values are not in `decrypted`, nor are an older producer's arguments.
+                self._protect([bound.arguments.get(name) for name in names])
+            return bound
         except Exception as error:  # A validator may raise anything for data that it does not expect.
             from z4sql.client.workers.deploys import postpone_incompatible
 
@@ -394,7 +399,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
             raise postpone_incompatible(task, problem) from error
 
     def _protect(self, values: list[object]) -> None:
-        """Give the running attempt the keys for its steps, and the JSON values that it must not reveal."""
+        """Give the running attempt the keys for its steps, and the values that it must not reveal."""
         from z4sql.client.workers.attempts import running_attempt
 
         if (attempt := running_attempt.get()) is not None:

@@ -40,8 +40,8 @@ def find_change(before: Any, after: Any, annotations: Iterable[Any], path: str) 
         return f"{change}, because JSON has no NaN or infinity" if _is_nonfinite(before) else change
     elif _is_container(before):
         members = _compare_elements(before, after, kinds, path)
-    elif attributes := _read_attributes(before):
-        hints, decoded = resolve_hints(type(before)), _read_attributes(after)
+    elif attributes := read_attributes(before):
+        hints, decoded = resolve_hints(type(before)), read_attributes(after)
         members = (
             find_change(value, decoded.get(name), [hints.get(name)], f"{path}.{name}")
             for name, value in attributes.items()
@@ -172,7 +172,7 @@ def _compare_elements(
             yield f"an element of {path} would change"
 
 
-def _read_attributes(value: Any) -> dict[str, Any]:
+def read_attributes(value: Any) -> dict[str, Any]:
     """Return the fields of a dataclass or a pydantic model. Other values have none."""
     if dataclasses.is_dataclass(value):
         return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}

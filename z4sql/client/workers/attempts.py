@@ -17,7 +17,6 @@ from contextlib import (
 )
 from contextvars import Context, ContextVar, copy_context
 from datetime import timedelta
-from functools import partial
 from typing import ParamSpec, TypeVar, cast
 
 from z4sql.client.consumer.leases import Delivery, encode_progress
@@ -136,13 +135,13 @@ class Attempt:
             TypeError: `function` is asynchronous, or its return type cannot be stored as JSON.
             Dead: The value cannot be stored, or the task would have more than 100 steps or 16 KiB of them.
         """
-        return cast("T", self._steps.run(name, function, partial(function, *args, **kwargs)))
+        return cast("T", self._steps.run(name, function, lambda: function(*args, **kwargs)))
 
     async def step_async(
         self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Return the value of a step whose function is asynchronous. This is the async form of `step`."""
-        return cast("T", await self._steps.run_async(name, function, partial(function, *args, **kwargs)))
+        return cast("T", await self._steps.run_async(name, function, lambda: function(*args, **kwargs)))
 
     def sleep(self, name: str, duration: timedelta | float) -> None:
         """End the attempt without counting it, and run the task again after `duration`.
@@ -163,7 +162,8 @@ class Attempt:
         """Redact a value from this attempt's errors, logs and progress. Typed tasks add what they encrypt.
 
         Args:
-            value: A JSON value. Its strings and numbers are redacted if they have at least four characters.
+            value: A single value, a pydantic secret, or a collection, dataclass or model that contains them.
+                Each value is redacted if it has at least four characters.
         """
         if self.redactor is None:
             redact_logs(_find_redactor)
@@ -183,10 +183,10 @@ class Attempt:
         return self._step_runners[0]
 
     def _raise_step_verdict(self, error: BaseException | None) -> None:
-        """Raise the verdict with which a step ended the attempt, unless the handler failed with `error`."""
+        """Raise the verdict with which a step ended the attempt, unless `error` takes precedence."""
         verdict = self._step_runners[0].verdict if self._step_runners else None
         errors = [] if error is None else flatten_errors(error)
-        if verdict is not None and all(isinstance(item, Suspended) for item in errors):
+        if verdict is not None and all(map(self._steps.is_overridden, errors)):
             raise verdict from None
 
     def cancel(self, reason: str) -> None:
@@ -335,13 +335,13 @@ class _FailureLog:
             try:
                 yield
             except BaseException as error:
-                self._attempt._raise_step_verdict(error)
                 if _is_unexpected(error):
                     task = self._attempt.task
                     fields = {"task_id": task.id, "namespace": task.namespace, "attempt": task.attempts}
                     (self._context or copy_context()).run(
                         log.error, "handler_failed task=%s", task.id, exc_info=error, extra=fields
                     )
+                self._attempt._raise_step_verdict(error)
                 raise
             self._attempt._raise_step_verdict(None)
 

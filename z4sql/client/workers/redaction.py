@@ -10,10 +10,13 @@ import logging
 import re
 import threading
 import traceback
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Set, ValuesView
+from datetime import date, time
 from functools import cache, wraps
 from typing import Any, Final
 
+from z4sql.client.serialization.round_trip import read_attributes
 from z4sql.client.workers.failures import copy_error
 
 _MIN_CHARACTERS: Final = 4
@@ -27,15 +30,15 @@ class Redactor:
     """The confidential values of one attempt. Any thread may use it."""
 
     def __init__(self) -> None:
-        self._unindexed: list[object] = []
+        self._unindexed: list[str] = []
         """The values that are not in `_pieces` yet. Most attempts never need to redact anything."""
         self._pieces: dict[int, set[str]] = {}
         """The strings to replace, by their length."""
         self._lock = threading.RLock()
 
     def add(self, value: object) -> None:
-        """Treat the strings and numbers in the JSON value `value` as confidential."""
-        self._unindexed.append(value)
+        """Treat `value` and all values that it contains as confidential."""
+        self._unindexed.extend([leaf for leaf in _list_leaves(value, {}) if len(leaf) >= _MIN_CHARACTERS])
 
     def redact(self, text: str) -> str:
         """Return `text` with asterisks in place of the confidential values."""
@@ -50,15 +53,14 @@ class Redactor:
         runs = re.finditer(b"(\1+)|\0+", hidden)
         return "".join(_MASK if run[1] else text[run.start() : run.end()] for run in runs)
 
-    def _index(self, value: object) -> None:
-        for leaf in (leaf for leaf in _list_leaves(value) if len(leaf) >= _MIN_CHARACTERS):
-            quoted = repr(leaf), ascii(leaf), json.dumps(leaf), json.dumps(leaf, ensure_ascii=False)
-            # Python escapes an apostrophe only if the whole string also has a quotation mark.
-            escaped = repr(f'{leaf}"')[1:-2], repr(leaf.encode(errors="replace"))[2:-1]
-            for form in {leaf, *escaped, *(text[1:-1] for text in quoted)}:
-                size = min(len(form), _PIECE_CHARACTERS)
-                starts = range(len(form) - size + 1)
-                self._pieces.setdefault(size, set()).update(form[start : start + size] for start in starts)
+    def _index(self, leaf: str) -> None:
+        quoted = repr(leaf), ascii(leaf), json.dumps(leaf), json.dumps(leaf, ensure_ascii=False)
+        # Python escapes an apostrophe only if the whole string also has a quotation mark.
+        escaped = repr(f'{leaf}"')[1:-2], repr(leaf.encode(errors="replace"))[2:-1]
+        for form in {leaf, *escaped, *(text[1:-1] for text in quoted)}:
+            size = min(len(form), _PIECE_CHARACTERS)
+            starts = range(len(form) - size + 1)
+            self._pieces.setdefault(size, set()).update(form[start : start + size] for start in starts)
 
     def redact_record(self, record: logging.LogRecord) -> None:
         """Redact the message, the exception and the extra attributes of a log record, if they need it."""
@@ -87,14 +89,24 @@ class Redactor:
         return value if (redacted := self.redact(text)) == text else redacted
 
 
-def _list_leaves(value: object) -> Iterator[str]:
-    """Yield the strings and numbers in a JSON value, and those of its keys that are not names of fields."""
-    if isinstance(value, dict):
+def _list_leaves(value: object, visited: dict[int, object]) -> Iterator[str]:
+    """Yield the text of each scalar in `value`, and those of its keys that cannot be names of fields."""
+    if id(value) in visited:  # A model may refer to its parent.
+        return
+    visited[id(value)] = value
+    if hasattr(value, "get_secret_value"):
+        value = value.get_secret_value()
+    value = read_attributes(value) or value
+    if isinstance(value, Mapping):
         yield from (key for key in map(str, value) if not key.isidentifier())
-        value = list(value.values())
-    if isinstance(value, list | tuple):
+        value = value.values()
+    if isinstance(value, bytes | bytearray):
+        yield from (value.decode(errors="replace"), repr(bytes(value))[2:-1])
+    elif isinstance(value, date | time):
+        yield from (str(value), value.isoformat(), repr(value).partition("(")[2][:-1])
+    elif isinstance(value, list | tuple | deque | Set | ValuesView):
         for member in value:
-            yield from _list_leaves(member)
+            yield from _list_leaves(member, visited)
     elif value is not None and not isinstance(value, bool):
         yield str(value)
 

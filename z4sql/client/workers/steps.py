@@ -30,7 +30,8 @@ from z4sql.proto.fields import MAX_STEP_BYTES, MAX_STEPS, STEPS_SINCE, find_step
 STEP_NOTE_PREFIX: Final = "in step "
 """The start of the note that names the step in which an exception was raised."""
 _RETRY_S: Final = 0.05
-_is_in_step: ContextVar[bool] = ContextVar("is_in_step", default=False)
+_enclosing_steps: ContextVar[tuple[str, ...]] = ContextVar("enclosing_steps", default=())
+"""The names of the steps whose functions contain the running code, outermost first."""
 
 
 class Suspended(BaseException):
@@ -140,7 +141,7 @@ class StepState(Protocol):
         """True if the handler must stop."""
 
     def add_secret(self, value: object) -> None:
-        """Redact the JSON value `value` from the attempt's errors and logs."""
+        """Redact `value` from the attempt's errors and logs."""
 
 
 class StepRunner:
@@ -155,7 +156,19 @@ class StepRunner:
         self._used_names: set[str] = set()
         self._running: set[Future[None]] = set()
         """A future for the end of each running step."""
+        self._interrupted_names: set[str] = set()
+        """The steps in which the verdict was raised. A value or an error that follows it is meaningless."""
+        self._errors: list[Exception] = []
+        """The exceptions with which the other steps have failed."""
         self._lock = threading.Lock()
+
+    def is_overridden(self, error: BaseException) -> bool:
+        """Return True if the verdict takes precedence over `error`, which the handler has raised.
+
+        ``gather(return_exceptions=True)`` returns `Suspended` in place of a value, which can cause any
+        exception later. Only a cancellation or the failure of a concurrent step is known to be independent.
+        """
+        return isinstance(error, Exception | Suspended) and all(error is not own for own in self._errors)
 
     def run(self, name: str, function: Callable[..., Any], call: Callable[[], Any]) -> Any:
         """Return the value of the step `name`. If it is not stored, `call` runs `function` to compute it."""
@@ -183,7 +196,7 @@ class StepRunner:
 
     async def wait_for_others(self) -> None:
         """Wait until the running steps are stored, unless the caller is itself part of a step."""
-        if not _is_in_step.get() and (running := self._running.copy()):
+        if not _enclosing_steps.get() and (running := self._running.copy()):
             await asyncio.wait([asyncio.wrap_future(finished) for finished in running])
 
     async def _run_async(self, name: str, function: Callable[..., Any], call: Callable[[], Any]) -> Any:
@@ -224,12 +237,14 @@ class StepRunner:
             self._used_names.add(name)
         finished: Future[None] = Future()
         self._running.add(finished)
-        token = _is_in_step.set(True)
+        token = _enclosing_steps.set((*_enclosing_steps.get(), name))
         try:
             yield
         except BaseException as error:
             if name not in self._values:
                 self._used_names.discard(name)
+            if isinstance(error, Exception) and name not in self._interrupted_names:
+                self._errors.append(error)
             with suppress(Exception):  # The exception may be immutable.
                 error.add_note(f"{STEP_NOTE_PREFIX}{name!r}")
             raise
@@ -237,10 +252,12 @@ class StepRunner:
             self._running.discard(finished)
             finished.set_result(None)
             with suppress(ValueError):  # The garbage collector closes a coroutine in another context.
-                _is_in_step.reset(token)
+                _enclosing_steps.reset(token)
 
     def _prepare(self, name: str, function: Callable[..., Any]) -> Serializer:
         """Reject a step that could never be stored before it has any effect, and return its serializer."""
+        if not callable(function):
+            raise TypeError(f"step {name!r} needs a function; write step(name, f, x), not step(name, f(x))")
         with self._lock:
             self._check_size(name, "")
         return build_result_serializer(function, is_confidential=self._attempt.encrypts_steps)
@@ -252,13 +269,18 @@ class StepRunner:
             data = stored if cipher is None else cipher.decrypt(stored, task.namespace, f"step {name}")
             if is_confidential := self._attempt.encrypts_steps or data != stored:
                 self._attempt.add_secret(json.loads(data or b"null"))
-            return build_result_serializer(function, is_confidential=is_confidential).load_result(data)
+            value = build_result_serializer(function, is_confidential=is_confidential).load_result(data)
+            if is_confidential:
+                self._attempt.add_secret(value)
+            return value
         except Exception as error:  # A validator may raise anything for data that it does not expect.
             self._end(postpone_incompatible(task, f"cannot load the value of step {name!r}: {error}"))
 
     def _encode(self, name: str, returned: object, serializer: Serializer) -> tuple[NewStep, Any]:
         """Return the step to store, and its value as a later attempt would load it."""
         attempt = self._attempt
+        if name in self._interrupted_names:
+            self._end_if(self.verdict)
         try:
             value = serializer.load_result(data := serializer.encode_result(returned))
             if serializer.has_masked_secret(returned, data):
@@ -266,7 +288,7 @@ class StepRunner:
         except Exception as error:  # A retry would repeat the step's effects and fail again.
             self._end(Dead(f"step {name!r} finished, but its value cannot be stored: {error}"))
         if attempt.encrypts_steps and attempt.step_cipher is not None:
-            attempt.add_secret(json.loads(data or b"null"))
+            attempt.add_secret([json.loads(data or b"null"), value])
             data = attempt.step_cipher.encrypt(data, attempt.task.namespace, f"step {name}")
         self._reserve(name, data.decode())
         return NewStep(name, data.decode()), value
@@ -313,5 +335,6 @@ class StepRunner:
         # A concurrent step that cannot be stored takes precedence over a sleep.
         if self.verdict is None or isinstance(verdict, Dead):
             self.verdict = verdict
+        self._interrupted_names.update(_enclosing_steps.get())
         # Frameworks must see a permanent failure, so that they can report it.
         raise self.verdict if isinstance(self.verdict, Dead) else Suspended(repr(self.verdict)) from None

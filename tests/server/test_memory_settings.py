@@ -62,12 +62,24 @@ def test_smallest_budget_limits_the_caches_without_changing_results(peer: PeerPr
     assert uses["peer", "other"] > 0 and uses["sql", "other"] > 0
 
 
-def test_query_memory_follows_the_budget(peer: PeerProcess) -> None:
+def run_large_query(peer: PeerProcess) -> None:
     large = "REPEAT(CONCAT(name, 'x'), 30000000)"
     with Client(peer.service_address) as client:
         client.create("n")
+    query(peer, f"SELECT {large}, {large}, {large} FROM namespaces")
+
+
+def test_query_memory_follows_the_budget(peer: PeerProcess) -> None:
     with pytest.raises(pymysql.MySQLError, match="1104.*106"):
-        query(peer, f"SELECT {large}, {large}, {large} FROM namespaces")
+        run_large_query(peer)
+
+
+def test_query_memory_can_be_set_independently_of_the_budget(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path, free_ports(1)) as cluster:
+        cluster.peers[0].environment["Z4_SQL_QUERY_MEMORY"] = "77MB"
+        cluster.form()
+        with pytest.raises(pymysql.MySQLError, match="1104.*77"):
+            run_large_query(cluster.peers[0])
 
 
 @pytest.mark.parametrize(
@@ -75,7 +87,9 @@ def test_query_memory_follows_the_budget(peer: PeerProcess) -> None:
     [
         ("Z4_MEMORY_BUDGET", "350"),
         ("Z4_MEMORY_BUDGET", "half"),
+        ("Z4_MEMORY_BUDGET", "350TB"),
         ("Z4_SQL_QUERY_MEMORY", "0"),
+        ("Z4_SQL_QUERY_MEMORY", "99999999999GB"),
         ("Z4_SQL_MAX_QUERIES", "0"),
     ],
 )

@@ -24,6 +24,7 @@ from z4sql.runtime.budget import (
     MAX_DEFAULT_QUERY_BYTES,
     MIN_BUDGET_BYTES,
     MIN_QUERY_BYTES,
+    read_available_bytes,
 )
 from z4sql.times import parse_duration
 from z4sql.urls import Redactor, is_ambiguous
@@ -210,10 +211,14 @@ def parse_size(text: object) -> int:
 
 
 def _parse_memory(text: object, *, min_bytes: int) -> int:
+    max_bytes = max(read_available_bytes(), min_bytes)
     with suppress(ValueError):
-        if (size_bytes := parse_size(text)) >= min_bytes:
+        if min_bytes <= (size_bytes := parse_size(text)) <= max_bytes:
             return size_bytes
-    raise ValueError(f"must be a size of at least {_format_mb(min_bytes)}, such as 500MB or 2GiB")
+    raise ValueError(
+        f"must be a size from {_format_mb(min_bytes)} to {_format_mb(max_bytes)}, "
+        "which is the memory of this machine or container"
+    )
 
 
 def _format_mb(size_bytes: int) -> str:

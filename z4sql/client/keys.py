@@ -263,6 +263,7 @@ class AsyncKeys:
 
         Args:
             name: The name of the lease (default: a unique name that includes the host name and process ID).
+                A user who is restricted to some prefixes must choose a name with one of them.
             ttl: The time after which the lease expires unless it is renewed (default: 10 seconds).
 
         Returns:

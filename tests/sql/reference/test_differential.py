@@ -56,6 +56,18 @@ def test_many_generated_queries_match_mysql(ours: Z4Runner, theirs: MySqlRunner,
     assert difference(ours, theirs, sql) is None, sql
 
 
+@pytest.mark.parametrize(
+    "call",
+    ["HEX(CHAR({}, 0))", "HEX({})", "BIN({})", "OCT({})", "BIT_COUNT({})", "LEFT('ab', {})", "INET_NTOA({})"],
+)
+def test_unsigned_argument_above_the_signed_range_matches_mysql(
+    ours: Z4Runner, theirs: MySqlRunner, call: str
+) -> None:
+    for number in (2**63, 2**63 + 65, 2**64 - 1, "~190"):
+        sql = f"SELECT {call.format(number)}"
+        assert difference(ours, theirs, sql) is None, sql
+
+
 @pytest.mark.skipif("Z4_SQL" not in os.environ, reason="Z4_SQL names no query to replay")
 def test_replayed_query_matches_mysql(ours: Z4Runner, theirs: MySqlRunner) -> None:
     assert difference(ours, theirs, os.environ["Z4_SQL"]) is None

@@ -364,8 +364,12 @@ def _find_in_set(lowering: Lowering, arguments: Arguments) -> Node:
 
 @function("CHAR", BINARY)
 def _char(lowering: Lowering, arguments: Arguments) -> Node:
-    codes = [sql("coalesce(my_char({}), ''::blob)", integer(lowering.expression(each))) for each in arguments]
-    return join_operands(" || ", codes)
+    # CHAR uses the low bits of an unsigned value, which `integer` would clamp.
+    codes = [
+        sql("my_reinterpreted({})", value) if value.kind is Kind.UINT else integer(value)
+        for value in map(lowering.expression, arguments)
+    ]
+    return join_operands(" || ", [sql("coalesce(my_char({}), ''::blob)", code) for code in codes])
 
 
 @function("HEX", TEXT)

@@ -64,13 +64,21 @@ def _call(address: str, rpc: Rpc, request: Message) -> Message | None:
 
 _UNARY: tuple[Send, ...] = (partial(_post, is_json=False), partial(_post, is_json=True), _call)
 _BATCH_PATHS = (*((send, Rpc.CREATE_TASKS) for send in _UNARY), (_call, Rpc.CREATE_TASKS_STREAM))
-_TASK_PATHS = (*((send, Rpc.CREATE_TASK) for send in _UNARY), (_call, Rpc.CREATE_TASK_STREAM))
+_TASK_PATHS = (
+    *((send, Rpc.CREATE_TASK) for send in _UNARY),
+    (_call, Rpc.CREATE_TASK_STREAM),
+    (_call, Rpc.PUSH),
+    (_call, Rpc.PUSH_STREAM),
+    (_call, Rpc.CREATE_TASK_ASYNC),
+    (_call, Rpc.CREATE_TASK_STREAM_ASYNC),
+)
 
 
 class Retries:
     """A growing set of requests, each with a request ID of its task or of its batch of one task."""
 
-    def __init__(self, addresses: Sequence[str]) -> None:
+    def __init__(self, addresses: Sequence[str], delay_s: int = 900) -> None:
+        self._delay_s = delay_s
         self._addresses = addresses
         self._requests: list[Request] = []
         self._task_ids: dict[str, str] = {}
@@ -83,9 +91,9 @@ class Retries:
         name = str(len(self._requests))
         self._requests[:0] = (
             pb.CreateTasksRequest(
-                request_id=f"batch {name}", tasks=[{"namespace": NAMESPACE, "tts_seconds": 900}]
+                request_id=f"batch {name}", tasks=[{"namespace": NAMESPACE, "tts_seconds": self._delay_s}]
             ),
-            pb.CreateTaskRequest(request_id=f"task {name}", namespace=NAMESPACE, tts_seconds=900),
+            pb.CreateTaskRequest(request_id=f"task {name}", namespace=NAMESPACE, tts_seconds=self._delay_s),
         )
         with ThreadPoolExecutor(12) as threads:
             calls = [
@@ -108,6 +116,10 @@ class Retries:
         message = request
         if is_batch and isinstance(request, pb.CreateTaskRequest):
             message = pb.CreateTasksRequest(request_id=uuid.uuid4().hex, tasks=[request])
+        elif rpc in (Rpc.PUSH, Rpc.PUSH_STREAM):
+            message = pb.PushTaskRequest(
+                request_id=request.request_id, queue=NAMESPACE, tts_seconds=self._delay_s
+            )
         deadline_s = time.monotonic() + 120
         while time.monotonic() < deadline_s:
             if (response := send(address, rpc, message)) is not None:

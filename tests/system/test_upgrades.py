@@ -14,7 +14,7 @@ import pytest
 from tests.system.ledger_run import FAULTS, judge
 from tests.system.peers import FaultyCluster, FaultyPeer
 from tests.system.releases import LAST, ROOT, restart_with, run_source, source_of, versions_of
-from tests.system.retries import Retries
+from tests.system.retries import NAMESPACE, Retries
 from tests.system.test_ledger_histories import chosen_seed
 from tests.waiting import wait_for
 from z4sql.cli import z4t
@@ -148,3 +148,28 @@ def test_rolling_upgrade_under_load_loses_no_tasks_and_keeps_replicas_equal(
             run_source(peer, last)
         cluster.form()
         judge(cluster, seed, faults, replay, tmp_path)
+
+
+@pytest.mark.long
+def test_retried_create_runs_once_when_a_worker_waits_and_the_leader_is_killed(tmp_path: Path) -> None:
+    """With a waiting worker, a task is leased in the log entry that creates it."""
+    runs: list[str] = []
+    with FaultyCluster(tmp_path) as cluster:
+        cluster.form()
+        addresses = [peer.service_address for peer in cluster.members]
+        worker, retries = Worker(addresses), Retries(addresses, delay_s=0)
+        worker.handler(NAMESPACE, concurrency=4)(lambda task: runs.append(task.id))
+        (thread := threading.Thread(target=worker.run)).start()
+        try:
+            with Client(addresses) as client:
+                retries.run()
+                for _ in range(2):
+                    wait_for(lambda: client.namespaces.consumers(NAMESPACE), 60, "the worker to connect")
+                    retries.run(during=partial(kill_and_restart, cluster, cluster.leader()))
+                task_ids = [task.id for task in client.list(NAMESPACE)]
+                for task_id in task_ids:
+                    client.wait(NAMESPACE, task_id, timeout_s=120)
+        finally:
+            worker.stop()
+            thread.join()
+    assert len(runs) == 6 and set(runs) == set(task_ids)

@@ -213,7 +213,7 @@ def finished_tasks_retain_their_slots() -> None:
 
 
 def timeouts_are_ignored() -> None:
-    AttemptMonitor._get_timeout_ms = lambda *_: 0  # type: ignore[method-assign]
+    AttemptMonitor._fail_overdue = lambda *_: 0  # type: ignore[method-assign]
 
 
 def skips_are_not_counted() -> None:

@@ -259,8 +259,7 @@ def test_scoped_group_starts_exactly_its_first_task_in_random_histories(
             is_idle = all(item.state is State.SCHEDULED for item in related)
             first = min(related, key=lambda item: item.task_key[-16:])
             assert driver.lease(task.id) == (is_idle and task is first)
-        if step % 10 == 0:
-            assert audit(driver.machine.store) == []
+        assert audit(driver.machine.store) == []
         if step % 70 == 0:
             driver.machine.close()
             driver.machine.open()

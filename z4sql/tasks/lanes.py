@@ -1051,7 +1051,7 @@ class LaneTable:
     def _start_group(self, ns_prefix: bytes, suffix: bytes, name: bytes) -> bool:
         """Count a task as running if it is next in its group and the group is idle. Return True if so.
 
-        This also updates the due-time index, so a group without a scope needs no later `reindex`.
+        This also updates the due-time index, so a group without a scope or twin needs no later `reindex`.
         """
         lane = self._mark_changed(ns_prefix, name)
         queue = lane.queue(0, by_clock=False)
@@ -1066,7 +1066,7 @@ class LaneTable:
         queue.remove(key)
         queue.head, queue.encoded = queue.ahead[0] if queue.ahead else queue.first(self._store), None
         lane.running = 1
-        if lane.is_gate:
+        if lane.is_gate or (lane.twin_name and self._find_twin(lane)):
             self._touched[lane] = None
         lane.decrement_waiting()
         return True

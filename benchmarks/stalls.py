@@ -146,6 +146,20 @@ async def rejected_input(caller: Caller) -> None:
         pass
 
 
+async def tiny_tasks(caller: Caller) -> None:
+    """Send many batches that are small in bytes but have hundreds of tasks, most of which are invalid."""
+    batch = pb.CreateTasksRequest(
+        tasks=[pb.CreateTaskRequest(namespace="tiny")] + [pb.CreateTaskRequest()] * 900
+    )
+    stream = caller.channel.stream_stream("/z4.Collection/CreateTasksStream")
+
+    async def send() -> None:
+        async for _ in stream(iter([batch.SerializeToString()] * 8)):
+            pass
+
+    await asyncio.gather(*(send() for _ in range(30)))
+
+
 async def json_bodies(caller: Caller) -> None:
     for tasks in ([{"namespace": "json", "metadata": _METADATA}] * 1_000, [[[]] * 1_000] * 990):
         await caller.fetch("/z4.Collection/CreateTasks", {"tasks": tasks})
@@ -342,7 +356,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
     for scenario in (
         *(keyed_tasks, large_metadata, rejected_input, json_bodies, bulk_changes, delete_namespace),
         *(settlements, departing_consumers, many_consumers, key_batches, watchers, disconnect),
-        *(suspects, polling_process, automatic_renewals, throttled_namespaces, pattern_credit),
+        *(tiny_tasks, suspects, polling_process, automatic_renewals, throttled_namespaces, pattern_credit),
         # new_namespaces creates the namespaces that the three scenarios after it use.
         *(new_namespaces, list_namespaces, pattern_settings, pattern_lease),
     )

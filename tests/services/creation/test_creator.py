@@ -18,7 +18,7 @@ from tests.services.contexts import build_context
 from tests.tasks.task_log import START_US, TaskLog, opened
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
-from z4sql.services.creation.creator import Creator
+from z4sql.services.creation.creator import MAX_GATHERED_TASKS, Creator
 from z4sql.services.creation.forwarder import CreateResult
 from z4sql.services.creation.responses import BatchResponse
 from z4sql.tasks import accelerator
@@ -173,3 +173,21 @@ async def test_batches_of_one_task_share_a_command_from_version_5(
     assert outcomes[1::2] == outcomes[2::2]
     assert leader.machine.counts("a")[State.SCHEDULED] == 20
     leader.machine.close()
+
+
+@pytest.mark.parametrize("task", [Task(), Task(namespace="a")], ids=["invalid", "valid"])
+@pytest.mark.parametrize("size", [1, 2, 100, 400])
+async def test_buffer_is_limited_by_its_tasks_instead_of_its_requests(task: Task, size: int) -> None:
+    """The buffered tasks are converted in one step of the event loop, which no client is charged for."""
+    handled: list[object] = []
+    log, forwarding = TaskLog(cluster_version=4), SimpleNamespace(is_ready_leader=True)
+    host = SimpleNamespace(on_apply=lambda _: None)
+    dispatcher: Any = SimpleNamespace(propose_create=lambda *item: handled.append(item))
+    creator = Creator(build_context(host=host, builder=log.builder, forwarding=forwarding), dispatcher)
+    creator.create(TASKS[0].SerializeToString(), TASKS[0], handled.append)
+    handled.clear()
+    for sent in range(1, 2_000 // size):
+        creator.create_batch(
+            pb.CreateTasksRequest(tasks=[task] * size).SerializeToString(), handled.append, None
+        )
+        assert (sent - len(handled)) * size < MAX_GATHERED_TASKS

@@ -53,10 +53,11 @@ from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.model import NewTask, check_sizes
 
 MAX_GATHERED_TASKS: Final = 256
-"""Number of buffered task creation requests at which the leader proposes a log command immediately.
+"""Number of buffered tasks at which the leader proposes a log command immediately.
 
 The value is a third of the number of requests that streams may have in flight. One command can then be
-replicating while a second is queued and a third is being filled.
+replicating while a second is queued and a third is being filled. The value also limits the time for
+which building the commands blocks the event loop.
 """
 _MAX_TASK_BYTES = MAX_PAYLOAD_BYTES + (64 << 10)
 """Upper bound on the size of a valid CreateTaskRequest, in bytes.
@@ -146,7 +147,7 @@ class Creator:
         self._forwarder = Forwarder(context.forwarding, self._lead_batch)
         self._forwarded_batches: set[asyncio.Task[BatchResponse]] = set()
         self._pending: list[_Pending] = []
-        self._pending_bytes = 0
+        self._pending_bytes = self._pending_tasks = 0
         self._batch = OpenBatch(dispatcher.propose_create, self._propose_pending)
         context.host.on_apply(self._batch.on_apply)
 
@@ -216,12 +217,13 @@ class Creator:
         self._reports.check_disk_space()
         self._pending.append(pending)
         self._pending_bytes += len(pending.data)
+        self._pending_tasks += 1 if pending.is_single else max(len(pending.tasks), 1)
         self._batch.add(pipelined=pipelined)
-        if len(self._pending) >= MAX_GATHERED_TASKS or self._pending_bytes >= GROUP_BYTES:
+        if self._pending_tasks >= MAX_GATHERED_TASKS or self._pending_bytes >= GROUP_BYTES:
             self._batch.end()
 
     def _propose_pending(self) -> None:
-        arrived, self._pending, self._pending_bytes = self._pending, [], 0
+        arrived, self._pending, self._pending_bytes, self._pending_tasks = self._pending, [], 0, 0
         if not self._forwarding.is_ready_leader:
             for pending in arrived:
                 self._retry_or_fail(pending, NotLeader())

@@ -289,6 +289,11 @@ class Consumer:
         self.draining = True
         self._set_credit(self.credit)
 
+    def resume(self) -> None:
+        """Lease tasks to this consumer again, after `drain`."""
+        self.draining = False
+        self.add_credit(0)
+
     def _set_credit(self, credit: int) -> None:
         wants = 0 if self.draining or self.closed else credit
         self._owner.total_credit += wants - self.wants

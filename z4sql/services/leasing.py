@@ -135,6 +135,8 @@ class Leasing:
         while True:
             end.wake.clear()
             end.check_open()
+            if consumer.has_ready and consumer.leasing:
+                await _wait_for_leases_in_flight(consumer, end)
             while consumer.has_ready:
                 async with self._dispatcher.time_slice:
                     deliveries = consumer.take(MAX_TASKS, MESSAGE_BYTES)
@@ -162,6 +164,24 @@ class Leasing:
             return await apply_settlements(consumer, end, request, time_left_s(context))
         finally:
             consumer.leave()
+
+
+async def _wait_for_leases_in_flight(consumer: Consumer, end: StreamEnd) -> None:
+    """Wait for up to `_POLL_S` until the lease commands of `consumer` are applied, and start no others.
+
+    A task that misses the response must be released and leased again, which takes two more commits.
+
+    Raises:
+        CallError: If the dispatcher closes the consumer.
+    """
+    consumer.drain()
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_POLL_S):
+            while consumer.leasing and not consumer.closed:
+                await end.wake.wait()
+                end.wake.clear()
+    consumer.resume()
+    end.check_open()
 
 
 async def apply_settlements(

@@ -21,6 +21,7 @@ import z4sql.grpc_defaults  # noqa: F401 - Test modules import gRPC before any e
 from raftcore.core.errors import StorageError
 from raftcore.storage.kv import Store
 from tests.documents.named_tests import read_module_markers
+from z4sql.client.worker_log import log as worker_log
 from z4sql.testing import TestCluster
 
 # CI images often disable bytecode caching. That makes a peer start 50% slower, and the tests start hundreds.
@@ -61,6 +62,13 @@ def tmp_path(tmp_path: Path) -> Iterator[Path]:
         # Some tests damage or delete the files of an open store.
         with suppress(StorageError):
             store.close()
+
+
+@pytest.fixture
+def caplog(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
+    """Extend pytest's fixture to exclude records that earlier tests left in the queue of the worker's log."""
+    worker_log.flush()
+    return caplog
 
 
 @pytest.fixture(scope="session")

@@ -72,7 +72,7 @@ class Leader:
         dispatcher: Any = SimpleNamespace(propose_create=lambda *item: self._proposed.append(item))
         host = SimpleNamespace(on_apply=lambda _: None)
         forwarding = SimpleNamespace(is_ready_leader=True)
-        self._creator = Creator(
+        self.creator = Creator(
             build_context(host=host, builder=self.log.builder, forwarding=forwarding), dispatcher
         )
         self._numbers: dict[str, int] = {"": -1}
@@ -88,22 +88,26 @@ class Leader:
 
             tasks = [TASKS[number] for number in call.tasks]
             if call.batch_id is None:
-                self._creator.create(tasks[0].SerializeToString(), tasks[0], done)
+                self.creator.create(tasks[0].SerializeToString(), tasks[0], done)
             else:
                 batch = pb.CreateTasksRequest(
                     tasks=tasks, request_id=call.batch_id, with_etags=call.with_etags
                 )
-                self._creator.create_batch(batch.SerializeToString(), done, None)
+                self.creator.create_batch(batch.SerializeToString(), done, None)
         async with asyncio.timeout(60):
             while len(results) < len(calls):
                 await asyncio.sleep(0)
-                proposed, self._proposed = self._proposed, []
-                self.commands += len(proposed)
-                if proposed:
-                    (applied,) = self.machine.apply([self.log.add(*(command for command, _ in proposed))])
-                    for (_, ended), result in zip(proposed, applied, strict=True):
-                        ended(result)
+                self.commit()
         return [self._describe(results[at]) for at in range(len(calls))]
+
+    def commit(self) -> None:
+        """Apply all proposed commands as one log entry."""
+        proposed, self._proposed = self._proposed, []
+        self.commands += len(proposed)
+        if proposed:
+            (applied,) = self.machine.apply([self.log.add(*(command for command, _ in proposed))])
+            for (_, ended), result in zip(proposed, applied, strict=True):
+                ended(result)
 
     def _describe(self, result: CreateResult | BatchResponse | CallError) -> object:
         if isinstance(result, CallError):
@@ -191,3 +195,14 @@ async def test_buffer_is_limited_by_its_tasks_instead_of_its_requests(task: Task
             pb.CreateTasksRequest(tasks=[task] * size).SerializeToString(), handled.append, None
         )
         assert (sent - len(handled)) * size < MAX_GATHERED_TASKS
+
+
+async def test_responses_with_many_invalid_tasks_are_encoded_in_separate_iterations(tmp_path: Path) -> None:
+    leader, responses = Leader(tmp_path), list[object]()
+    data = pb.CreateTasksRequest(tasks=[TASKS[0], *[Task()] * MAX_GATHERED_TASKS]).SerializeToString()
+    for _ in range(3):
+        leader.creator.create_batch(data, responses.append, None)
+    leader.commit()
+    for expected in (1, 2, 3):
+        assert len(responses) == expected
+        await asyncio.sleep(0)

@@ -14,7 +14,7 @@ from typing import ClassVar, Final
 
 from grpc import StatusCode
 
-from raftcore import NotLeader, OutcomeUnknown, PayloadTooLarge, RaftError
+from raftcore import NotLeader, OutcomeUnknown, Pacer, PayloadTooLarge, RaftError
 from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import MAX_METADATA_BYTES, MAX_METADATA_PAIRS, MAX_PAYLOAD_BYTES, MAX_REQUEST_ID_BYTES
@@ -149,6 +149,8 @@ class Creator:
         self._pending: list[_Pending] = []
         self._pending_bytes = self._pending_tasks = 0
         self._batch = OpenBatch(dispatcher.propose_create, self._propose_pending)
+        self._rejections = Pacer(MAX_GATHERED_TASKS)
+        """The responses that report invalid tasks, whose number the cost of a log entry does not limit."""
         context.host.on_apply(self._batch.on_apply)
 
     async def close(self) -> None:
@@ -264,7 +266,12 @@ class Creator:
                 for pending in group:
                     self._retry_or_fail(pending, result)
             elif batch is not None and not batch.is_single:
-                batch.done(encode_batch_response(command, result))
+                if command.invalid and result is not None:
+                    self._rejections.submit(
+                        lambda: batch.done(encode_batch_response(command, result)), len(command.invalid)
+                    )
+                else:
+                    batch.done(encode_batch_response(command, result))
             else:
                 created = command.outcome(result)
                 for position, pending in enumerate(group):

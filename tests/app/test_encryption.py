@@ -10,6 +10,7 @@ import sys
 import traceback
 from base64 import b64encode
 from datetime import date
+from enum import Enum
 from pathlib import Path
 from typing import Any
 
@@ -155,6 +156,7 @@ def test_quoted_value_is_redacted_in_every_form(value: str | float) -> None:
         (b"s3cret", "s3cret"),
         (b"\xff\xfe\0\1", r"\xff\xfe\x00\x01"),
         ({"s3cret"}, "s3cret"),
+        (Enum("Illness", {"A": "asthma"}).A, "asthma"),
         ([Card(number="4111", holder="Marie")], "4111Marie"),
         (date(1984, 3, 7), "1984, 3, 7"),
         (date(1984, 3, 7), "1984-03-07"),

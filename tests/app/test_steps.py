@@ -24,7 +24,7 @@ from z4sql.client import Attempt, Dead, Snooze, Task, TaskFailed, current_attemp
 from z4sql.client.consumer.credit import Credit
 from z4sql.client.consumer.leases import Delivery, LeaseTable
 from z4sql.client.consumer.outbox import Outbox, Outcome
-from z4sql.client.workers.attempts import WrappedHandler, running_attempt
+from z4sql.client.workers.attempts import WrappedHandler, apply_step_verdict, running_attempt
 from z4sql.client.workers.steps import NewStep, StepWriter, Suspended, resolve_with
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import STEPS_SINCE
@@ -126,17 +126,46 @@ def test_suspension_that_gather_returns_does_not_affect_the_result(combine: Any,
         assert task.enqueue().wait() == combine([7])
 
 
-def test_concurrent_sleep_does_not_hide_the_failure_of_a_step() -> None:
+@pytest.mark.parametrize("case", ["step", "wrapped", "group", "verdict"])
+def test_concurrent_sleep_does_not_hide_a_failure(case: str) -> None:
+    async def fail() -> None:
+        raise ExceptionGroup("failed", [OSError()]) if case == "group" else OSError("failed")
+
+    async def branch() -> None:
+        if case == "verdict":
+            raise Dead("failed")
+        try:
+            await current_attempt().step_async("fail", fail)
+        except OSError as error:
+            if case == "wrapped":
+                raise Dead("failed") from error
+            raise
+
+    async def pause() -> None:
+        current_attempt().sleep("pause", 60)
+
     @(app := App("steps")).task(max_attempts=1)
     async def task() -> None:
-        async def pause() -> None:
-            current_attempt().sleep("pause", 60)
+        await asyncio.gather(branch(), pause())
 
-        await asyncio.gather(current_attempt().step_async("divide", divmod, 1, 0), pause())
-
-    with app.capture() as tasks, pytest.raises(ZeroDivisionError):
-        task.enqueue().wait()
+    with app.capture() as tasks, pytest.raises((OSError, ExceptionGroup, Dead), match="failed"):
+        task.enqueue()
+        tasks[0].run()
     assert (tasks[0].state, tasks[0].steps) == ("dead", [])
+
+
+@pytest.mark.parametrize("divisor", [0, 1])
+def test_framework_sees_a_caught_sleep_instead_of_the_outcome(divisor: int) -> None:
+    def body(attempt: Attempt) -> None:
+        with pytest.raises(Snooze), apply_step_verdict():
+            with suppress(Suspended):
+                attempt.sleep("pause", 60)
+            divmod(1, divisor)
+        checked.append(True)
+
+    checked: list[bool] = []
+    capture(body).run()
+    assert checked
 
 
 def test_name_can_be_reused_only_after_its_step_has_failed() -> None:

@@ -21,7 +21,7 @@ from typing import ParamSpec, TypeVar, cast
 
 from z4sql.client.consumer.leases import Delivery, encode_progress
 from z4sql.client.consumer.progress import ProgressSink
-from z4sql.client.errors import HandlerVerdict
+from z4sql.client.errors import HandlerVerdict, flatten_errors
 from z4sql.client.model import Task
 from z4sql.client.origins import Parent, running_parent
 from z4sql.client.worker_log import log
@@ -242,6 +242,20 @@ async def await_handler(running: Awaitable[T]) -> T:
         raise
 
 
+@contextmanager
+def apply_step_verdict() -> Iterator[None]:
+    """Raise the verdict of a step whose `Suspended` the block has caught, in place of the block's outcome."""
+    attempt = running_attempt.get()
+    try:
+        yield
+    except Exception as error:
+        if attempt is not None:
+            attempt._raise_step_verdict(error)
+        raise
+    if attempt is not None:
+        attempt._raise_step_verdict(None)
+
+
 class WrappedHandler:
     """A handler function together with its middleware and the logging of its exceptions.
 
@@ -344,13 +358,6 @@ class _FailureLog:
                 self._attempt._raise_step_verdict(error)
                 raise
             self._attempt._raise_step_verdict(None)
-
-
-def flatten_errors(error: BaseException) -> list[BaseException]:
-    """Return the exceptions in a possibly nested exception group, or ``[error]`` if it is not a group."""
-    if not isinstance(error, BaseExceptionGroup):
-        return [error]
-    return [leaf for item in error.exceptions for leaf in flatten_errors(item)]
 
 
 def _is_unexpected(error: BaseException) -> bool:

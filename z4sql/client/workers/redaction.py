@@ -11,8 +11,9 @@ import re
 import threading
 import traceback
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Set, ValuesView
+from collections.abc import Callable, Iterator, Mapping, Set
 from datetime import date, time
+from enum import Enum
 from functools import cache, wraps
 from typing import Any, Final
 
@@ -30,7 +31,7 @@ class Redactor:
     """The confidential values of one attempt. Any thread may use it."""
 
     def __init__(self) -> None:
-        self._unindexed: list[str] = []
+        self._unindexed: list[object] = []
         """The values that are not in `_pieces` yet. Most attempts never need to redact anything."""
         self._pieces: dict[int, set[str]] = {}
         """The strings to replace, by their length."""
@@ -38,14 +39,16 @@ class Redactor:
 
     def add(self, value: object) -> None:
         """Treat `value` and all values that it contains as confidential."""
-        self._unindexed.extend([leaf for leaf in _list_leaves(value, {}) if len(leaf) >= _MIN_CHARACTERS])
+        self._unindexed.append(value)
 
     def redact(self, text: str) -> str:
         """Return `text` with asterisks in place of the confidential values."""
         hidden = bytearray(len(text))
         with self._lock:
             while self._unindexed:
-                self._index(self._unindexed.pop())
+                for leaf in set(_list_leaves(self._unindexed.pop(), {})):
+                    if len(leaf) >= _MIN_CHARACTERS:
+                        self._index(leaf)
             for size, pieces in list(self._pieces.items()):
                 for start in range(len(text) - size + 1):
                     if text[start : start + size] in pieces:
@@ -96,16 +99,18 @@ def _list_leaves(value: object, visited: dict[int, object]) -> Iterator[str]:
     visited[id(value)] = value
     if hasattr(value, "get_secret_value"):
         value = value.get_secret_value()
+    elif isinstance(value, Enum):
+        value = [str(value), value.value]
     value = read_attributes(value) or value
     if isinstance(value, Mapping):
-        yield from (key for key in map(str, value) if not key.isidentifier())
-        value = value.values()
+        yield from (key for key in map(str, list(value)) if not key.isidentifier())
+        value = list(value.values())
     if isinstance(value, bytes | bytearray):
         yield from (value.decode(errors="replace"), repr(bytes(value))[2:-1])
     elif isinstance(value, date | time):
         yield from (str(value), value.isoformat(), repr(value).partition("(")[2][:-1])
-    elif isinstance(value, list | tuple | deque | Set | ValuesView):
-        for member in value:
+    elif isinstance(value, list | tuple | deque | Set):
+        for member in list(value):  # Another thread may change the collection.
             yield from _list_leaves(member, visited)
     elif value is not None and not isinstance(value, bool):
         yield str(value)

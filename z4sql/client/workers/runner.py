@@ -21,9 +21,9 @@ from z4sql.client.consumer.consumer import Consumer
 from z4sql.client.consumer.leases import TIMED_OUT, Delivery, LeaseRenewer
 from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.consumer.progress import ProgressReporter
-from z4sql.client.errors import Dead, Retry, Snooze, Z4Error, format_error
+from z4sql.client.errors import Dead, Retry, Snooze, Z4Error, flatten_errors, format_error
 from z4sql.client.worker_log import log
-from z4sql.client.workers.attempts import Attempt, WrappedHandler, flatten_errors
+from z4sql.client.workers.attempts import Attempt, WrappedHandler
 from z4sql.client.workers.django_connections import enlarge_pools
 from z4sql.client.workers.failures import describe_error, get_verdict_delay
 from z4sql.client.workers.handlers import (

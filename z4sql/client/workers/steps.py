@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple, NoReturn, Protocol
 
 from z4sql.client.consumer.leases import INTERRUPTED, Delivery
 from z4sql.client.consumer.outbox import Outcome
-from z4sql.client.errors import MAX_DELAY_S, Dead, HandlerVerdict, Snooze, Z4Error
+from z4sql.client.errors import MAX_DELAY_S, Dead, HandlerVerdict, Snooze, Z4Error, flatten_errors
 from z4sql.client.model import Task, to_timedelta
 from z4sql.client.serialization import Serializer, build_result_serializer
 from z4sql.client.workers.deploys import postpone_incompatible, postpone_until_upgrade
@@ -158,7 +158,7 @@ class StepRunner:
         """A future for the end of each running step."""
         self._interrupted_names: set[str] = set()
         """The steps in which the verdict was raised. A value or an error that follows it is meaningless."""
-        self._errors: list[Exception] = []
+        self._errors: list[BaseException] = []
         """The exceptions with which the other steps have failed."""
         self._lock = threading.Lock()
 
@@ -167,8 +167,14 @@ class StepRunner:
 
         ``gather(return_exceptions=True)`` returns `Suspended` in place of a value, which can cause any
         exception later. Only a cancellation or the failure of a concurrent step is known to be independent.
+        The handler's own verdict also takes precedence over a sleep, which could delay it for days.
         """
-        return isinstance(error, Exception | Suspended) and all(error is not own for own in self._errors)
+        if isinstance(error, HandlerVerdict) and error.__cause__ is None and isinstance(self.verdict, Sleep):
+            return False
+        # Middleware and frameworks wrap the failure of a step.
+        origins = error, *flatten_errors(error.__cause__ or error)
+        is_from_step = any(origin is own for origin in origins for own in self._errors)
+        return isinstance(error, Exception | Suspended) and not is_from_step
 
     def run(self, name: str, function: Callable[..., Any], call: Callable[[], Any]) -> Any:
         """Return the value of the step `name`. If it is not stored, `call` runs `function` to compute it."""
@@ -244,7 +250,7 @@ class StepRunner:
             if name not in self._values:
                 self._used_names.discard(name)
             if isinstance(error, Exception) and name not in self._interrupted_names:
-                self._errors.append(error)
+                self._errors.extend(flatten_errors(error))
             with suppress(Exception):  # The exception may be immutable.
                 error.add_note(f"{STEP_NOTE_PREFIX}{name!r}")
             raise

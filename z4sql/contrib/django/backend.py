@@ -279,14 +279,15 @@ class Z4Backend(BaseTaskBackend):
 
 def _call(task: Task, args: Sequence[object], kwargs: Mapping[str, object]) -> object:
     """Return the result of a task's function. `Task.call` would cancel an async one's running steps."""
-    from z4sql.client.workers.attempts import await_handler
+    from z4sql.client.workers.attempts import apply_step_verdict, await_handler
 
     async def call_async() -> object:
         return await await_handler(task.func(*args, **kwargs))
 
-    if inspect.iscoroutinefunction(task.func):
-        return async_to_sync(call_async)()
-    return task.call(*args, **kwargs)
+    with apply_step_verdict():
+        if inspect.iscoroutinefunction(task.func):
+            return async_to_sync(call_async)()
+        return task.call(*args, **kwargs)
 
 
 class _SignatureMismatch(TypeError):

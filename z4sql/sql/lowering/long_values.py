@@ -50,9 +50,10 @@ _COPIES: Final = 3
 """The number of copies of a value that exist in memory while the engine converts and returns it."""
 
 _GROWTH: Final = {
-    **dict.fromkeys(("hex", "to_base64", "quote", "json_quote", "json_array", "json_object"), 2),
+    **dict.fromkeys(("hex", "to_base64", "json_quote", "json_array", "json_object"), 2),
     **dict.fromkeys(("date_format", "time_format"), 5),
     **dict.fromkeys(("substring_index", "find_in_set"), 8),  # They split a string into a list.
+    "quote": 4,  # It can double a string, and copies it for each of the four characters that it escapes.
     "json_pretty": 16,
 }
 """Size of a function's result as a multiple of the size of its arguments. The default is 1."""

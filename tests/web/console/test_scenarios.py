@@ -739,9 +739,12 @@ def test_single_changes_can_be_undone_and_errors_preserve_input(
     page.get_by_label("Due at").fill("+3h")
     press(page, "Set")
     expect(status).to_contain_text("Due at")
-    assert env.client.get("mail_edit", later).deliver_at > before.deliver_at + HOUR
+    assert (moved := env.client.get("mail_edit", later).deliver_at) > before.deliver_at + HOUR
+    # The refresh that follows each change closes the form, so wait for it.
+    expect(page.get_by_label("Due at")).to_have_value(re.compile(f"{moved:%F %R}"))
     press(page, "Undo")
     expect(status).to_contain_text("Undone")
+    expect(page.get_by_label("Due at")).to_have_value(re.compile(f"{before.deliver_at:%F %R}"))
     assert env.client.get("mail_edit", later).deliver_at == before.deliver_at
 
     # An invalid or past time is rejected and does not make the task due.

@@ -77,3 +77,15 @@ def test_labels_of_tenants_above_their_share_are_divided_equally_and_stay_assign
     assigned = set(labels.assigned)
     assert Counter(name[:6] for name in assigned) == {"team_a": MAX_LABELS // 2, "team_b": MAX_LABELS // 2}
     assert set(map(labels.assign, names)) == assigned | {OTHER} and not labels.release(frozenset())
+
+
+@pytest.mark.parametrize("length", [31, 32, 33, 250])
+def test_long_names_share_the_labels_and_release_them(length: int) -> None:
+    labels = NamespaceLabels()
+    for team in "ab":
+        for number in range(2 * MAX_LABELS):
+            labels.assign(f"{team * length}{number or ''}")
+    assert Counter(name[0] for name in labels.assigned) == dict.fromkeys("ab", MAX_LABELS // 2)
+    for _ in range(2):
+        labels.release(set(labels.assigned))
+    assert not labels.assigned

@@ -5,7 +5,7 @@ Clients can create any number of namespaces, so only a limited number of them ge
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass, field
 from heapq import heappush, heappushpop
@@ -23,6 +23,16 @@ MAX_OVERDUE_LABELS: Final = 200
 This applies only to the metric for how long the oldest due task has waited.
 """
 _OVERDUE_S: Final = 60.0
+_MAX_PREFIX_CHARACTERS: Final = 32
+"""The length of the longest prefix that has its own share of the labels. It limits the work for each name."""
+
+
+def _list_branches(namespace: str) -> Iterator[tuple[str, str]]:
+    """Yield each prefix of a name with its next character, and the longest one with the rest of the name."""
+    length = min(len(namespace), _MAX_PREFIX_CHARACTERS)
+    for at in range(length):
+        yield namespace[:at], namespace[at]
+    yield namespace[:length], namespace[length:]
 
 
 class NamespaceLabels:
@@ -36,8 +46,8 @@ class NamespaceLabels:
     def __init__(self) -> None:
         self.assigned: set[str] = set()
         self._missing: Set[str] = frozenset()
-        self._branches: dict[str, Counter[str]] = {}
-        """For each prefix, the number of assigned names by their next character, or "" if they end there."""
+        self._branches: dict[str, Counter[str]] = defaultdict(Counter)
+        """For each prefix, the number of assigned names in each branch. See `_list_branches`."""
         self._displaced: set[str] = set()
 
     def assign(self, namespace: str) -> str:
@@ -56,27 +66,31 @@ class NamespaceLabels:
             self._remove(displaced)
             self._displaced.add(displaced)
         self.assigned.add(namespace)
-        for at in range(len(namespace) + 1):
-            self._branches.setdefault(namespace[:at], Counter())[namespace[at : at + 1]] += 1
+        for prefix, branch in _list_branches(namespace):
+            self._branches[prefix][branch] += 1
         return namespace
 
     def _find_excess(self, namespace: str) -> str | None:
         """Return an assigned name whose prefix has more labels than that of `namespace` would, or None."""
-        for at in range(len(namespace) + 1):
-            if (counts := self._branches.get(name := namespace[:at])) is None:
+        for name, branch in _list_branches(namespace):
+            if (counts := self._branches.get(name)) is None:
                 break
-            if max(counts.values()) > counts[namespace[at : at + 1]] + 1:
-                while character := self._branches[name].most_common(1)[0][0]:
-                    name += character
-                return name
+            if max(counts.values()) > counts[branch] + 1:
+                excess = name
+                while excess in self._branches and (largest := self._branches[excess].most_common(1)[0][0]):
+                    excess += largest
+                return excess
         return None
 
     def _remove(self, namespace: str) -> None:
         self.assigned.remove(namespace)
-        for at in range(len(namespace) + 1):
-            self._branches[namespace[:at]] -= Counter([namespace[at : at + 1]])
-            if not self._branches[namespace[:at]]:
-                del self._branches[namespace[:at]]
+        for prefix, branch in _list_branches(namespace):
+            counts = self._branches[prefix]
+            counts[branch] -= 1
+            if not counts[branch]:
+                del counts[branch]
+            if not counts:
+                del self._branches[prefix]
 
     def release(self, missing: Set[str]) -> Set[str]:
         """Stop reporting deleted namespaces by name, so that other namespaces can take their place.

@@ -30,6 +30,12 @@ SCRIPT_WRITES = 12
 def formed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyCluster]:
     with FaultyCluster(tmp_path_factory.mktemp("cluster")) as cluster:
         cluster.form()
+
+        def count_voters(peer: FaultyPeer) -> list[int]:
+            return [len(shard.member_ids) for shard in info.shards] if (info := info_of(peer)) else []
+
+        # The other shards are created after the cluster can serve tasks.
+        wait_for(lambda: all(count_voters(peer) == [3] * 3 for peer in cluster.members), 60, "all shards")
         yield cluster
 
 

@@ -125,6 +125,7 @@ class Header(LittleEndianStructure):
 
     __slots__ = ()
     _pack_ = 1
+    _layout_ = "ms"  # Python 3.14 warns unless a packed structure names this layout.
 
     version: U8
     state: U8

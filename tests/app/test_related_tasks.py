@@ -12,6 +12,7 @@ from typing import Any
 import httpx
 import pytest
 
+from tests.system.peers import wait_for_all_shards
 from tests.waiting import wait_for
 from z4sql.app import App, TaskHandle
 from z4sql.cli import z4t
@@ -83,9 +84,7 @@ def test_groups_and_batches_span_functions_through_a_leader_change(
     shop = Shop(addresses)
     client, url = shop.app.client, f"http://{addresses[2]}"
     wait_for(lambda: is_serving_sql(peers.peers[2].ports.sql), PATIENCE_S, "the SQL port")
-    wait_for(
-        lambda: sum(len(one.member_ids) for one in client.cluster_info().shards) == 9, PATIENCE_S, "voters"
-    )
+    wait_for_all_shards(client)
     shop.ship.using(batch="import", group="order").enqueue(-1)
     summary = shop.enqueue_batch("import", 6, group="order")
     canceled = shop.enqueue_batch("canceled", 3, delay=3600)

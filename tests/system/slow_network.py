@@ -18,7 +18,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from tests.system.acknowledged import NAMESPACE
-from tests.system.peers import FaultyCluster, FaultyPeer, readiness
+from tests.system.peers import FaultyCluster, FaultyPeer, readiness, wait_for_all_shards
 from tests.waiting import wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.cli import z4t
@@ -88,13 +88,8 @@ class DistantCluster(FaultyCluster):
     def wait_ready(self) -> None:
         for peer in self.members:
             wait_for(lambda peer=peer: readiness(peer) == "ok\n", 60, f"{peer.name} to be ready")
-        # The other shards get their voters after the tasks do, which takes many round trips.
         with self.connect(self.members[0]) as client:
-            wait_for(
-                lambda: [len(shard.member_ids) for shard in client.cluster_info().shards] == [3] * 3,
-                60,
-                "three voters in every shard",
-            )
+            wait_for_all_shards(client)
 
 
 def report(step: str) -> None:

@@ -17,7 +17,7 @@ from tests.cli.runner import run_cli
 from tests.samples import first_seed
 from tests.system.acknowledged import Writer
 from tests.system.idle_process import IdleProcess
-from tests.system.peers import FaultyCluster, FaultyPeer, info_of
+from tests.system.peers import FaultyCluster, FaultyPeer, info_of, wait_for_all_shards
 from tests.system.syncs import CountedSyncs
 from tests.waiting import wait_for
 from z4sql.client import Client, Z4Error
@@ -30,12 +30,9 @@ SCRIPT_WRITES = 12
 def formed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyCluster]:
     with FaultyCluster(tmp_path_factory.mktemp("cluster")) as cluster:
         cluster.form()
-
-        def count_voters(peer: FaultyPeer) -> list[int]:
-            return [len(shard.member_ids) for shard in info.shards] if (info := info_of(peer)) else []
-
-        # The other shards are created after the cluster can serve tasks.
-        wait_for(lambda: all(count_voters(peer) == [3] * 3 for peer in cluster.members), 60, "all shards")
+        for peer in cluster.members:
+            with Client(peer.service_address) as client:
+                wait_for_all_shards(client)
         yield cluster
 
 

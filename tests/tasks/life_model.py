@@ -126,6 +126,7 @@ class LifecycleModel:
             return SettleOutcome.STALE
         if item.started_us:
             task.last_attempt_at_us = max(item.started_us, (task.last_attempt_at_us or 0) + 1)
+            task.revision += 1
         if kind is SettleKind.START:
             return SettleOutcome.DONE
         if expired:

@@ -119,7 +119,8 @@ class World(Cluster):
         self.restart(node.core.state.node, self.random.randrange(len(node.unsynced) + 1))
 
     def see(self, node: Node) -> None:
-        for index, entry in node.applied.items():
+        for index in node.applied.keys() - self.acknowledged.keys():
+            entry = node.applied[index]
             if self.proposed.get(EntryId(entry.term, entry.index)) is not None:
                 self.acknowledged[index] = entry.data
         for id in list(node.reads):

@@ -306,6 +306,43 @@ def test_step_that_outlives_its_timeout_counts_as_interrupted() -> None:
     assert attempt.has_seen_cancellation
 
 
+@pytest.mark.parametrize("case", ["handler", "enclosing step", "step", "polling step", "own timeout"])
+async def test_caught_cancellation_yields_no_result_and_no_step(case: str) -> None:
+    stored: list[NewStep | None] = []
+
+    class Sink:
+        def submit(self, step: NewStep | None) -> Any:
+            stored.append(step)
+            return resolve_with(None)
+
+    async def work() -> None:
+        if case != "own timeout":
+            attempt.cancel("the worker stopped")
+        if case == "polling step" and attempt.is_canceled:
+            return
+        running.cancel()
+        await asyncio.Event().wait()
+
+    async def catch() -> str:
+        with suppress(BaseException):
+            await (work() if case in ("step", "polling step") else attempt.step_async("work", work))
+        return "incomplete"
+
+    async def handle(_: Task) -> str:
+        return await (catch() if case == "handler" else attempt.step_async("outer", catch))
+
+    attempt, context = Attempt(Task.from_message(pb.Task()), step_sink=Sink()), copy_context()
+    context.run(running_attempt.set, attempt)
+    running = asyncio.create_task(
+        context.run(WrappedHandler(handle, (), None), attempt.task), context=context
+    )
+    await asyncio.wait([running])
+    if case == "own timeout":
+        assert running.result() == "incomplete" and any(stored)
+    else:
+        assert isinstance(running.exception(), Snooze) and not any(stored)
+
+
 def test_secret_is_never_replaced_with_asterisks() -> None:
     def read_token() -> list[SecretStr]:
         return [SecretStr("token")]

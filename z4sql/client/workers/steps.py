@@ -135,6 +135,7 @@ class StepState(Protocol):
     task: Task
     step_cipher: StepCipher | None
     encrypts_steps: bool
+    has_seen_cancellation: bool
 
     @property
     def is_canceled(self) -> bool:
@@ -199,6 +200,11 @@ class StepRunner:
             # A task group would cancel the other steps as soon as this one raises.
             await self.wait_for_others()
             raise
+        except asyncio.CancelledError:
+            # Set the verdict, in case the handler catches the cancellation and returns.
+            with suppress(Suspended, Dead):
+                self._check_canceled(None)
+            raise
 
     async def wait_for_others(self) -> None:
         """Wait until the running steps are stored, unless the caller is itself part of a step."""
@@ -213,6 +219,9 @@ class StepRunner:
             await self._submit_async(None)
             if isinstance(returned := call(), Awaitable):
                 returned = await returned
+            if (running := asyncio.current_task()) is not None and running.cancelling():
+                # The function has caught a cancellation, which matters if the worker requested it.
+                self._check_canceled(None)
             step, value = self._encode(name, returned, serializer)
             await self._submit_async(step)
             return value
@@ -285,6 +294,9 @@ class StepRunner:
     def _encode(self, name: str, returned: object, serializer: Serializer) -> tuple[NewStep, Any]:
         """Return the step to store, and its value as a later attempt would load it."""
         attempt = self._attempt
+        if attempt.has_seen_cancellation:
+            # The function may have returned early, so its value may be incomplete.
+            self._end(Snooze(0, INTERRUPTED))
         if name in self._interrupted_names:
             self._end_if(self.verdict)
         try:

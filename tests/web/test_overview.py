@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Mapping, Sequence
-from datetime import timedelta
+from datetime import datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -152,6 +152,34 @@ async def test_overview_is_incomplete_until_charts_are_loaded(
             await asyncio.sleep(0.01)
     assert now["chart_error"] == "SQL is disabled" and not now["is_complete"]
     machine.close()
+
+
+def test_sleep_neither_hides_a_failure_nor_counts_as_lateness() -> None:
+    with TestCluster(timeout_s=60) as cluster:
+        client = cluster.client
+        for namespace, sleep in (("long", timedelta(days=14)), ("short", timedelta(hours=1))):
+            client.namespaces.set(namespace, min_backoff=timedelta(hours=1))
+            for outcome in ("dead", "nack"):
+                client.create(namespace, metadata={"outcome": outcome})
+            with client.consume(namespace, limit=2) as deliveries:
+                for delivery in deliveries:
+                    delivery.sleep("trial", sleep)
+            cluster.clock.advance(sleep)
+            with client.consume(namespace, limit=2) as deliveries:
+                for delivery in deliveries:
+                    getattr(delivery, delivery.task.metadata["outcome"])("offer rejected")
+
+        def fetch_complete() -> Any:
+            with urlopen(f"http://{cluster.address}/v1/overview", timeout=60) as response:  # noqa: S310
+                content = json.load(response)
+            return sum(error["tasks"] for error in content["errors"]) == 4 and content
+
+        content = wait_for(fetch_complete, 90, "the errors of all four tasks")
+        (error,) = content["errors"]
+        assert sorted(error["namespaces"]) == ["long", "short"]
+        first_due = min(task.deliver_at for task in client.list("long"))
+        assert datetime.fromisoformat(error["search"]["from"]) <= first_due
+        assert content["lateness"] == []
 
 
 @pytest.mark.long

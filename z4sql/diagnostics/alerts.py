@@ -101,13 +101,15 @@ class ErrorGroup:
     recently_dead: int
     since: datetime
     last: datetime
+    first_due: datetime | None = None
+    """The earliest due time of the tasks, if it is more than six hours ago."""
 
     @property
     def search(self) -> Mapping[str, str]:
         """The console search parameters that find these tasks."""
         return {
             "ns": _join_namespaces(self.namespaces),
-            "from": "-6h",
+            "from": format_timestamp(self.first_due.replace(microsecond=0)) if self.first_due else "-6h",
             "to": "+6h",
             "fingerprint": self.fingerprint,
         }

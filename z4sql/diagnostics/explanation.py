@@ -206,7 +206,7 @@ def _explain_done(task: Task) -> list[str]:
 
 
 def _format_lateness(task: Task, started_at: datetime) -> str:
-    if task.attempts != 1 or started_at < task.deliver_at:
+    if task.attempts != 1 or task.steps or started_at < task.deliver_at:
         return ""
     return f", {format_duration(started_at - task.deliver_at)} after it was due"
 

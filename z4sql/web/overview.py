@@ -90,6 +90,7 @@ _STEP_S: Final = 600
 """Width of a chart's time slot, in seconds. The SQL statements below repeat this number."""
 _WINDOW: Final = timedelta(hours=6)
 _HOUR: Final = timedelta(hours=1)
+_EARLIEST: Final = datetime(1000, 1, 1, tzinfo=UTC)
 _RECENT: Final = timedelta(minutes=10)
 _LATE_US: Final = 1_000_000
 _DUE_TTL_US: Final = 300_000_000
@@ -124,23 +125,38 @@ _CHART: Final = (
 )
 _LATENESS: Final = (
     "SELECT UNIX_TIMESTAMP(deliver_at) DIV 600 AS slot, FLOOR(2 * LOG2(lateness_ms + 1)) AS size,"
-    " COUNT(*) AS n FROM tasks WHERE {where} AND attempts = 1 AND lateness_ms IS NOT NULL GROUP BY slot, size"
+    " COUNT(*) AS n FROM tasks WHERE {where} AND attempts = 1 AND lateness_ms IS NOT NULL"
+    " AND last_step IS NULL GROUP BY slot, size"
 )
 """The SQL query for a histogram of delivery lateness in each time slot.
 
 The buckets grow by a factor of the square root of 2, which suits a logarithmic chart and produces few rows.
+Tasks that have steps are omitted, because their `lateness_ms` includes their sleeps.
 """
 _LAST_HOUR: Final = (
     "SELECT namespace, SUM(state = 'done') AS done, SUM(last_attempt_at >= ?) AS tried"
     " FROM tasks WHERE {where} GROUP BY namespace"
 )
-_ERRORS: Final = (
+_SELECT_ERRORS: Final = (
     "SELECT error_fingerprint AS error, namespace, MIN(last_error) AS example,"
     " COUNT(*) AS n, SUM(state = 'dead') AS dead, SUM(state = 'dead' AND finished_at >= ?) AS died,"
-    " MIN(deliver_at) AS since, MAX(last_attempt_at) AS last FROM tasks WHERE {where}"
+    " MAX(last_attempt_at) AS last"
+)
+_ERRORS: Final = (
+    f"{_SELECT_ERRORS}, MIN(deliver_at) AS since FROM tasks WHERE {{where}}"
     " AND state IN ('scheduled', 'dead') AND last_error <> ''"
     " GROUP BY error, namespace ORDER BY n DESC LIMIT 200"
 )
+_ERRORS_OF_OLD_TASKS: Final = tuple(
+    f"{_SELECT_ERRORS}, MIN(last_attempt_at) AS since, MIN(deliver_at) AS first_due"
+    f" FROM {view} WHERE {{where}} AND last_attempt_at >= ? AND last_error <> ''"
+    " GROUP BY error, namespace ORDER BY n DESC LIMIT 200"
+    for view in ("failing", "dead")
+)
+"""The SQL queries for tasks that have failed recently, but were due before the charts begin.
+
+Sleeps, backlogs and redrives cause such failures. The views find them without a scan of all older tasks.
+"""
 _BLOCKED: Final = (
     "SELECT namespace, group_name, limit_key, SUM(state = 'scheduled' AND next_attempt_at < ?) AS n,"
     " MIN(IF(state = 'scheduled', deliver_at, NULL)) AS since, MAX(last_attempt_at) AS last FROM tasks"
@@ -470,17 +486,21 @@ class Overview:
         begin, end = now - _WINDOW, now + _WINDOW
         if not scope.charted:
             return _Charts(now)
-        recent = _to_sql(now - _RECENT)
+        recent, hour_ago = _to_sql(now - _RECENT), _to_sql(now - _HOUR)
         with_lanes = await asyncio.to_thread(
             _filter_with_lanes, require_open(self._state.reader()), scope.charted
         )
         chart, sizes, errors, hour, blocked_rows = await asyncio.gather(
             self._select(user, _CHART, scope.charted, begin, end),
             self._select(user, _LATENESS, scope.charted, begin, now),
-            self._select(user, _ERRORS, scope.for_errors, begin, end, before=_to_sql(now - _HOUR)),
+            self._select(user, _ERRORS, scope.for_errors, begin, end, before=hour_ago),
             self._select(user, _LAST_HOUR, scope.counted, now - _HOUR, now, before=recent),
             self._select(user, _BLOCKED, with_lanes, begin, now, before=recent, after=recent),
         )
+        for query in _ERRORS_OF_OLD_TASKS:
+            errors += await self._select(
+                user, query, scope.for_errors, _EARLIEST, begin, before=hour_ago, after=_to_sql(begin)
+            )
         return _Charts(
             now,
             _build_bars(chart),
@@ -489,7 +509,7 @@ class Overview:
             sum(row["done"] or 0 for row in hour),
             {row["namespace"]: row["tried"] or 0 for row in hour},
             [_to_blocked_lane(row) for row in blocked_rows if row["n"] >= MIN_FAILING_TASKS],
-            len(errors) == _MAX_ERROR_ROWS or len({row["error"] for row in errors}) > _MAX_CHARTED,
+            len(errors) >= _MAX_ERROR_ROWS or len({row["error"] for row in errors}) > _MAX_CHARTED,
         )
 
     async def _select(
@@ -829,12 +849,13 @@ def _group_errors(rows: Sequence[Row]) -> list[ErrorGroup]:
         ErrorGroup(
             fingerprint=items[0]["error"],
             example=items[0]["example"],
-            namespaces=[row["namespace"] for row in items],
+            namespaces=list(dict.fromkeys(row["namespace"] for row in items)),
             tasks=sum(row["n"] for row in items),
             dead=sum(row["dead"] for row in items),
             recently_dead=sum(row["died"] or 0 for row in items),
             since=min(_from_sql(row["since"]) for row in items),
             last=max(_from_sql(row["last"] or row["since"]) for row in items),
+            first_due=min((_from_sql(row["first_due"]) for row in items if "first_due" in row), default=None),
         )
         for items in errors.values()
     ]

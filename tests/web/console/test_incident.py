@@ -10,7 +10,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from urllib.parse import parse_qs
 
@@ -227,6 +227,24 @@ def test_task_view_shows_the_steps_and_the_sleep(page: Page, incident: Incident)
     open_view(page, f"#/tasks/onboarding/{task_id}")
     expect(section(page, "Steps")).to_contain_text("sleeping in trial")
     expect(section(page, "Steps").locator("code")).to_have_text(json.dumps(MARKUP))
+    open_view(page, "#/tasks?ns=onboarding")
+    expect(rows(page)).to_contain_text(re.compile("resumes in .*, after trial"))
+
+
+@pytest.mark.parametrize("outcome", ["dead", "nack"])
+def test_recent_failure_of_an_old_task_is_shown(page: Page, incident: Incident, outcome: str) -> None:
+    namespace, error = f"trial_{outcome}", f"offer rejected with {outcome}"
+    incident.client.create(namespace, deliver_at=datetime.now(UTC) - timedelta(days=14))
+    with incident.client.consume(namespace, limit=1) as deliveries:
+        for delivery in deliveries:
+            getattr(delivery, outcome)(error)
+    open_view(page, f"#/namespaces/{namespace}")
+    expect(page.locator("main")).to_contain_text(error)
+    open_view(page, f"#/errors?ns={namespace}")
+    page.get_by_role("link", name="Include these tasks").click()
+    expect(rows(page)).to_contain_text(error)
+    expect(page.locator("main .notice")).to_have_count(0)
+    incident.client.namespaces.delete(namespace)
 
 
 def test_scoped_batch_is_shown_in_each_namespace_and_links_to_all_its_tasks(page: Page) -> None:

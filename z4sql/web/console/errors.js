@@ -19,7 +19,7 @@ import {
 } from "./dom.js";
 import { SUMMARY_OPTIONS, SUMMARY_REFRESH_S, filterForm, planSummary } from "./filters.js";
 import { toError, toErrors, toTask, toTasks } from "./links.js";
-import { exactTerm } from "./search.js";
+import { exactTerm, selectOldFailedTasks } from "./search.js";
 import { TASK_COLUMNS, taskTable } from "./tasks.js";
 import { formatCount, formatPercent, formatRelative, formatTime, parseTimestamp, plural } from "./times.js";
 
@@ -141,6 +141,20 @@ const redriveButton = (search, { fingerprint, dead }, { hasRole, runAction }, ki
 
 const twoLines = (first, second) => [h("div", {}, first), h("div", { class: "muted", title: second }, second)];
 
+// Return a notice that offers to extend the time range, if tasks that were due before it have failed since it began.
+async function fetchOldTasksNote({ names, from }, filters) {
+  const [tasks, params] = selectOldFailedTasks("deliver_at", names, from),
+    [{ first_due: due }] = await queryRows(`SELECT MIN(deliver_at) AS first_due FROM (${tasks}) AS failed`, params);
+  if (!due) return null;
+  const href = toErrors({ ...filters, from: new Date(parseTimestamp(due) - 1000).toISOString() });
+  return h(
+    "p",
+    { class: "notice below" },
+    "Some tasks that were due before this time range have failed since it began. ",
+    h("a", { href }, "Include these tasks"),
+  );
+}
+
 export async function errorListView({ query }, context) {
   const { filters, search, note, sharedFilters } = await planSummary(query),
     canRedrive = context.hasRole("operate");
@@ -149,6 +163,7 @@ export async function errorListView({ query }, context) {
     return { groups, trendOf: groups.length > 0 && (await fetchTrends(failures, groups, SPARK_BARS)) };
   };
   const { groups = [], trendOf, estimateNote } = search ? await loadFailures(search, context.force, load) : {};
+  const oldTasksNote = search && (await fetchOldTasksNote(search, filters));
   const cells = (group) => [
     twoLines(
       h(
@@ -185,6 +200,7 @@ export async function errorListView({ query }, context) {
     nodes: [
       viewHeader(h("h1", {}, "Errors"), sqlLink(groups.sql)),
       filterForm(filters, toErrors),
+      oldTasksNote,
       estimateNote,
       h(
         "section",

@@ -21,7 +21,7 @@ import {
 import { encodeListItem, toErrors, toNames, toNamespace, toNamespaces, toTasks, toTasksBetween } from "./links.js";
 import { QUERY_TIMEOUT, call, fetchOverview, isSqlDown, placeholders, queryRows, describeShown } from "./api.js";
 import { schedulesPanel } from "./schedules.js";
-import { escapeLike, exactTerm } from "./search.js";
+import { escapeLike, exactTerm, selectOldFailedTasks } from "./search.js";
 import { TASK_COLUMNS, taskTable } from "./tasks.js";
 import {
   formatRelative,
@@ -375,7 +375,8 @@ export async function namespaceView({ names: [name] }, context) {
     from = now - 6 * HOUR_MS,
     to = now + 6 * HOUR_MS,
     rangeParams = [name, toSqlTimestamp(from), toSqlTimestamp(to)];
-  const where = "namespace = ? AND deliver_at >= ? AND deliver_at < ?";
+  const where = "namespace = ? AND deliver_at >= ? AND deliver_at < ?",
+    [oldTasks, oldParams] = selectOldFailedTasks(TASK_COLUMNS, [name], from);
   const [settings, { 0: counts }, chartRows, consumers, latest, schedulePage, lanes, batches, quotaPage] =
     await Promise.all([
       call("Admin/GetNamespace", { namespace: name }),
@@ -392,8 +393,8 @@ export async function namespaceView({ names: [name] }, context) {
       ).catch((error) => error),
       orUnavailable(
         queryRows(
-          `SELECT ${TASK_COLUMNS} FROM tasks WHERE ${where} AND last_error <> '' ORDER BY deliver_at DESC LIMIT 8`,
-          rangeParams,
+          `(SELECT ${TASK_COLUMNS} FROM tasks WHERE ${where} AND last_error <> '' ORDER BY deliver_at DESC LIMIT 8) UNION ALL ${oldTasks} ORDER BY deliver_at DESC LIMIT 8`,
+          [...rangeParams, ...oldParams],
         ),
       ),
       call("Schedules/ListSchedules", { namespace: name }),
@@ -568,7 +569,7 @@ export async function namespaceView({ names: [name] }, context) {
             h("a", { href: toErrors({ ns: encodeListItem(name) }) }, "Group by cause"),
             sqlLink(latest.sql, "quiet"),
           ],
-          "tasks due within 6 hours of now",
+          "tasks due or attempted within 6 hours of now",
           !Array.isArray(latest)
             ? unavailable(latest)
             : latest.length

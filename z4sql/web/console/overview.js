@@ -294,7 +294,7 @@ export async function overviewView(_at, { session, hasRole, runAction }) {
         ),
         panel(
           ["Errors", h("a", { href: toErrors() }, "All")],
-          `${data.errors.length > MAX_ERRORS ? `the ${MAX_ERRORS} most frequent, ` : ""}tasks due within 6 hours of now`,
+          `${data.errors.length > MAX_ERRORS ? `the ${MAX_ERRORS} most frequent, ` : ""}tasks due or attempted within 6 hours of now`,
           data.errors.length
             ? h(
                 "ol",

@@ -225,6 +225,17 @@ export async function planSearch(query, { all: isExhaustive = false } = {}) {
   return { from, to, names: named, parts };
 }
 
+// Return a query and its parameters for the tasks that were due before `from`, but have failed since then. Sleeps,
+// backlogs and redrives cause such failures. The views find them without a scan of all older tasks.
+export function selectOldFailedTasks(columns, names, from) {
+  const where = `namespace IN (${placeholders(names)}) AND deliver_at < ? AND last_attempt_at >= ? AND last_error <> ''`,
+    params = [...names, toSqlTimestamp(from), toSqlTimestamp(from)];
+  return [
+    `SELECT ${columns} FROM failing WHERE ${where} UNION ALL SELECT ${columns} FROM dead WHERE ${where}`,
+    [...params, ...params],
+  ];
+}
+
 // Return at most `limit` tasks from `parts`, each ordered by due time. `columns` must include deliver_at and id.
 // `filter` is an additional condition.
 export async function fetchTasks(parts, columns, limit, [filter, values = []]) {

@@ -54,7 +54,7 @@ const PAGE_SIZE = 50,
   CHART_MARGIN_MS = 1_800_000;
 // The columns that `taskTable` needs.
 export const TASK_COLUMNS =
-  "namespace, id, task_name, arguments, state, deliver_at, metadata, attempts, next_attempt_at, lease_owner, lease_until, last_error, lateness_ms, duration_ms, group_name, limit_key, after_batch, progress";
+  "namespace, id, task_name, arguments, state, deliver_at, metadata, attempts, next_attempt_at, lease_owner, lease_until, last_error, lateness_ms, duration_ms, group_name, limit_key, after_batch, progress, last_step";
 const EXPORTED_COLUMNS = [
   ...["namespace", "id", "task_name", "arguments", "state", "deliver_at", "metadata", "attempts"],
   ...["next_attempt_at", "last_error", "finished_at", "lateness_ms"],
@@ -79,10 +79,11 @@ export function describeLastEvent(task) {
     case "canceled":
       return task.attempts ? `canceled after ${plural(task.attempts, "attempt")}` : "canceled before it was delivered";
     case "done":
+      if (task.last_step) return `finished after the step ${task.last_step}`;
       return `ran for ${formatDuration(task.duration_ms ?? 0)}, ${task.attempts > 1 ? `in attempt ${task.attempts}` : `started ${formatDuration(task.lateness_ms ?? 0)} after it was due`}`;
     default: {
       const late = formatDuration(now - next);
-      if (next > now) return "not due yet";
+      if (next > now) return task.last_step ? `resumes ${formatRelative(next)}, after ${task.last_step}` : "not due yet";
       // These tasks may be blocked by other tasks instead of lacking a consumer. The task view shows the cause.
       if (task.after_batch) return `due for ${late}, after the batch ${task.after_batch}`;
       if (task.group_name) return `due for ${late}, in the group ${task.group_name}`;

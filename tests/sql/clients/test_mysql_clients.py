@@ -131,7 +131,7 @@ def test_mysql_client_works_interactively(peer: MatrixPeer) -> None:
             (
                 *(
                     f"--ignore-table=z4.{name}"
-                    for name in ("tasks", "task_events", "task_failures", "task_steps")
+                    for name in ("tasks", "task_events", "task_failures", "task_steps", "task_explanations")
                 ),
                 "z4",
             ),

@@ -193,7 +193,8 @@ async def test_expression_stays_within_memory_limit(
             code, growth_mb = await server.run(ATTACKS[name])
             print(f"{name}: error {code}, {growth_mb} MB")
             # On a busy machine, the server's time limit (3024) may stop a query first.
-            assert code in (0, 1104, 1153, 1436, 1525, 3024, 3684, 3699), name
+            # Assignments may reach the limit on user variables (3170) first.
+            assert code in (0, 1104, 1153, 1436, 1525, 3024, 3170, 3684, 3699), name
             if growth_mb > limit_mb + MARGIN_MB:
                 exceeded[name] = growth_mb
     assert not exceeded

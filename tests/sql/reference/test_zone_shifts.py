@@ -226,7 +226,9 @@ def statements_of_zone(program: str, name: str) -> list[str]:
     tool = shutil.which("mysql_tzinfo_to_sql", path=f"{Path(program).parent}:{os.environ['PATH']}")
     if tool is None:
         pytest.skip("mysql_tzinfo_to_sql is neither beside the server nor on the path")
-    path = next(path for folder in TZPATH if (path := Path(folder) / name).exists())
+    # MySQL finds no transitions in the slim TZif files that conda's Python uses, so prefer the system's.
+    folders = "/usr/share/zoneinfo", *TZPATH
+    path = next(path for folder in folders if (path := Path(folder) / name).exists())
     completed = subprocess.run(
         [tool, str(path), name], check=True, capture_output=True, timeout=60, text=True
     )

@@ -256,7 +256,7 @@ def test_author_is_authenticated_through_a_follower_and_diagnosis_works_without_
 
         second.kill()
         wait_for(lambda: "quorum is lost" in str(select("SELECT message FROM alerts")), 60, "the alert")
-        assert "has no leader" in str(select("SELECT message FROM alerts"))
+        wait_for(lambda: "has no leader" in str(select("SELECT message FROM alerts")), 60, "no leader")
         assert explain(port, "a.mail", ids[2], "ada", "pw").startswith("This peer cannot reach a leader")
         second.start()
         wait_for(

@@ -15,11 +15,12 @@ from celery import exceptions, states
 from celery.backends.base import KeyValueStoreBackend
 from kombu.utils.encoding import bytes_to_str, str_to_bytes
 
-from z4sql.client.errors import InvalidArgument, QuotaExceeded, Z4Error
+from z4sql.client.errors import InvalidArgument, PreconditionFailed, QuotaExceeded, Z4Error
 from z4sql.contrib.celery import large_values
 from z4sql.contrib.celery.chords import Chord, Outcome
 from z4sql.contrib.celery.cluster import MAX_TTL_MS, TRANSIENT_ERRORS, Cluster
 from z4sql.contrib.celery.options import warn_about_ignored
+from z4sql.proto import z4_pb2 as pb
 
 _QUICK_POLL_S: Final = 0.02
 """The polling interval at the start of a wait, so that a short task does not take Celery's 0.5 s."""
@@ -47,7 +48,9 @@ class Backend(KeyValueStoreBackend):
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
 
     def get(self, key: bytes) -> bytes | None:
-        found = self.cluster.read_key(bytes_to_str(key))
+        return self._unpack(self.cluster.read_key(bytes_to_str(key)))
+
+    def _unpack(self, found: pb.Key | None) -> bytes | None:
         try:
             return None if found is None else large_values.unpack(self.cluster, found.value)
         except ValueError:
@@ -56,7 +59,7 @@ class Backend(KeyValueStoreBackend):
     def mget(self, keys: list[bytes]) -> list[bytes | None]:
         return [self.get(key) for key in keys]
 
-    def set(self, key: bytes, value: str | bytes, expires: Any = None) -> None:
+    def set(self, key: bytes, value: str | bytes, expires: Any = None, version: int | None = None) -> None:
         name, ttl_ms = (
             bytes_to_str(key),
             math.ceil(1000 * ((self.expires if expires is None else expires) or 0)),
@@ -64,19 +67,32 @@ class Backend(KeyValueStoreBackend):
         if ttl_ms > MAX_TTL_MS:
             ttl_ms = 0
         try:
-            self.cluster.set_key(
-                name, large_values.pack(self.cluster, name, str_to_bytes(value), ttl_ms), ttl_ms
-            )
+            packed = large_values.pack(self.cluster, name, str_to_bytes(value), ttl_ms)
+            self.cluster.set_key(name, packed, ttl_ms, expected_version=version)
         except InvalidArgument as error:
             raise exceptions.BackendStoreError(f"cannot store the result in z4: {error}") from error
 
     def _set_with_state(self, key: bytes, value: str | bytes, state: str) -> None:
         expires = self.app.conf.get("result_failure_expires") if state == states.FAILURE else None
+        write = self.set if state == states.SUCCESS else self._set_unless_succeeded
         try:
-            self.set(key, value, None if expires is None else self.prepare_expires(expires))
+            write(key, value, None if expires is None else self.prepare_expires(expires))
         except QuotaExceeded as error:
             # Celery would report a task that has succeeded as failed. With `track_started`, it would not run.
             _log.error("dropped the result %s in the state %s: %s", bytes_to_str(key), state, error)
+
+    def _set_unless_succeeded(self, key: bytes, value: str | bytes, expires: Any) -> None:
+        """Store a state unless the task has succeeded.
+
+        Celery's own check is not atomic, and a retry can succeed before the failed attempt has stored RETRY.
+        """
+        while True:
+            found = self.cluster.read_key(bytes_to_str(key))
+            if (stored := self._unpack(found)) and self.decode_result(stored)["status"] == states.SUCCESS:
+                return
+            with suppress(PreconditionFailed):
+                self.set(key, value, expires, 0 if found is None else found.version)
+                return
 
     def delete(self, key: bytes) -> None:
         self.cluster.delete_key(bytes_to_str(key))

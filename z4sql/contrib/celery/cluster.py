@@ -150,13 +150,16 @@ class Cluster:
         except NotFound:
             return None
 
-    def set_key(self, key: str, value: bytes, ttl_ms: int = 0, lease: str = "") -> None:
+    def set_key(
+        self, key: str, value: bytes, ttl_ms: int = 0, lease: str = "", expected_version: int | None = None
+    ) -> None:
         request = pb.SetKeyRequest(
             request_id=new_request_id(),
             key=self.prefix + key,
             value=value,
             ttl_ms=ttl_ms,
             lease=lease and self.prefix + lease,
+            expected_version=expected_version,
         )
         self.call(Rpc.SET_KEY, request, pb.WriteKeysResponse)
 

@@ -25,6 +25,8 @@ from z4sql.proto import z4_pb2 as pb
 _QUICK_POLL_S: Final = 0.02
 """The polling interval at the start of a wait, so that a short task does not take Celery's 0.5 s."""
 _OPTIONS: Final = ("global_keyprefix", "result_chord_ordered")
+_RETRIES: Final = "z4_retries"
+"""The key in a stored result for the number of retries before the attempt that stored it, unless it is 0."""
 
 _log = logging.getLogger(__name__)
 
@@ -72,23 +74,29 @@ class Backend(KeyValueStoreBackend):
         except InvalidArgument as error:
             raise exceptions.BackendStoreError(f"cannot store the result in z4: {error}") from error
 
+    def _get_result_meta(self, result: Any, state: str, traceback: Any, request: Any, **kwargs: Any) -> Any:
+        meta = super()._get_result_meta(result, state, traceback, request, **kwargs)
+        if state != states.SUCCESS and (retries := getattr(request, "retries", 0)):
+            meta[_RETRIES] = retries
+        return meta
+
     def _set_with_state(self, key: bytes, value: str | bytes, state: str) -> None:
         expires = self.app.conf.get("result_failure_expires") if state == states.FAILURE else None
-        write = self.set if state == states.SUCCESS else self._set_unless_succeeded
+        write = self.set if state == states.SUCCESS else self._set_unless_outdated
         try:
             write(key, value, None if expires is None else self.prepare_expires(expires))
         except QuotaExceeded as error:
             # Celery would report a task that has succeeded as failed. With `track_started`, it would not run.
             _log.error("dropped the result %s in the state %s: %s", bytes_to_str(key), state, error)
 
-    def _set_unless_succeeded(self, key: bytes, value: str | bytes, expires: Any) -> None:
-        """Store a state unless the task has succeeded.
+    def _set_unless_outdated(self, key: bytes, value: str | bytes, expires: Any) -> None:
+        """Store a state unless the stored one takes precedence.
 
-        Celery's own check is not atomic, and a retry can succeed before the failed attempt has stored RETRY.
+        Celery's own check is not atomic, and a retry can finish before the failed attempt has stored RETRY.
         """
         while True:
             found = self.cluster.read_key(bytes_to_str(key))
-            if (stored := self._unpack(found)) and self.decode_result(stored)["status"] == states.SUCCESS:
+            if (stored := self._unpack(found)) and _is_outdated(self.decode(value), self.decode(stored)):
                 return
             with suppress(PreconditionFailed):
                 self.set(key, value, expires, 0 if found is None else found.version)
@@ -163,3 +171,9 @@ class Backend(KeyValueStoreBackend):
             raise exceptions.TimeoutError("The operation timed out.")
         finally:
             cluster.connection.close()
+
+
+def _is_outdated(meta: dict[str, Any], stored: dict[str, Any]) -> bool:
+    """Return True if the task has succeeded, or if `meta` announces a retry that has already started."""
+    is_earlier = meta.get(_RETRIES, 0) < stored.get(_RETRIES, 0)
+    return bool(stored["status"] == states.SUCCESS or (meta["status"] == states.RETRY and is_earlier))

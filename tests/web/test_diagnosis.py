@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from http.client import HTTPConnection
+from pathlib import Path
 from typing import Any
 
 import pymysql
@@ -262,3 +263,21 @@ def test_author_is_authenticated_through_a_follower_and_diagnosis_works_without_
         wait_for(
             lambda: "had no leader for" in explain(port, "a.mail", ids[2], "ada", "pw"), 60, "the outage"
         )
+
+
+def test_outage_after_a_crash_starts_at_the_last_write(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path, free_ports(1)) as peers:
+        (peer,) = peers.peers
+        peers.start_joining()
+        with Client(peer.service_address, timeout_s=60) as client:
+            before = datetime.now(UTC)
+            client.create("mail")
+        peer.kill()
+        killed_at = datetime.now(UTC)
+        wait_for(lambda: datetime.now(UTC) - killed_at > timedelta(seconds=4), 60, "a long enough outage")
+        peer.start()
+        wait_for(lambda: is_serving_sql(peer.ports.sql), 60, "the SQL port")
+        sql = "SELECT detail->>'$.since' FROM changes WHERE kind = 'outage'"
+        wait_for(lambda: query(peer.ports.sql, sql), 60, "the outage")
+        ((since,),) = query(peer.ports.sql, sql)
+        assert before - timedelta(seconds=1) <= datetime.fromisoformat(since) <= killed_at

@@ -87,11 +87,11 @@ class ClockSynchronizer:
         # On a slow network, a former follower's cluster time lags noticeably, so clocks must be compared
         # first. Correcting the time later would shorten the leases granted in the meantime.
         if not time.is_uncertain and not self._host.config.latency_allowance_s:
-            self._begin()
+            self._begin(machine.clock_us)
         elif len(self._voters()) == 1 and not agree([time.own()], 0, machine.clock.offset_us).offset_us:
             self._apply_consensus({}, machine)
             time.confirm()
-            self._begin()
+            self._begin(machine.clock_us)
         self._wake.set()
 
     async def run(self) -> None:
@@ -128,7 +128,7 @@ class ClockSynchronizer:
                 await self._compare(machine)
 
     async def _compare(self, machine: TaskMachine) -> None:
-        host = self._host
+        host, last_write_us = self._host, machine.clock_us
         was_synchronized, is_awaited = host.time.is_synchronized, not self._leadership.is_ready_leader
         responses = await host.request_clocks(
             _RESPONSE_TIMEOUT_S, send_time=was_synchronized, urgent=is_awaited
@@ -155,7 +155,7 @@ class ClockSynchronizer:
             _log.warning("clock_set", by=_format_signed(by_us), by_s=by_us / 1e6)
         host.time.confirm()
         if not self._leadership.is_ready_leader and self._leadership.is_caught_up:
-            self._begin()
+            self._begin(last_write_us)
         if not was_synchronized or behind_us > STEP_US:
             # Send the time to the followers, because the next leader continues from the time it last
             # received.
@@ -199,8 +199,8 @@ class ClockSynchronizer:
             self._compared_voters, self._compare_at_us = voters, uptime_us + COMPARE_US
         return agreed.offset_us
 
-    def _begin(self) -> None:
-        self._leadership.begin()
+    def _begin(self, last_write_us: int) -> None:
+        self._leadership.begin(last_write_us)
         self._on_begin()
 
     def _voters(self) -> frozenset[int]:

@@ -92,6 +92,8 @@ class Leadership:
         self._changed = asyncio.Event()
         self._leader_since_index: int | None = None
         self._has_started = False
+        self.inherited_write_us = 0
+        """The cluster time of the last write before this peer last became the leader, or 0 if it had none."""
         self._term = 0
         self._outdated: set[grpc.aio.Channel] = set()
         """Channels that were opened with certificates that have since been replaced.
@@ -116,12 +118,12 @@ class Leadership:
             self._leader_since_index is not None and self._state.applied_index() >= self._leader_since_index
         )
 
-    def begin(self) -> None:
+    def begin(self, inherited_write_us: int) -> None:
         """Record that this peer knows the cluster time and can accept writes as the leader.
 
         See `z4sql.cluster.clock_sync`.
         """
-        self._has_started = True
+        self._has_started, self.inherited_write_us = True, inherited_write_us
         self._changed.set()
 
     @property

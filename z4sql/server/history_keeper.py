@@ -62,11 +62,14 @@ class HistoryKeeper:
     async def run(self) -> None:
         """Record delays whenever this peer is the leader, until canceled."""
         context = self._context
-        # After a restart, it is only known that the cluster still worked at its last write.
-        led_at_us, is_restart = context.state.clock_us(), True
+        led_at_us, is_restart = 0, True
         while True:
             try:
                 if self._can_record():
+                    if is_restart:
+                        # It is only known that the cluster still worked at its last write. After a crash,
+                        # the state does not have that write until the log has been applied again.
+                        led_at_us = context.leadership.inherited_write_us
                     if led_at_us and context.builder.monotonic_us() - led_at_us >= _MIN_OUTAGE_US:
                         since = format_time_us(context.state.clock().to_wall_clock(led_at_us))
                         await self._record([("", "outage", {"since": since, "is_restart": is_restart})])

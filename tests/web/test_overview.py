@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -146,6 +147,10 @@ async def test_overview_is_incomplete_until_charts_are_loaded(
     async with asyncio.timeout(20):
         while not await is_complete():
             await asyncio.sleep(0.01)
+        Sql.ready.clear()
+        monkeypatch.setattr(overview, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 3600))
+        assert not await is_complete(), "the charts are an hour old"
+        Sql.ready.set()
         Sql.problem = CallError(StatusCode.UNAVAILABLE, "SQL is disabled")
         add_tasks(machine, [NewTask("mail", {}, b"", NOW_US)] * 9)
         while not (now := await fetch_overview())["chart_error"]:

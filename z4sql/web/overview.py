@@ -350,6 +350,8 @@ class Overview:
         dead = {entry.name: entry.tasks[State.DEAD] for entry in namespaces}
         for_errors = sorted(largest, key=lambda name: -dead[name])[:_MAX_QUERIED]
         counted = _count_tasks(namespaces)
+        if view.refresh_task is None and time.monotonic() - view.refresh_at_s > _MAX_REFRESH_S:
+            view.charts = None  # Nobody has looked for a while. Old counts and errors would appear current.
         charts = view.charts or _Charts(now)
         if view.refresh_task is None and time.monotonic() >= (
             view.early_refresh_at_s if charts.is_outdated(counted) else view.refresh_at_s

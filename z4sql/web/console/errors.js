@@ -144,7 +144,12 @@ const twoLines = (first, second) => [h("div", {}, first), h("div", { class: "mut
 // Return a notice that offers to extend the time range, if tasks that were due before it have failed since it began.
 async function fetchOldTasksNote({ names, from }, filters) {
   const [tasks, params] = selectOldFailedTasks("deliver_at", names, from),
-    [{ first_due: due }] = await queryRows(`SELECT MIN(deliver_at) AS first_due FROM (${tasks}) AS failed`, params);
+    sql = `SELECT MIN(deliver_at) AS first_due FROM (${tasks}) AS failed`;
+  // The page is useful without the note, so a slow query must not fail it.
+  const [{ first_due: due }] = await queryRows(sql, params, { timeout_ms: EXACT_TIMEOUT_MS }).catch((error) => {
+    if (error.code !== QUERY_TIMEOUT) throw error;
+    return [{}];
+  });
   if (!due) return null;
   const href = toErrors({ ...filters, from: new Date(parseTimestamp(due) - 1000).toISOString() });
   return h(

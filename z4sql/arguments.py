@@ -28,6 +28,8 @@ ENCRYPTED_PREFIX: Final = "z4enc:"
 _ENCRYPTED: Final = re.compile(rf"'{ENCRYPTED_PREFIX}[^']*'")
 ENCODING_MARKERS: Final = ("\\", "body_base64", '"hex"')
 """A payload that has none of these substrings contains each of its string and integer values verbatim."""
+_JSON_START: Final = re.compile(rb'\s*+[-\[{"\dtfnNI]')
+"""Rejects empty and most binary payloads, for which the parser's exception costs as much as parsing JSON."""
 _MAX_DEPTH: Final = 100
 _MAX_ARGUMENT_CHARACTERS: Final = 200
 _MAX_SUMMARY_CHARACTERS: Final = 1_000
@@ -91,6 +93,8 @@ class _Verbatim(str):
 
 def read_arguments(payload: bytes) -> TaskArguments | None:
     """Return the arguments in `payload`, or None if it is not JSON."""
+    if not _JSON_START.match(payload):
+        return None
     arguments = TaskArguments()
     try:
         document = json.loads(payload.decode())

@@ -4,7 +4,7 @@
 
 Each query is measured in four situations:
 
-- first: The query runs for the first time, a few seconds after the tasks were loaded.
+- first: The query runs for the first time, after the tasks were loaded and z4 has indexed them.
 - shifted: The query runs repeatedly, each time with a slightly different upper bound on ``deliver_at``. This
   imitates a dashboard that shows a relative time range, such as the last hour.
 - repeated: The query runs repeatedly with identical text.
@@ -112,8 +112,10 @@ MAX_REPEATS: Final = 500
 REPEAT_BUDGET_MS: Final = 1_500.0
 CPU_RESOLUTION_MS: Final = 10.0
 """The resolution of the kernel's CPU accounting. A run that uses less is reported as this value."""
-QUIET_S: Final = 10.0
-"""The pause between loading the tasks and the first query, for both servers."""
+QUIET_S: Final = 12
+"""How long the SQL process must be idle, in seconds, before its index counts as built and saved."""
+QUIET_CPU_MS: Final = 50
+"""The maximum CPU time, in milliseconds per second, at which the SQL process counts as idle."""
 START_TIMEOUT_S: Final = 60.0
 STORED_BATCH: Final = 10_000
 STORED_INTERVAL: Final = timedelta(milliseconds=100)
@@ -371,6 +373,7 @@ def measure_z4(directory: Path, count: int) -> dict[str, Timing]:
         )
         server = z4_server(cluster)
         wait_for_last_task(server, START + (count - 1) * task_interval(count))
+        wait_until_indexed(server)
         return measure(server, count, "z4")
 
 
@@ -406,6 +409,19 @@ def wait_for_last_task(server: Server, last: datetime) -> None:
         cursor.execute("SELECT MAX(deliver_at) FROM tasks WHERE namespace = 'bench'" + FROM_2030)
         ((found,),) = cursor.fetchall()
         assert found >= last.replace(tzinfo=None) - timedelta(milliseconds=1), f"expected {last}, got {found}"
+
+
+def wait_until_indexed(server: Server) -> None:
+    """Wait until the SQL process has built its search index, and print the CPU time that it has used.
+
+    The index is assumed to be complete once the process has been nearly idle for `QUIET_S` seconds.
+    """
+    quiet_s, cpu_ms = 0, server.cpu_ms()
+    while quiet_s < QUIET_S:
+        time.sleep(1)
+        before_ms, cpu_ms = cpu_ms, server.cpu_ms()
+        quiet_s = quiet_s + 1 if cpu_ms - before_ms <= QUIET_CPU_MS else 0
+    print(f"{'z4':<6} {'startup and background work':<32} {cpu_ms / 1000:8.1f} s of CPU", flush=True)
 
 
 def measure_stored(directory: Path, count: int, *, z4_only: bool) -> None:

@@ -27,6 +27,7 @@ from typing import Final
 import uvloop
 
 from benchmarks.reads import (
+    QUIET_S,
     START,
     STORED_BATCH,
     STORED_INTERVAL,
@@ -38,6 +39,7 @@ from benchmarks.reads import (
     run_once,
     shift_range_end,
     wait_until_idle,
+    wait_until_indexed,
     z4_server,
 )
 from benchmarks.reference import Reference
@@ -78,10 +80,6 @@ ADD_INDEX: Final = (
     " ADD INDEX (user_id)"
 )
 WARM_RUNS: Final = 21
-QUIET_S: Final = 12
-"""How long the SQL process must be idle, in seconds, before its index counts as built and saved."""
-QUIET_CPU_MS: Final = 50
-"""The maximum CPU time, in milliseconds per second, at which the SQL process counts as idle."""
 
 
 def list_user_tasks(count: int) -> list[tuple[str, datetime]]:
@@ -122,19 +120,6 @@ def measure_first(server: Server, name: str, title: str, since_s: float) -> None
         run, rows = run_once(server, connection, ONE_USER)
     assert rows == USER_TASKS, f"expected {USER_TASKS} rows, got {rows}"
     print(f"{name:<6} {title:<32} {run}, {time.monotonic() - since_s:.1f} s including startup", flush=True)
-
-
-def wait_until_indexed(server: Server) -> None:
-    """Wait until the SQL process has built its search index, and print the CPU time that it has used.
-
-    The index is assumed to be complete once the process has been nearly idle for `QUIET_S` seconds.
-    """
-    quiet_s, cpu_ms = 0, server.cpu_ms()
-    while quiet_s < QUIET_S:
-        time.sleep(1)
-        before_ms, cpu_ms = cpu_ms, server.cpu_ms()
-        quiet_s = quiet_s + 1 if cpu_ms - before_ms <= QUIET_CPU_MS else 0
-    print(f"{'z4':<6} {'startup and background work':<32} {cpu_ms / 1000:8.1f} s of CPU", flush=True)
 
 
 def measure_z4(directory: Path, count: int) -> None:

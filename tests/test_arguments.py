@@ -130,6 +130,16 @@ def test_values_that_celery_truncates_from_its_default_repr_are_found(args: list
     )
 
 
+@pytest.mark.parametrize(
+    "value",
+    [UUID(int=7), datetime(2026, 1, 2, tzinfo=UTC), Decimal("1.5"), b"it's", b"\xff", {"k'": 1.5}, [[[1]]]],
+    ids=repr,
+)
+def test_later_values_are_found_wherever_celery_truncates_its_repr(value: object) -> None:
+    for length in range(940, 1_024):
+        assert "last" in read_values(celery_payload("x" * length, value, "last")), length
+
+
 @settings(max_examples=50, deadline=None)
 @given(st.lists(VALUES, max_size=3), st.lists(VALUES, max_size=3), st.sampled_from(["***", "...", None]))
 def test_masked_value_is_neither_shown_nor_found(

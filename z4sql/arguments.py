@@ -225,7 +225,9 @@ def _is_default_repr(text: str, value: object) -> bool:
         if at >= _REPR_CHARACTERS and text.startswith("...", at):
             return True
         if type(token) is dict:
-            if (found := _WRAPPED_REPR.match(text, at)) is None:
+            found = _WRAPPED_REPR.match(text, at)
+            # The parenthesis of an enclosing tuple can make a truncated call look complete.
+            if found is None or (found[0].endswith(")") and "..." in found[0]):
                 return at > _REPR_CHARACTERS - _MAX_WRAPPED_CHARACTERS and "..." in text[at:]
             at = found.end()
             continue

@@ -32,6 +32,7 @@ import itertools
 import json
 import os
 import re
+import shutil
 import signal
 import tempfile
 import threading
@@ -542,7 +543,8 @@ def measure_idle(directory: Path, count: int) -> None:
                 # New tasks give the peer something to flush when it creates the checkpoint.
                 new_tasks = build_tasks(range(count, count + STORED_BATCH), STORED_INTERVAL)
                 uvloop.run(create_tasks(peer.service_address, new_tasks))
-                since = START.replace(tzinfo=None) + count * number // IDLE_ROUNDS * STORED_INTERVAL
+                # The offset skips a task that `benchmarks.search` may have added to a reused directory.
+                since = START.replace(tzinfo=None) + (count * number // IDLE_ROUNDS + 1) * STORED_INTERVAL
                 query = (
                     f"SELECT * FROM tasks WHERE namespace = 'bench' AND deliver_at >= '{since}'"
                     f" AND deliver_at < '{since + 10 * STORED_INTERVAL}'"
@@ -560,6 +562,8 @@ def fill_peer(cluster: LocalCluster, count: int) -> None:
     (peer,) = cluster.peers
     cluster.form()
     cluster.stop()
+    # The SQL replica follows the log, so it would never receive these tasks.
+    shutil.rmtree(peer.directory / "db" / "sql")
     (state,) = (peer.directory / "db").glob(f"state-{TASKS}-*")
     start_us, interval_us = int(START.timestamp()) * 1_000_000, STORED_INTERVAL // timedelta(microseconds=1)
     batch = [

@@ -101,6 +101,7 @@ def measure_warm(server: Server, name: str, queries: dict[str, str]) -> None:
     with server.connect() as connection:
         for title, query in queries.items():
             runs = [run_once(server, connection, shift_range_end(query, n)) for n in range(WARM_RUNS)]
+            assert runs[0][1] or title == "unknown user", f"{name} found no rows: {query}"
             median_ms = statistics.median(run.wall_ms for run, _ in runs)
             cpu_ms = statistics.mean(run.cpu_ms for run, _ in runs)
             print(

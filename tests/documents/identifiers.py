@@ -80,7 +80,7 @@ def read_code(location: Path) -> dict[Path, str]:
     return {
         file: _COMMENT.sub("", file.read_text())
         for file in files
-        if file == location or file.suffix in _SUFFIXES
+        if file == location or (file.suffix in _SUFFIXES and "node_modules" not in file.parts)
         # These tests contain names that are wrong on purpose.
         if not file.is_relative_to(ROOT / "tests" / "documents") or not file.name.startswith("test_")
     }

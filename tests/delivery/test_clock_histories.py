@@ -160,7 +160,7 @@ class History:
     def elect(self, peer: Peer) -> None:
         machine, self.leader, self.leader_since_us = self.machine, peer, self.now_us
         self.leadership = SimpleNamespace(is_caught_up=True, is_ready_leader=False)
-        self.leadership.begin = lambda: setattr(self.leadership, "is_ready_leader", True)
+        self.leadership.begin = lambda _write_us: setattr(self.leadership, "is_ready_leader", True)
         self.builder = CommandBuilder(
             peer.time.monotonic_us,
             lambda: machine.clock_us,

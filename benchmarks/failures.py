@@ -2,6 +2,7 @@
 
 Each task has a traceback of 2 KiB and a log of 512 bytes. The queries run in the benchmark's own process. The
 first run of a query reads the store, and the later ones may use the column cache, but not the result cache.
+The statement timeout is disabled, so that a query that would exceed it is still measured.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from raftcore import Batch, Store
 from tests.sql.service import create_service, run_query
 from tests.tasks.stores import open_machine
 from z4sql.proto.fields import Extra
+from z4sql.sql.context import ResourceLimits, StatementContext
 from z4sql.sql.scan.column_cache import SegmentCache
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.attempts.failures import add_failure
@@ -75,10 +77,11 @@ async def measure(state: Path, count: int) -> None:
     store_failed_tasks(machine.store, count)
     machine.observer = SegmentCache()
     service, _ = create_service(machine)
+    context = StatementContext(START_US, limits=ResourceLimits(execution_time_ms=0))
     for name, (runs, sql) in QUERIES.items():
         for run in range(1, runs + 1):
             started_s, started_cpu_s = time.perf_counter(), time.process_time()
-            rows = await run_query(service, sql)
+            rows = await run_query(service, sql, context)
             elapsed_s, cpu_s = time.perf_counter() - started_s, time.process_time() - started_cpu_s
             assert (len(rows), sum(int(str(row[1])) for row in rows)) == (CAUSES, count)
             print(f"{name:<14}run {run}{elapsed_s:8.3f} s{cpu_s:8.3f} s of CPU")

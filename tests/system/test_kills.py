@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+import grpc
 import pytest
 
 from tests.cli.runner import run_cli
@@ -21,6 +22,7 @@ from tests.system.peers import FaultyCluster, FaultyPeer, info_of, wait_for_all_
 from tests.system.syncs import CountedSyncs
 from tests.waiting import wait_for
 from z4sql.client import Client, Z4Error
+from z4sql.proto import z4_pb2 as pb
 from z4sql.testing import ClusterFailed
 
 SCRIPT_WRITES = 12
@@ -298,11 +300,19 @@ def test_leader_becomes_a_follower_after_a_ten_second_suspension(cluster: Faulty
     stopped_leader(cluster, 10)
 
 
+def has_registry_records(peer: FaultyPeer) -> bool:
+    with grpc.insecure_channel(peer.service_address) as channel:
+        state = pb.CheckStateResponse.FromString(channel.unary_unary("/z4.Admin/CheckState")(b"", timeout=60))
+    return any(shard.name == "registry" for shard in state.shards)
+
+
 @pytest.mark.system
 def test_check_reports_equal_states_and_unreachable_members(cluster: FaultyCluster) -> None:
     def check() -> subprocess.CompletedProcess[str]:
         return run_cli("z4t", "-t", cluster.members[0].service_address, "-timeout", "30", "check")
 
+    # The command omits empty shards, and the peers write their first registry records in the background.
+    wait_for(lambda: has_registry_records(cluster.members[0]), description="a record in the registry")
     equal = check()
     assert equal.returncode == 0 and equal.stderr == "", equal
     rows = [line.split() for line in equal.stdout.splitlines()]

@@ -333,7 +333,10 @@ def test_batches_accepted_before_a_denied_batch_receive_responses(secured: Secur
 def test_namespace_list_contains_only_readable_namespaces(secured: Secured) -> None:
     for namespace in ("mail_out", "other", "mail_a", "zz"):
         secured.call(0, "/z4.Collection/CreateTask", _create(namespace), ADMIN)
+    newest = pb.GetNamespaceRequest(namespace="zz").SerializeToString()
     for peer in range(3):
+        # Listing is a local read, whereas GetNamespace makes a follower that lacks the namespace catch up.
+        secured.call(peer, "/z4.Admin/GetNamespace", newest, ADMIN)
         for token in (ADMIN, VIEWER):
             names, page = [], ""
             while True:

@@ -157,7 +157,7 @@ def build_cluster(
     builder = CommandBuilder(host.time.monotonic_us, state.clock_us, state.cluster_version, state.offset_us)
     stores = KvStores(host, registry, leadership, bus=bus, max_bytes=settings.kv_max_bytes)
     state.on_replica = stores.open
-    faults = FaultSwitches(host, state, leadership, is_enabled=settings.fault_injection)
+    faults = FaultSwitches(host, leadership, is_enabled=settings.fault_injection)
     reports = MemberReports(
         host,
         forwarding,

@@ -16,7 +16,6 @@ from google.protobuf.empty_pb2 import Empty
 from grpc import StatusCode
 
 from raftcore import Host, LinkFault
-from z4sql.cluster.peer_state import PeerState
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.auth import FORWARDED
@@ -39,9 +38,8 @@ class FaultSwitches:
     Faults can be injected into this peer only if `is_enabled` is True.
     """
 
-    def __init__(self, host: Host, state: PeerState, leadership: Leadership, *, is_enabled: bool) -> None:
+    def __init__(self, host: Host, leadership: Leadership, *, is_enabled: bool) -> None:
         self._host = host
-        self._state = state
         self._leadership = leadership
         self._name = host.config.name
         self._is_enabled = is_enabled
@@ -124,10 +122,16 @@ class FaultSwitches:
         """Forward `request` to the peer `name`.
 
         Raises:
-            CallError: The error that the peer returned.
+            CallError: The error that the peer returned, or UNAVAILABLE if its address is not known yet.
         """
-        address = self._state.get_service_address(name)
-        call = self._leadership.channel(address).unary_unary(Rpc.SET_FAULTS)
+        channel = self._leadership.channel_to(name)
+        if channel is None:
+            raise CallError(
+                StatusCode.UNAVAILABLE,
+                f"{name} has not registered its address yet. Check that it is running, and retry",
+                reason="NOT_REGISTERED",
+            )
+        call = channel.unary_unary(Rpc.SET_FAULTS)
         try:
             await call(request.SerializeToString(), timeout=timeout_s, metadata=((FORWARDED, "1"),))
         except grpc.aio.AioRpcError as error:

@@ -146,6 +146,22 @@ async def test_process_writes_only_json_logs_on_shutdown(
     assert all(line.startswith("{") for line in output.splitlines()), output
 
 
+async def test_process_exits_cleanly_during_a_query_that_cannot_be_canceled(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    # DuckDB does not check for interruptions within one call of a function.
+    search = "SELECT REPEAT('a', 4000000) LIKE CONCAT('%', REPEAT('a_', 20000), 'b%')"
+    async with sql_process(tmp_path) as (_, supervisor):
+        process = supervisor._process
+        assert process is not None
+        with pytest.raises(pymysql.OperationalError, match="3024"):
+            await run_sql(supervisor.port, "SET max_execution_time = 2000", search)
+    output = capfd.readouterr().err
+    assert "query_cancel_timed_out" in output
+    assert all(line.startswith("{") for line in output.splitlines()), output
+    assert process.returncode == 0
+
+
 def test_process_exits_cleanly_when_its_peer_exits_during_startup(tmp_path: Path) -> None:
     reading, writing = os.pipe()
     os.close(reading)

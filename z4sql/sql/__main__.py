@@ -25,6 +25,6 @@ if __name__ == "__main__":
     code = main()
     sys.stdout.flush()
     sys.stderr.flush()
-    # Everything is already closed. Skip interpreter shutdown, during which DuckDB's Python binding would
+    # Skip interpreter shutdown, which would wait for running queries and make DuckDB's Python binding
     # print a long report about its own types.
     os._exit(code)

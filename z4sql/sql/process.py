@@ -158,8 +158,8 @@ async def _serve(options: ProcessOptions) -> int:
         task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await task
+    # The engine stays open. It has no files, and closing it fails if a query has ignored its cancellation.
     queries.close()
-    engine.close()
     _log.info("sql_stopped")
     return 0
 

@@ -111,6 +111,16 @@ async def test_information_schema_lists_the_z4_tables(tmp_path: Path) -> None:
         assert [name for (name,) in found] == sorted(table.name for table in TABLES)
 
 
+async def test_json_search_with_a_costly_pattern_does_not_block_other_queries(tmp_path: Path) -> None:
+    search = "SELECT JSON_SEARCH(JSON_ARRAY(REPEAT('a', 1000000)), 'one', CONCAT('%', {}, 'b%'))"
+    async with sql_process(tmp_path, max_queries=1) as (_, supervisor):
+        assert await run_sql(supervisor.port, search.format("REPEAT('a%', 20)")) == [(None,)]
+        with pytest.raises(pymysql.OperationalError, match="3024"):
+            costly = search.format("REPEAT('a_', 50000)")
+            await run_sql(supervisor.port, "SET max_execution_time = 1000", costly)
+        assert await run_sql(supervisor.port, QUESTION) == []
+
+
 async def test_killed_process_is_restarted_without_affecting_the_peer(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -34,6 +34,7 @@ from z4sql.sql.values.json_paths import (
     read_paths,
     require_single_match,
 )
+from z4sql.sql.values.like_patterns import LikePattern
 from z4sql.sql.values.types import Kind, double_text
 from z4sql.sql.values.warnings import warn_once
 
@@ -687,6 +688,9 @@ def _is_all(mode: str, function: str) -> bool:
     return mode.lower() == "all"
 
 
+_compile_like = cache_patterns(LikePattern)
+
+
 @in_python("my_json_search")
 def json_search(document: str, mode: str, pattern: str, escape: str, paths: str) -> str | None:
     """Implement JSON_SEARCH: return the paths of the strings that match the LIKE ``pattern``.
@@ -694,13 +698,13 @@ def json_search(document: str, mode: str, pattern: str, escape: str, paths: str)
     ``mode`` is "one" for the first match or "all" for every match. The result is None if nothing matches.
     """
     like, value, every = (
-        _like(pattern, escape or "\\"),
+        _compile_like(pattern, escape or "\\"),
         load_canonical(document),
         _is_all(mode, "json_search"),
     )
     starts = [start for legs in read_paths(paths) or ((),) for start in find_matches(value, legs).items()]
     texts = dict(text for where, start in starts for text in _texts(start, where))
-    found: list[JsonValue] = [where for where, text in texts.items() if like.fullmatch(text)]
+    found: list[JsonValue] = [where for where, text in texts.items() if like.matches(text)]
     if not found:
         return None
     return canonical(found if every and len(found) > 1 else found[0])
@@ -712,16 +716,6 @@ def _texts(value: JsonValue, where: str) -> Iterator[tuple[str, str]]:
         yield where, value
     for name, member in chain(_children(value, ("members",)), _children(value, ("cells",))):
         yield from _texts(member, where + name)
-
-
-@cache_patterns
-def _like(pattern: str, escape: str) -> re.Pattern[str]:
-    letters = re.findall(rf"{re.escape(escape)}(.)|(.)", pattern, re.DOTALL)
-    wild = {"%": ".*", "_": "."}
-    form = (
-        re.escape(escaped) if escaped else wild.get(plain, re.escape(plain)) for escaped, plain in letters
-    )
-    return re.compile("".join(form), re.DOTALL)
 
 
 @in_python("my_json_edit")

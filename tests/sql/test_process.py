@@ -121,6 +121,30 @@ async def test_json_search_with_a_costly_pattern_does_not_block_other_queries(tm
         assert await run_sql(supervisor.port, QUESTION) == []
 
 
+@pytest.mark.parametrize(
+    ("statement", "expected"),
+    [
+        pytest.param(" " * 60 + "-- a comment\nSELECT 1", [(1,)], id="indentation"),
+        pytest.param("/**/" * 60 + "(SELECT 1)", [(1,)], id="comments"),
+        pytest.param(f"SELECT '{'0' * 200_000}x' + 1", [(1,)], id="number"),
+        pytest.param(f"SELECT STR_TO_DATE('{'1' * 60}x', '{'%#' * 30}%Y-')", [(None,)], id="date format"),
+        pytest.param("SELECT 'a' REGEXP REPEAT('[', 200000)", 3700, id="regular expression"),
+        pytest.param(r"""SELECT JSON_DEPTH(CONCAT('"', REPEAT('[\\"', 200000)))""", 3141, id="JSON"),
+    ],
+)
+async def test_repetitive_text_does_not_freeze_the_process(
+    tmp_path: Path, statement: str, expected: object
+) -> None:
+    """A regular expression that backtracks over such text holds the GIL, so that no timeout can fire."""
+    async with sql_process(tmp_path) as (_, supervisor):
+        try:
+            found = await run_sql(supervisor.port, statement)
+        except pymysql.MySQLError as error:
+            found = error.args[0]
+        assert found == expected
+        assert await run_sql(supervisor.port, "SELECT 2") == [(2,)]
+
+
 async def test_killed_process_is_restarted_without_affecting_the_peer(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

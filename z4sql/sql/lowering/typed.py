@@ -144,7 +144,7 @@ def constant_text(value: Typed) -> str | None:
 
 # Type conversions. MySQL manual: Type Conversion in Expression Evaluation.
 
-_NUMBER = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?\s*", re.ASCII)
+_NUMBER = re.compile(r"\s*[+-]?(\d++\.?\d*|\.\d+)([eE][+-]?\d+)?\s*", re.ASCII)
 _INTEGER_PREFIX = re.compile(r"\s*([+-]?\d+)", re.ASCII)
 _WHOLE_DIGITS = 18
 

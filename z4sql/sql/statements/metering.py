@@ -14,7 +14,7 @@ import pyarrow as pa
 from z4sql.sql.errors import Interrupted, ReadOnly, SqlError, TimedOut, Unbounded
 from z4sql.sql.executor.result import ObservedBatches, Result, ResultSet
 
-_FIRST_WORD: Final = re.compile(r"(?:\s+|/\*.{0,500}?\*/)*([a-zA-Z]{2,8})", re.DOTALL)
+_FIRST_WORD: Final = re.compile(r"(?>\s+|/\*.{0,500}?\*/)*([a-zA-Z]{2,8})", re.DOTALL)
 _WORDS: Final = frozenset({"select", "with", "show", "set", "explain", "describe", "use", "kill", "values"})
 
 

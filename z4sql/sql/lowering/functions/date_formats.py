@@ -259,7 +259,7 @@ _MONTHS, _DAYS = tuple(calendar.month_name)[1:], tuple(calendar.day_name)
 _DIGITS: Final = {"Y": 4, "X": 4, "x": 4, "j": 3, "f": 6, "w": 1}
 """The maximum number of digits that STR_TO_DATE reads for each numeric specifier. The default is two."""
 _NAMES: Final = {"M": _MONTHS, "b": tuple(calendar.month_abbr)[1:], "W": _DAYS, "a": tuple(calendar.day_abbr)}
-_SKIPPED: Final = {".": r"[^\w\s]*", "@": r"[^\W\d_]*", "#": "[0-9]*"}
+_SKIPPED: Final = {".": r"[^\w\s]*+", "@": r"[^\W\d_]*+", "#": "[0-9]*+"}
 
 _T = TypeVar("_T")
 
@@ -330,13 +330,11 @@ def _parse_with_pattern(
 def _compile_pattern(pattern: str) -> tuple[re.Pattern[str], str]:
     """Compile a STR_TO_DATE pattern, and return the regex with the specifier letter of each group."""
     pattern = pattern.replace("%T", "%H:%i:%S").replace("%r", "%I:%i:%S %p")
-    letters, form = "", ""
-    for letter, plain in reversed(_PIECE.findall(pattern)):
-        if letter or not plain.isspace():
-            # The input may end after any field.
-            form = rf"\s*{_part(letter) if letter else re.escape(plain)}(?:\s*\Z|{form})"
-            letters = letter + letters
-    return re.compile(form), letters
+    pieces = [(letter, plain) for letter, plain in _PIECE.findall(pattern) if letter or not plain.isspace()]
+    fields = [_part(letter) if letter else re.escape(plain) for letter, plain in pieces]
+    # The input may end after any field. All repetitions are possessive, because MySQL does not backtrack.
+    form = "".join(rf"\s*+(?:\Z|{field})" if at else rf"\s*+{field}" for at, field in enumerate(fields))
+    return re.compile(form), "".join(letter for letter, _ in pieces)
 
 
 def _part(letter: str) -> str:

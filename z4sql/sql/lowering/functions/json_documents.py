@@ -93,7 +93,8 @@ def _number(value: float | Decimal) -> bytes:
 # Parsing of JSON supplied by clients.
 
 MAX_DEPTH: Final = 100
-_TEXT: Final = re.compile(r'"(?:[^"\\]|\\.)*"', re.DOTALL)
+_TEXT: Final = re.compile(r'"(?:[^"\\]|\\.)*"?', re.DOTALL)
+"""Matches a JSON string. An unterminated one matches too, because retrying at each quote is quadratic."""
 _MIN_INT: Final = -(2**63)
 _MAX_UINT: Final = 2**64 - 1
 _INT_DIGITS: Final = 20

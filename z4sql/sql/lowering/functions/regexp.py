@@ -77,6 +77,8 @@ def _compile(pattern: str, mode: str, name: str) -> regex.Pattern[str]:
         raise udf_error(1210, name)
     if not pattern or "[[:<:]]" in pattern or "[[:>:]]" in pattern:
         raise udf_error(3685)
+    if len(pattern) > _MAX_PATTERN:
+        raise udf_error(3700)
     operators = _ESCAPED.sub(lambda found: "x" * len(found[0]), pattern)
     problem = _NO_GROUP.search(operators)
     if problem is not None:
@@ -85,7 +87,7 @@ def _compile(pattern: str, mode: str, name: str) -> regex.Pattern[str]:
         raise udf_error(3692)
     repeated = prod(int(count) for count in re.findall(r"\)\{(?:\d+,)?(\d{1,9})", operators))
     most = max((int(count) for count in re.findall(r"[{,](\d{1,9})\}", operators)), default=1)
-    if len(pattern) > _MAX_PATTERN or (repeated > 1 and repeated * most > _MAX_REPEATED):
+    if repeated > 1 and repeated * most > _MAX_REPEATED:
         raise udf_error(3700)
     cases = [letter for letter in mode if letter in "ci"]
     flags = regex.V1 | (regex.IGNORECASE if cases and cases[-1] == "i" else 0)

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from celery import chord
+from celery import chord, group
 from celery.app.task import Context
 from celery.exceptions import TimeLimitExceeded
 from celery.result import AsyncResult
@@ -322,6 +322,39 @@ def test_concurrent_and_repeated_members_send_one_callback(idle_shop: Shop) -> N
         list(pool.map(lambda number: finish_member(shop, result, number // 2), range(2 * size)))
     (callback,) = shop.find_tasks(result)
     assert json.loads(shop.client.get(shop.namespace, callback.id).payload)["body"][0] == [list(range(size))]
+
+
+def test_chord_with_nested_groups_waits_for_its_slowest_member(shop: Shop) -> None:
+    def fan_out(value: int, countdown_s: float = 0) -> Any:
+        return echo.s(value) | group(echo.s(), echo.s().set(countdown=countdown_s))
+
+    def delay(value: int) -> Any:
+        return echo.s(value).set(countdown=1)
+
+    cases = [
+        ([fan_out(1), delay(2)], [[1, 1], 2]),
+        ([echo.s(2), fan_out(1, 1)], [2, [1, 1]]),
+        ([fan_out(1), fan_out(2, 1), fan_out(3)], [[1, 1], [2, 2], [3, 3]]),
+        ([chord([echo.s(1), echo.s(2)], group(total.s(), total.s())), delay(4)], [[3, 3], 4]),
+    ]
+    results = [chord(members, echo.s()).delay() for members, _ in cases]
+    assert [result.get(TIMEOUT_S, propagate=False) for result in results] == [value for _, value in cases]
+
+
+@pytest.mark.parametrize("sizes", [(3, 2), (2, 3), (2,)])
+def test_size_of_a_nested_group_does_not_conclude_its_chord(idle_shop: Shop, sizes: tuple[int, ...]) -> None:
+    """A worker can send a nested group before or after the application has sent the chord's last member."""
+    app, callback = idle_shop.app, echo.s()
+    result = callback.freeze()
+    nested = app.GroupResult("nested", [app.AsyncResult("a"), app.AsyncResult("b")])
+    app.backend.apply_chord(("outer", [nested, app.AsyncResult("c")]), callback)
+    for size in sizes:
+        app.backend.set_chord_size("outer", size)
+    for position, task_id in enumerate("abc"):
+        assert result.state == "PENDING"
+        request = Context(id=task_id, group="outer", group_index=position, chord=callback)
+        app.backend.mark_as_done(task_id, position, request)
+    assert len(idle_shop.find_tasks(result)) == 1
 
 
 def test_callback_is_sent_after_its_worker_was_lost(idle_shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,7 +2,7 @@
 
 A chord is a group of tasks, its members, followed by a callback. All keys of a chord expire together::
 
-    state/size            the number of members, or an empty value until the last member is sent
+    state/size            the number of members, or an empty value until Celery reports a size
     state/failed          present once the callback has been marked as failed
     state/counts/N        a share of the numbers of added, finished and failed members
     sending, failing      a worker's claim to conclude the chord, which expires in case the worker is killed
@@ -92,9 +92,16 @@ class Chord:
             self._close()  # The application runs the same frozen signature again.
 
     def set_size(self, size: int) -> None:
-        """Store the number of members. Celery also calls this for nested groups, which are not chords."""
-        if (key := self._cluster.read_key(self._prefix + _SIZE)) is not None:
-            self._write({self._prefix + _SIZE: b"%d" % size}, {_SIZE: key.version})
+        """Store the number of members, which is never less than the number of IDs in the header.
+
+        Celery also calls this when a worker sends a nested group. It then passes the ID of the enclosing
+        chord with the size of that group alone, either before or after the call for the whole chord.
+        """
+        while (key := self._cluster.read_key(self._prefix + _SIZE)) is not None:
+            known = int(key.value) if key.value else len(list(_flatten(self._read_header()[0])))
+            value = b"%d" % max(size, known)
+            if value == key.value or self._write({self._prefix + _SIZE: value}, {_SIZE: key.version}):
+                return
 
     def add(self, task_id: str) -> None:
         """Make the chord wait for another member.

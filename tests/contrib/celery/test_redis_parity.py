@@ -252,12 +252,12 @@ def chord_with_large_results(app: Celery, path: Path) -> Any:
     return [get(chord(header)(tasks.measure.s())) for header in headers]
 
 
-@expect([[3, 8], [3, 3], [[1, 1], 2], [1, [2, 3]], [3, [1, 2]], 7, [1, 2, 5], [[1, "celery", False]]])
+@expect([[3, 8], [3, 3], [1, [2, 3]], [3, [1, 2]], 7, [1, 2, 5], [[1, "celery", False]]])
 def nested_and_changing_chords(app: Celery, path: Path) -> Any:
+    # A member that ends in a group is tested in test_operations.py, because its outcome on Redis is a race.
     canvases = [
         chord([chord([echo.s(1), echo.s(2)], total.s()), add.s(1, 2) | add.s(5)], echo.s()),
         chord([echo.s(1), echo.s(2)], group(total.s(), total.s())),
-        chord([echo.s(1) | group(echo.s(), echo.s()), echo.s(2)], echo.s()),
         chord([echo.s(1), tasks.replace_with_group.s(2)], echo.s()),
         chord([echo.s(1), echo.s(2)], group(total.s(), echo.s())),
         group(echo.s(1), echo.s(2)) | total.s() | add.s(4),

@@ -42,6 +42,15 @@ def leader(cluster: LocalCluster) -> PeerProcess:
             time.sleep(0.05)
 
 
+async def find_done(client: AsyncClient, tasks: list[Task]) -> set[str]:
+    """Return the IDs of the `tasks` that are done.
+
+    The reads are linearizable, because a client can be connected to a follower after an election.
+    """
+    current = [await client.get(task.namespace, task.id, linearizable=True) for task in tasks]
+    return {task.id for task in current if task.state == "done"}
+
+
 @pytest.mark.parametrize("mode", ["kill", pytest.param("stop", marks=pytest.mark.long)])
 def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, mode: str) -> None:
     """A worker handles each task exactly once when the leader fails.
@@ -110,7 +119,7 @@ async def test_acks_in_flight_are_confirmed_across_a_failover(cluster: LocalClus
             async with asyncio.timeout(40):
                 await asyncio.gather(*acks)
         assert len(outcomes) == count
-        done = {task.id async for task in client.list("acks", states=["done"])}
+        done = await find_done(client, [delivery.task for delivery in held])
         wrong = [one for one, outcome in outcomes.items() if outcome is Outcome.DONE and one not in done]
         assert not wrong, f"acks were confirmed for unfinished tasks: {wrong[:3]}"
         # Leases survive the failover, and resending an ack that was already applied returns DONE.
@@ -135,7 +144,7 @@ async def test_client_abandons_a_hung_leader_before_the_connection_times_out(clu
             finally:
                 lost.send_signal(signal.SIGCONT)
             assert set(outcomes) <= {Outcome.DONE, Outcome.UNKNOWN}
-            done = [task async for task in client.list("hung", states=["done"])]
+            done = await find_done(client, [delivery.task for delivery in held])
             assert len(done) == 20
     await asyncio.to_thread(cluster.wait_healthy, lost)
 

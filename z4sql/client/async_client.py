@@ -402,6 +402,9 @@ class AsyncClient:
     ) -> AsyncIterator[Task]:
         """Iterate over the tasks of a namespace, ordered by due time.
 
+        The tasks come from the connected peer. If that is a follower, as it can be after an election, the
+        latest changes may be missing. To confirm a change, call `get` with ``linearizable=True``.
+
         Args:
             namespace: The namespace to list.
             deliver_from: The inclusive start of the range of due times (default: unbounded).

@@ -54,8 +54,17 @@ def test_smallest_budget_limits_the_caches_without_changing_results(peer: PeerPr
             client.create_many([NewTask("n", payload=bytes(2_000), metadata={"a": "b"})] * 1_000)
     for _ in range(3):
         assert query(peer, f"SELECT SUM(LENGTH(payload)) {TASKS} AND metadata->>'$.a' = 'b'") == 20_000_000
-    wait_for(lambda: read_memory(peer).get(("sql", "search_index")))
-    uses = read_memory(peer)
+    earlier_bytes = read_memory(peer).get(("peer", "raft_log"))
+
+    def read_new_sample() -> dict[tuple[str, str], float] | None:
+        # Each process samples its memory once a second, and an eviction can leave the log's cache empty.
+        with Client(peer.service_address) as client:
+            client.create("n")
+        found = read_memory(peer)
+        caches = (("peer", "raft_log"), ("sql", "search_index"), ("sql", "block_cache"))
+        return found if all(map(found.get, caches)) and found["peer", "raft_log"] != earlier_bytes else None
+
+    uses = wait_for(read_new_sample, description="a sample of memory from after the writes")
     assert 0 < uses["peer", "raft_log"] < 10e6
     assert uses["sql", "column_cache"] <= SIZES.column_cache_bytes
     assert 0 < uses["sql", "block_cache"] <= 2 * SIZES.block_cache_bytes

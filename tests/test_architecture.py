@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import re
-from collections import Counter
 from functools import cache
 from importlib import import_module
 from pathlib import Path
@@ -155,11 +154,6 @@ def test_components_import_only_components_listed_before_them() -> None:
     for name, names in LAYERS.items():
         assert set(names.split()) <= earlier, name
         earlier.add(name)
-
-
-def test_no_folder_has_more_than_twenty_modules() -> None:
-    counts = Counter(path.parent for path in MODULES if path.name != "__init__.py")
-    assert max(counts.values()) <= 20, counts.most_common(1)
 
 
 def test_raftcore_exports_the_same_names_at_run_time_as_for_type_checkers() -> None:

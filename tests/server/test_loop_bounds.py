@@ -32,10 +32,10 @@ from z4sql.delivery import due_queue, leases
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.methods import LocalCall
-from z4sql.rpc.watch_responses import MAX_CONCURRENT_WRITES, WatchResponses
 from z4sql.services import settler
 from z4sql.services.consume import StreamEnd
 from z4sql.services.leasing import apply_settlements
+from z4sql.services.watch_responses import MAX_CONCURRENT_WRITES, WatchResponses
 from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.costs import estimate_cost_us
 from z4sql.tasks.keys import EXPIRY, LANE, SEQUENCE_BITS

@@ -10,13 +10,13 @@ import pytest
 from raftcore import Store
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
+from z4sql.tasks import quota_records
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.lanes import all_lanes
 from z4sql.tasks.lifecycle import RangeChange, RangeKind
 from z4sql.tasks.model import NewTask, task_key_range
 from z4sql.tasks.namespaces import SettingsChange
-from z4sql.tasks.quotas import records
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.schedules import ScheduleCommands, schedules_in, validate_plan
 
@@ -66,7 +66,7 @@ def build_command(chance: random.Random, log: TaskLog) -> bytes:
 def test_records_are_counted_exactly_and_never_grow_above_the_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    monkeypatch.setattr(records, "MAX_MEASURED_ROWS", 3)
+    monkeypatch.setattr(quota_records, "MAX_MEASURED_ROWS", 3)
     chance, log, machine = random.Random(seed), TaskLog(), opened(tmp_path / "state")
     reader, results, full = TaskReader(machine.store), [], 0
     for _ in range(250):

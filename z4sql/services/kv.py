@@ -40,8 +40,8 @@ from z4sql.rpc.errors import (
 from z4sql.rpc.forwarding import is_forwarded, time_left_s
 from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import Context, Methods, check_version
-from z4sql.rpc.watch_responses import WatchResponses
 from z4sql.services.context import ServiceContext
+from z4sql.services.watch_responses import WatchResponses
 
 KEY_CHANGED: Final = "KEY_CHANGED"
 """The error reason for a key whose version or value does not match the request's condition."""

@@ -96,8 +96,8 @@ from z4sql.tasks.lifecycle import (
 )
 from z4sql.tasks.model import validate_namespace
 from z4sql.tasks.namespaces import NamespaceTable
+from z4sql.tasks.quota_records import measure_records
 from z4sql.tasks.quotas import Quota, QuotaTable, find_violation, quota_result, task_size
-from z4sql.tasks.quotas.records import measure_records
 from z4sql.tasks.reader import APPLIED_KEY, FORMAT_KEY, MEMBER_PREFIX, POSITION, SHARD_PREFIX
 from z4sql.tasks.record import (
     DUE_VALUE,

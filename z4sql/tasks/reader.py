@@ -15,7 +15,7 @@ from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.archives import finishes, read_archive_progress
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.due import DueReader
-from z4sql.tasks.history.reader import HistoryReader
+from z4sql.tasks.history_reader import HistoryReader
 from z4sql.tasks.keys import (
     AT_TIME,
     COUNTER,

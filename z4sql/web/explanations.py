@@ -24,7 +24,7 @@ from z4sql.services.live_tables import LiveRows, LiveTables
 from z4sql.services.read_tasks import read_task
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.history.reader import StoredChange, select_related
+from z4sql.tasks.history_reader import StoredChange, select_related
 from z4sql.tasks.keys import SEQUENCE_BITS, parse_id
 from z4sql.tasks.model import MAX_DELIVER_AT_US, MAX_NAMESPACE_BYTES, MIN_DELIVER_AT_US, id_key
 from z4sql.tasks.reader import TaskReader

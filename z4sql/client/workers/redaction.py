@@ -17,7 +17,7 @@ from enum import Enum
 from functools import cache, wraps
 from typing import Any, Final
 
-from z4sql.client.serialization.round_trip import read_attributes
+from z4sql.client.round_trip import read_attributes
 from z4sql.client.workers.failures import copy_error
 
 _MIN_CHARACTERS: Final = 4

@@ -37,7 +37,7 @@ from z4sql.tasks.archives import archives_in, position_us
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.events import EVENT_NAMES, EventKind, decode_events, list_workers
-from z4sql.tasks.history.reader import HistoryReader
+from z4sql.tasks.history_reader import HistoryReader
 from z4sql.tasks.keys import (
     MOVED,
     PAYLOAD,

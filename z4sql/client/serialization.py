@@ -14,7 +14,7 @@ from functools import cached_property, lru_cache, partial
 from types import GenericAlias, NoneType, SimpleNamespace, UnionType
 from typing import Any, Final, Self, Union, get_args, get_origin, get_type_hints
 
-from z4sql.client.serialization.round_trip import find_change, find_missing_type, resolve_hints
+from z4sql.client.round_trip import find_change, find_missing_type, resolve_hints
 
 _PLAIN: Final[AbstractContextManager[None]] = nullcontext()
 _SCALARS: Final = (str, int, float, bool, NoneType)

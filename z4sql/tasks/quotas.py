@@ -11,7 +11,7 @@ spreads it over several log commands. Until the scan is complete, ``used_bytes``
 
 A *record* is data that can exist without a task: a namespace, a schedule, a unique key, or the state of a
 limit key or a batch. Records are counted only for quotas that limit them, and are measured in the same way
-(`z4sql.tasks.quotas.records`).
+(`z4sql.tasks.quota_records`).
 """
 
 from __future__ import annotations

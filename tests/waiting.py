@@ -11,6 +11,8 @@ T = TypeVar("T")
 
 BUSY_TIMES = 4
 """The factor by which timeouts are multiplied to allow for a busy machine."""
+HANG_TIMEOUT_S = 80
+"""The timeout of every wait that only guards against a hang, in seconds."""
 
 
 def wait_for(probe: Callable[[], T | None], timeout_s: float = 20, description: str = "the condition") -> T:

@@ -12,6 +12,7 @@ import re
 import tomllib
 from importlib.metadata import version
 from pathlib import Path
+from pkgutil import resolve_name
 
 import pytest
 
@@ -25,6 +26,42 @@ LIBRARIES_WITH_USED_INTERNALS = (
     "rocksdict",
     "sqlglot",
 )
+CELERY_INTERNALS = {
+    "celery._state": ("get_current_worker_task",),
+    "celery.app.backends": ("BACKEND_ALIASES",),
+    # `retries.py` cuts a stack at the frame with this name.
+    "celery.app.trace:build_tracer": ("trace_task",),
+    "celery.backends.base:KeyValueStoreBackend": ("_get_result_meta", "_set_with_state"),
+    # `worker.py` inserts a subclass into the class of each request.
+    "celery.worker.request:Request": (
+        "_already_cancelled",
+        "_announce_cancelled",
+        "_announce_revoked",
+        "_context",
+        "execute_using_pool",
+        "on_accepted",
+        "on_failure",
+        "on_success",
+        "on_timeout",
+    ),
+    "celery.worker.state": ("active_requests", "reserved_requests", "revoked", "task_ready"),
+    "kombu.transport": ("TRANSPORT_ALIASES",),
+    "kombu.transport.virtual:Channel": (
+        "_active_queues",
+        "_get_message_priority",
+        "_inplace_augment_message",
+        "_new_queue",
+        "_purge",
+        "_put",
+        "_queue_bind",
+        "_size",
+        "_tag_to_queue",
+    ),
+}
+"""The undocumented names that `z4sql.contrib.celery` uses or overrides, by the object that defines them."""
+CELERY_5_7_INTERNALS = {"celery.worker.request:Request": ("_retry_worker_lost", "_success_was_stored")}
+CELERY_REQUIREMENTS = ["celery>=5.6,<5.8", "kombu>=5.6,<5.8"]
+"""The tested versions. CI has Celery 5.6, `make test-apps` has kombu 5.6, and `make test-celery` has 5.7."""
 
 
 def describe_change(library: str, missing: object, user: str) -> str:
@@ -41,6 +78,28 @@ def test_library_with_used_internals_is_limited_to_one_minor_version(library: st
     if "==" not in requirement:
         bounds = re.fullmatch(r"[\w-]+>=(\d+)\.(\d+),<\1\.(\d+)", requirement)
         assert bounds and int(bounds[3]) == int(bounds[2]) + 1, requirement
+
+
+@pytest.mark.parametrize("project", [".", "clients/python"])
+def test_celery_and_kombu_are_limited_to_the_tested_minor_versions(project: str) -> None:
+    declared = tomllib.loads((ROOT / project / "pyproject.toml").read_text())["project"]
+    assert declared["optional-dependencies"]["celery"] == CELERY_REQUIREMENTS
+
+
+@pytest.mark.parametrize("owner", CELERY_INTERNALS)
+def test_celery_and_kombu_have_the_internals_that_the_adapter_uses(owner: str) -> None:
+    names = CELERY_INTERNALS[owner]
+    if not version("celery").startswith("5.6."):
+        names += CELERY_5_7_INTERNALS.get(owner, ())
+    found = resolve_name(owner)
+    # Instance attributes and nested functions are visible only in the source.
+    source = "".join(map(inspect.getsource, found.__mro__[:-1] if inspect.isclass(found) else [found]))
+    missing = [
+        name
+        for name in names
+        if not hasattr(found, name) and not re.search(rf"(def |self\.){name}\b", source)
+    ]
+    assert not missing, describe_change(owner.partition(".")[0], missing, "z4sql.contrib.celery")
 
 
 def test_constraints_pin_every_dependency_without_download_addresses() -> None:

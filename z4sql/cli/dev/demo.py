@@ -15,7 +15,7 @@ from itertools import islice
 from pathlib import Path
 
 import pymysql
-from tqdm import tqdm
+from rich.progress import MofNCompleteColumn, Progress
 
 from z4sql.cli.dev import demo_traffic
 from z4sql.cli.dev.demo_flights import count_flights, data_file, flights
@@ -159,15 +159,8 @@ async def _load(endpoints: list[str]) -> int:
     tasks = _all_tasks()
     started = time.monotonic()
     async with AsyncClient(endpoints, timeout_s=120) as client:
-        # Update the progress bar less often when the output is a file or a pipe.
-        pause_s = 0.1 if sys.stdout.isatty() else 5.0
-        with tqdm(
-            total=count_flights() + len(_welcome_emails()),
-            unit=" tasks",
-            desc="loading flights",
-            file=sys.stdout,
-            mininterval=pause_s,
-        ) as bar:
+        with Progress(*Progress.get_default_columns(), MofNCompleteColumn()) as progress:
+            bar = progress.add_task("loading flights", total=count_flights() + len(_welcome_emails()))
 
             async def caller() -> int:
                 count = 0
@@ -177,7 +170,7 @@ async def _load(endpoints: list[str]) -> int:
                         if isinstance(result, Z4Error):
                             raise DemoFailed(f"a task was rejected: {result}")
                     count += len(results)
-                    bar.update(len(results))
+                    progress.advance(bar, len(results))
                 return count
 
             created = sum(await asyncio.gather(*(caller() for _ in range(_CALLERS))))

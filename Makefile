@@ -10,7 +10,9 @@ STAMP := $(VENV)/.installed
 SYSTEM_STAMP := $(VENV)/.system-installed
 ARGS ?=
 APPS ?= wagtail airflow
-SEEDS ?= 2000
+# The first seed of `make test-long` and `make sim`. Both print the values with which to continue.
+SEED ?= $(shell date +%s)
+START ?= 0
 FILE ?= tests/corpus/mysql_queries.jsonl
 # The MySQL server that tests and benchmarks compare with, unless Z4_REFERENCE_SERVER names one.
 MYSQL := $(if $(Z4_REFERENCE_SERVER),,.mysql/mysqld)
@@ -108,9 +110,10 @@ coverage: $(SYSTEM_TOOLS)
 $(TYPESCRIPT):
 	-npm install --silent --no-audit --no-fund --no-package-lock --prefix clients/typescript
 
-## Run all tests, including the slow ones, with more random examples.
+## Run the long tests, and the randomized tests with new seeds and more examples (DURATION=20m).
 test-long: $(SYSTEM_TOOLS)
-	Z4_EXAMPLES_TIMES=10 $(BIN)/pytest -q $(ARGS)
+	Z4_SEED=$(SEED) Z4_EXAMPLES_TIMES=10 $(BIN)/pytest -q -n 2 --maxschedchunk 1 --timeout 1800 -m 'not client' \
+		-p tests.time_budget --time-limit $(or $(DURATION),20m) --start $(START) $(ARGS)
 
 ## Run the console tests in Chromium.
 test-console: $(STAMP) .axe
@@ -193,9 +196,10 @@ lint: $(STAMP)
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 
-## Run the Raft simulator with SEEDS seeds.
+## Run the Raft simulator (DURATION=2m).
 sim: $(STAMP)
-	$(BIN)/python -m raftcore.sim --seeds $(SEEDS) $(ARGS)
+	$(BIN)/python -m raftcore.sim --first $(SEED) $(ARGS) --time-limit-s \
+		"$$($(BIN)/python -c 'from z4sql.times import parse_duration; print(parse_duration("$(or $(DURATION),2m)").total_seconds())')"
 
 ## Compare z4's results with those recorded from MySQL in FILE.
 sql-corpus: $(STAMP)

@@ -6,7 +6,6 @@ Do not use these helpers to sample distinct behaviors. Every behavior must be te
 from __future__ import annotations
 
 import os
-import random
 from collections.abc import Iterable
 from typing import TypeVar
 
@@ -18,6 +17,8 @@ T = TypeVar("T")
 
 _LONG_TIMES = int(os.environ.get("Z4_EXAMPLES_TIMES", "0"))
 """The multiplier for repetitions in a long run, or 0 in a normal run."""
+SEED_STEP = 1_000_000
+"""A distance between two values of ``Z4_SEED`` at which the runs share no seed."""
 
 
 def repeats(count: int) -> int:
@@ -26,8 +27,13 @@ def repeats(count: int) -> int:
 
 
 def first_seed() -> int:
-    """Return the seed 1, so that normal runs are reproducible, or a random seed in a long run."""
-    return random.SystemRandom().randrange(1 << 32) if _LONG_TIMES else 1
+    """Return ``Z4_SEED``, which `make test-long` sets, or 1 so that other runs are reproducible."""
+    return int(os.environ.get("Z4_SEED", "1"))
+
+
+def more_seeds(count: int) -> list[ParameterSet]:
+    """Return `count` long cases for ``parametrize``, whose seeds differ from the small ones that CI uses."""
+    return [pytest.param(first_seed() + 1_000 + at, marks=pytest.mark.long) for at in range(count)]
 
 
 def examples(count: int, *unchecked: HealthCheck) -> settings:

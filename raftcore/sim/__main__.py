@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import sys
+import time
 
 from raftcore.sim.placement import PlacementWorld
 from raftcore.sim.swarm import FAULT_NAMES
@@ -18,6 +20,7 @@ def main() -> int:
     options = _options()
     clean_count, failed = 0, []
     following = options.first
+    deadline_s = time.monotonic() + (options.time_limit_s or math.inf)
     try:
         seeds = range(options.first, options.first + options.seeds)
         job = Job(
@@ -40,6 +43,8 @@ def main() -> int:
                     failed.append(result.seed)
                     if not options.keep_going:
                         break
+                if time.monotonic() > deadline_s:
+                    break
     except KeyboardInterrupt:
         pass
     if options.seeds > 1:
@@ -49,7 +54,12 @@ def main() -> int:
 
 def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m raftcore.sim", description=__doc__)
-    parser.add_argument("--seeds", type=int, default=200, help="number of seeds to run")
+    parser.add_argument(
+        "--seeds", type=int, help="number of seeds to run (default: 200, or no limit with --time-limit-s)"
+    )
+    parser.add_argument(
+        "--time-limit-s", type=float, help="real time after which the run stops, in seconds (default: none)"
+    )
     parser.add_argument("--first", "--from", type=int, default=1, help="first seed to run")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="number of worker processes")
     parser.add_argument("--seed", type=int, help="run only this seed")
@@ -74,6 +84,8 @@ def _options() -> argparse.Namespace:
     options = parser.parse_args()
     if options.seed is not None:
         options.first, options.seeds = options.seed, 1
+    elif options.seeds is None:
+        options.seeds = sys.maxsize if options.time_limit_s else 200
     return options
 
 

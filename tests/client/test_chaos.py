@@ -13,6 +13,7 @@ from datetime import timedelta
 import pytest
 
 from tests.client.breaking_proxy import BreakingProxy, pin
+from tests.samples import more_seeds
 from z4sql.client import AsyncClient, Delivery, NewTask, Outcome
 from z4sql.testing import TestCluster
 
@@ -27,7 +28,7 @@ RESPONSES_BETWEEN_FAULTS = 3
 def seeds() -> list[object]:
     if "CHAOS_SEED" in os.environ:
         return [int(os.environ["CHAOS_SEED"])]
-    return [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))]
+    return [1, *more_seeds(6)]
 
 
 async def settle(

@@ -12,6 +12,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from tests.delivery.world import Listener, World, run
+from tests.samples import more_seeds
 from tests.tasks.audit import audit
 from z4sql.delivery import attempts, revocations, takeover
 from z4sql.delivery.consumer import MAX_LEASE_MS, Consumer, Delivery, SessionClaim
@@ -159,9 +160,7 @@ class Simulation:
                 assert not self.world.is_valid(attempt.delivery), "the timeout was missed"
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(4), *(pytest.param(n, marks=pytest.mark.long) for n in range(4, 100))]
-)
+@pytest.mark.parametrize("seed", [*range(4), *more_seeds(96)])
 def test_no_valid_settlement_is_rejected_and_no_timeout_is_missed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

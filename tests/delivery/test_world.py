@@ -12,6 +12,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from tests.delivery.world import LEASE_MS, Caller, Worker, World, run
+from tests.samples import more_seeds
 from tests.tasks.audit import audit
 from z4sql.delivery.consumer import MAX_AUTO_RENEWAL_S
 from z4sql.tasks.lifecycle import ChangeKind
@@ -183,18 +184,12 @@ async def run_until_idle(world: World, created: dict[str, str]) -> None:
         assert world.acked[task_id] <= (task.state is State.DONE), task
 
 
-@pytest.mark.parametrize(
-    "seed",
-    [*SEEDS, *(pytest.param(n, marks=pytest.mark.long) for n in range(SEEDS_LONG) if n not in SEEDS)],
-)
+@pytest.mark.parametrize("seed", [*SEEDS, *more_seeds(SEEDS_LONG)])
 @pytest.mark.long_after(4)
 def test_every_task_is_delivered_in_time_and_settled_once(
     tmp_path: Path, seed: int, record_property: Callable[[str, object], None]
 ) -> None:
-    """Under random faults, every task is delivered on time and completed once, and no error is logged.
-
-    To replay one seed, run: pytest tests/delivery/test_world.py -k '[SEED]'
-    """
+    """Under random faults, every task is delivered on time and completed once, and no error is logged."""
     with capture_logs() as events:
         counts = run(chaos(tmp_path / "state", seed))
     for name, count in counts.items():
@@ -203,7 +198,7 @@ def test_every_task_is_delivered_in_time_and_settled_once(
     assert not [event for event in events if event["log_level"] in ("error", "critical")]
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=pytest.mark.long) for n in range(2, 100))])
+@pytest.mark.parametrize("seed", [0, 1, *more_seeds(100)])
 def test_every_task_is_settled_once_when_workers_use_unary_calls(tmp_path: Path, seed: int) -> None:
     run(chaos(tmp_path / "state", seed, Caller))
 

@@ -27,7 +27,7 @@ from tests.system.peers import FaultyCluster, needs_root
 
 ROOT = Path(__file__).resolve().parents[2]
 HERE = "tests/system/test_ledger_histories.py"
-LONG_SEEDS = range(1, 5)
+LONG_SEEDS = range(first_seed(), first_seed() + 4)
 
 
 def chosen_seed() -> int:

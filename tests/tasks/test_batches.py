@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from tests.samples import more_seeds
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks import lanes
@@ -234,7 +235,7 @@ def test_work_of_a_command_is_independent_of_the_namespaces_in_a_scope(
     assert counts[0] == counts[1]
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=pytest.mark.long) for n in range(2, 12))])
+@pytest.mark.parametrize("seed", [0, 1, *more_seeds(10)])
 def test_scoped_group_starts_exactly_its_first_task_in_random_histories(
     driver: Driver, tmp_path: Path, seed: int
 ) -> None:
@@ -270,7 +271,7 @@ def test_scoped_group_starts_exactly_its_first_task_in_random_histories(
 
 
 @pytest.mark.parametrize("scope", ["", "n*"])
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=pytest.mark.long) for n in range(2, 12))])
+@pytest.mark.parametrize("seed", [0, 1, *more_seeds(10)])
 def test_callbacks_see_exact_counts_in_random_histories(
     driver: Driver, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, scope: str
 ) -> None:

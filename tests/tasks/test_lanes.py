@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from tests.samples import more_seeds
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks import lanes, machine
@@ -290,7 +291,7 @@ def test_limits_and_order_hold_and_everything_starts(tmp_path: Path, seed: int) 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(1_000, 1_400))
+@pytest.mark.parametrize("seed", more_seeds(400))
 def test_limits_and_order_hold_in_many_random_histories(tmp_path: Path, seed: int) -> None:
     play(tmp_path / "state", seed)
 

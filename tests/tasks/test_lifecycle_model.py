@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.samples import sampled
+from tests.samples import more_seeds, sampled
 from tests.tasks.audit import audit
 from tests.tasks.life_history import NAMESPACES, History, task_key_of
 from tests.tasks.life_model import LifecycleModel, ModelTask
@@ -34,7 +34,7 @@ def test_lifecycle_matches_model_for_any_batching_of_the_log(tmp_path: Path, see
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(1_000, 1_400))
+@pytest.mark.parametrize("seed", more_seeds(400))
 def test_lifecycle_matches_model_in_many_long_histories(tmp_path: Path, seed: int) -> None:
     check_history(tmp_path, seed, entries=random.Random(seed).choice((20, 150, 400)))
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.samples import more_seeds
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks import table
@@ -101,7 +102,7 @@ def build_random_command(chance: random.Random, log: TaskLog, tasks: list[Task])
     )
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
+@pytest.mark.parametrize("seed", [0, *more_seeds(19)])
 def test_usage_is_exact_and_never_grows_above_a_limit(
     machine: TaskMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

@@ -17,7 +17,7 @@ from raftcore.core.errors import RaftError
 from raftcore.core.messages import Message
 from raftcore.core.types import AddLearner, EntryId, NodeId, Promote, Remove, Role
 from tests.raftcore.core.cluster import Cluster, Node, recovered_of
-from tests.samples import sampled
+from tests.samples import first_seed, sampled
 
 SMALL = CoreConfig(
     election_timeout_us=1000,
@@ -174,7 +174,7 @@ def test_cluster_is_safe_under_faults_and_converges_afterward(seed: int) -> None
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("first", range(1000, 11_000, 1000))
+@pytest.mark.parametrize("first", range(first_seed() + 1000, first_seed() + 11_000, 1000))
 def test_cluster_is_safe_for_many_seeds(first: int) -> None:
     for seed in range(first, first + 1000):
         run(seed)

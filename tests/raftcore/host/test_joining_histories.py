@@ -14,12 +14,14 @@ from raftcore.host import joining
 from raftcore.host.joining import ProbeResult, Step, next_step
 from raftcore.transport.base import HostInfo
 from tests.raftcore.host.joining_world import run
+from tests.samples import first_seed
 
 SEEDS = int(os.environ.get("JOIN_SEEDS", "60"))
 
 
 def test_automatic_joining_never_forms_two_clusters() -> None:
-    outcomes = {tuple(cluster.id for cluster in run(seed).clusters) for seed in range(SEEDS)}
+    seeds = range(first_seed(), first_seed() + SEEDS)
+    outcomes = {tuple(cluster.id for cluster in run(seed).clusters) for seed in seeds}
     assert len(outcomes) > 1, "every history was alike"
 
 

@@ -19,6 +19,7 @@ from raftcore.sim.linearizability import CallKind, Operation, check
 from tests.raftcore.kv.jepsen.cluster import Cluster, Network, NodeProcess
 from tests.raftcore.kv.jepsen.nemesis import Nemesis
 from tests.raftcore.kv.jepsen.workload import Recorder
+from tests.samples import first_seed
 
 pytestmark = pytest.mark.system
 
@@ -138,7 +139,7 @@ async def test_three_node_history_is_linearizable_under_crashes(kv_cluster, requ
 
 @pytest.mark.long
 @pytest.mark.parametrize("size", [3, 5])
-@pytest.mark.parametrize("seed", seeds_or(11, 12, 13))
+@pytest.mark.parametrize("seed", seeds_or(*range(first_seed() + 10, first_seed() + 13)))
 async def test_histories_are_linearizable_for_minutes(kv_cluster, request, seed: int, size: int) -> None:
     await inject_faults(await kv_cluster(size), seed, seconds_or(60), request.node.nodeid)
 
@@ -147,7 +148,7 @@ async def test_histories_are_linearizable_for_minutes(kv_cluster, request, seed:
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("ip") is None, reason="needs root and iproute2")
 @pytest.mark.parametrize("size", [3, 5])
-@pytest.mark.parametrize("seed", seeds_or(21, 22))
+@pytest.mark.parametrize("seed", seeds_or(first_seed() + 20, first_seed() + 21))
 async def test_histories_are_linearizable_under_partitions(kv_cluster, request, seed: int, size: int) -> None:
     await inject_faults(await kv_cluster(size, partitions=True), seed, seconds_or(60), request.node.nodeid)
 

@@ -15,12 +15,13 @@ from tests.raftcore.cluster.test_placement import (
     move_copies_for_the_least_gain,
     spread_votes_for_the_least_gain,
 )
+from tests.samples import first_seed
 
 DURATION_US = 2_000_000
 SEEDS = 8 * int(os.environ.get("Z4_EXAMPLES_TIMES", "1"))
 
 
-@pytest.mark.parametrize("first", range(1, SEEDS + 1, 8))
+@pytest.mark.parametrize("first", range(first_seed(), first_seed() + SEEDS, 8))
 def test_placement_reaches_the_desired_state_and_stays_there(first: int) -> None:
     worlds = [PlacementWorld(seed, duration_us=DURATION_US) for seed in range(first, first + 8)]
     for world in worlds:

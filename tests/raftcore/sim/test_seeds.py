@@ -11,13 +11,13 @@ from raftcore.sim import world
 from raftcore.sim.trace import SimulationFailed, demand
 from raftcore.sim.world import Summary, World
 from tests.raftcore.sim.leader_worlds import CommandsPileUp, LeadersArePaused, LeadersChangeMembers
-from tests.samples import repeats
+from tests.samples import first_seed, repeats
 
 SEEDS = repeats(50)
 CHUNK = 10
 
 
-@pytest.mark.parametrize("first", range(1, SEEDS + 1, CHUNK))
+@pytest.mark.parametrize("first", range(first_seed(), first_seed() + SEEDS, CHUNK))
 def test_every_seed_is_safe_and_converges(first: int) -> None:
     for seed in range(first, first + CHUNK):
         World(seed).run()
@@ -97,6 +97,12 @@ def test_parallel_run_reports_each_seed_and_the_next_one_to_try() -> None:
     lines = run.stdout.splitlines()
     assert [line.split(",")[0] for line in lines[:-1]] == [f"Summary(seed={seed}" for seed in range(7, 11)]
     assert lines[-1] == "4 seeds passed, failed: none; continue with --first 11"
+
+
+def test_run_with_a_time_limit_stops_and_reports_the_next_seed() -> None:
+    command = [sys.executable, "-m", "raftcore.sim", "--first", "7", "--jobs", "2", "--duration-ms", "300"]
+    run = subprocess.run([*command, "--time-limit-s", "1e-9"], capture_output=True, text=True, check=True)
+    assert run.stdout.splitlines()[-1] == "1 seeds passed, failed: none; continue with --first 8"
 
 
 def test_different_seeds_give_different_traces() -> None:

@@ -23,7 +23,7 @@ import pyarrow as pa
 import pytest
 
 from raftcore.storage.kv import Batch
-from tests.samples import sampled
+from tests.samples import more_seeds, sampled
 from tests.sql.service import DirectCopy
 from tests.tasks.life_history import NAMESPACES, SECOND_US, History
 from tests.tasks.task_log import START_US, TaskLog, opened
@@ -179,7 +179,7 @@ def test_cached_scans_see_a_snapshot_from_their_start(tmp_path: Path, engine: En
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(1_000, 1_150))
+@pytest.mark.parametrize("seed", more_seeds(150))
 def test_cached_scans_see_a_snapshot_in_many_long_histories(
     tmp_path: Path, engine: Engine, seed: int
 ) -> None:

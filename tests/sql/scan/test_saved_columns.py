@@ -16,6 +16,7 @@ import pytest
 
 from raftcore.core.errors import Stalled, StorageError
 from raftcore.storage.kv import Batch, Store
+from tests.samples import more_seeds
 from tests.sql.scan.test_cache import Pending, begin, finish, observed, random_request, set_clock
 from tests.sql.service import DirectCopy
 from tests.tasks.life_history import SECOND_US, History
@@ -76,7 +77,7 @@ def test_restored_columns_are_never_stale(tmp_path: Path, engine: Engine, seed: 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(1_000, 1_080))
+@pytest.mark.parametrize("seed", more_seeds(80))
 def test_restored_columns_are_never_stale_in_many_long_histories(
     tmp_path: Path, engine: Engine, seed: int
 ) -> None:

@@ -1,0 +1,61 @@
+"""A long run stops after its duration, reports what it covered, and can be continued."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.system
+
+pytest_plugins = ["pytester"]
+TESTS = """
+import pytest
+from tests.samples import more_seeds
+
+def test_without_random_input():
+    raise AssertionError("CI runs this test")
+
+@pytest.mark.parametrize("seed", more_seeds(3))
+def test_many(seed):
+    pass
+
+@pytest.mark.long
+def test_failing():
+    raise AssertionError
+"""
+
+
+@pytest.fixture(autouse=True)
+def project(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
+    pytester.makeini("[pytest]\nmarkers = long\nasyncio_default_fixture_loop_scope = function")
+    pytester.makepyfile(test_sample=TESTS)
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1]))
+    monkeypatch.setenv("Z4_SEED", "70")
+
+
+def run(pytester: pytest.Pytester, *arguments: str) -> str:
+    return pytester.runpytest_subprocess("-v", "-p", "tests.time_budget", *arguments).stdout.str()
+
+
+def test_continued_runs_start_each_test_once_and_then_offer_new_seeds(pytester: pytest.Pytester) -> None:
+    started, position = [], ["0"]
+    while position:
+        output = run(pytester, "--time-limit=0", f"--start={position[0]}")
+        started.append(re.findall(r"::(\S+) (?:PASSED|FAILED)", output))
+        position = re.findall(r"continue with: make test-long SEED=70 START=(\d+)", output)
+    assert started == [["test_many[1070]"], ["test_failing"], ["test_many[1071]"], ["test_many[1072]"]]
+    assert "continue with new seeds: make test-long SEED=1000070" in output
+
+
+def test_parallel_run_reports_its_coverage_and_how_to_replay_a_failure(pytester: pytest.Pytester) -> None:
+    output = run(pytester, "--time-limit=1h", "-n2")
+    assert "seed 70: ran 4 of 4 tests" in output
+    assert re.search(r"replay: Z4_SEED=70 \S+ pytest test_sample.py::test_failing", output)
+
+
+def test_parallel_run_stops_at_the_deadline(pytester: pytest.Pytester) -> None:
+    output = run(pytester, "--time-limit=0", "-n2")
+    assert "seed 70: ran 2 of 4 tests" in output
+    assert "continue with: make test-long SEED=70 START=1" in output

@@ -21,6 +21,7 @@ import z4sql.grpc_defaults  # noqa: F401 - Test modules import gRPC before any e
 from raftcore.core.errors import StorageError
 from raftcore.storage.kv import Store
 from tests.documents.named_tests import read_module_markers
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.client.worker_log import log as worker_log
 from z4sql.testing import TestCluster
 
@@ -74,7 +75,7 @@ def caplog(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
 @pytest.fixture(scope="session")
 def shared_peer() -> Iterator[TestCluster]:
     """Provide one peer without SQL to all modules of a test process. Tests use it through `cluster`."""
-    with TestCluster(timeout_s=60, sql=False) as started:
+    with TestCluster(timeout_s=HANG_TIMEOUT_S, sql=False) as started:
         yield started
 
 

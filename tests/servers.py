@@ -15,6 +15,7 @@ import psycopg
 import pytest
 
 from benchmarks.processes import connect_when_listening
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.testing.ports import free_ports
 
 
@@ -50,7 +51,7 @@ def run_postgresql() -> Iterator[str]:
             )
         try:
             found = f"host={directory} user=z4 dbname=postgres"
-            deadline = time.monotonic() + 60
+            deadline = time.monotonic() + HANG_TIMEOUT_S
             while True:
                 try:
                     with psycopg.connect(found, autocommit=True):
@@ -61,7 +62,7 @@ def run_postgresql() -> Iterator[str]:
             yield directory
         finally:
             server.terminate()
-            server.wait(20)
+            server.wait(HANG_TIMEOUT_S)
 
 
 @contextmanager

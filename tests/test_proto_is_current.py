@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.waiting import HANG_TIMEOUT_S
+
 ROOT = Path(__file__).resolve().parents[1]
 GENERATED_DIRECTORIES = ("z4sql/proto", "z4sql/tasks/_pb")
 
@@ -18,7 +20,7 @@ def test_committed_protobuf_code_is_up_to_date(tmp_path: Path) -> None:
         [ROOT / "proto" / "generate", tmp_path],
         check=True,
         env=os.environ | {"PYTHON": sys.executable},
-        timeout=120,
+        timeout=HANG_TIMEOUT_S,
     )
     created = sorted(path.relative_to(tmp_path) for path in tmp_path.rglob("*_pb2.py*"))
     assert len(created) == 6

@@ -1,4 +1,4 @@
-"""Polling helpers, with timeouts that tolerate a busy machine."""
+"""Polling helpers, and the timeout that guards against a hang."""
 
 from __future__ import annotations
 
@@ -9,18 +9,20 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-BUSY_TIMES = 4
-"""The factor by which timeouts are multiplied to allow for a busy machine."""
-HANG_TIMEOUT_S = 80
+HANG_TIMEOUT_S = 120
 """The timeout of every wait that only guards against a hang, in seconds."""
+EXPIRING_TIMEOUT_S = 3
+"""The timeout of a call that is expected to time out, or whose failure the test tolerates, in seconds."""
 
 
-def wait_for(probe: Callable[[], T | None], timeout_s: float = 20, description: str = "the condition") -> T:
+def wait_for(
+    probe: Callable[[], T | None], description: str = "the condition", *, timeout_s: float = HANG_TIMEOUT_S
+) -> T:
     """Poll `probe` until it returns a truthy value, and return that value.
 
     Args:
-        timeout_s: The timeout for an idle machine, in seconds. It is multiplied by `BUSY_TIMES`.
         description: A description of the awaited condition, for the failure message.
+        timeout_s: The timeout in seconds. Pass it only if the test depends on its value.
 
     Raises:
         AssertionError: If the timeout expires.
@@ -32,7 +34,7 @@ def wait_for(probe: Callable[[], T | None], timeout_s: float = 20, description: 
 
 
 async def until(
-    probe: Callable[[], T | None], timeout_s: float = 20, description: str = "the condition"
+    probe: Callable[[], T | None], description: str = "the condition", *, timeout_s: float = HANG_TIMEOUT_S
 ) -> T:
     """Poll like `wait_for`, but on the event loop and by its clock, which may be virtual."""
     loop = asyncio.get_running_loop()
@@ -44,5 +46,5 @@ async def until(
 
 def _choose_pause_s(waited_s: float, timeout_s: float, description: str) -> float:
     """Check the timeout, and return a pause that grows with the wait, because many probes are RPCs."""
-    assert waited_s < BUSY_TIMES * timeout_s, f"timed out after {waited_s:g} s waiting for: {description}"
+    assert waited_s < timeout_s, f"timed out after {waited_s:g} s waiting for: {description}"
     return min(0.005 + waited_s / 20, 0.05)

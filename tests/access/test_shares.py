@@ -14,6 +14,7 @@ from h2rpc.listener import Listener, ListenerConfig
 from tests.access.access_files import create_book
 from tests.sql.wire.peer import serving
 from tests.sql.wire.raw import error_code, login, raw, sha2_response
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.rpc import methods as methods_module
 from z4sql.rpc.auth import Guard
 from z4sql.rpc.errors import CallError
@@ -86,7 +87,9 @@ async def open_watch(stack: AsyncExitStack, port: int, user: str) -> grpc.aio.St
     """Open a watch on a new connection. Raises `AioRpcError` if it is rejected."""
     options = (("grpc.use_local_subchannel_pool", 1),)
     channel = await stack.enter_async_context(grpc.aio.insecure_channel(f"127.0.0.1:{port}", options))
-    call = channel.stream_stream(WATCH)(metadata=(("authorization", f"Bearer {user}"),), timeout=120)
+    call = channel.stream_stream(WATCH)(
+        metadata=(("authorization", f"Bearer {user}"),), timeout=HANG_TIMEOUT_S
+    )
     assert await call.read() == b"open"
     return call
 
@@ -119,7 +122,7 @@ async def test_open_streams_are_shared_among_users(
         await open_watch(stack, port, "bob")
         for call in calls:
             call.cancel()
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while True:
                 with suppress(grpc.aio.AioRpcError):
                     await open_watch(stack, port, "ann")

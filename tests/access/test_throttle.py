@@ -13,6 +13,7 @@ import pytest
 from tests.access.access_files import create_book
 from tests.sql.wire.peer import serving
 from tests.sql.wire.raw import error_code, login, native_response, raw, sha2_response
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access import throttle
 from z4sql.access.throttle import LoginThrottle, Throttled
 from z4sql.rpc.auth import Guard
@@ -132,6 +133,6 @@ async def test_throttled_login_frees_its_connection_when_the_client_disconnects(
         for _ in range(20):
             async with raw(port) as client:
                 client.send(login(b"ann", answer=sha2_response(b"ann", (await client.greeting()).nonce)), 1)
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while len(front.connections):
                 await asyncio.sleep(0.01)

@@ -20,6 +20,7 @@ from grpc import StatusCode
 
 from h2rpc.listener import ALPN
 from tests.access.access_files import CONTENT
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access import tls
 from z4sql.access.certificates import create_certificates
 from z4sql.access.tls import TlsFiles, client_contexts, server_context
@@ -238,7 +239,9 @@ async def test_calls_to_other_peers_use_replaced_ca(tmp_path: Path) -> None:
 
     async def outcome() -> grpc.StatusCode:
         with pytest.raises(grpc.aio.AioRpcError) as ended:
-            await leadership.channel(address).unary_unary("/z4.Admin/CheckHealth")(b"", timeout=60)
+            await leadership.channel(address).unary_unary("/z4.Admin/CheckHealth")(
+                b"", timeout=HANG_TIMEOUT_S
+            )
         return ended.value.code()
 
     assert await outcome() is StatusCode.UNAVAILABLE, "its certificate is not trusted"

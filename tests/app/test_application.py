@@ -19,7 +19,7 @@ import httpx
 import pytest
 from pydantic import BaseModel
 
-from tests.waiting import until
+from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.app import App, cluster_store
 from z4sql.client import Client, TaskFailed, WaitTimeout
 from z4sql.testing import TestCluster
@@ -142,7 +142,7 @@ def test_command_reloads_changed_code_and_stops_on_sigterm(
     cluster: TestCluster, client: Client, tmp_path: Path
 ) -> None:
     def run_task() -> bytes:
-        return client.wait("reloaded.version", client.create("reloaded.version"), timeout_s=120)
+        return client.wait("reloaded.version", client.create("reloaded.version"), timeout_s=HANG_TIMEOUT_S)
 
     (tmp_path / "jobs.py").write_text(MODULE.format(version="first"))
     command = [sys.executable, "-P", "-m", "z4sql.app", "jobs:app", "--reload"]
@@ -151,7 +151,7 @@ def test_command_reloads_changed_code_and_stops_on_sigterm(
     ) as worker:
         try:
             assert run_task() == b'"first"'
-            deadline_s = time.monotonic() + 120
+            deadline_s = time.monotonic() + HANG_TIMEOUT_S
             while run_task() != b'"the second"':
                 assert time.monotonic() < deadline_s
                 # The watcher starts after the worker, so it may have missed an earlier change.
@@ -159,7 +159,7 @@ def test_command_reloads_changed_code_and_stops_on_sigterm(
                 time.sleep(1)
         finally:
             worker.send_signal(signal.SIGTERM)
-        assert worker.wait(60) == 0
+        assert worker.wait(HANG_TIMEOUT_S) == 0
 
 
 TYPED = """

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from tests.waiting import until, wait_for
+from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from z4sql.app import App
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Retry, Task, current_attempt
@@ -22,7 +22,6 @@ from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
 
-PATIENCE_S = 90
 GUIDES = Path(__file__).parents[2] / "docs/how-to"
 
 
@@ -49,7 +48,7 @@ class Guide:
 
     def _record(self, line: str) -> None:
         self.lines.append(line)
-        assert self.may_finish.wait(PATIENCE_S)
+        assert self.may_finish.wait(HANG_TIMEOUT_S)
         if self.failures:
             self.failures -= 1
             raise Retry("failed", after_s=timedelta(days=1))
@@ -72,7 +71,7 @@ class Guide:
 
 @pytest.fixture(scope="module")
 def peer() -> Iterator[TestCluster]:
-    with TestCluster(timeout_s=60, sql=False) as started:
+    with TestCluster(timeout_s=HANG_TIMEOUT_S, sql=False) as started:
         yield started
 
 
@@ -107,11 +106,11 @@ async def test_each_call_restarts_the_delay(cluster: TestCluster, search: Guide)
         cluster.clock.advance(minutes=40)
         assert search.code.on_page_saved(7, 2).id == first.id
         cluster.clock.advance(minutes=40)
-        await other.wait_async(PATIENCE_S)
+        await other.wait_async(HANG_TIMEOUT_S)
         assert search.lines == indexing(1, page=8)
         assert search.code.on_page_saved(7, 3).id == first.id
         cluster.clock.advance(hours=1)
-        await first.wait_async(PATIENCE_S)
+        await first.wait_async(HANG_TIMEOUT_S)
     assert search.lines[1:] == indexing(3)
     assert [task.state for task in search.list_tasks()] == ["done", "done"]
 
@@ -136,7 +135,7 @@ async def test_calls_during_a_run_are_debounced_and_run_after_it(
             await until(lambda: first.get().last_error)
             assert search.code.on_page_saved(7, 3).id == second.id
             cluster.clock.advance(days=1)
-        await second.wait_async(PATIENCE_S)
+        await second.wait_async(HANG_TIMEOUT_S)
     assert search.lines == (indexing(1, 1, 3) if fails else indexing(1, 3))
 
 
@@ -149,7 +148,7 @@ async def test_call_replaces_a_task_that_waits_for_its_retry(cluster: TestCluste
         task = search.code.on_page_saved(7, 2).get()
         assert (task.id, task.attempts, task.last_error) == (handle.id, 0, "")
         cluster.clock.advance(hours=1)
-        await handle.wait_async(PATIENCE_S)
+        await handle.wait_async(HANG_TIMEOUT_S)
     assert search.lines == indexing(1, 2)
 
 
@@ -166,7 +165,7 @@ async def test_continuous_calls_run_once_a_minute(cluster: TestCluster, search: 
     handles = [search.code.on_busy_page_saved(7, revision) for revision in range(1, 10)]
     cluster.clock.advance(hours=2)
     async with search.working():
-        await handles[-1].wait_async(PATIENCE_S)
+        await handles[-1].wait_async(HANG_TIMEOUT_S)
     assert search.lines == indexing(3, 6, 9)
 
 
@@ -175,11 +174,11 @@ async def test_event_ends_the_wait_and_prevents_the_timeout(cluster: TestCluster
         paid, unpaid = orders.code.wait_for_payment(1), orders.code.wait_for_payment(2)
         cluster.clock.advance(minutes=30)
         assert orders.code.on_payment(1, "card").id == paid.id
-        assert await paid.wait_async(PATIENCE_S) == "paid with card"
+        assert await paid.wait_async(HANG_TIMEOUT_S) == "paid with card"
         assert orders.code.wait_for_payment(2).id == unpaid.id
         assert unpaid.get().attempts == 0
         cluster.clock.advance(minutes=30)
-        assert await unpaid.wait_async(PATIENCE_S) == "timed out"
+        assert await unpaid.wait_async(HANG_TIMEOUT_S) == "timed out"
     assert orders.lines == ["Order 1: paid with card", "Order 2: timed out"]
     assert len(orders.list_tasks()) == 2
 
@@ -192,8 +191,8 @@ async def test_wait_has_no_effect_after_the_event(cluster: TestCluster, orders: 
         await until(lambda: orders.lines)
         assert orders.code.wait_for_payment(1).id == event.id
         orders.may_finish.set()
-        await event.wait_async(PATIENCE_S)
-        assert await orders.code.wait_for_payment(1).wait_async(PATIENCE_S) == "paid with card"
+        await event.wait_async(HANG_TIMEOUT_S)
+        assert await orders.code.wait_for_payment(1).wait_async(HANG_TIMEOUT_S) == "paid with card"
     cluster.clock.advance(days=6)
     assert orders.code.wait_for_payment(1).id == event.id
     assert orders.lines == ["Order 1: paid with card"]
@@ -208,9 +207,9 @@ async def test_late_or_repeated_event_runs_as_another_task(cluster: TestCluster,
         late = orders.code.on_payment(1, "card")
         assert "group" in late.get().blocked_by
         orders.may_finish.set()
-        await late.wait_async(PATIENCE_S)
-        await orders.code.on_payment(1, "card").wait_async(PATIENCE_S)
-        assert waiting.wait(PATIENCE_S) == "timed out"
+        await late.wait_async(HANG_TIMEOUT_S)
+        await orders.code.on_payment(1, "card").wait_async(HANG_TIMEOUT_S)
+        assert waiting.wait(HANG_TIMEOUT_S) == "timed out"
     assert orders.lines == ["Order 1: timed out", "Order 1: paid with card", "Order 1: paid with card"]
 
 
@@ -224,9 +223,7 @@ async def test_waits_and_debounced_tasks_survive_a_leader_change(
         addresses = [f"127.0.0.1:{peer.ports.service}" for peer in peers.peers]
         monkeypatch.setenv("Z4_ENDPOINT", ",".join(addresses))
         read_info = orders.app.client.cluster_info
-        wait_for(
-            lambda: sum(len(shard.member_ids) for shard in read_info().shards) == 9, PATIENCE_S, "voters"
-        )
+        wait_for(lambda: sum(len(shard.member_ids) for shard in read_info().shards) == 9, "voters")
         debounced, waiting = search.code.on_page_saved(7, 1), orders.code.wait_for_payment(1)
         early = orders.code.on_payment(2, "early")
         orders.code.TIMEOUT = search.code.QUIET_PERIOD = timedelta(seconds=1)
@@ -238,7 +235,7 @@ async def test_waits_and_debounced_tasks_survive_a_leader_change(
         assert orders.code.wait_for_payment(2).id == early.id
         async with search.working(), orders.working():
             for handle in (debounced, waiting, early, unpaid):
-                await handle.wait_async(PATIENCE_S)
+                await handle.wait_async(HANG_TIMEOUT_S)
     assert search.lines == indexing(2)
     assert sorted(orders.lines) == [
         "Order 1: paid with card",

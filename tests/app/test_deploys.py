@@ -18,7 +18,7 @@ import pytest
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, model_validator
 from typing_extensions import TypedDict
 
-from tests.waiting import until
+from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.app import App
 from z4sql.client import Dead, Retry, Snooze, TaskFailed, Z4Error, current_attempt
 from z4sql.client.serialization import Serializer
@@ -290,7 +290,7 @@ def test_prepared_task_is_validated_at_once_and_unaffected_by_later_changes() ->
 async def test_incompatible_and_unserved_tasks_are_visible_in_sql_and_alerts() -> None:
     guide = (Path(__file__).parents[2] / "docs/how-to/deploy-task-code.md").read_text()
     incompatible, unserved = re.findall(r"```sql\n(.*?)```", guide, re.DOTALL)
-    with TestCluster(timeout_s=60) as cluster:
+    with TestCluster(timeout_s=HANG_TIMEOUT_S) as cluster:
         app, client = App("shop", cluster.address), cluster.client
 
         @app.task
@@ -307,7 +307,7 @@ async def test_incompatible_and_unserved_tasks_are_visible_in_sql_and_alerts() -
             return None
 
         def list_alerts() -> dict[str, str]:
-            with urlopen(f"http://{cluster.address}/v1/overview", timeout=60) as response:  # noqa: S310
+            with urlopen(f"http://{cluster.address}/v1/overview", timeout=HANG_TIMEOUT_S) as response:  # noqa: S310
                 return {item["about"]: item["text"] + item["error"] for item in json.load(response)["alerts"]}
 
         client.create("shop.greet", payload=b'{"language": "de"}')

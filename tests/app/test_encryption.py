@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 from pydantic import BaseModel, SecretStr, TypeAdapter, field_validator
 
 from tests.app import payments
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.app import App
 from z4sql.backup.format import zstd
 from z4sql.cli import z4, z4t
@@ -36,7 +36,6 @@ pytestmark = pytest.mark.system
 
 OLD, NEW = {"old": os.urandom(32)}, {"new": b64encode(os.urandom(64)).decode()}
 MARK = secrets.token_hex(48)
-PATIENCE_S = 90
 JSON = st.recursive(
     st.none()
     | st.booleans()
@@ -236,7 +235,7 @@ def test_marked_value_is_stored_nowhere(tmp_path: Path) -> None:
             try:
                 for handle in handles:
                     with pytest.raises(TaskFailed) as raised:
-                        handle.wait(PATIENCE_S)
+                        handle.wait(HANG_TIMEOUT_S)
                     errors.append(str(raised.value))
                     assert handle.get().attempts == 3
                     assert handle.get().failures[0].error == (
@@ -245,18 +244,20 @@ def test_marked_value_is_stored_nowhere(tmp_path: Path) -> None:
                 (tmp_path / "accept").touch()
                 for handle in handles:
                     app.client.redrive(handle.namespace, handle.id)
-                    assert handle.wait(PATIENCE_S) == card.holder[::-1]
+                    assert handle.wait(HANG_TIMEOUT_S) == card.holder[::-1]
             finally:
                 worker.terminate()
-        wait_for(lambda: is_serving_sql(ports.sql), PATIENCE_S, "the SQL port")
+        wait_for(lambda: is_serving_sql(ports.sql), "the SQL port")
 
         def query(table: str, condition: str = "") -> str:
             bounds = "namespace LIKE 'shop.%' AND deliver_at > '2000-01-01'"
             statement = f"SELECT * FROM {table} WHERE {bounds} {condition}"
-            return httpx.post(f"http://{address}/v1/sql", json={"query": statement}, timeout=PATIENCE_S).text
+            return httpx.post(
+                f"http://{address}/v1/sql", json={"query": statement}, timeout=HANG_TIMEOUT_S
+            ).text
 
         searched = f"AND state = 'done' AND payload_json->>'$.order' = '{public}'"
-        wait_for(lambda: handles[-1].id in query("tasks", searched), PATIENCE_S, "the tasks in SQL")
+        wait_for(lambda: handles[-1].id in query("tasks", searched), "the tasks in SQL")
         assert z4t.main(["--endpoint", address, "backup", str(tmp_path / "backup")]) == 0
         assert z4.main(["archive", "--endpoint", address, "--to", str(tmp_path / "archive"), "--once"]) == 0
         failures = [failure for handle in handles for failure in handle.get().failures]

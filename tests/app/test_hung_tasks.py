@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.app.command import build_parser
 from z4sql.client import Task, Worker
 from z4sql.client.workers.options import WorkerOptions, read_worker_options
@@ -71,7 +71,7 @@ class Program:
         wait_for(lambda: self.get(task).state == state, description=f"{task} is {state}")
 
     def probe(self) -> int:
-        connection = HTTPConnection("127.0.0.1", self.port, timeout=30)
+        connection = HTTPConnection("127.0.0.1", self.port, timeout=HANG_TIMEOUT_S)
         try:
             connection.request("GET", "/healthz")
             return connection.getresponse().status
@@ -99,7 +99,7 @@ def test_other_functions_run_after_hung_ones_have_used_their_attempts(program: P
     program.wait_for_state(program.enqueue("quick_async"), "done")
     assert program.probe() == 200
     program.process.terminate()
-    assert program.process.wait(90) == 0
+    assert program.process.wait(HANG_TIMEOUT_S) == 0
     log = program.read_log()
     assert (
         len(re.findall(f"task_finished namespace={quick[0]} task={quick[1]} attempt=1 outcome=done", log))
@@ -128,7 +128,7 @@ def test_worker_fails_when_too_many_functions_are_abandoned(program: Program) ->
     program.cluster.client.cancel(*program.begin("slow"))
     wait_for(lambda: program.probe() == 503)
     program.process.terminate()
-    assert program.process.wait(60) == 1
+    assert program.process.wait(HANG_TIMEOUT_S) == 1
     assert "no_free_slot" in program.read_log()
     assert (program.get(bystander).state, program.get(bystander).attempts) == ("scheduled", 0)
 
@@ -144,7 +144,7 @@ def test_only_the_task_that_blocks_the_loop_uses_an_attempt(
     program.start(*arguments)
     bystander, blocker = program.begin("bystander"), program.begin("blocker")
     latecomer = program.enqueue("quick_async")
-    assert program.process.wait(90) == 1
+    assert program.process.wait(HANG_TIMEOUT_S) == 1
     outcomes = [(task.state, task.attempts) for task in map(program.get, (blocker, bystander, latecomer))]
     assert outcomes == [("dead", 1), ("scheduled", 0), ("scheduled", 0)]
 
@@ -153,7 +153,7 @@ def test_sigterm_stops_a_worker_whose_own_loop_is_blocked(program: Program) -> N
     program.start("-m", "hung_tasks", "10000")
     blocker = program.begin("blocker")
     program.process.terminate()
-    program.process.wait(90)
+    program.process.wait(HANG_TIMEOUT_S)
     assert "the worker stopped" in program.get(blocker).events[-1].detail
 
 
@@ -168,7 +168,7 @@ def test_busy_worker_is_alive_without_a_cluster_and_stops_after_its_grace_period
         program.wait_for_log("cluster_unreachable")
         assert program.probe() == 200
         program.process.terminate()
-        assert program.process.wait(60) == 0
+        assert program.process.wait(HANG_TIMEOUT_S) == 0
     finally:
         program.process.kill()
 

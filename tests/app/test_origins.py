@@ -13,14 +13,13 @@ from typing import Any
 import pytest
 from opentelemetry import trace
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.app import App
 from z4sql.client import AsyncClient, Conflict, NewTask, current_attempt, without_origin
 from z4sql.proto.fields import MAX_METADATA_BYTES, MAX_METADATA_PAIRS
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
-
-PATIENCE_S = 60
 
 
 @contextmanager
@@ -59,7 +58,7 @@ class Shop:
         handle: Any = self.functions[0].using(metadata={"user_id": "7", "private": "x"}).enqueue()
         root_id = handle.id
         for function, user_id in zip(self.functions[1:], ("7", "7", "other"), strict=True):
-            parent, handle = handle, function.get_handle(handle.wait(PATIENCE_S))
+            parent, handle = handle, function.get_handle(handle.wait(HANG_TIMEOUT_S))
             metadata = dict(handle.get().metadata)
             metadata.pop("traceparent", None)  # Another test module may have enabled tracing.
             assert metadata == {

@@ -13,15 +13,13 @@ import httpx
 import pytest
 
 from tests.system.peers import wait_for_all_shards
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.app import App, TaskHandle
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports, is_serving_sql
 from z4sql.client import Dead, NewTask, current_attempt
 
 pytestmark = pytest.mark.system
-
-PATIENCE_S = 90
 
 
 class Shop:
@@ -66,7 +64,7 @@ def peers(tmp_path: Path) -> Iterator[LocalCluster]:
 def test_captured_tasks_share_groups_and_batches() -> None:
     shop = Shop()
     with shop.app.capture():
-        assert shop.enqueue_batch("import", 4, group="order").wait(1) == [4, 0, 0, 0]
+        assert shop.enqueue_batch("import", 4, group="order").wait(HANG_TIMEOUT_S) == [4, 0, 0, 0]
         canceled, dropped = shop.enqueue_batch("canceled", 3), shop.enqueue_batch("dropped", 1)
         assert shop.summarize.using(after_batch="canceled", scope="").enqueue().wait() == [0, 0, 0, 0]
         assert shop.app.cancel_batch("canceled") == 3
@@ -83,7 +81,7 @@ def test_groups_and_batches_span_functions_through_a_leader_change(
     addresses = [f"127.0.0.1:{peer.ports.service}" for peer in peers.peers]
     shop = Shop(addresses)
     client, url = shop.app.client, f"http://{addresses[2]}"
-    wait_for(lambda: is_serving_sql(peers.peers[2].ports.sql), PATIENCE_S, "the SQL port")
+    wait_for(lambda: is_serving_sql(peers.peers[2].ports.sql), "the SQL port")
     wait_for_all_shards(client)
     shop.ship.using(batch="import", group="order").enqueue(-1)
     summary = shop.enqueue_batch("import", 6, group="order")
@@ -93,12 +91,14 @@ def test_groups_and_batches_span_functions_through_a_leader_change(
     client.create_many(NewTask("shop.ship", delay=7200) for _ in range(600))
 
     def query(statement: str) -> Any:
-        return httpx.post(f"{url}/v1/sql", json={"query": statement}, timeout=PATIENCE_S).json().get("rows")
+        return (
+            httpx.post(f"{url}/v1/sql", json={"query": statement}, timeout=HANG_TIMEOUT_S).json().get("rows")
+        )
 
     progress = "SELECT total, waiting_callbacks FROM batches WHERE namespace = 'shop.*' AND name = 'import'"
-    wait_for(lambda: query(progress) == [[7, 1]], PATIENCE_S, "the batch in SQL")
+    wait_for(lambda: query(progress) == [[7, 1]], "the batch in SQL")
     selection = {"namespace": summary.namespace, "task_id": summary.id}
-    explanation = httpx.get(f"{url}/v1/explain", params=selection, timeout=PATIENCE_S).text
+    explanation = httpx.get(f"{url}/v1/explain", params=selection, timeout=HANG_TIMEOUT_S).text
     assert "batch 'import' of shop.* has unfinished members (7 of 7)" in explanation
     assert (
         "of shop.ship, which is due at"
@@ -112,17 +112,19 @@ def test_groups_and_batches_span_functions_through_a_leader_change(
     async def run() -> None:
         working = asyncio.create_task(shop.app.run_worker())
         try:
-            assert await summary.wait_async(PATIENCE_S) == [6, 1, 0, 0]
+            assert await summary.wait_async(HANG_TIMEOUT_S) == [6, 1, 0, 0]
             assert canceled.get().state == "scheduled"
             assert await shop.app.cancel_batch_async("canceled") == 3
-            assert await canceled.wait_async(PATIENCE_S) == [0, 0, 3, 0]
+            assert await canceled.wait_async(HANG_TIMEOUT_S) == [0, 0, 3, 0]
         finally:
             working.cancel()
 
     asyncio.run(run())
     assert list(dict.fromkeys(shop.runs)) == [-1, 0, 1, 2, 3, 4, 5]
     request = {"namespace": "shop.*", "batch": "dropped", "cancel_callbacks": True}
-    response = httpx.post(f"http://{survivor}/z4.Collection/CancelBatch", json=request, timeout=PATIENCE_S)
+    response = httpx.post(
+        f"http://{survivor}/z4.Collection/CancelBatch", json=request, timeout=HANG_TIMEOUT_S
+    )
     assert response.json() == {"canceled": "3"}
     assert client.get(dropped.namespace, dropped.id, linearizable=True).state == "canceled"
     capsys.readouterr()

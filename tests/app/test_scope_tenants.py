@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import httpx
 import pytest
 
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.users import new_token, token_hash
 from z4sql.app import App
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports, is_serving_sql
@@ -16,7 +16,6 @@ from z4sql.client import AccessDenied, Client, Conflict, NewTask
 
 pytestmark = pytest.mark.system
 
-PATIENCE_S = 120
 GRANTS = ("shop*", "shop.*", "shop.eu.*", "shop.eu.charge", "shop.charge", "shop", "shopping.*")
 TOKENS = {grant: new_token() for grant in GRANTS}
 Connect = Callable[[str], Client]
@@ -37,7 +36,7 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
     with LocalCluster(directory, free_ports(1)) as cluster:
         cluster.peers[0].environment["Z4_ACCESS_FILE"] = str(access)
         cluster.start_joining()
-        wait_for(lambda: is_serving_sql(cluster.peers[0].ports.sql), PATIENCE_S, "the SQL port")
+        wait_for(lambda: is_serving_sql(cluster.peers[0].ports.sql), "the SQL port")
         yield cluster.peers[0]
 
 
@@ -49,7 +48,9 @@ def connect(peer: PeerProcess) -> Iterator[Connect]:
 
 def post(peer: PeerProcess, grant: str, path: str, body: object) -> httpx.Response:
     headers = {"authorization": f"Bearer {TOKENS[grant]}"}
-    return httpx.post(f"http://{peer.service_address}{path}", json=body, headers=headers, timeout=PATIENCE_S)
+    return httpx.post(
+        f"http://{peer.service_address}{path}", json=body, headers=headers, timeout=HANG_TIMEOUT_S
+    )
 
 
 @pytest.mark.parametrize("grant", GRANTS)
@@ -65,7 +66,7 @@ def test_only_a_grant_for_the_whole_scope_can_join_cancel_or_see_a_batch(
         response = post(peer, user, "/v1/sql", query)
         return [row[0] for row in response.raise_for_status().json()["rows"]]
 
-    wait_for(lambda: list_scopes("shop*") == ["shop*", "shop.*"], PATIENCE_S, "the batches in SQL")
+    wait_for(lambda: list_scopes("shop*") == ["shop*", "shop.*"], "the batches in SQL")
     assert list_scopes(grant) == {"shop*": ["shop*", "shop.*"], "shop.*": ["shop.*"]}.get(grant, [])
     task = {"namespace": "shop.eu.charge", "batch": name, "scope": "shop.*"}
     for method, body in (

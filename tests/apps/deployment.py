@@ -21,7 +21,6 @@ from z4sql.server.config import without_settings
 T = TypeVar("T")
 
 ENVIRONMENTS = Path(__file__).parents[2] / ".apps"
-TIMEOUT_S = 120
 
 
 class Deployment:
@@ -63,7 +62,7 @@ class Deployment:
                 assert name == may_exit or process.poll() is None, f"{name} exited:\n{self.read_log(name)}"
             return probe()
 
-        return wait_for(check, TIMEOUT_S, f"{description} (see the logs in {self.directory})")
+        return wait_for(check, f"{description} (see the logs in {self.directory})")
 
     def read_log(self, name: str) -> str:
         return (self.directory / f"{name}.log").read_text(errors="replace")
@@ -91,7 +90,7 @@ def deploy(application: str, directory: Path) -> Iterator[Deployment]:
         pytest.skip(f"{application} is not installed; run `make test-apps`")
     with FaultyCluster(directory / "z4", sql=True) as cluster:
         cluster.form()
-        wait_for(lambda: all(is_serving_sql(peer.ports.sql) for peer in cluster.members), 30, "the SQL ports")
+        wait_for(lambda: all(is_serving_sql(peer.ports.sql) for peer in cluster.members), "the SQL ports")
         deployment = Deployment(programs, directory, cluster)
         try:
             yield deployment

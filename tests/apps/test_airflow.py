@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from tests.apps.deployment import Deployment, deploy
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.testing.ports import free_ports
 
 pytestmark = [pytest.mark.client, pytest.mark.system]
@@ -83,7 +84,7 @@ def airflow(tmp_path: Path) -> Iterator[Deployment]:
 
 
 def query_airflow(airflow: Deployment, statement: str) -> list[tuple[Any, ...]]:
-    with closing(sqlite3.connect(airflow.directory / "airflow.db", timeout=120)) as database:
+    with closing(sqlite3.connect(airflow.directory / "airflow.db", timeout=HANG_TIMEOUT_S)) as database:
         return database.execute(statement).fetchall()
 
 

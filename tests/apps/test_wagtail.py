@@ -12,7 +12,8 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.apps.deployment import TIMEOUT_S, Deployment, deploy
+from tests.apps.deployment import Deployment, deploy
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.testing.ports import free_ports
 
 pytestmark = [pytest.mark.client, pytest.mark.system]
@@ -87,7 +88,7 @@ def browser(wagtail: Deployment) -> Iterator[httpx.Client]:
     """Start the web server, and provide an HTTP client that is logged in to Wagtail's admin interface."""
     address = f"127.0.0.1:{free_ports(1)[0]}"
     wagtail.start("server", "python", "manage.py", "runserver", "--noreload", address)
-    with httpx.Client(base_url=f"http://{address}", timeout=TIMEOUT_S, trust_env=False) as client:
+    with httpx.Client(base_url=f"http://{address}", timeout=HANG_TIMEOUT_S, trust_env=False) as client:
 
         def load_login_page() -> bool:
             with suppress(httpx.ConnectError):

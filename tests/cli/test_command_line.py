@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.runner import run_cli
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli import z4
 from z4sql.cli.base.connection import describe_clock_skew
 from z4sql.cli.dev.local_cluster import free_ports
@@ -32,7 +33,7 @@ def run(module: str, *arguments: str, **environment: str) -> subprocess.Complete
         env=clean | environment,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=HANG_TIMEOUT_S,
     )
 
 
@@ -231,4 +232,4 @@ def test_peer_starts_when_standard_streams_are_closed() -> None:
     """
     words = ["bash", "-c", 'exec "$@" <&- >&- 2>&-', "bash", sys.executable, "-m", "z4sql.cli.z4", "server"]
     clean = {key: value for key, value in os.environ.items() if not key.startswith("Z4_")}
-    assert subprocess.run(words, env=clean, timeout=60, check=False).returncode == 2
+    assert subprocess.run(words, env=clean, timeout=HANG_TIMEOUT_S, check=False).returncode == 2

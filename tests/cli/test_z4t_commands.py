@@ -23,7 +23,7 @@ import pytest
 
 from tests.api_errors import raises_api_error
 from tests.system.idle_process import within
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli import z4t
 from z4sql.client import BatchResult, Client, InvalidArgument, NewTask, UniqueKeyHeld
 from z4sql.testing import TestCluster
@@ -221,7 +221,7 @@ def query(cluster: TestCluster, sql: str) -> tuple[tuple[object, ...], ...]:
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", cluster.sql_port)) == 0
 
-    wait_for(is_listening, 60, "the SQL port")
+    wait_for(is_listening, "the SQL port")
     with (
         pymysql.connect(host="127.0.0.1", port=cluster.sql_port, user="root", database="z4") as connection,
         connection.cursor() as cursor,
@@ -532,7 +532,7 @@ def test_produce_creates_tasks_and_reports_invalid_lines(cluster: TestCluster, c
         *('{"payload":"many"}' for _ in range(1500)),
     ]
     producing = process(cluster, "-ns", "produced", "produce", "-", stdin=subprocess.PIPE)
-    out, err = producing.communicate("\n".join(lines), timeout=60)
+    out, err = producing.communicate("\n".join(lines), timeout=HANG_TIMEOUT_S)
     assert (producing.returncode, out) == (1, "1503 tasks created, 4 failed\n")
     failed = {line.split(": ", 2)[1]: line.split(": ", 2)[2] for line in err.splitlines()}
     assert sorted(failed) == ["line 3", "line 6", "line 7", "line 8"]
@@ -571,12 +571,12 @@ def test_consume_with_legacy_flags_prints_the_legacy_format_and_acks(
     keys = ["id", names[0], "metadata", "payload", names[1], "created_at"]
     assert [list(one) for one in printed] == [keys, keys]
     assert printed[0]["payload"] == "aGk=" and set(printed[0][names[1]]) == {"seconds", "nanos"}
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + HANG_TIMEOUT_S
     while states(client, namespace) != ["done", "done"]:
         assert time.monotonic() < deadline
         time.sleep(0.02)
     consuming.send_signal(signal.SIGTERM)
-    assert consuming.communicate(timeout=60) == ("", "") and consuming.returncode == 0
+    assert consuming.communicate(timeout=HANG_TIMEOUT_S) == ("", "") and consuming.returncode == 0
 
 
 def test_consume_exec_settles_tasks_by_exit_code(
@@ -595,7 +595,7 @@ def test_consume_exec_settles_tasks_by_exit_code(
         'echo "it said $code" >&2\nif [ "$code" = 9 ]; then kill -9 $$; fi\n'
         f'if [ "$code" = 75 ] && ! [ -e {tmp_path}/later ]; then touch {tmp_path}/later; exit 75; fi\n'
         # The program counts as finished even though its background process is still running.
-        'if [ "$code" = 0 ]; then sleep 90 > /dev/null & fi\n'
+        f'if [ "$code" = 0 ]; then sleep {2 * HANG_TIMEOUT_S} > /dev/null & fi\n'
         'exit "$((code % 75))"\n'
     )
     consuming = process(
@@ -603,7 +603,7 @@ def test_consume_exec_settles_tasks_by_exit_code(
         *("consume", "programs", "--exec", f"exec sh {script}", "--concurrency", "3", "--dead-on", "65"),
         *("--snooze-on", "75", "--count", "6"),
     )
-    _, err = consuming.communicate(timeout=60)
+    _, err = consuming.communicate(timeout=HANG_TIMEOUT_S)
     assert consuming.returncode == 0, err
     tasks = {payload: client.get("programs", task_id) for payload, task_id in ids.items()}
     assert {payload: task.state for payload, task in tasks.items()} == {
@@ -619,8 +619,15 @@ def test_consume_exec_settles_tasks_by_exit_code(
 
 def test_program_that_times_out_stores_no_traceback(cluster: TestCluster, client: Client) -> None:
     task_id = client.create("slow_programs")
-    flags = "--exec", "trap '' TERM; sleep 60", "--attempt-timeout", "200ms", "--count", "1"
-    process(cluster, "consume", "slow_programs", *flags).communicate(timeout=60)
+    flags = (
+        "--exec",
+        f"trap '' TERM; sleep {2 * HANG_TIMEOUT_S}",
+        "--attempt-timeout",
+        "200ms",
+        "--count",
+        "1",
+    )
+    process(cluster, "consume", "slow_programs", *flags).communicate(timeout=HANG_TIMEOUT_S)
     task = client.get("slow_programs", task_id)
     assert "timed out" in task.last_error and task.traceback == ""
 
@@ -632,7 +639,7 @@ def test_consume_exec_stores_the_whole_output_or_marks_the_task_dead(
     payloads = (b"", b"\xff\n", b"x" * 65_536, b"x" * 65_537, b"x" * 500_000)
     ids = [client.create("stored", payload=payload) for payload in payloads]
     consuming = process(cluster, "consume", "stored", "--exec", "cat", "--store-result", "--count", "5")
-    out, err = consuming.communicate(timeout=120)
+    out, err = consuming.communicate(timeout=HANG_TIMEOUT_S)
     assert (consuming.returncode, out) == (0, ""), err
     assert tuple(client.wait("stored", task_id) for task_id in ids[:3]) == payloads[:3]
     for task_id in ids[3:]:
@@ -684,7 +691,7 @@ def test_consume_exec_completes_a_task_despite_a_short_lease_and_closed_stderr(
     consuming = process(cluster, "consume", "slow", "--exec", program, "--lease", "5s", "--count", "1")
     assert consuming.stderr is not None
     consuming.stderr.close()
-    assert consuming.wait(60) == 0
+    assert consuming.wait(HANG_TIMEOUT_S) == 0
     task = client.get("slow", task_id)
     assert (task.state, task.attempts) == ("done", 1)
 
@@ -696,12 +703,12 @@ def test_consume_exec_stops_the_program_of_a_canceled_task_and_continues(
     second = client.create("ended", payload=b"0")
     program = f"echo $$ > {tmp_path}/$Z4_TASK_ID; sleep $(cat)"
     consuming = process(cluster, "consume", "ended", "--exec", program, "--count", "2")
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + HANG_TIMEOUT_S
     while not ((tmp_path / first).exists() and (tmp_path / first).read_text()):
         assert time.monotonic() < deadline
         time.sleep(0.02)
     client.cancel("ended", first)
-    consuming.communicate(timeout=60)
+    consuming.communicate(timeout=HANG_TIMEOUT_S)
     assert consuming.returncode == 0
     assert client.get("ended", second).state == "done"
     assert not Path("/proc", (tmp_path / first).read_text().strip()).exists()
@@ -723,7 +730,7 @@ def test_consume_no_ack_pauses_before_showing_the_same_task_again(
     client.create("looked-long")
     started_s = time.monotonic()
     polling = process(cluster, "consume", "looked-long", "--count", "3", "--no-ack", "-o", "json")
-    out, _ = polling.communicate(timeout=60)
+    out, _ = polling.communicate(timeout=HANG_TIMEOUT_S)
     assert len(out.splitlines()) == 3 and len({json.loads(line)["id"] for line in out.splitlines()}) == 1
     assert time.monotonic() - started_s > 1.9
 
@@ -735,7 +742,7 @@ def test_task_list_exits_quietly_when_stdout_is_closed(cluster: TestCluster, cli
     assert consuming.stdout is not None and consuming.stderr is not None
     consuming.stdout.readline()
     consuming.stdout.close()
-    assert consuming.stderr.read() == "" and consuming.wait(60) == 1
+    assert consuming.stderr.read() == "" and consuming.wait(HANG_TIMEOUT_S) == 1
 
 
 def test_consume_exec_uses_no_more_attempts_when_stdout_is_closed(
@@ -750,7 +757,7 @@ def test_consume_exec_uses_no_more_attempts_when_stdout_is_closed(
     consuming.stdout.read(1)
     consuming.stdout.close()
     closed.touch()
-    assert consuming.wait(60) == 1 and consuming.stderr.read() == ""
+    assert consuming.wait(HANG_TIMEOUT_S) == 1 and consuming.stderr.read() == ""
     assert sorted((task.state, task.attempts) for task in client.list("unread")) == [
         ("done", 1),
         ("scheduled", 0),
@@ -765,7 +772,7 @@ def test_produce_exits_quietly_when_stdout_is_closed(cluster: TestCluster) -> No
     producing.stdin.write("{}\n")
     producing.stdin.flush()
     producing.stdin.close()
-    assert producing.stderr.read() == "" and producing.wait(60) == 1
+    assert producing.stderr.read() == "" and producing.wait(HANG_TIMEOUT_S) == 1
 
 
 def test_produce_reports_created_tasks_when_interrupted(
@@ -779,7 +786,7 @@ def test_produce_reports_created_tasks_when_interrupted(
     reported = {json.loads(producing.stdout.readline())["id"] for _ in range(2)}
     assert reported == {task.id for task in client.list("half")}
     producing.send_signal(signal.SIGINT)
-    assert producing.wait(60) == 130
+    assert producing.wait(HANG_TIMEOUT_S) == 130
     assert (
         producing.stderr.read()
         == "z4t: interrupted: 2 tasks created; batches in flight may also have been created\n"
@@ -845,7 +852,7 @@ def test_wrong_port_and_malformed_endpoint_are_reported(run: Run, cluster: TestC
         with socket.socket() as connection:
             return connection.connect_ex(("127.0.0.1", cluster.sql_port)) == 0
 
-    wait_for(is_listening, 20, "the SQL port")
+    wait_for(is_listening, "the SQL port")
     for command in (["info"], ["check"], ["health"]):
         code, out, err = run("-t", f"127.0.0.1:{cluster.sql_port}", *command)
         assert (code, out) == (4, "") and "check the port" in err and err.count("\n") == 1
@@ -895,7 +902,7 @@ def test_output_is_utf_8_regardless_of_the_locale(cluster: TestCluster, client: 
         [sys.executable, "-m", "z4sql.cli.z4t", "-t", cluster.address, "namespace", "list", "-o", "json"],
         env=os.environ | {"PYTHONUTF8": "0", "PYTHONIOENCODING": "ascii"},
         capture_output=True,
-        timeout=60,
+        timeout=HANG_TIMEOUT_S,
     )
     assert done.returncode == 0 and '"name":"bücher"'.encode() in done.stdout, done.stderr
 
@@ -938,7 +945,9 @@ def test_help_imports_no_slow_libraries() -> None:
         "slow = 'grpc', 'google.protobuf', 'asyncio', 'z4sql.client.connection';"
         "print([m for m in slow if m in sys.modules])"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_TIMEOUT_S
+    )
     assert done.stdout == "[]\n", done.stderr
 
 
@@ -953,19 +962,19 @@ def test_consume_reports_a_new_namespace_and_waits(
         == f"z4t: namespace {name!r} does not exist yet; waiting for its first task\n"
     )
     client.create(name)
-    assert consuming.communicate(timeout=60)[1] == "" and consuming.returncode == 0
+    assert consuming.communicate(timeout=HANG_TIMEOUT_S)[1] == "" and consuming.returncode == 0
 
 
 def test_a_second_signal_does_not_wait_for_a_program(cluster: TestCluster, client: Client) -> None:
     client.create("hurry")
-    consuming = process(cluster, "consume", "hurry", "--exec", "echo begun; sleep 60")
+    consuming = process(cluster, "consume", "hurry", "--exec", f"echo begun; sleep {2 * HANG_TIMEOUT_S}")
     assert consuming.stdout is not None and consuming.stdout.readline() == "begun\n"
     consuming.send_signal(signal.SIGINT)
     time.sleep(0.5)
     assert consuming.poll() is None
     # The kernel would merge a second SIGINT with the first if that one were still pending.
     consuming.send_signal(signal.SIGTERM)
-    consuming.communicate(timeout=30)
+    consuming.communicate(timeout=HANG_TIMEOUT_S)
     assert consuming.returncode == 130
     assert [task.state for task in client.list("hurry")] == ["scheduled"]
 
@@ -979,9 +988,9 @@ def test_program_that_ignores_sigterm_is_killed_before_its_task_is_returned(
     assert consuming.stdout is not None
     pid = consuming.stdout.readline().strip()
     consuming.terminate()
-    wait_for(lambda: client.get("stubborn", task_id).state == "scheduled", 60, "the returned task")
+    wait_for(lambda: client.get("stubborn", task_id).state == "scheduled", "the returned task")
     assert not Path("/proc", pid).exists()
-    consuming.communicate(timeout=60)
+    consuming.communicate(timeout=HANG_TIMEOUT_S)
     assert (consuming.returncode, client.get("stubborn", task_id).attempts) == (0, 0)
 
 
@@ -990,7 +999,7 @@ def test_an_interrupted_consumer_exits_130(cluster: TestCluster, client: Client)
     consuming = process(cluster, "consume", "interrupted")
     assert consuming.stdout is not None and consuming.stdout.readline() == "{\n"
     consuming.send_signal(signal.SIGINT)
-    consuming.communicate(timeout=60)
+    consuming.communicate(timeout=HANG_TIMEOUT_S)
     assert consuming.returncode == 130
     assert states(client, "interrupted") == ["done"]
 
@@ -1015,7 +1024,7 @@ def test_top_shows_alerts_until_it_is_interrupted(run: Run, client: Client, clus
         with suppress(OSError):
             while os.read(terminal, 65_536):
                 pass
-        assert watching.wait(60) == 130
+        assert watching.wait(HANG_TIMEOUT_S) == 130
     finally:
         watching.kill()
         os.close(terminal)

@@ -18,7 +18,7 @@ from urllib.request import urlopen
 import pytest
 
 from tests.client.test_worker import running
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import AsyncClient, Attempt, Dead, Task, TaskFailed, Worker, current_attempt
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -111,14 +111,14 @@ async def test_lease_call_returns_when_a_held_task_is_canceled(cluster: TestClus
         token = (await lease()).deliveries[0].lease_token
         waiting = asyncio.create_task(lease(held=[token], max_tasks=0))
         await client.cancel("polled", task_id)
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             assert [item.lease_token for item in (await waiting).revoked] == [token]
 
 
 @pytest.fixture
 def private_cluster() -> Iterator[TestCluster]:
     """Provide a cluster whose clock the test may advance."""
-    with TestCluster(timeout_s=60, sql=False) as started:
+    with TestCluster(timeout_s=HANG_TIMEOUT_S, sql=False) as started:
         yield started
 
 
@@ -146,7 +146,7 @@ async def test_polled_attempts_count_from_their_reported_starts(private_cluster:
         response = await client._connection.call(Rpc.SETTLE, settle, pb.SettleResponse, 50)
         assert [item.status for item in response.settled] == [0, 0, 0]
         with pytest.raises(TaskFailed, match="timed out after 60 s"):
-            await client.wait("reported", ids[2], timeout_s=30)
+            await client.wait("reported", ids[2], timeout_s=HANG_TIMEOUT_S)
         for task_id in ids:
             waited = (await client.get("reported", task_id)).last_attempt_at - leased_at
             assert timedelta(minutes=8) <= waited < timedelta(minutes=10)

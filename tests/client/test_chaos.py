@@ -14,6 +14,7 @@ import pytest
 
 from tests.client.breaking_proxy import BreakingProxy, pin
 from tests.samples import more_seeds
+from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S
 from z4sql.client import AsyncClient, Delivery, NewTask, Outcome
 from z4sql.testing import TestCluster
 
@@ -72,7 +73,7 @@ async def test_outcomes_are_correct_and_all_tasks_finish_when_the_connection_bre
     async with (
         cluster.async_client() as direct,
         BreakingProxy(cluster.address) as proxy,
-        AsyncClient(proxy.address, timeout_s=3) as proxied,
+        AsyncClient(proxy.address, timeout_s=EXPIRING_TIMEOUT_S) as proxied,
     ):
         pin(proxied, proxy)
         await direct.namespaces.set(
@@ -109,7 +110,7 @@ async def test_outcomes_are_correct_and_all_tasks_finish_when_the_connection_bre
         max_held = 0
         breaking = asyncio.create_task(break_connections())
         async with (
-            asyncio.timeout(120),
+            asyncio.timeout(HANG_TIMEOUT_S),
             proxied.consume(namespace, prefetch=PREFETCH, lease=timedelta(seconds=2)) as tasks,
         ):
             while not await finished():
@@ -127,7 +128,7 @@ async def test_outcomes_are_correct_and_all_tasks_finish_when_the_connection_bre
                 max_held = max(max_held, sum(not one.done() for one in settlements))
             ended.set()
             await breaking
-            outcomes = await asyncio.wait_for(asyncio.gather(*settlements), 15)
+            outcomes = await asyncio.wait_for(asyncio.gather(*settlements), HANG_TIMEOUT_S)
         outcomes_by_task = {
             task.id: (task.id, task.last_attempt_at, task.state) async for task in direct.list(namespace)
         }

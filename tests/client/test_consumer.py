@@ -14,6 +14,7 @@ import pytest
 
 from tests.api_errors import raises_api_error
 from tests.client.breaking_proxy import BreakingProxy, pin
+from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S
 from z4sql.client import (
     AsyncClient,
     Client,
@@ -76,7 +77,7 @@ async def test_consumer_yields_buffered_tasks_round_robin_across_namespaces(clie
     for namespace in ("turns.a", "turns.b"):
         await client.create_many([NewTask(namespace)] * 10)
     async with client.consume("turns.*", limit=20) as deliveries:
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while len(deliveries._leases.open) < 20:
                 await asyncio.sleep(0.01)
         seen = [delivery.task.namespace async for delivery in deliveries]
@@ -157,7 +158,7 @@ async def test_errors_identify_invalid_arguments_and_unreachable_endpoints(clien
                 await call_method()
         with pytest.raises(Unavailable, match="z4 dev"):
             await unreachable.create("x")
-    async with AsyncClient("nowhere.invalid:1", timeout_s=3) as unreachable:
+    async with AsyncClient("nowhere.invalid:1", timeout_s=EXPIRING_TIMEOUT_S) as unreachable:
         # Nothing was sent, so the error must not be `OutcomeUnknown`.
         with pytest.raises(Unavailable, match="(resolving|resolution failed for) nowhere.invalid"):
             await unreachable.create("x")
@@ -183,7 +184,7 @@ async def test_closing_the_client_fails_pending_and_later_calls(cluster: TestClu
         waiting = asyncio.ensure_future(anext(deliveries))
         await asyncio.sleep(0.05)
         await client.close()
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             with pytest.raises(Closed):
                 await waiting
     for late in (client.create("closed"), client.get("closed", "0" * 26), client.namespaces.get("closed")):
@@ -203,7 +204,7 @@ async def test_background_tasks_stop_when_a_consumer_or_mirror_is_canceled_durin
                     pytest.fail("nobody listens")
             left = [task for task in asyncio.all_tasks() if task.get_name().startswith("z4 ")]
             assert left
-            async with asyncio.timeout(5):
+            async with asyncio.timeout(HANG_TIMEOUT_S):
                 await asyncio.gather(*left, return_exceptions=True)
 
 
@@ -230,7 +231,7 @@ async def test_consumer_stream_stops_when_canceled_while_it_is_breaking(
         async with AsyncClient(f"127.0.0.1:{unheard.getsockname()[1]}") as client:
             pin(client, f"127.0.0.1:{unheard.getsockname()[1]}")
             running = asyncio.create_task(client.consume("x")._stream.run(10))
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(HANG_TIMEOUT_S):
                 await breaks.wait()
                 running.cancel()
                 await asyncio.wait([running])
@@ -251,10 +252,10 @@ def test_closing_a_blocking_client_unblocks_waiting_threads(cluster: TestCluster
 
     thread = threading.Thread(target=consume, daemon=True)
     thread.start()
-    assert entered.wait(60)
+    assert entered.wait(HANG_TIMEOUT_S)
     client.close()
     client.close()
-    thread.join(60)
+    thread.join(HANG_TIMEOUT_S)
     assert not thread.is_alive() and str(ends[0]) == "the client is closed"
     with pytest.raises(Closed):
         client.create("closed")
@@ -279,13 +280,13 @@ async def test_consumer_reconnects_and_receives_every_task_when_the_connection_b
 
             cutting = asyncio.create_task(disconnect_all())
             while len(done) < count:
-                async with asyncio.timeout(20):
+                async with asyncio.timeout(HANG_TIMEOUT_S):
                     delivery = await anext(deliveries)
                 await asyncio.sleep(0.001)
                 done.add(delivery.task.id)
                 outcomes.append(asyncio.create_task(delivery.ack()))
             await cutting
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(HANG_TIMEOUT_S):
                 settlements = await asyncio.gather(*outcomes)
     assert set(settlements) <= set(Outcome) and settlements.count(Outcome.DONE) >= count // 2
     left = [task.id async for task in client.list("mended", states=["scheduled", "leased"])]
@@ -299,7 +300,7 @@ async def test_leases_survive_a_brief_disconnect_but_not_a_long_one(
     ids = [await client.create("waiting") for _ in range(10)]
 
     async def wait_for_state(state: str) -> None:
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while {task.state async for task in client.list("waiting")} != {state}:
                 await asyncio.sleep(0.02)
 
@@ -336,7 +337,10 @@ async def test_lease_is_released_when_it_cannot_be_verified_after_a_reconnect(
     monkeypatch.setattr(Delivery, "extend", extend_without_response)
     async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address) as proxied:
         pin(proxied, proxy)
-        async with proxied.consume("unasked", lease=timedelta(minutes=10)) as deliveries, asyncio.timeout(60):
+        async with (
+            proxied.consume("unasked", lease=timedelta(minutes=10)) as deliveries,
+            asyncio.timeout(HANG_TIMEOUT_S),
+        ):
             while not deliveries._leases.open:
                 await asyncio.sleep(0.02)
             proxy.disconnect_all()
@@ -351,16 +355,19 @@ async def test_ack_times_out_as_unknown_when_its_response_is_lost(
     cluster: TestCluster, client: AsyncClient
 ) -> None:
     task_id = await client.create("deaf")
-    async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address, timeout_s=60) as proxied:
+    async with (
+        BreakingProxy(cluster.address) as proxy,
+        AsyncClient(proxy.address, timeout_s=HANG_TIMEOUT_S) as proxied,
+    ):
         pin(proxied, proxy)
         async with proxied.consume("deaf") as deliveries:
             delivery = await anext(deliveries)
             proxy.drops_responses = True
             acking = asyncio.create_task(delivery.ack())
-            await client.wait("deaf", task_id, timeout_s=60)
+            await client.wait("deaf", task_id, timeout_s=HANG_TIMEOUT_S)
             # Shorten the timeout only now, so that it does not limit connecting or applying the ack.
             deliveries._outbox._timeout_s = 0.1
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(HANG_TIMEOUT_S):
                 assert await acking is Outcome.UNKNOWN
             proxy.drops_responses = False
             proxy.disconnect_all()
@@ -372,7 +379,10 @@ async def test_timed_out_ack_is_resent_until_it_is_applied(cluster: TestCluster,
     The caller receives the outcome UNKNOWN, but the task does not run twice.
     """
     task_id = await client.create("unheard")
-    async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address, timeout_s=60) as proxied:
+    async with (
+        BreakingProxy(cluster.address) as proxy,
+        AsyncClient(proxy.address, timeout_s=HANG_TIMEOUT_S) as proxied,
+    ):
         pin(proxied, proxy)
         async with proxied.consume("unheard") as deliveries:
             delivery = await anext(deliveries)
@@ -384,7 +394,7 @@ async def test_timed_out_ack_is_resent_until_it_is_applied(cluster: TestCluster,
             assert await delivery.ack() is Outcome.UNKNOWN
             assert (await client.get("unheard", task_id, linearizable=True)).state == "leased"
             proxy.rejects_connections = False
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(HANG_TIMEOUT_S):
                 while (task := await client.get("unheard", task_id, linearizable=True)).state != "done":
                     await asyncio.sleep(0.02)
             assert task.attempts == 1
@@ -400,7 +410,7 @@ async def test_ack_is_resent_and_confirmed_when_its_response_is_lost(
             delivery = await anext(deliveries)
             proxy.drops_responses = True
             acknowledging = asyncio.create_task(delivery.ack())
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(HANG_TIMEOUT_S):
                 while (await client.get("lost_answer", task_id)).state != "done":
                     await asyncio.sleep(0.02)
                 proxy.drops_responses = False
@@ -452,7 +462,7 @@ async def test_a_paused_namespace_delivers_nothing_until_it_is_resumed(client: A
         done, _ = await asyncio.wait([waiting], timeout=0.5)
         assert not done
         await client.namespaces.resume("paused")
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             assert await (await waiting).ack() is Outcome.DONE
     names = [namespace.name async for namespace in client.namespaces.list(page_size=2)]
     assert "paused" in names and names == sorted(names)
@@ -482,7 +492,7 @@ async def test_draining_consumer_yields_buffered_tasks_and_leases_no_more(
         await client.create("draining")
     async with client.consume("draining", prefetch=5) as deliveries:
         first = await anext(deliveries)
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while len(deliveries._leases.open) < 5:
                 await asyncio.sleep(0.01)
         await deliveries.drain()

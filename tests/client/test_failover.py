@@ -13,8 +13,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, Client, NewTask, Outcome, Task, Worker
+
+ABANDON_TIMEOUT_S = 12
+"""A bound that is shorter than the timeout of the connection to a hung peer."""
 
 pytestmark = pytest.mark.system
 
@@ -31,7 +35,7 @@ def addresses(cluster: LocalCluster) -> list[str]:
 
 
 def leader(cluster: LocalCluster) -> PeerProcess:
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + HANG_TIMEOUT_S
     with Client(addresses(cluster)) as client:
         while True:
             name = client.cluster_info().leader_id
@@ -68,13 +72,13 @@ def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, 
         await asyncio.sleep(0.05)
 
     thread = threading.Thread(target=worker.run)
-    with Client(addresses(cluster), timeout_s=30) as client:
+    with Client(addresses(cluster), timeout_s=HANG_TIMEOUT_S) as client:
         ids = client.create_many([NewTask(namespace) for _ in range(count)])
         lost = leader(cluster)
         ticks = client.schedule(f"ticks-{mode}", every=timedelta(seconds=1), overlap="all")
         thread.start()
         try:
-            deadline = time.monotonic() + 120
+            deadline = time.monotonic() + HANG_TIMEOUT_S
             while len(calls) < count // 4:
                 assert time.monotonic() < deadline, f"only {len(calls)} handlers started"
                 time.sleep(0.001)
@@ -86,7 +90,7 @@ def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, 
                 time.sleep(0.05)
         finally:
             worker.stop()
-            thread.join(60)
+            thread.join(HANG_TIMEOUT_S)
         assert not thread.is_alive(), "the worker did not stop"
         assert {task.state for task in client.list(namespace)} == {"done"}
         while len(times := [task.deliver_at for task in client.list(ticks.namespace)]) < 2:
@@ -101,7 +105,7 @@ def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, 
 
 async def test_acks_in_flight_are_confirmed_across_a_failover(cluster: LocalCluster) -> None:
     count = 500
-    async with AsyncClient(addresses(cluster), timeout_s=20) as client:
+    async with AsyncClient(addresses(cluster), timeout_s=HANG_TIMEOUT_S) as client:
         created = await client.create_many([NewTask("acks") for _ in range(count)])
         outcomes: dict[str, Outcome] = {}
         async with client.consume("acks", prefetch=count, lease=timedelta(minutes=10), limit=count) as tasks:
@@ -116,7 +120,7 @@ async def test_acks_in_flight_are_confirmed_across_a_failover(cluster: LocalClus
             acks = [asyncio.create_task(acknowledge(at)) for at in range(count)]
             await asyncio.sleep(0.2)
             await asyncio.to_thread(lost.kill)
-            async with asyncio.timeout(40):
+            async with asyncio.timeout(HANG_TIMEOUT_S):
                 await asyncio.gather(*acks)
         assert len(outcomes) == count
         done = await find_done(client, [delivery.task for delivery in held])
@@ -131,14 +135,14 @@ async def test_acks_in_flight_are_confirmed_across_a_failover(cluster: LocalClus
 
 @pytest.mark.long
 async def test_client_abandons_a_hung_leader_before_the_connection_times_out(cluster: LocalCluster) -> None:
-    async with AsyncClient(addresses(cluster), timeout_s=20) as client:
+    async with AsyncClient(addresses(cluster), timeout_s=HANG_TIMEOUT_S) as client:
         await client.create_many([NewTask("hung") for _ in range(20)])
         async with client.consume("hung", lease=timedelta(minutes=10), limit=20) as tasks:
             held = [delivery async for delivery in tasks]
             lost = await asyncio.to_thread(leader, cluster)
             lost.send_signal(signal.SIGSTOP)
             try:
-                async with asyncio.timeout(12):
+                async with asyncio.timeout(ABANDON_TIMEOUT_S):
                     outcomes = await asyncio.gather(*(delivery.ack() for delivery in held))
                     assert await client.create("hung")
             finally:

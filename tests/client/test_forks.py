@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -47,7 +48,7 @@ def forked(work):
 def _run(cluster: TestCluster, program: str) -> None:
     """Run `program` in a new process, because gRPC activity in the test process would interfere."""
     argv = [sys.executable, "-c", _PREAMBLE + program, cluster.address]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=120, check=False)
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=False)
     assert done.returncode == 0, done.stderr
 
 

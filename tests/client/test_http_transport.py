@@ -9,6 +9,7 @@ from contextlib import closing, contextmanager
 
 import pytest
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.client.errors import Code
 from z4sql.client.http_connection import run_blocking
 from z4sql.client.transports.base import AttemptFailed
@@ -32,7 +33,7 @@ def responding(responses: Sequence[bytes], *, closes: bool) -> Iterator[str]:
                     connection.sendall(response)
 
     with socket.create_server(("127.0.0.1", 0)) as listening, ThreadPoolExecutor() as threads:
-        listening.settimeout(60)
+        listening.settimeout(HANG_TIMEOUT_S)
         serving = threads.submit(serve)
         yield f"127.0.0.1:{listening.getsockname()[1]}"
         serving.result()

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from tests.client.breaking_proxy import BreakingProxy
-from tests.waiting import until
+from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.client import AsyncClient, Outcome, PreconditionFailed, Snooze, Task, Worker, is_lease_lost
 from z4sql.testing import TestCluster
 
@@ -59,11 +59,14 @@ async def test_key_lease_is_lost_before_a_rival_acquires_the_lock(
     rival: AsyncClient, proxy: BreakingProxy
 ) -> None:
     ttl = timedelta(seconds=5)  # The lease must not expire before the lock is set.
-    async with AsyncClient(proxy.address, timeout_s=60) as holder, holder.keys.lease(ttl=ttl) as lease:
+    async with (
+        AsyncClient(proxy.address, timeout_s=HANG_TIMEOUT_S) as holder,
+        holder.keys.lease(ttl=ttl) as lease,
+    ):
         await holder.keys.set("lock", "holder", lease=lease.name, expected_version=0)
         waiting = asyncio.create_task(lease.lost.wait())
         proxy.drops_all = True
-        async with asyncio.timeout(90):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while True:
                 with suppress(PreconditionFailed):
                     await rival.keys.set("lock", "rival", expected_version=0)
@@ -94,7 +97,7 @@ async def test_delivery_is_lost_before_a_rival_receives_the_task(
     namespace = f"consumer-{lease.seconds}-{fault}"
     await rival.create(namespace)
     async with (
-        AsyncClient(proxy.address, timeout_s=60) as holder,
+        AsyncClient(proxy.address, timeout_s=HANG_TIMEOUT_S) as holder,
         holder.consume(namespace, lease=lease) as held,
     ):
         delivery = await anext(held)
@@ -104,7 +107,7 @@ async def test_delivery_is_lost_before_a_rival_receives_the_task(
         if proxy.rejects_connections:
             proxy.disconnect_all()
         hanging = asyncio.create_task(delivery.extend())
-        async with rival.consume(namespace) as taken, asyncio.timeout(90):
+        async with rival.consume(namespace) as taken, asyncio.timeout(HANG_TIMEOUT_S):
             second = await anext(taken)
             assert delivery.lost.is_set()
             await second.ack()
@@ -117,7 +120,7 @@ async def test_delivery_is_lost_before_a_rival_receives_the_task(
 async def test_async_and_thread_handlers_stop_while_the_worker_is_cut_off(
     rival: AsyncClient, proxy: BreakingProxy
 ) -> None:
-    worker = Worker(proxy.address, timeout_s=60, grace_s=0)
+    worker = Worker(proxy.address, timeout_s=HANG_TIMEOUT_S, grace_s=0)
     started: set[str] = set()
     stopped: set[str] = set()
 
@@ -183,7 +186,7 @@ async def test_process_is_stopped_before_a_rival_receives_its_task(
     try:
         await until(lambda: file.exists() and file.read_text())
         proxy.drops_all = True
-        async with rival.consume(namespace) as taken, asyncio.timeout(90):
+        async with rival.consume(namespace) as taken, asyncio.timeout(HANG_TIMEOUT_S):
             await anext(taken)
             with pytest.raises(ProcessLookupError):
                 os.kill(int(file.read_text()), 0)
@@ -201,7 +204,7 @@ async def test_connected_worker_keeps_its_leases_across_a_stall_and_a_reconnect(
     While a handler holds the interpreter lock, the worker cannot renew its leases. The leader extends them
     instead, so no handler is stopped.
     """
-    worker = Worker(proxy.address, timeout_s=60)
+    worker = Worker(proxy.address, timeout_s=HANG_TIMEOUT_S)
     calls: list[int] = []
 
     @worker.handler("stalled", lease=timedelta(seconds=4))
@@ -218,5 +221,5 @@ async def test_connected_worker_keeps_its_leases_across_a_stall_and_a_reconnect(
         await asyncio.sleep(2)
         proxy.disconnect_all()
         for name, task_id in ids.items():
-            await rival.wait(name, task_id, timeout_s=90)
+            await rival.wait(name, task_id, timeout_s=HANG_TIMEOUT_S)
     assert calls == [1, 1]

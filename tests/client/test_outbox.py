@@ -16,6 +16,7 @@ import pytest
 
 from tests.client.killed_relay import RELAY, STEPS, load, run
 from tests.servers import run_postgresql
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.app import App
 from z4sql.client import AccessDenied, NewTask, Unavailable, Z4Error
 from z4sql.testing import TestCluster
@@ -52,7 +53,7 @@ def finish(address: str, cluster: TestCluster) -> None:
     """Run a relay until it has processed all remaining rows."""
     relay = start_relay(address, cluster)
     with psycopg.connect(address, autocommit=True) as database:
-        deadline = time.monotonic() + 60
+        deadline = time.monotonic() + HANG_TIMEOUT_S
         while database.execute("SELECT 1 FROM z4_outbox WHERE error IS NULL LIMIT 1").fetchone():
             assert time.monotonic() < deadline and relay.is_alive()
             time.sleep(0.02)
@@ -74,7 +75,7 @@ def test_each_committed_row_creates_one_task_when_the_relay_is_killed_at_any_ste
                     database.rollback()
                 database.commit()
             relay = start_relay(address, cluster, last_step)
-            relay.join(60)
+            relay.join(HANG_TIMEOUT_S)
             assert relay.exitcode == -9, f"the relay was not killed at step {last_step}"
         large = (b"x" * ((1 << 20) + 1),)
         database.execute("INSERT INTO z4_outbox (namespace, payload) VALUES ('mails', %s)", large)
@@ -100,7 +101,7 @@ def test_relay_creates_no_duplicates_after_a_long_outage(address: str, cluster: 
         database.execute("INSERT INTO z4_outbox (namespace) VALUES ('rested'), ('rested')")
     # Step 8 is after the tasks are created and before their rows are deleted.
     relay = start_relay(address, cluster, 8)
-    relay.join(60)
+    relay.join(HANG_TIMEOUT_S)
     with client.consume("rested", limit=2) as tasks:
         for delivery in tasks:
             delivery.ack()

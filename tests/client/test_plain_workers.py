@@ -15,7 +15,7 @@ import pytest
 
 from tests.client.breaking_proxy import BreakingProxy
 from tests.system.releases import run_source, source_of
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask, TaskFailed
 from z4sql.testing import TestCluster
@@ -27,7 +27,7 @@ TYPESCRIPT = ROOT / "clients" / "typescript"
 def wait_for_outcome(client: Client, namespace: str, task_id: str) -> str:
     """Wait for a task to finish, and return its result or, if it failed, its state and error."""
     try:
-        return client.wait(namespace, task_id, timeout_s=60).decode()
+        return client.wait(namespace, task_id, timeout_s=HANG_TIMEOUT_S).decode()
     except TaskFailed as problem:
         return f"{problem.state}: {problem.last_error}"
 
@@ -109,7 +109,7 @@ def test_typescript_worker_behaves_like_the_python_worker(cluster: TestCluster, 
             assert "waiting\n" in iter(worker.stdout.readline, "")
         worker.send_signal(signal.SIGTERM)
         # The worker releases the tasks immediately instead of letting their leases expire.
-        output, _ = worker.communicate(timeout=60)
+        output, _ = worker.communicate(timeout=HANG_TIMEOUT_S)
         assert output.splitlines()[-1] == "stopped", output
         for task_id in unfinished:
             returned = client.get("typescript", task_id)
@@ -140,7 +140,7 @@ def test_typescript_worker_runs_tasks_on_the_previous_release(package: Path, tmp
                     task_id = client.create("typescript", payload=name.encode(), metadata={"name": "x"})
                     assert wait_for_outcome(client, "typescript", task_id) == outcome
             worker.send_signal(signal.SIGTERM)
-            output, _ = worker.communicate(timeout=60)
+            output, _ = worker.communicate(timeout=HANG_TIMEOUT_S)
             assert "progress_rejected" not in output and output.splitlines()[-1] == "stopped", output
             assert "release_failed" not in output
         finally:
@@ -176,7 +176,9 @@ def test_typescript_worker_stops_when_its_request_is_rejected(cluster: TestClust
         console.log(error instanceof Rejected, error.code, error.message);
     """
     run = ["node", "--input-type=module", "--eval", program]
-    output = subprocess.run(run, cwd=package, capture_output=True, text=True, timeout=60, check=True)
+    output = subprocess.run(
+        run, cwd=package, capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=True
+    )
     assert output.stdout.startswith("true invalid_argument namespaces:"), output
 
 
@@ -227,7 +229,11 @@ async def test_typescript_worker_aborts_a_handler_before_a_rival_receives_its_ta
             return new Promise(() => undefined);
         }, { leaseMs: 4000, concurrency: 1 }).run();
     """
-    async with BreakingProxy(cluster.address) as proxy, cluster.async_client() as rival, asyncio.timeout(90):
+    async with (
+        BreakingProxy(cluster.address) as proxy,
+        cluster.async_client() as rival,
+        asyncio.timeout(HANG_TIMEOUT_S),
+    ):
         await rival.create("cut-off")
         argv = ["node", "--input-type=module", "--eval", program, proxy.address]
         worker = await asyncio.create_subprocess_exec(*argv, cwd=package, stdout=subprocess.PIPE)
@@ -254,6 +260,8 @@ def test_typescript_worker_rejects_endpoints_of_two_clusters(cluster: TestCluste
     """
     with TestCluster(sql=False) as other:
         run = ["node", "--input-type=module", "--eval", program, cluster.address, other.address]
-        output = subprocess.run(run, cwd=package, capture_output=True, text=True, timeout=60, check=True)
+        output = subprocess.run(
+            run, cwd=package, capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=True
+        )
         assert output.stdout.startswith("cluster_mismatch"), output
         assert all(one.client.cluster_info().cluster_id in output.stdout for one in (cluster, other))

@@ -11,7 +11,7 @@ import pytest
 import uvloop
 
 from tests.client.test_worker import running, state
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import AsyncClient, NewTask, Task, Worker
 from z4sql.client.workers.prefetch import PrefetchBuffer
 from z4sql.testing import TestCluster
@@ -27,7 +27,7 @@ def test_prefetched_task_waits_beyond_its_lease_and_timeout(cluster: TestCluster
     @worker.handler(["prefetch.slow", "prefetch.timed"], concurrency=1, prefetch=2, lease=2)
     def handle(task: Task) -> None:
         started.append(task.id)
-        proceed.wait(60)
+        proceed.wait(HANG_TIMEOUT_S)
 
     client.namespaces.set("prefetch.timed", attempt_timeout=timedelta(seconds=2))
     first = client.create("prefetch.slow")
@@ -56,7 +56,7 @@ def test_prefetched_task_does_not_start_after_it_expires(cluster: TestCluster) -
     @worker.handler("prefetch.expiry", concurrency=1, prefetch=2)
     def handle(task: Task) -> None:
         started.append(task.id)
-        proceed.wait(60)
+        proceed.wait(HANG_TIMEOUT_S)
 
     first = client.create("prefetch.expiry")
     with running(worker):
@@ -83,7 +83,7 @@ def test_lease_is_renewed_on_uvloop_when_its_extension_is_already_due(cluster: T
             delivery, buffer = await anext(aiter(consumer)), PrefetchBuffer()
             delivery.received_s = old_s = delivery.received_s - 300
             buffer.add(delivery)
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(HANG_TIMEOUT_S):
                 while delivery.received_s == old_s:  # noqa: ASYNC110 - an extension sets no event
                     await asyncio.sleep(0.01)
             buffer.release_all()
@@ -99,12 +99,12 @@ def test_stopping_worker_releases_prefetched_tasks_at_no_cost(cluster: TestClust
     @worker.handler("prefetch.stop", concurrency=1, prefetch=3)
     def handle(_: Task) -> None:
         started.set()
-        proceed.wait(60)
+        proceed.wait(HANG_TIMEOUT_S)
 
     client.namespaces.set("prefetch.stop", max_attempts=1, max_snoozes=0)
     first, *others = client.create_many([NewTask("prefetch.stop")] * 4)
     with running(worker):
-        assert started.wait(60)
+        assert started.wait(HANG_TIMEOUT_S)
         worker.stop()
         wait_for(lambda: all(state(client, "prefetch.stop", other) == "scheduled" for other in others))
         proceed.set()

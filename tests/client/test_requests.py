@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 
 from tests.api_errors import read_cause
 from tests.client.breaking_proxy import pin
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.client import (
     AsyncClient,
     Client,
@@ -215,7 +216,7 @@ def test_failed_batch_completes_all_of_its_futures(responses: int | None) -> Non
     async def create() -> None:
         batcher = Batcher(SimpleNamespace(send=send, can_share_call=lambda *_: True))
         waiting = [batcher.add(NewTask("n").to_request()) for _ in range(4)]
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             outcomes = await asyncio.gather(*waiting, return_exceptions=True)
         # The first two tasks were sent immediately as separate batches, and the others as one batch.
         assert [type(end) for end in outcomes] == [
@@ -294,7 +295,7 @@ def test_every_call_raises_closed_after_the_client_is_closed(recwarn: pytest.War
 
 
 def test_unresolvable_endpoints_and_invalid_client_options_raise_clear_errors() -> None:
-    with Client("nobody.invalid:6355", timeout_s=1) as client:
+    with Client("nobody.invalid:6355", timeout_s=0.9) as client:
         for invoke in (
             lambda: client.create("n"),
             lambda: client.namespaces.pause("n"),
@@ -330,7 +331,7 @@ def test_closing_a_client_fails_pending_calls_with_client_errors() -> None:
             probing.cancel("n", "t"),
         ]
         requested = [asyncio.ensure_future(call) for call in calls]
-        await asyncio.wait(requested, timeout=1)
+        await asyncio.wait(requested, timeout=0.9)
         await client.close()
         await probing.close()
         responses = await asyncio.gather(*requested, return_exceptions=True)

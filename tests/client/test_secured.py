@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from tests.system.idle_process import within
+from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli import z4t
@@ -61,10 +62,12 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
             "Z4_TLS_CA_FILE": str(ca),
         }
         peer.start()
-        deadline = time.monotonic() + 60
+        deadline = time.monotonic() + HANG_TIMEOUT_S
         while True:
             try:
-                with Client(peer.service_address, timeout_s=1, token=TOKENS["root"], tls=Tls(ca)) as client:
+                with Client(
+                    peer.service_address, timeout_s=EXPIRING_TIMEOUT_S, token=TOKENS["root"], tls=Tls(ca)
+                ) as client:
                     if client.cluster_info().leader_service_address:
                         break
             except Unavailable:
@@ -89,12 +92,12 @@ async def test_clients_read_the_environment_unless_arguments_override_it(
     monkeypatch.setenv("Z4_ENDPOINT", f"127.0.0.1:1, {secured.address}")
     monkeypatch.setenv("Z4_TLS_CA_FILE", str(secured.ca))
     monkeypatch.setenv("Z4_TOKEN_FILE", str(tmp_path / "token"))
-    async with AsyncClient(timeout_s=60) as async_client:
+    async with AsyncClient(timeout_s=HANG_TIMEOUT_S) as async_client:
         await async_client.create("environment")
     monkeypatch.setenv("Z4_TOKEN", TOKENS["consumer"])
-    with Client(timeout_s=60) as client, pytest.raises(AccessDenied, check=_lacks_role):
+    with Client(timeout_s=HANG_TIMEOUT_S) as client, pytest.raises(AccessDenied, check=_lacks_role):
         client.create("environment")
-    with Client(timeout_s=60, token=TOKENS["producer"]) as client:
+    with Client(timeout_s=HANG_TIMEOUT_S, token=TOKENS["producer"]) as client:
         client.create("environment")
 
 
@@ -113,7 +116,9 @@ def test_producer_and_consumer_roles_allow_only_their_own_calls(secured: Secured
 async def test_client_reloads_a_replaced_ca_certificate(secured: Secured, tmp_path: Path) -> None:
     create_certificates(tmp_path, ["another"], ["localhost"])
     ca = tmp_path / "ca.crt"
-    async with AsyncClient(secured.address, timeout_s=60, token=TOKENS["root"], tls=Tls(ca)) as client:
+    async with AsyncClient(
+        secured.address, timeout_s=HANG_TIMEOUT_S, token=TOKENS["root"], tls=Tls(ca)
+    ) as client:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.5):
                 await client.cluster_info()
@@ -135,16 +140,18 @@ async def test_consumer_reconnects_with_the_new_token_from_its_file(
     file.write_text(f"{former}\n")
     tls = Tls(secured.ca)
     async with (
-        AsyncClient(secured.address, timeout_s=60, token=TokenFile(file), tls=tls) as client,
+        AsyncClient(secured.address, timeout_s=HANG_TIMEOUT_S, token=TokenFile(file), tls=tls) as client,
         client.consume("renewed", limit=1) as deliveries,
     ):
         file.write_text(f"{new}\n")
         users = secured.users.with_suffix(".new")
         users.write_text(secured.users.read_text().replace(token_hash(former).hex(), token_hash(new).hex()))
         users.replace(secured.users)
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             await ended.wait()
-        async with AsyncClient(secured.address, timeout_s=60, token=TOKENS["root"], tls=tls) as root:
+        async with AsyncClient(
+            secured.address, timeout_s=HANG_TIMEOUT_S, token=TOKENS["root"], tls=tls
+        ) as root:
             await root.create("renewed")
         async for delivery in deliveries:
             assert await delivery.ack() is Outcome.DONE

@@ -16,7 +16,7 @@ import grpc
 import pymysql
 import pytest
 
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import (
     InvalidArgument,
     NewTask,
@@ -38,7 +38,7 @@ HOUR = timedelta(hours=1)
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[TestCluster]:
-    with TestCluster(timeout_s=60) as started:
+    with TestCluster(timeout_s=HANG_TIMEOUT_S) as started:
         yield started
 
 
@@ -201,10 +201,13 @@ def test_every_kind_of_handler_reports_progress_and_never_loses_a_result(cluster
         try:
             for kind in ("thread", "async", "process"):
                 for source, result in stored.items():
-                    assert client.wait(kind, client.create(kind, payload=source), timeout_s=60) == result
+                    assert (
+                        client.wait(kind, client.create(kind, payload=source), timeout_s=HANG_TIMEOUT_S)
+                        == result
+                    )
                 for source in (b"object()", b"bytes(65537)", b"float('nan')"):
                     with pytest.raises(TaskFailed) as failure:
-                        client.wait(kind, client.create(kind, payload=source), timeout_s=60)
+                        client.wait(kind, client.create(kind, payload=source), timeout_s=HANG_TIMEOUT_S)
                     assert failure.value.state == "dead"
         finally:
             worker.terminate()
@@ -222,7 +225,7 @@ def test_bulk_change_continues_or_reports_how_far_it_got(cluster: TestCluster, n
             namespace=name, change="run_now", allow_partial=True, page_token=token
         )
         while request.page_token:
-            response = change(request.SerializeToString(), timeout=60)
+            response = change(request.SerializeToString(), timeout=HANG_TIMEOUT_S)
             request.page_token = response.next_page_token
             counts.append(response.changed)
         assert sum(counts) == 4_001
@@ -251,7 +254,7 @@ def test_responses_fit_the_default_limit_of_a_grpc_client(cluster: TestCluster, 
     with grpc.insecure_channel(cluster.address) as channel:
 
         def call(rpc: str, request: object) -> bytes:
-            return channel.unary_unary(rpc)(request.SerializeToString(), timeout=60)
+            return channel.unary_unary(rpc)(request.SerializeToString(), timeout=HANG_TIMEOUT_S)
 
         for with_payload in (False, True):
             request = pb.ListTasksRequest(namespace=name, page_size=1_000, with_payload=with_payload)
@@ -269,7 +272,7 @@ def test_responses_fit_the_default_limit_of_a_grpc_client(cluster: TestCluster, 
         assert any(
             item.kind == "ready" for data in watch for item in pb.WatchKeysResponse.FromString(data).changes
         )
-        assert sum(map(len, channel.unary_stream(Rpc.BACKUP)(b"", timeout=120)))
+        assert sum(map(len, channel.unary_stream(Rpc.BACKUP)(b"", timeout=HANG_TIMEOUT_S)))
         start = pb.ConsumeStart(
             namespaces=[f"{number}{'é' * 120}" for number in range(100)], consumer="é" * 120
         )

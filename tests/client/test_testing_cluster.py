@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.system.idle_process import within
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.client import Outcome, Task, Worker
 from z4sql.testing import Clock, TestCluster
 
@@ -62,22 +63,22 @@ def test_restart_during_a_handler_does_not_use_an_attempt(
     monkeypatch.setattr("z4sql.client.consumer.stream._OUTAGE_S", 0.0)
     caplog.set_level(logging.INFO, "z4.worker")
     namespace = f"restarted_{crash}"
-    worker = Worker(cluster.address, timeout_s=30)
+    worker = Worker(cluster.address, timeout_s=HANG_TIMEOUT_S)
     started, restarted = threading.Event(), threading.Event()
 
     @worker.handler(namespace)
     def handle(_: Task) -> None:
         started.set()
-        assert restarted.wait(60)
+        assert restarted.wait(HANG_TIMEOUT_S)
 
     at, task_id = cluster.clock.now(), cluster.client.create(namespace)
     running = threading.Thread(target=worker.run)
     running.start()
     try:
-        assert started.wait(60)
+        assert started.wait(HANG_TIMEOUT_S)
         cluster.restart(crash=crash)
         restarted.set()
-        deadline = time.monotonic() + 60
+        deadline = time.monotonic() + HANG_TIMEOUT_S
         while (task := cluster.client.get(namespace, task_id)).state != "done":
             assert time.monotonic() < deadline, task
             time.sleep(0.05)
@@ -88,7 +89,7 @@ def test_restart_during_a_handler_does_not_use_an_attempt(
     finally:
         restarted.set()
         worker.stop()
-        running.join(60)
+        running.join(HANG_TIMEOUT_S)
     assert task.attempts == 1 and cluster.clock.now() > at
     assert not running.is_alive()
 
@@ -109,9 +110,11 @@ def test_peer_exits_when_the_test_process_is_killed() -> None:
         "print(cluster._process.pid, cluster._directory, flush=True)\n"
         "os.kill(os.getpid(), signal.SIGKILL)\n"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_TIMEOUT_S
+    )
     pid, directory = done.stdout.split()
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + HANG_TIMEOUT_S
     while Path(f"/proc/{pid}").exists():
         assert time.monotonic() < deadline, f"the peer, process {pid}, outlived its parent"
         time.sleep(0.05)
@@ -132,6 +135,6 @@ def test_pytest_plugin_provides_the_cluster_fixture(tmp_path: Path) -> None:
         cwd=tmp_path,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=HANG_TIMEOUT_S,
     )
     assert "1 passed" in done.stdout, done.stdout + done.stderr

@@ -59,9 +59,10 @@ async def fail_concurrently(client: Client | AsyncClient, timeout_s: float) -> l
 async def test_timeout_includes_the_search_and_the_wait_for_other_creates(
     kind: type[Client | AsyncClient], failure: str
 ) -> None:
+    timeout_s = 2
     with ExitStack() as stack:
-        client = kind([stack.enter_context(failing_address(failure)) for _ in range(3)], timeout_s=2)
-        errors = await fail_concurrently(client, 2)
+        client = kind([stack.enter_context(failing_address(failure)) for _ in range(3)], timeout_s=timeout_s)
+        errors = await fail_concurrently(client, timeout_s)
         await close(client)
     for error in errors:
         assert isinstance(error, Unavailable)
@@ -73,11 +74,12 @@ async def test_timeout_applies_when_a_connected_peer_freezes(
     cluster: TestCluster, kind: type[Client | AsyncClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Discovery, "addresses", property(lambda self: self.endpoints))
+    timeout_s = 4
     async with BreakingProxy(cluster.address) as proxy:
-        client = kind(proxy.address, timeout_s=4)
+        client = kind(proxy.address, timeout_s=timeout_s)
         await create(client)
         proxy.drops_all = True
-        errors = await fail_concurrently(client, 4)
+        errors = await fail_concurrently(client, timeout_s)
         await close(client)
     assert all(isinstance(error, OutcomeUnknown | Unavailable) for error in errors)
 

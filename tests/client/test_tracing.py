@@ -16,6 +16,7 @@ from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.client import Attempt, Task, Worker, current_traceparent
 from z4sql.client.workers import tracing
 from z4sql.client.workers.handlers import HandlerRun, LoopStarter
@@ -124,10 +125,10 @@ def test_handler_continues_the_producer_trace(exporter: InMemorySpanExporter) ->
             cluster.client.create(namespace, metadata={"traceparent": "00-nothing"})
         thread = threading.Thread(target=worker.run)
         thread.start()
-        assert all_seen.wait(60)
+        assert all_seen.wait(HANG_TIMEOUT_S)
         seen_elsewhere = cluster.client.wait("process", elsewhere).decode()
         worker.stop()
-        thread.join(60)
+        thread.join(HANG_TIMEOUT_S)
     traceparent = metadata["traceparent"]
     assert seen == {"async": traceparent, "plain": traceparent, "untraced": "", "wordless": ""}
     spans = {span.name: span for span in exporter.get_finished_spans()}

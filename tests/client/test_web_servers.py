@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -32,7 +33,7 @@ _SERVERS = {
 
 
 def _get(port: int, path: str = "/") -> list[str]:
-    with closing(HTTPConnection("127.0.0.1", port, timeout=100)) as connection:
+    with closing(HTTPConnection("127.0.0.1", port, timeout=HANG_TIMEOUT_S)) as connection:
         connection.request("GET", path)
         response = connection.getresponse()
         assert response.status == 200

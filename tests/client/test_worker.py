@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 
 from tests.client.unruly_handlers import BLOCKING, ENDLESS, KINDS, LEASE_S
-from tests.waiting import wait_for
+from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
 from z4sql.client import (
     Client,
     Dead,
@@ -46,7 +46,7 @@ def running(worker: Worker) -> Iterator[None]:
         yield
     finally:
         worker.stop()
-        thread.join(60)
+        thread.join(HANG_TIMEOUT_S)
         assert not thread.is_alive(), "the worker did not stop"
 
 
@@ -134,7 +134,7 @@ def test_wait_returns_the_handler_result(cluster: TestCluster) -> None:
 def test_sync_handlers_run_concurrently_in_threads(cluster: TestCluster) -> None:
     client = cluster.client
     worker = Worker(cluster.address)
-    together = threading.Barrier(5, timeout=60)
+    together = threading.Barrier(5, timeout=HANG_TIMEOUT_S)
 
     @worker.handler("threads", concurrency=5)
     def handle(_: Task) -> None:
@@ -191,16 +191,16 @@ def test_handler_is_canceled_when_its_task_is_canceled(cluster: TestCluster) -> 
     async def handle(_: Task) -> None:
         started.set()
         try:
-            await asyncio.sleep(30)
+            await asyncio.Event().wait()
         except asyncio.CancelledError:
             cancelled.set()
             raise
 
     task_id = client.create("taken")
     with running(worker):
-        assert started.wait(60)
+        assert started.wait(HANG_TIMEOUT_S)
         client.cancel("taken", task_id)
-        assert cancelled.wait(60)
+        assert cancelled.wait(HANG_TIMEOUT_S)
     assert state(client, "taken", task_id) == "canceled"
 
 
@@ -268,7 +268,7 @@ def test_worker_continues_when_a_log_handler_blocks_and_then_fails(cluster: Test
 
     class Stuck(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
-            released.wait(60)
+            released.wait(HANG_TIMEOUT_S)
             raise ConnectionError("the log's server is gone")
 
     @worker.handler("unlogged", concurrency=1)
@@ -283,10 +283,10 @@ def test_worker_continues_when_a_log_handler_blocks_and_then_fails(cluster: Test
     try:
         with running(worker):
             ids = [client.create("unlogged") for _ in range(3)]
-            wait_for(are_dead, 30)
+            wait_for(are_dead)
             released.set()
             ids = [client.create("unlogged") for _ in range(3)]
-            wait_for(are_dead, 30)
+            wait_for(are_dead)
     finally:
         released.set()
         logger.removeHandler(stuck)
@@ -351,7 +351,6 @@ def test_worker_survives_misbehaving_handlers_and_reports_their_errors(
             for namespace, kind in KINDS.items():
                 wait_for(
                     lambda one=namespace: get_task(one).events[-1].kind not in active_events,  # type: ignore[misc]
-                    timeout_s=30,
                 )
                 task = get_task(namespace)
                 assert (task.state, task.attempts) == ("done" if kind.error is None else kind.state, 1), task
@@ -363,7 +362,7 @@ def test_worker_survives_misbehaving_handlers_and_reports_their_errors(
             time.sleep(1.5 * LEASE_S)
             assert {get_task(namespace).attempts for namespace in (*ENDLESS, BLOCKING)} == {1}
             worker.send_signal(signal.SIGTERM)
-            assert worker.wait(60) == 0, log.read_text()
+            assert worker.wait(HANG_TIMEOUT_S) == 0, log.read_text()
         finally:
             worker.kill()
     assert "ended well" in log.read_text()
@@ -403,11 +402,11 @@ def test_task_is_acked_when_its_handler_suppresses_cancellation_and_returns(clus
     async def handle(_: Task) -> None:
         started.set()
         with contextlib.suppress(asyncio.CancelledError):
-            await asyncio.sleep(60)
+            await asyncio.Event().wait()
 
     task_id = client.create("hurried")
     with running(worker):
-        assert started.wait(60)
+        assert started.wait(HANG_TIMEOUT_S)
     assert state(client, "hurried", task_id) == "done"
 
 
@@ -418,7 +417,7 @@ def test_worker_exits_immediately_when_stopped_before_it_runs(cluster: TestClust
     worker.stop()
     thread = threading.Thread(target=worker.run)
     thread.start()
-    thread.join(60)
+    thread.join(HANG_TIMEOUT_S)
     assert not thread.is_alive()
     task = cluster.client.get("stopped_first", task_id, linearizable=True)
     assert (task.state, task.attempts) == ("scheduled", 0), "it took nothing"
@@ -470,7 +469,7 @@ def test_process_handler_is_rejected_when_fork_is_unavailable(monkeypatch: pytes
 
 
 def test_worker_error_lists_the_endpoints_when_the_cluster_is_unreachable() -> None:
-    worker = Worker(["127.0.0.1:1", "127.0.0.1:2"], timeout_s=2)
+    worker = Worker(["127.0.0.1:1", "127.0.0.1:2"], timeout_s=EXPIRING_TIMEOUT_S)
     worker.handler("n")(print)
     with pytest.raises(Unavailable, match=r"127\.0\.0\.1:1, 127\.0\.0\.1:2 .*refused.*: start a local peer"):
         worker.run()
@@ -503,7 +502,7 @@ for begin in (in_process, lambda: Client(sys.argv[1]), lambda: AsyncClient(sys.a
         print(problem)
 """
     argv = [sys.executable, "-c", program, cluster.address]
-    ended = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=True)
+    ended = subprocess.run(argv, capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=True)
     assert "Exception in thread" not in ended.stderr
     works = patch == "thread=False, select=False"
     assert ended.stdout.count("patch_all(thread=False, select=False)") == (0 if works else 1), ended
@@ -525,7 +524,7 @@ async def slow(task):
 @worker.handler("drained-threads", concurrency=1)
 def stuck(task):
     print("began", task.id, flush=True)
-    time.sleep(60)
+    time.sleep(600)
 
 worker.run()
 """
@@ -552,7 +551,7 @@ def test_sigterm_finishes_running_tasks_and_leases_no_more(cluster: TestCluster,
         assert process.stdout is not None
         started_ids = {process.stdout.readline().split()[1] for _ in range(2)}
         process.send_signal(signal.SIGTERM)
-        output, _ = process.communicate(timeout=60)
+        output, _ = process.communicate(timeout=HANG_TIMEOUT_S)
     assert process.returncode == 0
     assert sorted(output.split()) == sorted(["ended", "ended", *started_ids])
     states = {one: client.get("drained", one, linearizable=True) for one in ids}
@@ -572,7 +571,7 @@ def test_running_tasks_are_released_when_the_grace_period_expires(
         started_ids = {process.stdout.readline().split()[1] for _ in range(2)}
         assert started_ids == {slow, stuck}
         process.send_signal(signal.SIGTERM)
-        process.wait(60)
+        process.wait(HANG_TIMEOUT_S)
     assert process.returncode == 0
     for namespace, task_id in (("drained", slow), ("drained-threads", stuck)):
         task = client.get(namespace, task_id, linearizable=True)
@@ -643,7 +642,7 @@ def test_handler_process_is_reused_and_stops_with_its_lease_or_worker(
         assert read_started() == "endless"
         process.kill()
         # This returns only once no child holds the worker's output open, and so none holds its connections.
-        process.communicate(timeout=60)
+        process.communicate(timeout=HANG_TIMEOUT_S)
     wait_for(lambda: state(client, "processes", held) == "scheduled")
     client.change_tasks("processes", "purge")
     client.change_tasks("extended", "purge")
@@ -654,6 +653,6 @@ def test_worker_exits_with_an_error_when_it_can_no_longer_start_processes(cluste
     with worker_with_processes(cluster) as (process, read_started):
         assert read_started() == "first"
         orphan = client.create("processes", payload=b"orphan")
-        _, problems = process.communicate(timeout=60)
+        _, problems = process.communicate(timeout=HANG_TIMEOUT_S)
     assert process.returncode == 1 and "restart the worker" in problems
     assert state(client, "processes", orphan) == "done"

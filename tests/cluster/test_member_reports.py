@@ -98,7 +98,7 @@ async def test_leader_transfers_leadership_when_log_is_full_despite_free_space(t
     leader: Any = Leader()
     reports = build_reports(leader, Disks(tmp_path, tmp_path, reserve_bytes=0))
     running = asyncio.create_task(reports.run())
-    await asyncio.to_thread(wait_for, lambda: leader.successors == ["peer3"], 10, "who is furthest leads")
+    await asyncio.to_thread(wait_for, lambda: leader.successors == ["peer3"], "who is furthest leads")
     report = reports.of("peer1")
     assert report is not None and report.disk_low and "quota" in report.disk_error
     assert report.sql_down
@@ -145,7 +145,7 @@ async def test_low_disk_follower_resumes_writing_when_there_is_no_leader(
     follower: Any = Follower()
     reports = build_reports(follower, Disks(tmp_path, tmp_path, reserve_bytes=1 << 60))
     running = asyncio.create_task(reports.run())
-    await asyncio.to_thread(wait_for, lambda: follower.is_held, 10, "its log is held")
+    await asyncio.to_thread(wait_for, lambda: follower.is_held, "its log is held")
     follower.leader = 0
-    await asyncio.to_thread(wait_for, lambda: not follower.is_held, 10, "it writes again")
+    await asyncio.to_thread(wait_for, lambda: not follower.is_held, "it writes again")
     running.cancel()

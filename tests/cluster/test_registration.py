@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from raftcore.core.errors import InvariantViolation, StorageError
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cluster import registration
 from z4sql.cluster.registration import Registration
 from z4sql.proto import z4_pb2 as pb
@@ -53,7 +54,7 @@ class Cluster:
 
 
 async def registered(cluster: Cluster) -> None:
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while cluster.row != OWN:
             await asyncio.sleep(0.001)
 

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import grpc
 import pytest
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cluster import upgrade
 from z4sql.cluster.upgrade import Upgrade
 from z4sql.proto import z4_pb2 as pb
@@ -54,7 +55,7 @@ class Cluster:
     async def wait_for_checks(self, rounds: int = 2) -> int:
         """Wait for ``rounds`` more polls or for an upgrade, and return the cluster version."""
         until = self.rounds + rounds
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while self.rounds < until and self.version == OLDEST:
                 await asyncio.sleep(0.001)
         return self.version

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.testing import TestCluster
 
 PROJECT = Path(__file__).with_name("django_project")
@@ -23,7 +24,7 @@ PYTHON = os.environ.get("Z4_DJANGO_PYTHON", sys.executable)
 def test_project_runs_tasks_with_results_signals_and_transactions(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], flags: tuple[str, ...]
 ) -> None:
-    with TestCluster(timeout_s=60, sql=False) as cluster:
+    with TestCluster(timeout_s=HANG_TIMEOUT_S, sql=False) as cluster:
         environment = os.environ | {
             "Z4_ENDPOINT": cluster.address,
             "DJANGO_SETTINGS_MODULE": "settings",

@@ -16,7 +16,7 @@ import psycopg
 import pytest
 
 from tests.servers import run_postgresql, run_redis
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import TaskFailed
 from z4sql.testing import TestCluster
 
@@ -45,7 +45,7 @@ class Project:
             try:
                 yield
                 worker.terminate()
-                assert worker.wait(60) == 0
+                assert worker.wait(HANG_TIMEOUT_S) == 0
             finally:
                 worker.kill()
                 print(self.read_log())
@@ -65,7 +65,7 @@ class Project:
             )
             for action in actions
         ]
-        return [json.loads(self.client.wait(namespace, task_id, timeout_s=90)) for task_id in ids]
+        return [json.loads(self.client.wait(namespace, task_id, timeout_s=HANG_TIMEOUT_S)) for task_id in ids]
 
 
 @pytest.fixture(scope="module")

@@ -49,7 +49,7 @@ def check_failures(peer: TestCluster, namespace: str, name: str) -> None:
     def list_states() -> list[str]:
         return sorted(task.state for task in peer.client.list(namespace, task_name=name))
 
-    wait_for(lambda: list_states() == ["dead", "dead", "done"], 90, f"the tasks {name} to finish")
+    wait_for(lambda: list_states() == ["dead", "dead", "done"], f"the tasks {name} to finish")
     ids = [task.id for task in peer.client.list(namespace, task_name=name)]
     rows = query(
         peer, f"SELECT * FROM task_failures {WHERE} AND task_id IN %s ORDER BY first_at", namespace, ids
@@ -141,7 +141,7 @@ def test_tasks_can_be_listed_and_changed_by_cause_and_name(
     assert groups == [(users, 400), (disks, 200)]
     sql = f"SELECT error_fingerprint, COUNT(*) AS n FROM tasks {WHERE} GROUP BY 1 ORDER BY n DESC"
     assert [tuple(row.values()) for row in query(cluster, sql, "bulk")] == groups
-    wait_for(lambda: list_alerts() == groups, 90, "an alert for each cause")
+    wait_for(lambda: list_alerts() == groups, "an alert for each cause")
 
     listed = run("dead", "list", "bulk", "--all", "--group", disks, "--name", "a")
     assert len(listed) == 100 and "failures" not in listed[0]

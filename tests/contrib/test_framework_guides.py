@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -49,7 +50,7 @@ def test_celery_guide_runs_a_task_and_returns_its_result(cluster: TestCluster) -
     _, worker = find_opening_blocks("run-celery-on-z4.md", "bash")
     Path("tasks.py").write_text(module)
     with run_worker(sys.executable, "-m", *shlex.split(worker)):
-        subprocess.run([sys.executable, "-c", send], check=True, timeout=120)
+        subprocess.run([sys.executable, "-c", send], check=True, timeout=HANG_TIMEOUT_S)
     assert sum(cluster.client.namespaces.get("shop.celery").tasks.values()) == 1
 
 
@@ -61,5 +62,7 @@ def test_django_guide_runs_a_task_in_a_new_project(cluster: TestCluster) -> None
         file.write(settings)
     Path("shop/tasks.py").write_text(module)
     with run_worker(DJANGO_PYTHON, *shlex.split(worker)[1:]):
-        subprocess.run([DJANGO_PYTHON, "manage.py", "shell", "--command", enqueue], check=True, timeout=120)
+        subprocess.run(
+            [DJANGO_PYTHON, "manage.py", "shell", "--command", enqueue], check=True, timeout=HANG_TIMEOUT_S
+        )
     assert cluster.client.namespaces.get("django.default").tasks["done"] == 1

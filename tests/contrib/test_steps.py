@@ -12,13 +12,12 @@ import pytest
 
 from tests.contrib.test_failures import WHERE, run_worker
 from tests.proto.test_fields import cluster, query, run_z4t  # noqa: F401 - a fixture
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import InvalidArgument, Task
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
 
-PATIENCE_S = 90
 TYPED = ("z4sql.app", "onboarding:app")
 
 
@@ -32,14 +31,14 @@ def check_onboarding(peer: TestCluster, namespace: str, path: Path, **options: o
     def get() -> Task:
         return peer.client.get(namespace, task_id)
 
-    wait_for(lambda: get().last_step == "trial", PATIENCE_S, "the sleep")
+    wait_for(lambda: get().last_step == "trial", "the sleep")
     task = get()
     assert (task.state, task.attempts, task.next_attempt_at) == ("scheduled", 0, task.steps[1].wake_at)
     assert round((task.steps[1].wake_at - task.steps[1].finished_at) / timedelta(days=1), 3) == 14
     sql = f"SELECT last_step, state, COUNT(*) AS tasks FROM tasks {WHERE} GROUP BY 1, 2"
     assert query(peer, sql, namespace) == [{"last_step": "trial", "state": "scheduled", "tasks": 1}]
     peer.client.run_now(namespace, task_id)
-    wait_for(lambda: get().state == "done", PATIENCE_S, "the task to finish")
+    wait_for(lambda: get().state == "done", "the task to finish")
     assert (get().result, read_runs(path)) == (b"2030", ["create", "offer", "offer"])
     assert "in step 'offer'" in get().traceback
     assert get().last_error.endswith("mail is down (in step 'offer')")
@@ -63,7 +62,7 @@ def test_step_costs_one_commit(cluster: TestCluster) -> None:  # noqa: F811
     def count_commits(steps: int) -> int:
         before = cluster.client.cluster_info().commit_index
         task_id = cluster.client.create("steps.count", payload=json.dumps({"steps": steps}).encode())
-        cluster.client.wait("steps.count", task_id, timeout_s=PATIENCE_S)
+        cluster.client.wait("steps.count", task_id, timeout_s=HANG_TIMEOUT_S)
         return cluster.client.cluster_info().commit_index - before
 
     with run_worker(cluster.address, *TYPED):
@@ -89,7 +88,7 @@ def test_stored_steps_survive_a_kill_and_a_deploy(cluster: TestCluster, tmp_path
     }
 
     def wait_for_runs(*runs: str) -> None:
-        wait_for(lambda: all(read_runs(path) == [*runs] for path in paths.values()), PATIENCE_S, str(runs))
+        wait_for(lambda: all(read_runs(path) == [*runs] for path in paths.values()), str(runs))
 
     with run_worker(cluster.address, *TYPED):
         wait_for_runs("create", "gate")
@@ -99,12 +98,11 @@ def test_stored_steps_survive_a_kill_and_a_deploy(cluster: TestCluster, tmp_path
         for name in paths:
             wait_for(
                 lambda name=name: all(one.draining for one in cluster.client.namespaces.consumers(name)),
-                PATIENCE_S,
                 "the worker to start stopping",
             )
         for path in paths.values():
             Path(f"{path}.{stopping.pid}").touch()
-        assert stopping.wait(PATIENCE_S) == 0
+        assert stopping.wait(HANG_TIMEOUT_S) == 0
     for name, task_id in ids.items():
         task = cluster.client.get(name, task_id)
         assert (task.state, task.events[-1].kind, task.last_step) == ("scheduled", "snoozed", "gate")

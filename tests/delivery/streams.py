@@ -10,7 +10,7 @@ from typing import Any, Self
 
 import grpc
 
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.proto import z4_pb2 as pb
 
 
@@ -38,7 +38,7 @@ class Stream:
         """Cancel the call, as a client that disconnects does."""
         self._call.cancel()
         self._outgoing.put(None)
-        self._thread.join(60)
+        self._thread.join(HANG_TIMEOUT_S)
 
     def __enter__(self) -> Self:
         return self
@@ -69,8 +69,8 @@ class TaskStream(Stream):
     def tasks(self) -> list[pb.Task]:
         return [pb.Task.FromString(message) for _, message in list(self.received)]
 
-    def wait(self, count: int, timeout_s: float = 30.0) -> list[pb.Task]:
-        wait_for(lambda: len(self.received) >= count, timeout_s, f"{count} tasks, {len(self.received)} came")
+    def wait(self, count: int) -> list[pb.Task]:
+        wait_for(lambda: len(self.received) >= count, f"{count} tasks, {len(self.received)} came")
         return self.tasks()
 
 
@@ -114,11 +114,10 @@ class ConsumeCall(Stream):
             self.outcomes.setdefault(outcome.lease_token, []).append(outcome)
         self.received.append((at_s, message))
 
-    def wait(self, count: int, timeout_s: float = 30.0) -> list[pb.Delivery]:
+    def wait(self, count: int) -> list[pb.Delivery]:
         """Wait for the first ``count`` deliveries and return them."""
         wait_for(
             lambda: len(self.deliveries) >= count,
-            timeout_s,
             f"{count} deliveries, {len(self.deliveries)} came; {self.error}",
         )
         return self.deliveries[:count]
@@ -138,8 +137,8 @@ class ConsumeCall(Stream):
         self.send(pb.ConsumeRequest(extensions=[pb.Extension(lease_token=token, lease_ms=lease_ms)]))
         return self.outcome(token)
 
-    def outcome(self, token: int, timeout_s: float = 30.0) -> pb.Settlement:
-        wait_for(lambda: self.outcomes.get(token), timeout_s, f"an outcome of {token}; {self.error}")
+    def outcome(self, token: int) -> pb.Settlement:
+        wait_for(lambda: self.outcomes.get(token), f"an outcome of {token}; {self.error}")
         return self.outcomes[token].pop(0)
 
 

@@ -14,7 +14,7 @@ from google.rpc.error_details_pb2 import ErrorInfo
 from grpc_status import rpc_status
 
 from tests.delivery.streams import ConsumeCall, StuckConsumer, TaskStream
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.proto import z4_pb2 as pb
 
@@ -43,13 +43,13 @@ def call(peer: PeerProcess, method: str, request: object) -> bytes:
     with grpc.insecure_channel(peer.service_address) as channel:
         response: bytes = channel.unary_unary(f"/z4.{method}")(
             request.SerializeToString(),  # type: ignore[attr-defined]
-            timeout=60,
+            timeout=HANG_TIMEOUT_S,
             wait_for_ready=True,
         )
         return response
 
 
-def again(action: Callable[[], T], timeout_s: float = 60.0) -> T:
+def again(action: Callable[[], T], timeout_s: float = HANG_TIMEOUT_S) -> T:
     """Call ``action`` and retry it on UNAVAILABLE until the timeout expires."""
     deadline = time.monotonic() + timeout_s
     while True:
@@ -71,7 +71,7 @@ def leader(cluster: LocalCluster, among: list[PeerProcess] | None = None) -> Pee
                 return peer
         return None
 
-    return wait_for(found, 15, "a leader")
+    return wait_for(found, "a leader")
 
 
 def followers(cluster: LocalCluster) -> list[PeerProcess]:
@@ -160,7 +160,7 @@ def test_leases_are_released_immediately_when_consumer_leaves_follower(
         consumer = ConsumeCall(channel, namespace, credit=1, lease_ms=60_000)
         consumer.wait(1)
         consumer.cancel()
-    wait_for(lambda: state_of(peer, created).state == "scheduled", 20, "given back")
+    wait_for(lambda: state_of(peer, created).state == "scheduled", "given back")
 
 
 def test_f26_legacy_streams_work_on_followers(cluster: LocalCluster, namespace: str) -> None:
@@ -172,7 +172,7 @@ def test_f26_legacy_streams_work_on_followers(cluster: LocalCluster, namespace: 
         created = create(peer, namespace)
         assert stream.wait(1)[0].id == created.id
         stream.send(pb.PullAck(reference=pb.TaskReference(queue=namespace, task_id=created.id)))
-        wait_for(lambda: state_of(peer, created).state == "done", 20, "done")
+        wait_for(lambda: state_of(peer, created).state == "done", "done")
 
 
 def test_forwarded_error_preserves_its_details(cluster: LocalCluster, namespace: str) -> None:
@@ -221,7 +221,7 @@ def test_f35_deposed_leader_neither_delivers_nor_accepts_acks_after_pause(
             sleeper.send(pb.ConsumeRequest(acks=[pb.Ack(lease_token=token)]))
         finally:
             first.send_signal(signal.SIGCONT)
-        assert sleeper.ended.wait(60) and sleeper.error is not None
+        assert sleeper.ended.wait(HANG_TIMEOUT_S) and sleeper.error is not None
         assert sleeper.error.code() is grpc.StatusCode.UNAVAILABLE, sleeper.error
         assert not [item for item in sleeper.outcomes.get(token, []) if item.status == 0], (
             "the lease had ended"
@@ -239,7 +239,7 @@ def started(channel: grpc.Channel, namespace: str, *, credit: int = 10, lease_ms
         grpc.RpcError: If the stream fails.
     """
     consumer = ConsumeCall(channel, namespace, credit=credit, lease_ms=lease_ms)
-    wait_for(lambda: consumer.started or consumer.error, 15, "an answer")
+    wait_for(lambda: consumer.started or consumer.error, "an answer")
     if consumer.error is not None:
         raise consumer.error
     return consumer
@@ -266,7 +266,7 @@ def test_lease_survives_leader_change(cluster: LocalCluster, namespace: str, cle
             assert first.stop() == 0
         else:
             first.kill()
-        assert holder.ended.wait(60) and holder.error is not None
+        assert holder.ended.wait(HANG_TIMEOUT_S) and holder.error is not None
         assert holder.error.code() is grpc.StatusCode.UNAVAILABLE, holder.error
         holder.cancel()
     second = leader(cluster, others)
@@ -308,7 +308,7 @@ def test_clean_leader_stop_releases_unsent_leases(cluster: LocalCluster, namespa
     try:
         with grpc.insecure_channel(first.service_address) as channel:
             stuck = StuckConsumer(channel, namespace, credit=number, lease_ms=3_600_000)
-            wait_for(lambda: len(leased(first)) == number, 30, "all are leased")
+            wait_for(lambda: len(leased(first)) == number, "all are leased")
             assert first.stop() == 0
             second = leader(cluster, others)
             state_of(second, created)  # Wait until the new leader has applied the releases.
@@ -318,7 +318,7 @@ def test_clean_leader_stop_releases_unsent_leases(cluster: LocalCluster, namespa
         assert len(retained) < number
         with grpc.insecure_channel(second.service_address) as channel:
             consumer = again(lambda: started(channel, namespace, credit=number))
-            got = consumer.wait(number - len(retained), timeout_s=30)
+            got = consumer.wait(number - len(retained))
             assert {item.task.id for item in got}.isdisjoint(retained)
             assert {item.task.attempts for item in got} == {1}
             consumer.cancel()
@@ -362,7 +362,7 @@ def test_f35_reconnecting_consumer_receives_all_tasks_across_failover(
                 consumer = consume(channel, namespace)
             return got >= created
 
-        wait_for(all_arrived, 20, f"{len(created)} tasks")
+        wait_for(all_arrived, f"{len(created)} tasks")
         consumer.cancel()
     cluster.wait_healthy(victim)
 
@@ -387,6 +387,6 @@ def test_f16_acked_tasks_stay_done_after_all_peers_crash(cluster: LocalCluster, 
         cluster.wait_healthy(item)
     with grpc.insecure_channel(peer.service_address) as channel:
         consumer = again(lambda: started(channel, namespace, credit=100))
-        consumer.wait(len(rest), timeout_s=20)
+        consumer.wait(len(rest))
         assert {item.task.id for item in consumer.deliveries} == rest
         consumer.cancel()

@@ -13,7 +13,7 @@ import pytest
 from tests.api_errors import read_cause
 from tests.delivery.streams import ConsumeCall
 from tests.rpc.plain_calls import call, create, create_in_batches
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 
@@ -211,9 +211,9 @@ def test_competing_consumers_share_and_nothing_is_delivered_twice(
     channel: grpc.Channel, namespace: str
 ) -> None:
     consumers = [ConsumeCall(channel, namespace, credit=20, auto_ack=True) for _ in range(4)]
-    wait_for(lambda: all(item.started for item in consumers), 10, "all started")
+    wait_for(lambda: all(item.started for item in consumers), "all started")
     ids = create_many(channel, namespace, 2000)
-    wait_for(lambda: sum(len(item.deliveries) for item in consumers) >= 2000, 30, "all delivered")
+    wait_for(lambda: sum(len(item.deliveries) for item in consumers) >= 2000, "all delivered")
     time.sleep(0.1)
     got = [delivery.task.id for item in consumers for delivery in item.deliveries]
     assert sorted(got) == sorted(ids)
@@ -324,7 +324,7 @@ def test_expired_tasks_are_not_delivered(channel: grpc.Channel, namespace: str) 
     request = pb.CreateTaskRequest(namespace=namespace)
     request.expire_at.FromNanoseconds(time.time_ns() + 300_000_000)
     task = pb.CreateTaskResponse.FromString(call(channel, "Collection/CreateTask", request)).task
-    wait_for(lambda: get(channel, namespace, task.id).state == "expired", 20, "expired without a consumer")
+    wait_for(lambda: get(channel, namespace, task.id).state == "expired", "expired without a consumer")
     with ConsumeCall(channel, namespace, credit=1) as consumer:
         time.sleep(0.2)
         assert not consumer.deliveries
@@ -342,7 +342,7 @@ def test_finished_tasks_are_deleted_after_retention_period(channel: grpc.Channel
             )
             return not page.tasks
 
-        wait_for(deleted, 10, f"{len(ids)} tasks are forgotten")
+        wait_for(deleted, f"{len(ids)} tasks are forgotten")
 
 
 def test_a_message_settles_a_bounded_number_of_leases(channel: grpc.Channel, namespace: str) -> None:
@@ -502,6 +502,6 @@ def test_invalid_consume_start_reports_its_field(
 ) -> None:
     consume = channel.stream_stream("/z4.Queue/Consume")
     with pytest.raises(grpc.RpcError) as rejected:
-        list(consume(iter([request_message.SerializeToString()]), timeout=60))
+        list(consume(iter([request_message.SerializeToString()]), timeout=HANG_TIMEOUT_S))
     assert rejected.value.code() is grpc.StatusCode.INVALID_ARGUMENT
     assert read_cause(rejected.value) == ("INVALID_FIELD", named)

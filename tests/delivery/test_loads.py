@@ -15,7 +15,7 @@ import pytest
 from raftcore.core.config import CoreConfig
 from tests.delivery.streams import ConsumeCall, StuckConsumer
 from tests.system.idle_process import IdleProcess
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask
 from z4sql.proto import z4_pb2 as pb
@@ -36,13 +36,13 @@ def create_many(channel: grpc.Channel, items: list[pb.CreateTaskRequest]) -> Non
     method = channel.unary_unary("/z4.Collection/CreateTasks")
     step = 25 if len(items[0].payload) > 10_000 else 1_000
     for at in range(0, len(items), step):
-        method(pb.CreateTasksRequest(tasks=items[at : at + step]).SerializeToString(), timeout=60)
+        method(pb.CreateTasksRequest(tasks=items[at : at + step]).SerializeToString(), timeout=HANG_TIMEOUT_S)
 
 
 def metrics(peer: PeerProcess) -> dict[str, float]:
     """Return the peer's Prometheus samples, keyed by metric name and labels."""
     address = f"http://127.0.0.1:{peer.ports.metrics}/metrics"
-    with urllib.request.urlopen(address, timeout=60) as response:
+    with urllib.request.urlopen(address, timeout=HANG_TIMEOUT_S) as response:
         lines = response.read().decode().splitlines()
     return {
         name: float(value) for name, _, value in (line.rpartition(" ") for line in lines if line[0] != "#")
@@ -76,7 +76,7 @@ class Heartbeats:
     def _fresh(self, peer: PeerProcess) -> dict[str, float]:
         read = 'z4_host_busy_ratio{worker="raft_loop"}'
         previous = metrics(peer)[read]
-        return wait_for(lambda: (now := metrics(peer))[read] != previous and now, 10, "a reading")
+        return wait_for(lambda: (now := metrics(peer))[read] != previous and now, "a reading")
 
 
 @pytest.mark.parametrize("number", [10_000, pytest.param(100_000, marks=pytest.mark.long)])
@@ -95,9 +95,7 @@ def test_burst_of_due_tasks_is_delivered_without_an_election(cluster: LocalClust
         request.deliver_at.FromNanoseconds(due_ns)
         create_many(channel, [request] * number)
         consumers = [ConsumeCall(channel, namespace, credit=1_000, auto_ack=True) for _ in range(2)]
-        wait_for(
-            lambda: sum(len(item.deliveries) for item in consumers) >= number, 20 + number / 500, "all came"
-        )
+        wait_for(lambda: sum(len(item.deliveries) for item in consumers) >= number, "all came")
         got = [item.task.id for consumer in consumers for item in consumer.deliveries]
         assert len(set(got)) == len(got) == number
         assert min(arrival for consumer in consumers for arrival in consumer.arrivals_s) >= due_ns / 1e9
@@ -124,7 +122,7 @@ def test_equal_batches_through_a_follower_are_each_created(cluster: LocalCluster
             stack.enter_context(grpc.insecure_channel(peer.service_address)) for peer in cluster.peers
         ]
         methods = [channel.unary_unary("/z4.Collection/CreateTasks") for channel in channels]
-        calls = [methods[number % 3].future(batch, timeout=60) for number in range(150)]
+        calls = [methods[number % 3].future(batch, timeout=HANG_TIMEOUT_S) for number in range(150)]
         results = [
             item for call in calls for item in pb.CreateTasksResponse.FromString(call.result()).results
         ]
@@ -142,17 +140,17 @@ def test_stalled_consumer_does_not_block_others(cluster: LocalCluster) -> None:
         create_many(channel, [pb.CreateTaskRequest(namespace=namespace, payload=b"x" * 200_000)] * number)
         stuck = StuckConsumer(stuck_channel, namespace, credit=150, lease_ms=6_000)
         held = f'z4_tasks{{state="leased",task_namespace="{namespace}"}}'
-        wait_for(lambda: metrics(cluster.peers[0]).get(held, 0) >= 150, 10, "it holds what it asked for")
+        wait_for(lambda: metrics(cluster.peers[0]).get(held, 0) >= 150, "it holds what it asked for")
         with ConsumeCall(channel, namespace, credit=20, auto_ack=True) as consumer:
-            consumer.wait(50, timeout_s=10)
+            consumer.wait(50)
             fresh = time.monotonic()
             other = ConsumeCall(channel, "beside-slow", credit=1)
             create_many(channel, [pb.CreateTaskRequest(namespace="beside-slow")])
-            other.wait(1, timeout_s=5)
+            other.wait(1)
             assert time.monotonic() - fresh < 5
             other.cancel()
             # The stalled consumer's tasks are redelivered when its leases expire.
-            consumer.wait(number, timeout_s=25)
+            consumer.wait(number)
             assert len({item.task.id for item in consumer.deliveries}) == number
         stuck.cancel()
 
@@ -161,7 +159,7 @@ def test_f59_metrics_count_events_under_current_and_legacy_names(
     cluster: LocalCluster,
 ) -> None:
     peer = wait_for(
-        lambda: next((item for item in cluster.peers if metrics(item)["z4_is_leader"]), None), 20, "a leader"
+        lambda: next((item for item in cluster.peers if metrics(item)["z4_is_leader"]), None), "a leader"
     )
     namespace = "counted"
     before = metrics(peer)
@@ -171,10 +169,10 @@ def test_f59_metrics_count_events_under_current_and_legacy_names(
     ):
         for _ in range(10):
             channel.unary_unary("/z4.Collection/CreateTask")(
-                pb.CreateTaskRequest(namespace=namespace).SerializeToString(), timeout=60
+                pb.CreateTaskRequest(namespace=namespace).SerializeToString(), timeout=HANG_TIMEOUT_S
             )
         consumer.wait(10)
-        wait_for(lambda: metrics(peer)["z4_consumer_credits"] == 100, 30, "what the consumer still takes")
+        wait_for(lambda: metrics(peer)["z4_consumer_credits"] == 100, "what the consumer still takes")
         key = f'z4_removed_task_total{{method="ack",task_namespace="{namespace}"}}'
         synced = "z4_raft_log_fsync_duration_seconds_count"
 
@@ -182,7 +180,7 @@ def test_f59_metrics_count_events_under_current_and_legacy_names(
             found = metrics(peer)
             return found if found.get(key) == 10 and found[synced] > before[synced] > 0 else None
 
-        after = wait_for(reported, 30, "ten acknowledged, and what was synced for them")
+        after = wait_for(reported, "ten acknowledged, and what was synced for them")
     labels = f'{{method="CreateTask",namespace="{namespace}"}}'
     assert after["create_task_request_total" + labels] == after["z4_create_task_request_total" + labels] == 10
     assert after[f'z4_pushed_task_total{{method="CreateTask",task_namespace="{namespace}"}}'] == 10
@@ -193,11 +191,11 @@ def test_f59_metrics_count_events_under_current_and_legacy_names(
     assert after["z4_is_leader"] == 1
     assert after['grpc_server_handled_total{code="OK",method="/z4.Collection/CreateTask"}'] >= 10
     done = f'z4_tasks{{state="done",task_namespace="{namespace}"}}'
-    wait_for(lambda: metrics(peer).get(done) == 10, 30, "the leader counts ten that are done")
+    wait_for(lambda: metrics(peer).get(done) == 10, "the leader counts ten that are done")
     assert f'z4_oldest_due_age_seconds{{task_namespace="{namespace}"}}' in metrics(peer)
     took = "z4_ack_latency_seconds_count"
     # The count may include earlier acks that are only reported now.
-    wait_for(lambda: metrics(peer)[took] - before[took] >= 10, 30, "ten acknowledgements are timed")
+    wait_for(lambda: metrics(peer)[took] - before[took] >= 10, "ten acknowledgements are timed")
     handled = 'grpc_server_handling_seconds_count{method="/z4.Collection/CreateTask"}'
     assert after[handled] - before.get(handled, 0) == 10
     assert after["z4_raft_leader_changes_total"] >= 1
@@ -228,15 +226,15 @@ def test_metrics_count_sql_connections_statements_and_rows(cluster: LocalCluster
             cursor.execute("SELECT * FROM tasks")
         with pytest.raises(pymysql.err.OperationalError):
             cursor.execute("DELETE FROM tasks")
-        wait_for(lambda: metrics(peer)["z4_sql_connections"] >= 1, 10, "the connection is counted")
+        wait_for(lambda: metrics(peer)["z4_sql_connections"] >= 1, "the connection is counted")
 
         def grown(name: str) -> float:
             return metrics(peer).get(name, 0) - before.get(name, 0)
 
         rejected_metric = 'z4_sql_statements_total{outcome="refused",verb="select"}'
-        wait_for(lambda: grown(rejected_metric) == 1, 10, "the unbounded one was refused")
+        wait_for(lambda: grown(rejected_metric) == 1, "the unbounded one was refused")
         assert grown('z4_sql_statements_total{outcome="refused",verb="other"}') == 1
         assert grown('z4_sql_statements_total{outcome="ok",verb="select"}') >= 1
         assert grown("z4_sql_scanned_rows_total") == 3
         assert grown("z4_sql_rows_total") >= 4 and grown("z4_sql_statement_duration_seconds_count") >= 3
-    wait_for(lambda: metrics(peer)["z4_sql_connections"] == 0, 10, "it is gone")
+    wait_for(lambda: metrics(peer)["z4_sql_connections"] == 0, "it is gone")

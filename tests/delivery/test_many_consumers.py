@@ -13,7 +13,7 @@ import pytest
 
 from tests.delivery.test_loads import ELECTION_TIMEOUT_S, elections, metrics
 from tests.system.idle_process import IdleProcess
-from tests.waiting import until, wait_for
+from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient
 
@@ -32,7 +32,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 def leader_of(cluster: LocalCluster) -> PeerProcess:
     return wait_for(
-        lambda: next((peer for peer in cluster.peers if metrics(peer)["z4_is_leader"]), None), 15, "a leader"
+        lambda: next((peer for peer in cluster.peers if metrics(peer)["z4_is_leader"]), None), "a leader"
     )
 
 
@@ -61,7 +61,7 @@ class Crowd:
                 if number % CONSUMERS_PER_CLIENT == 0:
                     index = number // CONSUMERS_PER_CLIENT % len(self._addresses)
                     addresses = self._addresses[index:] + self._addresses[:index]
-                    client = await stack.enter_async_context(AsyncClient(addresses, timeout_s=30))
+                    client = await stack.enter_async_context(AsyncClient(addresses, timeout_s=HANG_TIMEOUT_S))
                 running.append(asyncio.create_task(self._consume(client, number, namespace)))
             try:
                 yield
@@ -78,9 +78,9 @@ class Crowd:
                 await asyncio.sleep(0.005)
                 await delivery.ack()
 
-    async def wait_for_tasks(self, count: int, timeout_s: float) -> None:
+    async def wait_for_tasks(self, count: int) -> None:
         """Wait until ``count`` tasks have been delivered."""
-        await until(lambda: len(self.lateness_s) >= count, timeout_s, f"{count} tasks")
+        await until(lambda: len(self.lateness_s) >= count, f"{count} tasks")
 
     @property
     def ids(self) -> Counter[str]:
@@ -99,13 +99,13 @@ async def share(cluster: LocalCluster, number: int) -> None:
     addresses = [peer.service_address for peer in cluster.peers]
     before, memory, idle = elections(cluster), resident_mib(leader.pid), IdleProcess()
     crowd = Crowd(addresses, [namespace] * number)
-    async with AsyncClient(addresses, timeout_s=30) as client, crowd.consuming():
-        await until(lambda: metrics(leader)["z4_consumers"] == number, 60, f"{number} consumers")
+    async with AsyncClient(addresses, timeout_s=HANG_TIMEOUT_S) as client, crowd.consuming():
+        await until(lambda: metrics(leader)["z4_consumers"] == number, f"{number} consumers")
         created: list[str] = []
         while len(created) < 5 * number:
             # Create fewer tasks than there are consumers, so that each round must reach different ones.
             created += await asyncio.gather(*(client.create(namespace) for _ in range(number // 4)))
-            await crowd.wait_for_tasks(len(created), 60)
+            await crowd.wait_for_tasks(len(created))
     assert crowd.ids == Counter(created), "each task must arrive once"
     counts = [received_tasks.total() for received_tasks in crowd.received_tasks]
     assert min(counts) >= 2 and max(counts) <= 10, sorted(counts)
@@ -126,12 +126,12 @@ async def run_concurrently(cluster: LocalCluster, number: int) -> None:
     namespaces = [f"own-{number}-{position}" for position in range(number)]
     crowd = Crowd(addresses, [*namespaces, *namespaces])
     per_namespace = 6
-    async with AsyncClient(addresses, timeout_s=30) as client, crowd.consuming():
-        await until(lambda: metrics(leader)["z4_consumers"] == 2 * number, 60, f"{2 * number} consumers")
+    async with AsyncClient(addresses, timeout_s=HANG_TIMEOUT_S) as client, crowd.consuming():
+        await until(lambda: metrics(leader)["z4_consumers"] == 2 * number, f"{2 * number} consumers")
         created: list[str] = []
         for _ in range(per_namespace):
             created += await asyncio.gather(*(client.create(namespace) for namespace in namespaces))
-        await crowd.wait_for_tasks(len(created), 60)
+        await crowd.wait_for_tasks(len(created))
     assert crowd.ids == Counter(created), "each task must arrive once"
     for position in range(number):
         assert (

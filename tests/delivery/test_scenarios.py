@@ -13,7 +13,7 @@ import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from tests.delivery.streams import ConsumeCall
-from tests.waiting import wait_for
+from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.proto import z4_pb2 as pb
 
@@ -49,7 +49,7 @@ def namespace() -> str:
 def call(channel: grpc.Channel, method: str, request: object) -> bytes:
     response: bytes = channel.unary_unary(f"/z4.{method}")(
         request.SerializeToString(),  # type: ignore[attr-defined]
-        timeout=60,
+        timeout=HANG_TIMEOUT_S,
         wait_for_ready=True,
     )
     return response
@@ -108,7 +108,7 @@ def test_f16_task_acked_just_before_clean_stop_stays_done(peer: PeerProcess, nam
             page = pb.ListTasksResponse.FromString(call(channel, "Collection/ListTasks", request))
             return len(page.tasks)
 
-        wait_for(lambda: healthy(channel), 20, "a leader after the restart")
+        wait_for(lambda: healthy(channel), "a leader after the restart")
         assert done() == 15
         with ConsumeCall(channel, namespace, credit=20) as consumer:
             # The other tasks stay leased to their consumer, even though it is disconnected.
@@ -118,7 +118,7 @@ def test_f16_task_acked_just_before_clean_stop_stays_done(peer: PeerProcess, nam
 
 def healthy(channel: grpc.Channel) -> bool:
     try:
-        channel.unary_unary("/z4.Admin/CheckHealth")(b"", timeout=1.0, wait_for_ready=True)
+        channel.unary_unary("/z4.Admin/CheckHealth")(b"", timeout=EXPIRING_TIMEOUT_S, wait_for_ready=True)
     except grpc.RpcError:
         return False
     return True

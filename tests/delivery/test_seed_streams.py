@@ -17,7 +17,7 @@ from tests.api_errors import read_cause
 from tests.delivery.streams import ConsumeCall, TaskStream
 from tests.rpc.plain_calls import call, create
 from tests.system.idle_process import within
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 
@@ -91,7 +91,7 @@ def test_f02_f03_f06_task_is_delivered_on_time_once_and_only_to_its_namespace(
             got = stream.wait(1)[0]
         assert first_generation(got) == first_generation(created)
         assert dict(got.metadata) == {"k": "v"}
-        wait_for(lambda: state_of(channel, created) == "done", 3, "done once it was sent")
+        wait_for(lambda: state_of(channel, created) == "done", "done once it was sent")
         time.sleep(1)
         assert len(stream.tasks()) == 1
         assert not longer.tasks() and not shorter.tasks()
@@ -122,7 +122,7 @@ def test_f12_sixteen_writers_lose_nothing_and_keep_their_order(channel: grpc.Cha
             item.start()
         for item in writers:
             item.join()
-        got = [task.payload.decode().split(":") for task in stream.wait(3_200, timeout_s=60)]
+        got = [task.payload.decode().split(":") for task in stream.wait(3_200)]
     assert len({tuple(item) for item in got}) == len(got) == 3_200
     for writer in range(16):
         own = [int(at) for item, at in got if int(item) == writer]
@@ -133,7 +133,7 @@ def test_a_server_stream_client_half_closes_and_still_gets_tasks(
     channel: grpc.Channel, namespace: str
 ) -> None:
     responses = channel.unary_stream(GET_STREAM)(
-        pb.StreamTasksRequest(namespace=namespace).SerializeToString(), timeout=60
+        pb.StreamTasksRequest(namespace=namespace).SerializeToString(), timeout=HANG_TIMEOUT_S
     )
     created = create(channel, namespace)
     assert pb.Task.FromString(next(responses)).id == created.id
@@ -165,9 +165,9 @@ def test_acked_stream_completes_task_only_on_valid_ack(
         ack("no such id")
         ack(created.id, queue="elsewhere")
         ack(created.id)
-        wait_for(lambda: state_of(channel, created) == "done", 20, "done")
+        wait_for(lambda: state_of(channel, created) == "done", "done")
         assert state_of(channel, other) == "leased"
-    wait_for(lambda: state_of(channel, other) == "scheduled", 20, "given back when the stream ended")
+    wait_for(lambda: state_of(channel, other) == "scheduled", "given back when the stream ended")
 
 
 def test_f15_pulled_but_unacknowledged_tasks_reach_the_next_consumer(
@@ -181,7 +181,7 @@ def test_f15_pulled_but_unacknowledged_tasks_reach_the_next_consumer(
         first.send(pb.PullAck(reference=pb.TaskReference(queue=namespace, task_id=task_id)))
     request = pb.GetTaskRequest(namespace=namespace, task_id=taken[-1])
     wait_for(
-        lambda: pb.Task.FromString(call(channel, "Collection/GetTask", request)).state == "done", 5, "acked"
+        lambda: pb.Task.FromString(call(channel, "Collection/GetTask", request)).state == "done", "acked"
     )
     first.cancel()
     with ConsumeCall(channel, namespace, credit=1000, auto_ack=True) as second:
@@ -195,7 +195,7 @@ def test_pull_requires_exactly_one_queue(channel: grpc.Channel) -> None:
         ((("queue", "a"), ("queue", "b")), "expected one queue in metadata"),
     ):
         with pytest.raises(grpc.RpcError) as rejected:
-            list(channel.stream_stream(PULL)(iter(()), metadata=metadata, timeout=60))
+            list(channel.stream_stream(PULL)(iter(()), metadata=metadata, timeout=HANG_TIMEOUT_S))
         assert rejected.value.code() is grpc.StatusCode.INVALID_ARGUMENT
         assert rejected.value.details() == message
 
@@ -239,7 +239,7 @@ def test_push_stream_takes_its_queue_from_the_metadata(channel: grpc.Channel, na
         channel.stream_stream("/z4.Queue/PushStream")(
             (request.SerializeToString() for request in requests),
             metadata=(("namespace", namespace),),
-            timeout=60,
+            timeout=HANG_TIMEOUT_S,
         )
     )
     tasks = [pb.PushTaskStreamResponse.FromString(response) for response in responses]
@@ -253,7 +253,7 @@ def test_push_stream_errors_use_legacy_field_names(channel: grpc.Channel, namesp
     too_early.schedule_time.seconds = -(10**11)
     requests = [pb.PushTaskRequest(), too_early, pb.PushTaskRequest(queue=namespace, tts_seconds=-1)]
     responses = channel.stream_stream("/z4.Queue/PushStream")(
-        (request.SerializeToString() for request in requests), timeout=60
+        (request.SerializeToString() for request in requests), timeout=HANG_TIMEOUT_S
     )
     messages = [pb.PushTaskStreamResponse.FromString(response).message for response in responses]
     assert [message.partition(":")[0] for message in messages] == ["queue", "schedule_time", "tts_seconds"]

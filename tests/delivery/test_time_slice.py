@@ -8,6 +8,7 @@ import time
 
 import pytest
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.delivery.dispatcher import TimeSlice
 
 pytestmark = pytest.mark.fast
@@ -48,7 +49,7 @@ async def test_work_per_loop_iteration_is_bounded_by_time_slice(seed: int) -> No
     for worker in canceled:
         await asyncio.sleep(0)
         worker.cancel()
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         await asyncio.gather(*workers, return_exceptions=True)
     over = True
     assert done >= WORKERS - len(canceled), f"a waiter was never woken, seed {seed}"

@@ -28,6 +28,8 @@ from z4sql.client import (
     Worker,
 )
 
+HANG_TIMEOUT_S = 120  # This program cannot import `tests.waiting`.
+
 ADDRESS, NAMESPACE = sys.argv[1:]
 
 
@@ -104,7 +106,7 @@ def check_fork(client: Client) -> None:
 
 
 def check_worker(client: Client) -> None:
-    worker, parent = Worker(ADDRESS, timeout_s=60), os.getpid()
+    worker, parent = Worker(ADDRESS, timeout_s=HANG_TIMEOUT_S), os.getpid()
 
     def handle(task: Task) -> str:
         if task.payload == b"dead":
@@ -130,9 +132,12 @@ def check_worker(client: Client) -> None:
             ("process", b"crash", b"child"),
         ]:
             namespace = f"{NAMESPACE}.{kind}"
-            assert client.wait(namespace, client.create(namespace, payload=payload), timeout_s=60) == result
+            assert (
+                client.wait(namespace, client.create(namespace, payload=payload), timeout_s=HANG_TIMEOUT_S)
+                == result
+            )
             with raises(TaskFailed):
-                client.wait(namespace, client.create(namespace, payload=b"dead"), timeout_s=60)
+                client.wait(namespace, client.create(namespace, payload=b"dead"), timeout_s=HANG_TIMEOUT_S)
     finally:
         worker.stop()
         running.join()
@@ -140,7 +145,7 @@ def check_worker(client: Client) -> None:
 
 async def check_consumer() -> None:
     namespace = f"{NAMESPACE}.consumer"
-    async with AsyncClient(ADDRESS, timeout_s=60) as client:
+    async with AsyncClient(ADDRESS, timeout_s=HANG_TIMEOUT_S) as client:
         created = await client.create_many([NewTask(namespace)] * 50)
         async with client.consume(namespace, prefetch=7, limit=50) as deliveries:
             async for delivery in deliveries:
@@ -148,13 +153,13 @@ async def check_consumer() -> None:
                 assert await delivery.extend() is Outcome.DONE
                 assert await delivery.ack() is Outcome.DONE
         assert not created
-        async with client.consume(namespace) as deliveries, asyncio.timeout(60):
+        async with client.consume(namespace) as deliveries, asyncio.timeout(HANG_TIMEOUT_S):
             await client.close()
             with raises(Closed):
                 await anext(deliveries)
 
 
-with Client(ADDRESS, timeout_s=60) as shared:
+with Client(ADDRESS, timeout_s=HANG_TIMEOUT_S) as shared:
     for check in (check_calls, check_invalid_arguments, check_fork, check_worker):
         check(shared)
 asyncio.run(check_consumer())

@@ -16,7 +16,7 @@ import grpc
 import pymysql
 import pytest
 
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -30,12 +30,11 @@ pytestmark = [
 PORTS = {"peer1": (6355, 3306), "peer2": (6455, 3307), "peer3": (6555, 3308)}
 """The documented service port and SQL port of each peer, on the host."""
 DELIVER_AT = datetime(2099, 1, 1, tzinfo=UTC)
-TIMEOUT_S = 60
 
 
 def run(*command: str) -> str:
     directory = os.environ["COMPOSE_DIRECTORY"]
-    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=600, check=False)
+    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     return done.stdout.strip()
 
@@ -61,13 +60,15 @@ def read_health(container: str) -> str:
 
 def wait_for_health(status: str, *containers: str) -> None:
     for container in containers:
-        wait_for(lambda one=container: read_health(one) == status, TIMEOUT_S, f"{container} is {status}")
+        wait_for(lambda one=container: read_health(one) == status, f"{container} is {status}")
 
 
 def find_leader() -> str | None:
     """Return the name of the leader, once all three peers are voters."""
     with grpc.insecure_channel("127.0.0.1:6355") as channel:
-        info = pb.ClusterInfo.FromString(channel.unary_unary(Rpc.GET_CLUSTER_INFO)(b"", timeout=TIMEOUT_S))
+        info = pb.ClusterInfo.FromString(
+            channel.unary_unary(Rpc.GET_CLUSTER_INFO)(b"", timeout=HANG_TIMEOUT_S)
+        )
     is_formed = len(info.members) == len(PORTS) and not any(shard.learner_ids for shard in info.shards)
     return info.leader_id if is_formed else None
 
@@ -100,20 +101,20 @@ def containers() -> Iterator[dict[str, str]]:
 
 def test_tasks_survive_a_leader_kill_and_a_restart_of_all_containers(containers: dict[str, str]) -> None:
     wait_for_health("healthy", *containers.values())
-    leader = wait_for(find_leader, TIMEOUT_S, "three voters")
-    wait_for(lambda: select_ids(3306, "airline.depart"), TIMEOUT_S, "the tasks of the demo service")
+    leader = wait_for(find_leader, "three voters")
+    wait_for(lambda: select_ids(3306, "airline.depart"), "the tasks of the demo service")
 
     created: list[str] = []
     stopped = threading.Event()
 
     def produce() -> None:
-        with Client([f"127.0.0.1:{port}" for port, _ in PORTS.values()], timeout_s=TIMEOUT_S) as client:
+        with Client([f"127.0.0.1:{port}" for port, _ in PORTS.values()], timeout_s=HANG_TIMEOUT_S) as client:
             while not stopped.wait(0.01):
                 created.append(client.create("compose", deliver_at=DELIVER_AT))
 
     def wait_for_creates() -> None:
         count = len(created) + 50
-        wait_for(lambda: len(created) >= count or producer.done(), TIMEOUT_S, "further creates")
+        wait_for(lambda: len(created) >= count or producer.done(), "further creates")
 
     with ThreadPoolExecutor(1) as pool:
         producer = pool.submit(produce)
@@ -133,5 +134,5 @@ def test_tasks_survive_a_leader_kill_and_a_restart_of_all_containers(containers:
     run(ENGINE, "start", *others)
     wait_for_health("healthy", *containers.values())
     for peer, (_, port) in PORTS.items():
-        found = wait_for(lambda port=port: select_ids(port, "compose"), TIMEOUT_S, f"SQL on {peer}")
+        found = wait_for(lambda port=port: select_ids(port, "compose"), f"SQL on {peer}")
         assert found == sorted(created)

@@ -18,7 +18,7 @@ import pytest
 import yaml
 
 from tests.system.peers import children_of
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.cli.z4t import make_parser
 from z4sql.server import config
@@ -50,7 +50,9 @@ def run(program: str, *arguments: str | Path) -> subprocess.CompletedProcess[str
     found = shutil.which(program, path=f"{ROOT / '.tools'}:{os.environ['PATH']}")
     if found is None:
         pytest.skip(f"{program} is not installed")
-    return subprocess.run([found, *arguments], capture_output=True, text=True, timeout=60, check=False)
+    return subprocess.run(
+        [found, *arguments], capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=False
+    )
 
 
 def rendered(values: tuple[str, ...]) -> list[Manifest]:
@@ -149,7 +151,9 @@ def read_metric_names(cluster: LocalCluster) -> set[str]:
     """Return the names of all metrics that the cluster's peers export."""
     names: set[str] = set()
     for peer in cluster.peers:
-        with urllib.request.urlopen(f"http://127.0.0.1:{peer.ports.metrics}/metrics", timeout=60) as response:
+        with urllib.request.urlopen(
+            f"http://127.0.0.1:{peer.ports.metrics}/metrics", timeout=HANG_TIMEOUT_S
+        ) as response:
             names.update(re.findall(r"^# TYPE (\S+) ", response.read().decode(), re.MULTILINE))
     return names
 
@@ -163,7 +167,7 @@ def rules() -> list[dict[str, Any]]:
 def test_alerts_refer_to_existing_metrics_and_commands(cluster: LocalCluster) -> None:
     written = ALERTS.read_text()
     named = {name.removesuffix("_bucket") for name in re.findall(r"\bz4_\w+", written)}
-    wait_for(lambda: named <= read_metric_names(cluster), 10, f"metrics {named - read_metric_names(cluster)}")
+    wait_for(lambda: named <= read_metric_names(cluster), f"metrics {named - read_metric_names(cluster)}")
     for rule in rules():
         assert rule["annotations"].keys() == {"summary", "action"}
     for command in re.findall(r"`z4t ([^`]+)`", written):
@@ -268,7 +272,7 @@ def run_job(job: Manifest, paths: Mapping[str, Path], **environment: str) -> Man
         assert mounted in {mount["mountPath"] for mount in container["volumeMounts"]}
         script = script.replace(mounted, str(path))
     provided = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)}
-    subprocess.run([shell, flags, script], env=provided | environment, timeout=60, check=True)
+    subprocess.run([shell, flags, script], env=provided | environment, timeout=HANG_TIMEOUT_S, check=True)
     return container
 
 
@@ -312,12 +316,12 @@ def test_docker_image_removes_no_pyarrow_file_that_a_peer_loads(cluster: LocalCl
 
     def has_response() -> bool:
         try:
-            with urllib.request.urlopen(request, timeout=60) as response:
+            with urllib.request.urlopen(request, timeout=HANG_TIMEOUT_S) as response:
                 return bool(response.status == 200)
         except OSError:
             return False
 
-    wait_for(has_response, 30, "SQL")
+    wait_for(has_response, "SQL")
     pid = cluster.peers[0].pid or 0
     maps = "".join(Path(f"/proc/{one}/maps").read_text() for one in (pid, *children_of(pid)))
     loaded = set(re.findall(r"site-packages/pyarrow/(\S+)", maps))

@@ -67,7 +67,7 @@ with TestCluster(timeout_s=60) as cluster:
 
 def run(*command: str | Path, cwd: Path) -> str:
     """Run a command without the variables that the test process has set, and return its output."""
-    done = subprocess.run(command, cwd=cwd, env=ENVIRONMENT, capture_output=True, text=True, timeout=900)
+    done = subprocess.run(command, cwd=cwd, env=ENVIRONMENT, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
@@ -196,7 +196,7 @@ def test_celery_example_works_with_the_client_and_its_extra(
     with subprocess.Popen(command, cwd=example, env=environment) as worker:
         try:
             command = [venv / "bin/python", "tasks.py"]
-            output = subprocess.check_output(command, cwd=example, env=environment, text=True, timeout=300)
+            output = subprocess.check_output(command, cwd=example, env=environment, text=True)
         finally:
             worker.terminate()
     assert output.startswith("sent to ana@example.com\nValueError")

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.dev import demo_flights
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -90,7 +91,7 @@ def make(tmp_path: Path, python: str) -> subprocess.CompletedProcess[str]:
         env={"PATH": f"{tmp_path / 'stubs'}"},
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=HANG_TIMEOUT_S,
         check=False,
     )
 

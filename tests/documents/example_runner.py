@@ -28,11 +28,11 @@ from pathlib import Path
 from types import ModuleType
 
 from tests.documents.pages import Page
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.app import App
 from z4sql.client import Worker  # noqa: F401 - The children share the imported modules.
 
 OUTPUT = "examples.log"
-_TIMEOUT_S = 120
 _DRAIN_TIMEOUT_S = 30
 _DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Import, ast.ImportFrom)
 
@@ -153,7 +153,7 @@ def run_child(guide: Page, directory: str) -> None:
     output = os.open(OUTPUT, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.dup2(output, 1)
     os.dup2(output, 2)
-    faulthandler.dump_traceback_later(_TIMEOUT_S, exit=True)
+    faulthandler.dump_traceback_later(HANG_TIMEOUT_S, exit=True)
     try:
         run_examples(guide)
     except BaseException as error:

@@ -15,7 +15,7 @@ from pathlib import Path
 import pymysql
 
 from tests.documents.pages import DOCS, Page
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 
 PAGE = Page(DOCS / "quickstart.md")
 _, START_SERVER, START_WORKER, FAIL, INSPECT, REDRIVE = (block.code for block in PAGE.find_examples("bash"))
@@ -23,7 +23,6 @@ MODULE, SEND, FIX = (block.code for block in PAGE.find_examples("python"))
 FIND_TASK, FIND_FAILURE = (block.code for block in PAGE.find_examples("sql"))
 GREETING, TASK_ROWS, FAILURE_ROWS, TRACEBACK, RESULT = (block.code for block in PAGE.find_examples("text"))
 INSTALLED = Path(sys.executable).parent
-TIMEOUT_S = 120
 
 
 class Quickstart:
@@ -94,7 +93,7 @@ class Quickstart:
 
     def _run(self, command: str, status: int = 0) -> str:
         """Run a command, and return its standard output, or its standard error if `status` is not 0."""
-        done = subprocess.run(**self._prepare(command), capture_output=True, timeout=TIMEOUT_S)
+        done = subprocess.run(**self._prepare(command), capture_output=True, timeout=HANG_TIMEOUT_S)
         assert done.returncode == status, done.stdout + done.stderr
         return done.stderr if status else done.stdout
 

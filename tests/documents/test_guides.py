@@ -20,7 +20,7 @@ import pytest
 
 from tests.documents.example_runner import OUTPUT
 from tests.documents.pages import GUIDES, ROOT, Page
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.server.config import without_settings
 from z4sql.sql.errors import ReplicaUnavailable
 from z4sql.testing import TestCluster
@@ -59,12 +59,12 @@ class Examples:
         return None
 
     def _run_statements(self, guide: Page) -> Iterator[str]:
-        with wait_for(self._connect, 60, "the SQL port") as connection, connection.cursor() as cursor:
+        with wait_for(self._connect, "the SQL port") as connection, connection.cursor() as cursor:
             for block in guide.find_examples("sql"):
                 statements = re.split(r"(?:;|\\G) *(?:-- .*)?$", block.code, flags=re.MULTILINE)
                 for statement in filter(str.strip, statements):
                     try:
-                        wait_for(partial(try_execute, cursor, statement), 60, "the SQL replica")
+                        wait_for(partial(try_execute, cursor, statement), "the SQL replica")
                     except pymysql.Error as error:
                         yield f"{guide.path.name}:{block.line}: {error}"
 
@@ -87,7 +87,7 @@ def examples(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Examples]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("z4sql.testing.cluster.without_settings", lambda _: environment | archive)
         with (
-            TestCluster(timeout_s=60) as cluster,
+            TestCluster(timeout_s=HANG_TIMEOUT_S) as cluster,
             subprocess.Popen(
                 [sys.executable, "-m", "tests.documents.example_runner"],
                 cwd=ROOT,

@@ -70,7 +70,6 @@ def test_documented_examples_print_the_documented_output(tmp_path: Path) -> None
             },
             capture_output=True,
             text=True,
-            timeout=240,
             check=False,
         )
     assert (done.returncode, done.stderr) == (0, ""), done.stdout[-1000:]

@@ -11,6 +11,7 @@ import pytest
 from tests.documents.pages import DOCS, ROOT
 from tests.documents.quickstart import FIND_FAILURE, FIND_TASK, MODULE, SEND, Quickstart
 from tests.documents.reference_pages import find_metrics
+from tests.waiting import HANG_TIMEOUT_S
 
 README = (ROOT / "README.md").read_text()
 
@@ -40,7 +41,7 @@ def test_readme_shows_the_published_results() -> None:
 
 
 def test_metrics_reference_lists_every_exported_metric_with_its_type(quickstart: Quickstart) -> None:
-    with urllib.request.urlopen(f"http://{quickstart.address}/metrics", timeout=60) as response:
+    with urllib.request.urlopen(f"http://{quickstart.address}/metrics", timeout=HANG_TIMEOUT_S) as response:
         exported = dict(re.findall(r"^# TYPE (\w+) (\w+)$", response.read().decode(), re.MULTILINE))
     # A name inherited from the Go server is exported both with and without the prefix.
     current = {

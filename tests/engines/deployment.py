@@ -119,12 +119,12 @@ class Deployment:
         self._archive()
         for cluster in self._clusters.values():
             cluster.clock.advance(days=2)
-        wait_for(self._has_no_finished_tasks, _TIMEOUT_S, "retention deletes the archived tasks")
+        wait_for(self._has_no_finished_tasks, "retention deletes the archived tasks")
         self._change(self._create("live and archived", first), "cancel")
         self._archive()
         self._change(self._create("finished, but not yet archived", last), "cancel")
         self._create("never finished: ü", first - timedelta(milliseconds=1), first, last, UNTIL)
-        wait_for(self._has_current_sql_replicas, _TIMEOUT_S, "the SQL replicas catch up")
+        wait_for(self._has_current_sql_replicas, "the SQL replicas catch up")
 
     def _create(self, story: str, *times: datetime) -> list[tuple[str, str, str]]:
         """Create one task for every combination of cluster, namespace and delivery time in `times`.
@@ -165,7 +165,7 @@ class Deployment:
                 # A namespace has only one archive at a time, so disable each before the next one.
                 for options in (["--once", "--format", archive.format], ["--disable"]):
                     arguments = [*command, location + archive.url_query, *options]
-                    wait_for(partial(_try_archiver, arguments), _TIMEOUT_S, "the cluster responds")
+                    wait_for(partial(_try_archiver, arguments), "the cluster responds")
 
     def _has_no_finished_tasks(self) -> bool:
         return not any(

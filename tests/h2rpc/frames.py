@@ -7,6 +7,8 @@ import struct
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
+from tests.waiting import HANG_TIMEOUT_S
+
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, RESET, SETTINGS, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = 0, 1, 3, 4, 6, 7, 8, 9
 END_STREAM, ACK, END_HEADERS = 1, 1, 4
@@ -62,7 +64,9 @@ class Conversation:
         self._writer = writer
         self.send = writer.write
 
-    async def until(self, kind: int, containing: bytes = b"", timeout_s: float = 60.0) -> tuple[int, bytes]:
+    async def until(
+        self, kind: int, containing: bytes = b"", timeout_s: float = HANG_TIMEOUT_S
+    ) -> tuple[int, bytes]:
         """Skip to the next frame of type ``kind`` whose payload includes ``containing``.
 
         Returns:
@@ -76,7 +80,7 @@ class Conversation:
                     return int.from_bytes(head[5:], "big"), payload
 
     async def until_closed(self) -> None:
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             await self._reader.read()
 
 
@@ -91,7 +95,7 @@ async def conversation(port: int) -> AsyncIterator[Conversation]:
         writer.close()
 
 
-async def response_to(port: int, data: bytes, timeout_s: float = 60.0) -> bytes:
+async def response_to(port: int, data: bytes, timeout_s: float = HANG_TIMEOUT_S) -> bytes:
     """Send ``data`` on a new connection, and return all bytes received until the server closes it.
 
     Raises:

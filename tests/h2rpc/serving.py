@@ -38,7 +38,7 @@ async def fail(_data: bytes, _context: Any) -> bytes:
 async def wait(data: bytes, _context: Any) -> bytes:
     SEEN.append("Wait begins")
     try:
-        await asyncio.sleep(60)
+        await asyncio.Event().wait()
     except asyncio.CancelledError:
         SEEN.append("Wait ends")
         raise
@@ -73,8 +73,8 @@ async def twice(data: bytes, _context: Any) -> AsyncIterator[bytes]:
 
 
 async def ignore(_requests: object, _context: Any) -> None:
-    """Handle a call by keeping it open for a minute without reading any of its request messages."""
-    await asyncio.sleep(60)
+    """Handle a call by keeping it open without reading any of its request messages."""
+    await asyncio.Event().wait()
 
 
 HANDLERS = grpc.method_handlers_generic_handler(

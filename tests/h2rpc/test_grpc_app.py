@@ -10,9 +10,9 @@ import pytest
 from grpc import StatusCode
 
 from tests.h2rpc.serving import SEEN, served_by
+from tests.waiting import HANG_TIMEOUT_S
 
 OPTIONS = (("grpc.max_receive_message_length", -1), ("grpc.use_local_subchannel_pool", 1))
-WAIT_S = 20.0
 
 
 @pytest.fixture(params=["own", "grpcio"])
@@ -33,14 +33,14 @@ async def read_error(call: grpc.aio.Call) -> grpc.aio.AioRpcError:
 
 
 async def until(seen: str) -> None:
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while seen not in SEEN:
             await asyncio.sleep(0.01)
 
 
 async def test_metadata_is_sent_in_both_directions(channel: grpc.aio.Channel) -> None:
     provided = (("x-text", "a b"), ("x-bytes-bin", bytes(range(256))))
-    call = method(channel, "Echo")(b"", metadata=provided, timeout=WAIT_S)
+    call = method(channel, "Echo")(b"", metadata=provided, timeout=HANG_TIMEOUT_S)
     assert await call == b""
     assert [pair for pair in await call.initial_metadata() if pair[0].startswith("x-")] == list(provided)
     assert tuple(await call.trailing_metadata()) == provided
@@ -48,7 +48,7 @@ async def test_metadata_is_sent_in_both_directions(channel: grpc.aio.Channel) ->
 
 async def test_large_and_compressed_messages_arrive_intact(channel: grpc.aio.Channel) -> None:
     large = bytes(range(256)) * 60_000
-    assert await method(channel, "Echo")(large, timeout=WAIT_S) == large
+    assert await method(channel, "Echo")(large, timeout=HANG_TIMEOUT_S) == large
     for compression in (grpc.Compression.Gzip, grpc.Compression.Deflate):
         assert await method(channel, "Echo")(b"x" * 99_999, compression=compression) == b"x" * 99_999
 
@@ -57,7 +57,7 @@ async def test_large_and_compressed_messages_arrive_intact(channel: grpc.aio.Cha
 async def test_error_status_carries_details_and_trailing_metadata(
     channel: grpc.aio.Channel, details: str
 ) -> None:
-    rejected = await read_error(method(channel, "Reject")(details.encode(), timeout=WAIT_S))
+    rejected = await read_error(method(channel, "Reject")(details.encode(), timeout=HANG_TIMEOUT_S))
     assert (rejected.code(), rejected.details()) == (StatusCode.NOT_FOUND, details)
     assert dict(rejected.trailing_metadata())["x-why-bin"] == b"\0\xff"
 
@@ -75,7 +75,7 @@ async def test_unknown_failing_and_oversized_calls_get_distinct_status_codes(
 async def test_deadline_is_visible_to_the_handler_and_cancels_it(channel: grpc.aio.Channel) -> None:
     assert await method(channel, "Left")(b"") == b"None"
     # The timeout is encoded with few digits and is rounded up.
-    assert 0 < float(await method(channel, "Left")(b"", timeout=WAIT_S)) < 1.1 * WAIT_S
+    assert 0 < float(await method(channel, "Left")(b"", timeout=HANG_TIMEOUT_S)) < 1.1 * HANG_TIMEOUT_S
     # On a busy machine, a short deadline can pass before the handler starts.
     for timeout_s in (0.1, 1, 10):
         error = await read_error(method(channel, "Wait")(b"", timeout=timeout_s))
@@ -97,7 +97,7 @@ async def test_client_cancellation_cancels_the_handler(channel: grpc.aio.Channel
 
 
 async def test_bidirectional_stream_interleaves_reads_and_writes(channel: grpc.aio.Channel) -> None:
-    chat = channel.stream_stream("/test.Service/Chat")(timeout=WAIT_S)
+    chat = channel.stream_stream("/test.Service/Chat")(timeout=HANG_TIMEOUT_S)
     for data in (b"one", b"", b"three"):
         await chat.write(data)
         assert await chat.read() == data
@@ -107,7 +107,7 @@ async def test_bidirectional_stream_interleaves_reads_and_writes(channel: grpc.a
 
 
 async def test_client_streaming_and_server_streaming_calls_succeed(channel: grpc.aio.Channel) -> None:
-    counted = channel.stream_unary("/test.Service/Count")(iter([b"ab", b"", b"c"]), timeout=WAIT_S)
+    counted = channel.stream_unary("/test.Service/Count")(iter([b"ab", b"", b"c"]), timeout=HANG_TIMEOUT_S)
     assert await counted == b"3"
     assert [each async for each in channel.unary_stream("/test.Service/Twice")(b"x")] == [b"x", b"x"]
 
@@ -116,7 +116,7 @@ async def test_unread_response_does_not_block_other_calls(channel: grpc.aio.Chan
     floods = [channel.unary_stream("/test.Service/Flood")(b"") for _ in range(20)]
     for flood in floods:
         assert len(await flood.read()) == 65_536
-    assert await method(channel, "Echo")(b"x", timeout=WAIT_S) == b"x"
+    assert await method(channel, "Echo")(b"x", timeout=HANG_TIMEOUT_S) == b"x"
     for flood in floods:
         flood.cancel()
 
@@ -124,7 +124,7 @@ async def test_unread_response_does_not_block_other_calls(channel: grpc.aio.Chan
 async def test_unread_request_does_not_block_other_calls(channel: grpc.aio.Channel) -> None:
     unread = [channel.stream_stream("/test.Service/Ignore")() for _ in range(20)]
     writing = [asyncio.ensure_future(call.write(b"x" * (1 << 20))) for call in unread]
-    assert await method(channel, "Echo")(b"x" * (1 << 20), timeout=WAIT_S) == b"x" * (1 << 20)
+    assert await method(channel, "Echo")(b"x" * (1 << 20), timeout=HANG_TIMEOUT_S) == b"x" * (1 << 20)
     for each in (*writing, *unread):
         each.cancel()
     await asyncio.gather(*writing, return_exceptions=True)

@@ -21,6 +21,7 @@ from tests.h2rpc.frames import (
     literal,
     message,
 )
+from tests.waiting import HANG_TIMEOUT_S
 
 pytestmark = pytest.mark.fast
 
@@ -43,7 +44,7 @@ async def test_responses_that_arrive_together_with_goaway_are_delivered() -> Non
     faults: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, fault: faults.append(fault))
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
-    async with server, asyncio.timeout(60):
+    async with server, asyncio.timeout(HANG_TIMEOUT_S):
         port = server.sockets[0].getsockname()[1]
         channel = Channel(f"127.0.0.1:{port}", None, ConnectionLimits(), 1 << 20)
         first = await channel.call("/test.Service/Ask")
@@ -75,7 +76,7 @@ def test_connect_canceled_just_as_it_succeeds_causes_no_later_errors(
         nonlocal dialing
         asyncio.get_running_loop().set_exception_handler(lambda _, fault: faults.append(fault))
         server = await asyncio.start_server(lambda _reader, _writer: None, "127.0.0.1", 0)
-        async with server, asyncio.timeout(60):
+        async with server, asyncio.timeout(HANG_TIMEOUT_S):
             port = server.sockets[0].getsockname()[1]
             channel = Channel(f"127.0.0.1:{port}", None, ConnectionLimits(), 1 << 20)
             dialing = asyncio.create_task(channel.call("/test.Service/Ask"))

@@ -27,10 +27,9 @@ from tests.h2rpc.frames import (
     request,
 )
 from tests.h2rpc.test_listener import describe_request, windows
+from tests.waiting import HANG_TIMEOUT_S
 
 pytestmark = pytest.mark.fast
-
-WAIT_S = 20.0
 
 
 class CallRecorder:
@@ -73,7 +72,7 @@ async def rpc(listener: Listener) -> AsyncIterator[grpc.aio.UnaryUnaryMultiCalla
 
 
 async def wait_for_pending_call(recorder: CallRecorder) -> UnaryCall:
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while not recorder.pending:
             await asyncio.sleep(0.005)
     return recorder.pending.pop()
@@ -81,7 +80,9 @@ async def wait_for_pending_call(recorder: CallRecorder) -> UnaryCall:
 
 async def test_responses_and_errors_reach_the_client(rpc: grpc.aio.UnaryUnaryMultiCallable) -> None:
     assert await rpc(b"") == b""
-    assert await rpc(b"x" * 900_000, compression=grpc.Compression.Gzip, timeout=WAIT_S) == b"x" * 900_000
+    assert (
+        await rpc(b"x" * 900_000, compression=grpc.Compression.Gzip, timeout=HANG_TIMEOUT_S) == b"x" * 900_000
+    )
     with pytest.raises(grpc.aio.AioRpcError) as rejected:
         await rpc(b"refuse")
     assert (rejected.value.code(), rejected.value.details()) == (StatusCode.NOT_FOUND, "señor")
@@ -105,7 +106,7 @@ async def test_deferred_response_is_delivered_unless_the_deadline_has_passed(
         if recorder.pending:
             break
     call = await wait_for_pending_call(recorder)
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while not call.has_ended:
             await asyncio.sleep(0.005)
     call.respond(b"nobody hears this")

@@ -15,6 +15,7 @@ from grpc import StatusCode
 
 from h2rpc import grpc_messages
 from h2rpc.grpc_messages import CallEnded, CompressedMessage, MessageParser
+from tests.waiting import HANG_TIMEOUT_S
 
 pytestmark = pytest.mark.fast
 
@@ -64,7 +65,7 @@ async def test_message_is_rejected_when_the_decompression_queue_is_too_slow(
 
     class Slow(CompressedMessage):
         def unpack(self) -> bytes:
-            go_on.wait(20)
+            go_on.wait(HANG_TIMEOUT_S)
             return super().unpack()
 
     packed = gzip.compress(bytes(MAX_BYTES))

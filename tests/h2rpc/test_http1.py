@@ -17,6 +17,7 @@ from h2rpc.connection import ConnectionLimits
 from h2rpc.http1_request import Http1Request
 from h2rpc.listener import Listener, ListenerConfig
 from tests.h2rpc.frames import response_to
+from tests.waiting import HANG_TIMEOUT_S
 
 pytestmark = pytest.mark.fast
 
@@ -66,7 +67,7 @@ class Server:
             self.seen.append((b"cancelled", b""))
 
     async def wait_for(self, count: int) -> None:
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while len(self.seen) < count:
                 await asyncio.sleep(0.001)
 
@@ -108,7 +109,7 @@ async def test_requests_are_framed_the_same_however_the_bytes_are_split(seed: in
     async with serving() as server:
         reader, writer = await asyncio.open_connection("127.0.0.1", server.listener.port)
         writer.write(stream[:30])
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while not (opened := [one for one in server.listener._open if isinstance(one, http1.Http1)]):
                 await asyncio.sleep(0.001)
             at = 30
@@ -205,7 +206,7 @@ async def test_head_and_http_10_responses_have_no_chunks() -> None:
 
 
 async def test_client_that_expects_continue_is_asked_for_the_body() -> None:
-    async with serving() as server, asyncio.timeout(60):
+    async with serving() as server, asyncio.timeout(HANG_TIMEOUT_S):
         reader, writer = await asyncio.open_connection("127.0.0.1", server.listener.port)
         writer.write(post(b"/", b"body", b"Expect: 100-continue\r\n")[:-4])
         assert await reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 100 Continue\r\n\r\n"
@@ -220,7 +221,7 @@ async def test_pipelined_requests_wait_while_responses_are_unread() -> None:
         with socket.create_connection(("127.0.0.1", server.listener.port)) as client:
             client.sendall(post(b"/large") * 200)
             await server.wait_for(1)
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(HANG_TIMEOUT_S):
                 while server.listener.connections_count:
                     await asyncio.sleep(0.01)
     assert len(server.seen) < 50

@@ -47,6 +47,7 @@ from tests.h2rpc.frames import (
     response_to,
 )
 from tests.h2rpc.serving import HANDLERS, SEEN, serving
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access.certificates import create_certificates
 from z4sql.access.tls import TlsFiles, server_context
 
@@ -96,7 +97,7 @@ async def listener() -> AsyncIterator[Listener]:
 
 async def echoed(port: int, data: bytes = b"x") -> bytes:
     async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", LOCAL) as channel:
-        response: bytes = await channel.unary_unary("/test.Service/Echo")(data, timeout=60)
+        response: bytes = await channel.unary_unary("/test.Service/Echo")(data, timeout=HANG_TIMEOUT_S)
         return response
 
 
@@ -108,7 +109,7 @@ async def test_attack_closes_only_its_own_connection(listener: Listener, attack:
         await method(b"before")
         attacking = asyncio.ensure_future(response_to(listener.port, OPENING + attack, 30))
         while not attacking.done():
-            assert await method(b"meanwhile", timeout=60) == b"meanwhile"
+            assert await method(b"meanwhile", timeout=HANG_TIMEOUT_S) == b"meanwhile"
         await attacking
     assert (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10) - before < MAX_MEMORY_BYTES
 
@@ -148,7 +149,7 @@ async def test_oldest_unauthenticated_connections_are_evicted_at_the_limit() -> 
                 await opened.enter_async_context(conversation(listener.port)) for _ in range(60)
             ]
             await asyncio.wait_for(
-                asyncio.gather(*(one.until_closed() for one in unauthenticated[:40])), timeout=60
+                asyncio.gather(*(one.until_closed() for one in unauthenticated[:40])), timeout=HANG_TIMEOUT_S
             )
             unauthenticated[-1].send(calls(4, header))
             assert await unauthenticated[-1].until(RESET) == (7, b"\0\0\0\x07"), "refused, to be sent again"
@@ -170,10 +171,10 @@ async def test_connection_limit_leaves_file_descriptors_free(monkeypatch: pytest
         async with AsyncExitStack() as opened:
             for _ in range(100):
                 await opened.enter_async_context(conversation(listener.port))
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(HANG_TIMEOUT_S):
                 while listener.connections_count > 60:
                     await asyncio.sleep(0.01)
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while listener.connections_count:
                 await asyncio.sleep(0.01)
         assert await echoed(listener.port) == b"x"
@@ -195,12 +196,12 @@ async def test_mass_cancellation_does_not_close_the_connection(
     listener: Listener,
 ) -> None:
     async with grpc.aio.insecure_channel(f"127.0.0.1:{listener.port}", LOCAL) as channel:
-        chat = channel.stream_stream("/test.Service/Chat")(timeout=60)
+        chat = channel.stream_stream("/test.Service/Chat")(timeout=HANG_TIMEOUT_S)
         await chat.write(b"before")
         assert await chat.read() == b"before"
-        calls = [channel.unary_unary("/test.Service/Wait")(b"", timeout=60) for _ in range(2_000)]
+        calls = [channel.unary_unary("/test.Service/Wait")(b"", timeout=HANG_TIMEOUT_S) for _ in range(2_000)]
         SEEN.clear()
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while SEEN.count("Wait begins") < len(calls):
                 await asyncio.sleep(0.01)
             for call in calls:
@@ -212,7 +213,7 @@ async def test_mass_cancellation_does_not_close_the_connection(
             await chat.write(b"after")
             assert await chat.read() == b"after"
         # If the server had sent GOAWAY, the client would open a second connection for this call.
-        assert await channel.unary_unary("/test.Service/Echo")(b"x", timeout=60) == b"x"
+        assert await channel.unary_unary("/test.Service/Echo")(b"x", timeout=HANG_TIMEOUT_S) == b"x"
         assert listener.connections_count == 1
 
 
@@ -262,11 +263,11 @@ async def test_graceful_stop_serves_http1_requests_that_are_not_yet_read() -> No
         client.sendall(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
         clients.append(client)
     unresponsive = socket.create_connection(("127.0.0.1", listener.port))
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         await listener.stop(30)
     for client in clients:
         with client:
-            client.settimeout(5)
+            client.settimeout(HANG_TIMEOUT_S)
             assert client.recv(100).startswith(b"HTTP/1.1 200 ")
     unresponsive.close()
 
@@ -360,7 +361,7 @@ async def dropped_after_s(port: int, beginning: bytes, more: bytes = b"") -> flo
     writer.write(beginning)
     reading = asyncio.ensure_future(reader.read())
     try:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             for byte in more:
                 await asyncio.wait((reading,), timeout=0.05)
                 if reading.done():
@@ -449,7 +450,7 @@ async def test_client_is_disconnected_when_it_reads_none_of_a_response(secured: 
     opened = [await asyncio.open_connection("127.0.0.1", listener.port, ssl=client_tls) for _ in range(3)]
     for path, (_, writer) in zip((b"/", b"/more", b"/"), opened, strict=True):
         writer.write(b"GET " + path + b" HTTP/1.1\r\nHost: a\r\n\r\n")
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         reader, writer = opened[-1]
         for _ in range(64):
             await reader.readexactly(1 << 17)
@@ -476,7 +477,7 @@ async def test_early_response_reaches_a_client_that_is_still_uploading() -> None
 
     listener = Listener(application, "127.0.0.1", 0, config=ListenerConfig(client_timeout_s=60))
     await listener.start()
-    with socket.create_connection(("127.0.0.1", listener.port), timeout=60) as client:
+    with socket.create_connection(("127.0.0.1", listener.port), timeout=HANG_TIMEOUT_S) as client:
         body = bytes(32 << 20)
         head = b"POST / HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: %d\r\n\r\n" % len(body)
         await asyncio.to_thread(client.sendall, head + body)
@@ -547,7 +548,7 @@ class Pages:
         await send({"type": "http.response.body", "body": bytes(self.SIZE)})
 
     async def until(self, count: int) -> None:
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while self.count < count:
                 await asyncio.sleep(0.001)
 
@@ -627,7 +628,7 @@ async def test_stream_with_the_oldest_unread_body_is_reset_at_the_memory_limit(
 
     listener = Listener(application, "127.0.0.1", 0)
     await listener.start()
-    async with conversation(listener.port) as client, asyncio.timeout(60):
+    async with conversation(listener.port) as client, asyncio.timeout(HANG_TIMEOUT_S):
         client.send(header(1, request(b"/read")) + body(1))
         await read.wait()
         client.send(b"".join(header(number, request(b"/unread")) + body(number) for number in (3, 5, 7)))
@@ -658,7 +659,7 @@ async def test_finished_request_is_freed_without_garbage_collection(path: bytes)
     await listener.start()
     gc.disable()
     try:
-        async with conversation(listener.port) as client, asyncio.timeout(60):
+        async with conversation(listener.port) as client, asyncio.timeout(HANG_TIMEOUT_S):
             client.send(header(1, request(path)) + frame(DATA, 0, 1, bytes(10_000)))
             over = await started.get()
             client.send(frame(RESET, 0, 1, b"\0\0\0\x08"))
@@ -676,7 +677,7 @@ async def test_slow_requests_start_in_separate_loop_iterations() -> None:
     async with conversation(listener.port) as client:
         client.send(calls(40, page))
         most = 0
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while pages.count < 40:
                 before = pages.count
                 await asyncio.sleep(0)
@@ -712,7 +713,7 @@ async def test_authenticated_requests_take_priority_over_an_unauthenticated_floo
     known = b"GET /known HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer right\r\nConnection: close\r\n\r\n"
     async with grpc.aio.insecure_channel(f"127.0.0.1:{listener.port}", LOCAL) as channel:
         calling = channel.unary_unary("/test.Service/Echo")(
-            b"x", metadata=(("authorization", "Bearer right"),), timeout=60
+            b"x", metadata=(("authorization", "Bearer right"),), timeout=HANG_TIMEOUT_S
         )
         assert b"200" in await response_to(listener.port, known)
         assert await calling == b"x"
@@ -773,7 +774,7 @@ async def resets() -> None:
             client.sendall(beginning)
             client.close()
         assert await echoed(listener.port) == b"x"
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while listener.connections_count:
                 await asyncio.sleep(0.01)
 
@@ -790,7 +791,7 @@ async def test_stop_closes_a_client_that_violates_the_protocol_and_does_not_read
             await asyncio.sleep(0.2)
             assert listener.connections_count
             await listener.stop(0)
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(HANG_TIMEOUT_S):
                 while listener.connections_count:
                     await asyncio.sleep(0.01)
 
@@ -812,7 +813,7 @@ async def test_client_certificate_reaches_the_application(tmp_path: Path) -> Non
                 context.load_cert_chain(tmp_path / "client.crt", tmp_path / "client.key")
             name = await certified_name(listener.port, context)
             assert name == ("" if mutual and not with_certificate else "client" if mutual else "None")
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             # asyncio's TLS transport cannot abort a half-closed connection.
             while listener.connections_count:
                 await asyncio.sleep(0.01)
@@ -833,7 +834,7 @@ async def test_stop_during_tls_handshakes_closes_all_connections(tmp_path: Path,
     assert not listener.connections_count
     for reader, writer in started:
         with suppress(ConnectionError):
-            assert await asyncio.wait_for(reader.read(), 10) == b""
+            assert await asyncio.wait_for(reader.read(), HANG_TIMEOUT_S) == b""
         writer.close()
 
 
@@ -873,7 +874,9 @@ async def test_expect_100_continue_gets_an_interim_response() -> None:
     await listener.start()
     async with conversation(listener.port) as client:
         client.send(header(1, request(b"/held", (b"expect", b"100-continue"))))
-        assert (await client.until(HEADERS, timeout_s=10))[0] == 1, "100, as the answer needs the body"
+        assert (await client.until(HEADERS, timeout_s=HANG_TIMEOUT_S))[0] == 1, (
+            "100, as the answer needs the body"
+        )
         client.send(frame(DATA, END_STREAM, 1, b"the body"))
         await client.until(HEADERS)
         assert b"the body" in (await client.until(DATA))[1]
@@ -932,6 +935,6 @@ async def test_flooding_client_that_does_not_read_is_disconnected() -> None:
             client.sendall(OPENING + flood + windows)
             await asyncio.sleep(0.1)
             client.sendall(frame(PING, 0, 0, b"12345678") * 3_000)
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(HANG_TIMEOUT_S):
                 while listener.connections_count:
                     await asyncio.sleep(0.01)

@@ -20,7 +20,7 @@ import pyarrow.parquet
 import pymysql
 import pytest
 
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.app import App
 from z4sql.cli import z4
 from z4sql.cli.base.output import task_json
@@ -45,8 +45,8 @@ BOUNDS = "deliver_at BETWEEN '2020-01-01' AND '2100-01-01'"
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[TestCluster]:
-    with TestCluster(timeout_s=120) as started:
-        wait_for(lambda: is_serving_sql(started), 60, "the SQL port")
+    with TestCluster(timeout_s=HANG_TIMEOUT_S) as started:
+        wait_for(lambda: is_serving_sql(started), "the SQL port")
         yield started
 
 
@@ -102,7 +102,7 @@ def run_console(cluster: TestCluster, folder: Path, module: str, expression: str
         process.stdout.write(JSON.stringify(await {expression}), () => process.exit());
     """
     command = [str(NODE), "--input-type=module", "--eval", script]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=120)
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=HANG_TIMEOUT_S)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
 

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import grpc
 from google.protobuf.message import Message
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.limits import MAX_BATCH_TASKS
 
@@ -14,7 +15,7 @@ from z4sql.rpc.limits import MAX_BATCH_TASKS
 def call(channel: grpc.Channel, method: str, request: Message | bytes) -> bytes:
     """Call ``method``, named without the ``/z4.`` prefix, and return the encoded response."""
     data = request if isinstance(request, bytes) else request.SerializeToString()
-    response: bytes = channel.unary_unary(f"/z4.{method}")(data, timeout=60)
+    response: bytes = channel.unary_unary(f"/z4.{method}")(data, timeout=HANG_TIMEOUT_S)
     return response
 
 

@@ -20,6 +20,7 @@ from h2rpc.grpc_messages import MessageParser
 from h2rpc.listener import Listener, ListenerConfig
 from tests.access.access_files import CONTENT, TOKEN, replace_file
 from tests.api_errors import raises_api_error
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access.users import (
     User,
     UserRole,
@@ -365,9 +366,11 @@ async def test_unauthenticated_call_is_rejected_before_body_is_received(file: Pa
     await listener.start()
     data = pb.CreateTaskRequest(namespace="billing").SerializeToString()
     async with grpc.aio.insecure_channel(f"127.0.0.1:{listener.port}") as channel:
-        call = channel.stream_unary(_CREATE)(timeout=60)
+        call = channel.stream_unary(_CREATE)(timeout=HANG_TIMEOUT_S)
         assert await call.code() is StatusCode.UNAUTHENTICATED
-        call = channel.stream_unary(_CREATE)(timeout=60, metadata=(("authorization", f"Bearer {TOKEN}"),))
+        call = channel.stream_unary(_CREATE)(
+            timeout=HANG_TIMEOUT_S, metadata=(("authorization", f"Bearer {TOKEN}"),)
+        )
         await call.write(data)
         await call.done_writing()
         assert await call == data
@@ -396,7 +399,7 @@ async def test_unauthenticated_request_is_not_decompressed(
         assert rejection.value.code() is StatusCode.UNAUTHENTICATED
         monkeypatch.undo()
         for path in ("/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"):
-            call = channel.unary_stream(path)(bytes(1 << 20), timeout=60)
+            call = channel.unary_stream(path)(bytes(1 << 20), timeout=HANG_TIMEOUT_S)
             assert await call.code() is StatusCode.RESOURCE_EXHAUSTED, "only small public calls need no token"
         request = ServerReflectionRequest(list_services="").SerializeToString()
         call = channel.stream_stream("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo")()

@@ -20,7 +20,7 @@ import pytest
 from google.protobuf.json_format import MessageToDict, ParseDict
 from google.protobuf.message_factory import GetMessageClass
 
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.throttle import FIRST_DELAY_S
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.cli import z4t
@@ -69,9 +69,9 @@ def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[PeerProcess
         cluster.peers[1].environment["Z4_SQL_ENABLED"] = "false"
         cluster.start_joining()
         for peer in cluster.peers:
-            wait_for(lambda peer=peer: http(peer, "/readyz")[0] == 200, 60, "a ready peer")
-            wait_for(lambda peer=peer: is_writable(peer), 60, "a key store")
-        wait_for(lambda: is_serving_sql(cluster.peers[0].ports.sql), 60, "the SQL port")
+            wait_for(lambda peer=peer: http(peer, "/readyz")[0] == 200, "a ready peer")
+            wait_for(lambda peer=peer: is_writable(peer), "a key store")
+        wait_for(lambda: is_serving_sql(cluster.peers[0].ports.sql), "the SQL port")
         yield cluster.peers
 
 
@@ -109,7 +109,9 @@ def call(peer: PeerProcess, path: str, user: str, request: Json) -> tuple[grpc.S
     metadata = (("authorization", f"Bearer {TOKENS.get(user, user)}"),)
     with grpc.insecure_channel(peer.service_address) as channel:
         try:
-            responses = list(channel.stream_stream(path)(iter([data]), timeout=60, metadata=metadata))
+            responses = list(
+                channel.stream_stream(path)(iter([data]), timeout=HANG_TIMEOUT_S, metadata=metadata)
+            )
         except grpc.RpcError as error:
             return error.code(), f"{error.details()} {error.trailing_metadata()}"
     response = GetMessageClass(method.output_type).FromString(responses[0] if responses else b"")
@@ -345,7 +347,7 @@ def test_peer_wide_counters_follow_the_rule_of_the_metrics_page(peers: list[Peer
     def get_history(name: str) -> Json:
         return json.loads(http(peer, "/v1/cluster/history", name)[1])["peers"].get(peer.name, {})
 
-    wait_for(lambda: get_history("reader").get("host"), 60, "a sample of the load")
+    wait_for(lambda: get_history("reader").get("host"), "a sample of the load")
     questions = query("SHOW GLOBAL STATUS LIKE 'Questions'")[1]
     assert {
         "page": http(peer, "/metrics", user)[0] == 200,
@@ -401,7 +403,7 @@ def test_concurrent_guesses_delay_the_right_password_and_are_logged(
     assert log_in(peer, TOKENS["root"], MARKER)
     assert log_in(peer, "reader", PASSWORD, "127.0.0.2") == 0
     source = {"port": port, "address": "127.0.0.2"}
-    wait_for(lambda: count_events(peer, action="login", user="reader", **source), 60, "the last login")
+    wait_for(lambda: count_events(peer, action="login", user="reader", **source), "the last login")
     assert count_events(peer, action="login_failed", user="victim", **source) == 2
     assert count_events(peer, action="login_failed", user="\\x1b[2J" + "x" * 60, port=port) == 1
     assert not any(secret in peer.log.read_text() for secret in (MARKER, PASSWORD, TOKENS["root"]))
@@ -423,7 +425,7 @@ def test_wrong_tokens_and_denials_are_logged(peers: list[PeerProcess]) -> None:
         (2, {"action": "permission_denied", "user": "team", "namespace": "b_jobs"}),
         (1, {"action": "permission_denied", "user": "team", "port": "sql"}),
     ):
-        wait_for(lambda count=count, fields=fields: count_events(peer, **fields) == count, 60, str(fields))
+        wait_for(lambda count=count, fields=fields: count_events(peer, **fields) == count, str(fields))
     assert MARKER not in peer.log.read_text()
 
 
@@ -448,10 +450,10 @@ def test_deleted_namespaces_free_their_metric_labels_on_every_peer(peers: list[P
     for peer in peers:
         succeed(peer, "Collection/CreateTasks", "root", {"tasks": [{"namespace": name} for name in names]})
         succeed(peer, "Collection/CreateTask", "root", {"namespace": "z_late"})
-        wait_for(lambda peer=peer: get_labels(peer) >= {"other", "z_late"}, 60, "a share of the labels")
+        wait_for(lambda peer=peer: get_labels(peer) >= {"other", "z_late"}, "a share of the labels")
     for name in names:
         succeed(peers[0], "Admin/DeleteNamespace", "root", {"namespace": name})
     for peer in peers:
-        wait_for(lambda peer=peer: get_labels(peer).isdisjoint(names), 60, "freed labels")
+        wait_for(lambda peer=peer: get_labels(peer).isdisjoint(names), "freed labels")
         succeed(peer, "Collection/CreateTask", "root", {"namespace": "z_late"})
         assert "z_late" in get_labels(peer)

@@ -18,7 +18,7 @@ from grpc import StatusCode
 from grpc_status import rpc_status
 
 from tests.rpc.plain_calls import call
-from tests.waiting import until, wait_for
+from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, InvalidArgument, NewTask
 from z4sql.proto import z4_pb2 as pb
@@ -50,7 +50,7 @@ class Peers:
                 info = pb.ClusterInfo.FromString(call(channel, "Admin/GetClusterInfo", b""))
                 return info.leader_service_address
 
-            self.leader = by_address.pop(wait_for(leader_address, 15, "the leader's address"))
+            self.leader = by_address.pop(wait_for(leader_address, "the leader's address"))
         self.follower = next(iter(by_address.values()))
         self._channels = {
             peer.name: grpc.insecure_channel(peer.service_address) for peer in (self.leader, self.follower)
@@ -69,7 +69,7 @@ class Peers:
     def count_created(self, role: str) -> dict[tuple[str, str], int]:
         """Return the number of tasks created through a peer, by method and namespace."""
         url = f"http://127.0.0.1:{self.at(role).ports.metrics}/metrics"
-        with urllib.request.urlopen(url, timeout=60) as response:  # noqa: S310 - our own peer
+        with urllib.request.urlopen(url, timeout=HANG_TIMEOUT_S) as response:  # noqa: S310 - our own peer
             text = response.read().decode()
         found = {}
         for line in text.splitlines():
@@ -110,7 +110,7 @@ def term(channel: grpc.Channel) -> int:
         info = pb.ClusterInfo.FromString(call(channel, "Admin/GetClusterInfo", b""))
         return info.term if info.leader_id else 0
 
-    return wait_for(read_term, 15, "a leader")
+    return wait_for(read_term, "a leader")
 
 
 def wait_for_election(channel: grpc.Channel, since: int, problem: str) -> None:
@@ -119,7 +119,7 @@ def wait_for_election(channel: grpc.Channel, since: int, problem: str) -> None:
     Use this after a failed call. The failure is acceptable only if an election caused it, which can happen at
     any time on a busy machine.
     """
-    wait_for(lambda: term(channel) > since, 15, f"an election, the only valid cause of this error: {problem}")
+    wait_for(lambda: term(channel) > since, f"an election, the only valid cause of this error: {problem}")
 
 
 def call_with_retry(channel: grpc.Channel, method: str, request: Message | bytes, tries: int = 10) -> bytes:
@@ -148,7 +148,9 @@ def create_on_stream(
     """Create tasks on a stream and return the responses. Retry items that an election interrupted."""
     stream, since = channel.stream_stream("/z4.Collection/CreateTaskStream"), term(channel)
     sent = iter([request.SerializeToString() for request in requests])
-    responses_received = [pb.TaskStreamResponse.FromString(response) for response in stream(sent, timeout=60)]
+    responses_received = [
+        pb.TaskStreamResponse.FromString(response) for response in stream(sent, timeout=HANG_TIMEOUT_S)
+    ]
     codes = [code.value[0] for code in ELECTING]
     ended = [at for at, response in enumerate(responses_received) if response.status in codes]
     if ended and tries > 1:
@@ -195,17 +197,17 @@ def test_maximum_size_tasks_can_be_created_concurrently(
     else:
 
         async def create_all() -> None:
-            async with AsyncClient(peers.at(role).service_address, timeout_s=30) as client:
+            async with AsyncClient(peers.at(role).service_address, timeout_s=HANG_TIMEOUT_S) as client:
                 await asyncio.gather(*(client.create(namespace, payload=payload) for _ in range(number)))
 
         asyncio.run(create_all())
     # A task created through one peer may take a moment to be listed by another.
-    wait_for(lambda: count_stored(peers.channel("leader"), namespace) == number, 10, "all are listed")
+    wait_for(lambda: count_stored(peers.channel("leader"), namespace) == number, "all are listed")
 
 
 def test_client_creates_batch_larger_than_one_message(peers: Peers, namespace: str) -> None:
     async def create_many() -> None:
-        async with AsyncClient(peers.follower.service_address, timeout_s=30) as client:
+        async with AsyncClient(peers.follower.service_address, timeout_s=HANG_TIMEOUT_S) as client:
             tasks = [NewTask(namespace, payload=b"x" * LARGE)] * 20
             tasks[9] = NewTask(namespace, payload=b"x" * (LARGE + 1))
             created = await client.create_many(tasks)
@@ -347,7 +349,7 @@ def test_metrics_count_each_created_task_of_a_batch(peers: Peers, namespace: str
     stream = channel.stream_stream("/z4.Collection/CreateTasksStream")
     five = pb.CreateTasksRequest(request_id=f"{namespace}-{role}", tasks=[task(other)] * 5)
     requests = [five, pb.CreateTasksRequest()]
-    assert len(list(stream(iter([one.SerializeToString() for one in requests]), timeout=60))) == 2
+    assert len(list(stream(iter([one.SerializeToString() for one in requests]), timeout=HANG_TIMEOUT_S))) == 2
     counts = {labels: value for labels, value in peers.count_created(role).items() if namespace in labels[1]}
     assert counts == {
         ("CreateTasks", namespace): 9,
@@ -363,7 +365,9 @@ def test_keys_are_written_read_and_watched_at_any_peer(peers: Peers, namespace: 
     """
     at, elsewhere = peers.channel("follower"), peers.channel("leader")
     watching = elsewhere.stream_stream("/z4.KeyValue/WatchKeys")
-    watch_stream = watching(iter([pb.WatchKeysRequest(prefix=namespace).SerializeToString()]), timeout=60)
+    watch_stream = watching(
+        iter([pb.WatchKeysRequest(prefix=namespace).SerializeToString()]), timeout=HANG_TIMEOUT_S
+    )
     kinds: list[str] = []
     while len(kinds) < 2:
         kinds += [change.kind for change in pb.WatchKeysResponse.FromString(next(watch_stream)).changes]
@@ -393,4 +397,4 @@ async def test_stream_to_a_dead_peer_leaves_no_pending_task() -> None:
         with pytest.raises(grpc.aio.AioRpcError):
             await stream.read()
         stream.cancel()
-        await until(lambda: asyncio.all_tasks() <= before, 2, "the tasks of the stream to finish")
+        await until(lambda: asyncio.all_tasks() <= before, "the tasks of the stream to finish")

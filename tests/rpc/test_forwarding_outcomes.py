@@ -13,6 +13,7 @@ from grpc import StatusCode
 
 from raftcore.core.types import Member, NodeId
 from tests.services.contexts import build_context
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, no_leader
@@ -140,7 +141,7 @@ async def test_withdrawn_create_is_never_sent() -> None:
     await asyncio.sleep(0)
     assert waiting[1].withdraw()
     known.local = True
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while len(ended) < 2:
             await asyncio.sleep(0.01)
     assert (sent, len(ended)) == (["early", "stays"], 2)

@@ -15,6 +15,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from h2rpc.connection import ConnectionLimits
 from h2rpc.grpc_app import GrpcApp
 from h2rpc.listener import Listener, ListenerConfig
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.rpc.grpc_services import Services
 from z4sql.rpc.methods import Methods
 
@@ -62,7 +63,7 @@ async def port() -> AsyncIterator[int]:
 
 
 def open_connection(port: int, prefix: bytes) -> socket.socket:
-    connection = socket.create_connection(("127.0.0.1", port), timeout=60)
+    connection = socket.create_connection(("127.0.0.1", port), timeout=HANG_TIMEOUT_S)
     connection.sendall(prefix)
     connection.setblocking(False)
     return connection

@@ -16,6 +16,7 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc import StatusCode
 
 from tests.rpc.plain_calls import call, create, create_in_batches
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import MAX_METADATA_BYTES, MAX_METADATA_PAIRS
@@ -138,7 +139,7 @@ def send_grpc(channel: grpc.Channel, method: MethodDescriptor, request: Message)
     The message comes from the status of the call, or from the result of the first item in the response.
     """
     responses = channel.stream_stream(get_path(method))(
-        iter([request.SerializeToString()]), timeout=60, metadata=[("queue", "limits")]
+        iter([request.SerializeToString()]), timeout=HANG_TIMEOUT_S, metadata=[("queue", "limits")]
     )
     try:
         return find_item_error(GetMessageClass(method.output_type).FromString(next(responses)))
@@ -149,7 +150,7 @@ def send_grpc(channel: grpc.Channel, method: MethodDescriptor, request: Message)
 
 def send_json(address: str, method: MethodDescriptor, request: Message) -> str:
     """Return the error message for a request that is sent as JSON."""
-    connection = HTTPConnection(address, timeout=60)
+    connection = HTTPConnection(address, timeout=HANG_TIMEOUT_S)
     try:
         body = json_format.MessageToJson(request, indent=None)
         connection.request("POST", get_path(method), body, {"content-type": "application/json"})
@@ -271,7 +272,7 @@ def test_standard_services_limit_and_shorten_their_input(
 ) -> None:
     with pytest.raises(grpc.RpcError) as rejected:
         channel.unary_unary(path)(
-            pb.CheckHealthRequest(request_id="%" * size).SerializeToString(), timeout=60
+            pb.CheckHealthRequest(request_id="%" * size).SerializeToString(), timeout=HANG_TIMEOUT_S
         )
     assert rejected.value.code() is code
     assert len(rejected.value.details()) < 300
@@ -298,7 +299,7 @@ def test_standard_services_limit_and_shorten_their_input(
 )
 @pytest.mark.parametrize("size", [15_000, 70_000])
 def test_long_url_or_header_gets_a_short_error(address: str, target: str, header: str, size: int) -> None:
-    connection = HTTPConnection(address, timeout=60)
+    connection = HTTPConnection(address, timeout=HANG_TIMEOUT_S)
     try:
         value = "x" * size
         connection.request("GET", target.format(value), headers={header: "*/*" if "{}" in target else value})

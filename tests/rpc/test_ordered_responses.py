@@ -9,6 +9,7 @@ from typing import Any
 import grpc
 import pytest
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError
@@ -133,7 +134,7 @@ async def test_new_stream_makes_progress_despite_many_flooding_streams(
         for _, done in pending:
             done(CreateResult("0" * 26))
         await run_pending_callbacks()
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         await stream
     assert late.response_count == 10
     for flood in floods:
@@ -185,7 +186,7 @@ async def test_batch_streams_share_one_memory_limit(monkeypatch: pytest.MonkeyPa
         problem = stream.exception()
         assert isinstance(problem, CallError) and problem.reason == OUTCOME_UNKNOWN
     reader = Sender("reads", 100, payload=bytes(100_000))
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         await start_stream(reader)
     methods = Methods()
     batches.register(methods)

@@ -11,6 +11,7 @@ import pytest
 
 from raftcore.core.errors import StoreClosed
 from raftcore.kv.shard import KvShard
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cluster.member_reports import MemberReports
 from z4sql.cluster.peer_state import PeerState
 from z4sql.rpc.health import Health
@@ -77,7 +78,7 @@ async def test_background_loops_continue_after_an_error(
     ):
         monkeypatch.setattr(f"{module}._POLL_S", 0.001)
     polling = asyncio.create_task(running[kind]())
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         for _ in range(2):
             await scanned.acquire()
     polling.cancel()

@@ -178,7 +178,7 @@ def test_create_response_has_etag_that_is_valid_for_first_change(
         for request in requests:
             request.request_id = request.request_id and "s"
             stream.send(request)
-        wait_for(lambda: len(stream.received) == len(requests), 10, "all responses")
+        wait_for(lambda: len(stream.received) == len(requests), "all responses")
         created += [pb.TaskStreamResponse.FromString(data).task for _, data in stream.received]
     batch = pb.CreateTasksRequest(tasks=requests[:4], with_etags=True)
     response = pb.CreateTasksResponse.FromString(call(channel, "Collection/CreateTasks", batch))
@@ -243,7 +243,7 @@ def test_a_dry_run_counts_and_changes_nothing(channel: grpc.Channel, namespace: 
     assert change_many(channel, namespace, "redrive", states=["dead"]) == 0
     assert change_many(channel, namespace, "redrive", states=["canceled"]) == 2_300
     with ConsumeCall(channel, namespace, credit=1_000, auto_ack=True) as consumer:
-        consumer.wait(2_300, timeout_s=20)
+        consumer.wait(2_300)
 
 
 def test_change_by_ids_affects_only_listed_tasks_in_matching_state(
@@ -276,7 +276,7 @@ def test_f19_purge_under_load_completes_and_new_tasks_are_delivered(
     writer = threading.Thread(target=write)
     writer.start()
     try:
-        wait_for(lambda: len(created) > 2_000, 20, "2,000 tasks")
+        wait_for(lambda: len(created) > 2_000, "2,000 tasks")
         assert change_many(channel, namespace, "purge") >= 2_000
     finally:
         stopping.set()
@@ -313,7 +313,7 @@ def test_f20_reading_settings_does_not_create_namespace(channel: grpc.Channel, n
     request = pb.GetNamespaceRequest(namespace=namespace)
     assert call_for_error(channel, "Admin/GetNamespace", request)[0] is StatusCode.NOT_FOUND
     with ConsumeCall(channel, namespace, credit=1) as consumer:
-        wait_for(lambda: consumer.started, 20, "started")
+        wait_for(lambda: consumer.started, "started")
         assert call_for_error(channel, "Admin/GetNamespace", request)[0] is StatusCode.NOT_FOUND
     update = pb.UpdateNamespaceRequest(namespace=namespace, ack_deadline_seconds=7)
     updated = pb.Namespace.FromString(call(channel, "Admin/UpdateNamespace", update))
@@ -343,7 +343,7 @@ def test_task_with_past_expiry_is_created_and_then_expires(channel: grpc.Channel
     call succeeded. A task whose expiry time is not after its own delivery time is rejected.
     """
     (task_id,) = create_many(channel, namespace, 1, expire_at={"seconds": 100})
-    wait_for(lambda: get(channel, namespace, task_id).state == "expired", 10, "it expires")
+    wait_for(lambda: get(channel, namespace, task_id).state == "expired", "it expires")
     contradiction = pb.CreateTaskRequest(
         namespace=namespace, deliver_at={"seconds": 4_000_000_000}, expire_at={"seconds": 4_000_000_000}
     )

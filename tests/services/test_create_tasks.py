@@ -12,6 +12,7 @@ from grpc_health.v1 import health_pb2
 
 from tests.api_errors import read_cause
 from tests.rpc.plain_calls import call
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 
@@ -188,7 +189,9 @@ def test_stream_responds_in_order_and_survives_invalid_items(channel: grpc.Chann
                     namespace=namespace, request_id=f"s{at}", payload=struct.pack("<I", at)
                 ).SerializeToString()
 
-    responses_received = channel.stream_stream("/z4.Collection/CreateTaskStream")(items(), timeout=60)
+    responses_received = channel.stream_stream("/z4.Collection/CreateTaskStream")(
+        items(), timeout=HANG_TIMEOUT_S
+    )
     ids = []
     for at, data in enumerate(responses_received):
         response = pb.TaskStreamResponse.FromString(data)
@@ -216,16 +219,19 @@ def test_get_task_fails_when_id_is_unknown_or_malformed(
 def test_health_and_reflection_services_respond(channel: grpc.Channel) -> None:
     for service in ("", "z4.Collection", "z4.Admin"):
         request = health_pb2.HealthCheckRequest(service=service).SerializeToString()
-        response = channel.unary_unary("/grpc.health.v1.Health/Check")(request, timeout=60)
+        response = channel.unary_unary("/grpc.health.v1.Health/Check")(request, timeout=HANG_TIMEOUT_S)
         assert (
             health_pb2.HealthCheckResponse.FromString(response).status
             == health_pb2.HealthCheckResponse.SERVING
         )
     listing = channel.stream_stream("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo")
-    assert b"z4.Collection" in next(listing(iter([field(7, b"")]), timeout=60))
+    assert b"z4.Collection" in next(listing(iter([field(7, b"")]), timeout=HANG_TIMEOUT_S))
     for symbol in (b"z4.Collection", b"z4.CreateTaskRequest", b"z4.Collection.CreateTask"):
-        assert b"z4.proto" in next(listing(iter([field(4, symbol)]), timeout=60))
-    assert b"not found" in next(listing(iter([field(4, b"z4.Collection.Nothing")]), timeout=60)).lower()
+        assert b"z4.proto" in next(listing(iter([field(4, symbol)]), timeout=HANG_TIMEOUT_S))
+    assert (
+        b"not found"
+        in next(listing(iter([field(4, b"z4.Collection.Nothing")]), timeout=HANG_TIMEOUT_S)).lower()
+    )
 
 
 def test_cluster_info_has_original_api_fields(channel: grpc.Channel) -> None:

@@ -20,7 +20,7 @@ from raftcore.kv._pb import kv_pb2 as kv
 from tests.api_errors import raises_api_error
 from tests.cli.runner import run_cli
 from tests.services.contexts import build_context
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from tests.web.test_app_endpoints import HttpResponse, send_http
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, Client, InvalidArgument, PreconditionFailed
@@ -171,7 +171,7 @@ class Events:
     """A client that reads server-sent events as a browser does."""
 
     def __init__(self, port: int, path: str, last_id: str = "") -> None:
-        self._connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
+        self._connection = http.client.HTTPConnection("127.0.0.1", port, timeout=HANG_TIMEOUT_S)
         self._connection.request("GET", path, headers={"last-event-id": last_id} if last_id else {})
         self._answer = self._connection.getresponse()
         assert self._answer.headers["content-type"] == "text/event-stream"
@@ -283,7 +283,7 @@ async def test_mirror_tracks_changes_and_keys_are_deleted_with_their_lease(peer:
                 await asyncio.sleep(5.5)
                 assert mirror["mirror/mine"] == b"2"
                 assert not lease.lost.is_set()
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(HANG_TIMEOUT_S):
                 while "mirror/mine" in mirror:
                     await asyncio.sleep(0.01)
         assert changes == [("mirror/before", b"1"), ("mirror/mine", b"2"), ("mirror/mine", None)]
@@ -295,8 +295,8 @@ def test_sync_client_supports_leases_and_mirrors(client: Client) -> None:
     with client.keys.mirror("blocking/") as mirror:
         with client.keys.lease(ttl=timedelta(minutes=5)) as lease:
             client.keys.set("blocking/a", "1", lease=lease.name)
-            wait_for(lambda: dict(mirror) == {"blocking/a": b"1"}, 10, "the key")
-        wait_for(lambda: not mirror, 10, "the end of the stream")
+            wait_for(lambda: dict(mirror) == {"blocking/a": b"1"}, "the key")
+        wait_for(lambda: not mirror, "the end of the stream")
 
 
 def test_mirror_applies_batch_atomically_for_other_threads(client: Client) -> None:

@@ -19,7 +19,7 @@ import pytest
 from google.protobuf.message import Message
 
 from tests.cli.runner import run_cli
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.users import token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AccessDenied, Client, Conflict, InvalidArgument, NewTask, Quota, QuotaExceeded
@@ -55,14 +55,16 @@ def start_peer(directory: Path, *, sql: bool) -> Iterator[PeerProcess]:
 
 
 def connect(peer: PeerProcess, user: str) -> Client:
-    return Client(peer.service_address, token=TOKENS[user], timeout_s=60)
+    return Client(peer.service_address, token=TOKENS[user], timeout_s=HANG_TIMEOUT_S)
 
 
 def post(peer: PeerProcess, user: str, path: str, body: object = None) -> tuple[int, str]:
     headers = {"content-type": "application/json", "authorization": f"Bearer {TOKENS[user]}"}
     data = None if body is None else json.dumps(body).encode()
     try:
-        with urlopen(Request(f"http://{peer.service_address}/{path}", data, headers), timeout=60) as response:
+        with urlopen(
+            Request(f"http://{peer.service_address}/{path}", data, headers), timeout=HANG_TIMEOUT_S
+        ) as response:
             return response.status, response.read().decode()
     except HTTPError as error:
         with error:
@@ -116,7 +118,9 @@ def test_every_create_call_reports_the_quota(peer: PeerProcess) -> None:
 
         def stream(method: str, request: Message) -> bytes:
             call = channel.stream_stream(f"/z4.{method}")
-            response: bytes = next(call(iter([request.SerializeToString()]), metadata=metadata, timeout=60))
+            response: bytes = next(
+                call(iter([request.SerializeToString()]), metadata=metadata, timeout=HANG_TIMEOUT_S)
+            )
             return response
 
         items = [
@@ -150,7 +154,7 @@ def test_schedule_at_the_quota_is_reported_and_catches_up(peer: PeerProcess) -> 
         def find_alerts(user: str) -> list[str]:
             return [alert["about"] for alert in json.loads(post(peer, user, "v1/overview")[1])["alerts"]]
 
-        wait_for(lambda: "a_ticks" in find_alerts("a"), 60, "the report in the overview")
+        wait_for(lambda: "a_ticks" in find_alerts("a"), "the report in the overview")
         assert "a_ticks" not in find_alerts("b")
         displayed = json.loads(run_z4t(peer, "schedule", "get", "a_ticks", "-o", "json")[1])
         assert "max_tasks" in displayed["error"] and displayed["lateness_seconds"] >= 10
@@ -158,7 +162,7 @@ def test_schedule_at_the_quota_is_reported_and_catches_up(peer: PeerProcess) -> 
         metrics = dict(line.rsplit(" ", 1) for line in post(peer, "root", "metrics")[1].splitlines())
         assert float(metrics["z4_schedule_lateness_seconds"]) > 0
         root.quotas.delete("a_ticks")
-        wait_for(lambda: a.schedules.get("a_ticks").tasks >= 10, 60, "the missed tasks")
+        wait_for(lambda: a.schedules.get("a_ticks").tasks >= 10, "the missed tasks")
         a.namespaces.delete("a_ticks")
 
 

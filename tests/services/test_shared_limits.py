@@ -22,7 +22,7 @@ from z4sql.proto import z4_pb2 as pb
 @pytest.fixture(scope="module")
 def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
     with start_peer(tmp_path_factory.mktemp("limits"), sql=True) as started:
-        wait_for(lambda: post(started, "a", "v1/sql", {"query": "SELECT * FROM lanes"})[0] == 200, 120, "SQL")
+        wait_for(lambda: post(started, "a", "v1/sql", {"query": "SELECT * FROM lanes"})[0] == 200, "SQL")
         yield started
 
 
@@ -51,7 +51,7 @@ def test_leases_of_one_tenant_do_not_hide_those_of_another(peer: PeerProcess) ->
     for name, expected in (("b_jobs", 1), ("a_jobs", 5_000), ("b_none", 0)):
         assert count(peer, "root", f"leases WHERE namespace = '{name}'") == (expected, [])
     assert count(peer, "b", "leases WHERE namespace = 'a_jobs'") == (0, [])
-    wait_for(lambda: count(peer, "root", "leases WHERE namespace LIKE 'b%'") == (1, []), 60, "the pattern")
+    wait_for(lambda: count(peer, "root", "leases WHERE namespace LIKE 'b%'") == (1, []), "the pattern")
     own = call(peer, "b", "z4.Admin/GetRows", {"table": "leases", "namespace": "b_jobs"})
     assert (len(json.loads(own["rows"])), own["isTruncated"]) == (1, False)
     assert call(peer, "root", "z4.Admin/GetRows", {"table": "leases", "allowLarge": True})["isTruncated"]
@@ -64,9 +64,9 @@ def test_consumers_are_truncated_only_for_callers_that_select_too_many(peer: Pee
             token = (("authorization", f"Bearer {TOKENS[user]}"),)
             stream = held.enter_context(Stream(channel, "/z4.Queue/Consume", metadata=token))
             stream.send(pb.ConsumeRequest(start=pb.ConsumeStart(namespaces=[name])))
-            wait_for(lambda: stream.received, 60, "the start of the stream")  # noqa: B023
-        wait_for(lambda: count(peer, "a", "consumers") == (20_000, [1265]), 20, "all consumers")
-        wait_for(lambda: count(peer, "b", "consumers WHERE leases = 0") == (1, []), 20, "one consumer")
+            wait_for(lambda: stream.received, "the start of the stream")  # noqa: B023
+        wait_for(lambda: count(peer, "a", "consumers") == (20_000, [1265]), "all consumers")
+        wait_for(lambda: count(peer, "b", "consumers WHERE leases = 0") == (1, []), "one consumer")
         assert count(peer, "root", "consumers WHERE namespace = 'a_many7'") == (102, [])
         assert count(peer, "b", "consumers WHERE namespace LIKE 'b_a%'") == (1, [])
         assert len(call(peer, "a", "v1/overview")["notes"]) == 1

@@ -11,6 +11,7 @@ from typing import Any
 from raftcore.core.codec import encode_group
 from raftcore.core.types import Entry, EntryKind, Index, Term
 from tests.tasks.stores import CREATED_US, open_machine
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.changefeed import ChangeFeed
 from z4sql.sql.options import ProcessOptions
 from z4sql.sql.supervisor import SqlSupervisor
@@ -70,7 +71,7 @@ async def sql_process(folder: Path, **options: Any) -> AsyncIterator[tuple[Feedi
     supervisor = SqlSupervisor(ProcessOptions(folder / "feed", **options))
     await supervisor.start()
     try:
-        await supervisor.wait_ready(30)
+        await supervisor.wait_ready(HANG_TIMEOUT_S)
         yield peer, supervisor
     finally:
         await supervisor.stop()

@@ -16,6 +16,7 @@ import pymysql.cursors
 import pytest
 
 from tests.system.idle_process import IdleProcess
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask
 
@@ -48,7 +49,7 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
         cluster.form()
         (peer,) = cluster.peers
         start = datetime(2023, 1, 1, tzinfo=UTC)
-        with Client(peer.service_address, timeout_s=60) as client:
+        with Client(peer.service_address, timeout_s=HANG_TIMEOUT_S) as client:
             client.create_many(
                 NewTask("many", deliver_at=start + timedelta(seconds=number), metadata={"n": str(number)})
                 for number in range(TASKS)
@@ -67,7 +68,7 @@ def connected(port: int) -> Iterator[Connection]:
         port=port,
         user="root",
         database="z4",
-        read_timeout=30,
+        read_timeout=HANG_TIMEOUT_S,
         cursorclass=pymysql.cursors.SSCursor,
     )
     try:
@@ -153,7 +154,7 @@ def sent(port: int, sql: str) -> Iterator[PendingQuery]:
         try:
             yield running
         finally:
-            thread.join(60)
+            thread.join(HANG_TIMEOUT_S)
 
 
 def rest_of(cursor: pymysql.cursors.SSCursor) -> int:
@@ -191,7 +192,7 @@ def test_kill_interrupts_a_query_before_its_first_row(port: int, stage: str, kil
         with sent(port, SLOW[stage]) as running, connected(port) as killer:
             one(killer, f"{kill} {running.connection_id}")
             killed_s = time.monotonic()
-            assert running.ended.wait(30)
+            assert running.ended.wait(HANG_TIMEOUT_S)
             took_s = running.ended_s - killed_s
             assert running.code in ((1317,) if kill == "KILL QUERY" else (1317, 1053, 2013, 2006))
             if kill == "KILL QUERY":

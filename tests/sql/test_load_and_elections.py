@@ -18,6 +18,7 @@ import pytest
 
 from tests.delivery.test_loads import ELECTION_TIMEOUT_S
 from tests.system.idle_process import IdleProcess
+from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask
 
@@ -49,7 +50,7 @@ HEAVY = [
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     with LocalCluster(tmp_path, free_ports(3)) as cluster:
         cluster.form()
-        with Client([peer.service_address for peer in cluster.peers], timeout_s=60) as client:
+        with Client([peer.service_address for peer in cluster.peers], timeout_s=HANG_TIMEOUT_S) as client:
             start = datetime(2023, 1, 1, tzinfo=UTC)
             client.create_many(
                 NewTask("many", deliver_at=start + timedelta(seconds=n), metadata={"n": str(n)})
@@ -59,7 +60,9 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 def _term(peer: PeerProcess) -> float:
-    with urllib.request.urlopen(f"http://127.0.0.1:{peer.ports.metrics}/metrics", timeout=60) as page:
+    with urllib.request.urlopen(
+        f"http://127.0.0.1:{peer.ports.metrics}/metrics", timeout=HANG_TIMEOUT_S
+    ) as page:
         lines = page.read().decode().splitlines()
     return float(next(line.split()[1] for line in lines if line.startswith("z4_raft_term ")))
 
@@ -70,7 +73,7 @@ def _load(port: int, stopping: threading.Event, outcomes: list[str], query_s: in
         try:
             with (
                 pymysql.connect(
-                    host="127.0.0.1", port=port, user="root", database="z4", read_timeout=30
+                    host="127.0.0.1", port=port, user="root", database="z4", read_timeout=HANG_TIMEOUT_S
                 ) as connection,
                 connection.cursor() as cursor,
             ):
@@ -96,7 +99,7 @@ def _flood(port: int, stopping: threading.Event, sent: list[int]) -> None:
     ]
     while not stopping.is_set():
         try:
-            with socket.create_connection(("127.0.0.1", port), timeout=2) as connection:
+            with socket.create_connection(("127.0.0.1", port), timeout=EXPIRING_TIMEOUT_S) as connection:
                 connection.sendall(noise.choice(bodies))
         except OSError:
             pass  # The server may close the connection while the data is being sent.
@@ -124,7 +127,7 @@ def test_heavy_queries_and_floods_cause_no_election(
         attacker.start()
     created = 0
     try:
-        with Client([peer.service_address for peer in cluster.peers], timeout_s=20) as client:
+        with Client([peer.service_address for peer in cluster.peers], timeout_s=HANG_TIMEOUT_S) as client:
             until_s, flooded = time.monotonic() + load_s, {peer.ports.sql for peer in cluster.peers}
             while time.monotonic() < until_s or "3024" not in outcomes or not flooded <= set(sent):
                 assert time.monotonic() < until_s + 60, f"{created} created, {outcomes}, {set(sent)}"

@@ -16,7 +16,7 @@ import pytest
 
 from tests.sql.feeding_peer import FeedingPeer, sql_process
 from tests.sql.planner_tables import us
-from tests.waiting import until
+from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.sql.catalog.z4_tables import TABLES
 from z4sql.sql.options import OPTIONS_VARIABLE, ProcessOptions
 from z4sql.tasks.model import NewTask
@@ -37,7 +37,12 @@ async def run_sql(port: int, *statements: str) -> list[tuple[object, ...]]:
 
     def run() -> list[tuple[object, ...]]:
         connection = pymysql.connect(
-            host="127.0.0.1", port=port, user="root", database="z4", read_timeout=20, connect_timeout=20
+            host="127.0.0.1",
+            port=port,
+            user="root",
+            database="z4",
+            read_timeout=HANG_TIMEOUT_S,
+            connect_timeout=HANG_TIMEOUT_S,
         )
         try:
             with connection.cursor() as cursor:
@@ -167,7 +172,7 @@ async def test_process_exits_when_its_peer_closes_stdin(tmp_path: Path) -> None:
         process = supervisor._process
         assert process is not None and process.stdin is not None
         process.stdin.close()
-        assert await asyncio.wait_for(process.wait(), 20) == 0
+        assert await asyncio.wait_for(process.wait(), HANG_TIMEOUT_S) == 0
 
 
 async def test_process_writes_only_json_logs_on_shutdown(
@@ -202,7 +207,13 @@ def test_process_exits_cleanly_when_its_peer_exits_during_startup(tmp_path: Path
     words = [sys.executable, "-m", "z4sql.sql"]
     environment = os.environ | {OPTIONS_VARIABLE: ProcessOptions(tmp_path / "feed").encode()}
     done = subprocess.run(
-        words, env=environment, input=b"", stdout=writing, stderr=subprocess.PIPE, timeout=60, check=False
+        words,
+        env=environment,
+        input=b"",
+        stdout=writing,
+        stderr=subprocess.PIPE,
+        timeout=HANG_TIMEOUT_S,
+        check=False,
     )
     os.close(writing)
     assert done.returncode == 0 and b"Traceback" not in done.stderr, done.stderr

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 
 import grpc
 
-from tests.waiting import BUSY_TIMES
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.cluster.members import EQUAL, check
 from z4sql.cli.dev.local_cluster import PeerProcess
 from z4sql.client import Client, NewTask, Z4Error
@@ -74,7 +74,7 @@ class Ledger:
             assert not double, f"{peer.name} holds twice: {sorted(double)[:5]}"
             assert requests.keys() <= self.tried, f"{peer.name} holds what nobody wrote"
 
-    def verify_cluster(self, peers: Sequence[PeerProcess], timeout_s: float = 30.0) -> None:
+    def verify_cluster(self, peers: Sequence[PeerProcess], timeout_s: float = HANG_TIMEOUT_S) -> None:
         """Wait until all peers have the same state, then check their tasks with `verify`."""
         assert check(peers[0].service_address, timeout_s) == EQUAL
         self.verify(peers)
@@ -87,11 +87,11 @@ class Writer:
     """
 
     def __init__(
-        self, ledger: Ledger, peers: Sequence[PeerProcess], *, timeout_s: float = 2.0, pause_s: float = 0.005
+        self, ledger: Ledger, peers: Sequence[PeerProcess], *, attempt_s: float = 2.0, pause_s: float = 0.005
     ) -> None:
         self._ledger = ledger
         self._addresses = [peer.service_address for peer in peers]
-        self._timeout_s = timeout_s
+        self._attempt_s = attempt_s
         self._pause_s = pause_s
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="writer", daemon=True)
@@ -104,25 +104,25 @@ class Writer:
 
     def __exit__(self, kind: object, *_: object) -> None:
         self._stopping.set()
-        self._thread.join(60)
+        self._thread.join(HANG_TIMEOUT_S)
         assert not self._thread.is_alive(), "the writer hangs"
         if self._failure is not None and kind is None:
             raise self._failure
 
-    def wait_acknowledged(self, count: int, timeout_s: float = 10.0) -> float:
+    def wait_acknowledged(self, count: int) -> float:
         """Wait for `count` more acknowledged writes, and return the elapsed time in seconds."""
         started, wanted = time.monotonic(), len(self._ledger.acknowledged) + count
         while len(self._ledger.acknowledged) < wanted:
             assert self._failure is None, self._failure
-            assert time.monotonic() < started + BUSY_TIMES * timeout_s, (
-                f"no {count} writes in {timeout_s} s; the last try: {self._problem}"
+            assert time.monotonic() < started + HANG_TIMEOUT_S, (
+                f"no {count} writes in {HANG_TIMEOUT_S} s; the last try: {self._problem}"
             )
             time.sleep(0.01)
         return time.monotonic() - started
 
     def _run(self) -> None:
         try:
-            with Client(self._addresses, timeout_s=self._timeout_s) as client:
+            with Client(self._addresses, timeout_s=self._attempt_s) as client:
                 while not self._stopping.is_set():
                     self._write(client)
                     self._stopping.wait(self._pause_s)
@@ -167,7 +167,9 @@ def tasks_of(peer: PeerProcess) -> list[pb.Task]:
         listing = channel.unary_unary("/z4.Collection/ListTasks")
         while True:
             request = pb.ListTasksRequest(namespace=NAMESPACE, page_size=_PAGE_SIZE, page_token=token)
-            page = pb.ListTasksResponse.FromString(listing(request.SerializeToString(), timeout=60))
+            page = pb.ListTasksResponse.FromString(
+                listing(request.SerializeToString(), timeout=HANG_TIMEOUT_S)
+            )
             found += page.tasks
             token = page.next_page_token
             if not token:

@@ -16,6 +16,8 @@ from typing import Self
 
 import pytest
 
+from tests.waiting import HANG_TIMEOUT_S
+
 _SHUTDOWN = 2 << 30 | 4 << 16 | ord("X") << 8 | 125
 """The ioctl request number that shuts a file system down, which is used to simulate a power cut.
 
@@ -120,7 +122,7 @@ class LoopDisk:
 
     def restore_power(self) -> None:
         """Remount the file system after a power cut. All files on it must have been closed."""
-        deadline = time.monotonic() + 60
+        deadline = time.monotonic() + HANG_TIMEOUT_S
         while subprocess.run(["umount", str(self.path)], capture_output=True, check=False).returncode:
             assert time.monotonic() < deadline, f"{self.path} stays busy"
             time.sleep(0.05)

@@ -40,7 +40,7 @@ from tests.system.ledger_checks import Limits, violations
 from tests.system.network import NetworkCluster
 from tests.system.peers import FaultyCluster, FaultyPeer, info_of
 from tests.tasks.audit import audit
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.cluster.members import DIFFERENT, EQUAL, check
 from z4sql.client import AsyncClient
 from z4sql.client.model import Task
@@ -107,11 +107,11 @@ def empty_leader(cluster: FaultyCluster) -> None:
 
     ask("SetPlacement", pb.Placement(voters=2))
     ask("DrainMember", pb.DrainMemberRequest(member_id=old.name))
-    wait_for(lambda: voters() == {peer.name for peer in cluster.others(old)}, PATIENCE_S, "others that vote")
+    wait_for(lambda: voters() == {peer.name for peer in cluster.others(old)}, "others that vote")
     assert cluster.leader() is not old
     ask("DrainMember", pb.DrainMemberRequest(member_id=old.name, undo=True))
     ask("SetPlacement", pb.Placement())
-    wait_for(lambda: len(voters()) == len(cluster.members), PATIENCE_S, "three that vote")
+    wait_for(lambda: len(voters()) == len(cluster.members), "three that vote")
 
 
 def pause_leader(cluster: FaultyCluster) -> None:
@@ -183,7 +183,7 @@ async def run(
     addresses = [peer.service_address for peer in cluster.members]
     actors = Actors(addresses, "ledger", MAX_ATTEMPTS, seed)
     history = actors.history
-    async with AsyncClient(addresses, timeout_s=20) as client:
+    async with AsyncClient(addresses, timeout_s=HANG_TIMEOUT_S) as client:
         await client.namespaces.set(
             "ledger",
             max_attempts=MAX_ATTEMPTS,
@@ -292,7 +292,9 @@ def _tasks(peer: FaultyPeer, namespace: str) -> Iterator[Final]:
         listing = channel.unary_unary("/z4.Collection/ListTasks")
         request = pb.ListTasksRequest(namespace=namespace, page_size=1000, with_payload=True)
         while True:
-            page = pb.ListTasksResponse.FromString(listing(request.SerializeToString(), timeout=60))
+            page = pb.ListTasksResponse.FromString(
+                listing(request.SerializeToString(), timeout=HANG_TIMEOUT_S)
+            )
             for task in page.tasks:
                 yield _final(Task.from_message(task))
             request.page_token = page.next_page_token
@@ -304,7 +306,7 @@ def _read_skips(peer: FaultyPeer) -> Skips:
     """Return the peer's counters of the schedule that skips occurrences, or zeros if there is none."""
     request = pb.ListSchedulesRequest(namespace=_SKIPPING).SerializeToString()
     with grpc.insecure_channel(peer.service_address) as channel:
-        response = channel.unary_unary(Rpc.LIST_SCHEDULES)(request, timeout=60)
+        response = channel.unary_unary(Rpc.LIST_SCHEDULES)(request, timeout=HANG_TIMEOUT_S)
     schedule = next(iter(pb.ListSchedulesResponse.FromString(response).schedules), pb.Schedule())
     skipped = sum(count for _, count in schedule.skipped.ListFields())
     return Skips(schedule.last_at.ToMicroseconds(), len(list(_tasks(peer, _SKIPPING))), skipped)
@@ -335,7 +337,7 @@ def _counts(peer: FaultyPeer) -> dict[str, int]:
         return None
 
     counts: Counter[str] = Counter()
-    with wait_for(connected, PATIENCE_S, f"SQL of {peer.name}") as connection, connection.cursor() as cursor:
+    with wait_for(connected, f"SQL of {peer.name}") as connection, connection.cursor() as cursor:
         cursor.execute("SET SESSION z4_consistency = 'linearizable'")
         cursor.execute(_COUNT)
         for state, count in cursor.fetchall():

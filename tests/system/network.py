@@ -52,7 +52,7 @@ class NetworkPeer(FaultyPeer):
         super().start()
         pid = self.pid or 0
         own = namespace_of(None)
-        wait_for(lambda: namespace_of(pid) not in (own, "") or None, 20, "a namespace")
+        wait_for(lambda: namespace_of(pid) not in (own, "") or None, "a namespace")
         inside, outside = f"in{self.number}", f"out{self.number}"
         subprocess.run(["ip", "link", "delete", outside], capture_output=True, check=False)
         _run("ip", "link", "add", outside, "type", "veth", "peer", "name", inside, "netns", str(pid))

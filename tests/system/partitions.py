@@ -25,7 +25,7 @@ REJECTION_CODES = {StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusC
 
 
 def term_of(peer: FaultyPeer) -> int:
-    return wait_for(lambda: info_of(peer), 5, f"an answer of {peer.name}").term
+    return wait_for(lambda: info_of(peer), f"an answer of {peer.name}").term
 
 
 def symmetric(cluster: NetworkCluster, ledger: Ledger) -> None:
@@ -36,18 +36,18 @@ def symmetric(cluster: NetworkCluster, ledger: Ledger) -> None:
     """
     old = cluster.leader()
     majority = cluster.others(old)
-    with Writer(ledger, cluster.members, timeout_s=0.5) as writer:
+    with Writer(ledger, cluster.members, attempt_s=0.5) as writer:
         writer.wait_acknowledged(20)
         cluster.part(old, majority)
-    with Writer(ledger, majority, timeout_s=0.5) as writer:
+    with Writer(ledger, majority, attempt_s=0.5) as writer:
         with within(RESUME_S, "the first write of the majority"):
-            writer.wait_acknowledged(1, 10)
+            writer.wait_acknowledged(1)
         cluster.leader(majority)
         assert_rejected_in_time(old, ledger)
         writer.wait_acknowledged(20)
         cluster.heal()
         new = cluster.leader(majority)
-        wait_for(lambda: (info := info_of(old)) and info.leader_id == new.name, 20, "the old leader follows")
+        wait_for(lambda: (info := info_of(old)) and info.leader_id == new.name, "the old leader follows")
         writer.wait_acknowledged(20)
 
 
@@ -56,13 +56,13 @@ def follower_apart(cluster: NetworkCluster, ledger: Ledger) -> None:
     leader = cluster.leader()
     apart = cluster.others(leader)[0]
     before = term_of(leader)
-    with Writer(ledger, cluster.others(apart), timeout_s=0.5) as writer:
+    with Writer(ledger, cluster.others(apart), attempt_s=0.5) as writer:
         cluster.part(apart, cluster.others(apart))
         writer.wait_acknowledged(20)
         assert_rejected_in_time(apart, ledger)
         cluster.heal()
         writer.wait_acknowledged(20)
-        wait_for(lambda: (info := info_of(apart)) and info.leader_id == leader.name, 20, "it follows again")
+        wait_for(lambda: (info := info_of(apart)) and info.leader_id == leader.name, "it follows again")
     assert term_of(leader) == before
 
 
@@ -72,7 +72,7 @@ def one_way(cluster: NetworkCluster, ledger: Ledger) -> None:
     The cluster may hold only a few elections in the meantime.
     """
     before = term_of(cluster.leader())
-    with Writer(ledger, cluster.members, timeout_s=0.5) as writer:
+    with Writer(ledger, cluster.members, attempt_s=0.5) as writer:
         writer.wait_acknowledged(20)
         for deaf in (True, False):
             leader = cluster.leader()
@@ -82,10 +82,10 @@ def one_way(cluster: NetworkCluster, ledger: Ledger) -> None:
             else:
                 cluster.cut(*((leader, other) for other in others))
             cluster.leader(others)
-            writer.wait_acknowledged(10, 10)
+            writer.wait_acknowledged(10)
             cluster.heal()
             cluster.leader()
-            writer.wait_acknowledged(10, 10)
+            writer.wait_acknowledged(10)
     assert term_of(cluster.leader()) <= before + 6
 
 
@@ -97,11 +97,11 @@ def bridge(cluster: NetworkCluster, ledger: Ledger) -> None:
     leader = cluster.leader()
     third, other = cluster.others(leader)
     before = term_of(leader)
-    with Writer(ledger, [third], timeout_s=0.5) as writer:
+    with Writer(ledger, [third], attempt_s=0.5) as writer:
         writer.wait_acknowledged(20)
         cluster.cut((leader, other), (other, leader))
         for _ in range(4):
-            writer.wait_acknowledged(10, 10)
+            writer.wait_acknowledged(10)
             time.sleep(0.5)
         assert term_of(third) <= before + 2, f"terms went from {before} to {term_of(third)}"
         cluster.heal()

@@ -17,10 +17,14 @@ import grpc
 import pytest
 
 from tests.system.acknowledged import Ledger
-from tests.waiting import BUSY_TIMES, wait_for
+from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerPorts, PeerProcess, free_ports
 from z4sql.client import Client
 from z4sql.proto import z4_pb2 as pb
+
+# These probes are polled, and their peer may be frozen or partitioned.
+_INFO_TIMEOUT_S = 1
+_READINESS_TIMEOUT_S = 5
 
 SYNCS = "fdatasync,fsync"
 
@@ -61,15 +65,15 @@ class FaultyPeer(PeerProcess):
         assert self.pid is not None
         if not self.prefix:
             return self.pid
-        return wait_for(lambda: next(iter(children_of(self.pid or 0)), None), 20, "a traced server")
+        return wait_for(lambda: next(iter(children_of(self.pid or 0)), None), "a traced server")
 
     def log_text(self) -> str:
         return self.log.read_text(errors="replace") if self.log.exists() else ""
 
-    def wait_ended(self, timeout_s: float) -> int:
+    def wait_ended(self) -> int:
         """Wait until the process exits on its own, and return its exit code."""
         assert self._process is not None
-        self.last_code = self._process.wait(BUSY_TIMES * timeout_s)
+        self.last_code = self._process.wait(HANG_TIMEOUT_S)
         self.kill()
         return self.last_code
 
@@ -90,7 +94,7 @@ class FaultyCluster(LocalCluster):
         for peer in self.members:
             peer.environment |= {"TMPDIR": str(self.temporary), "Z4_SQL_ENABLED": str(sql).lower()}
 
-    def wait_sql(self, peer: PeerProcess, timeout_s: float = 30.0) -> None:
+    def wait_sql(self, peer: PeerProcess, timeout_s: float = HANG_TIMEOUT_S) -> None:
         """Do nothing. These tests read tasks through gRPC, so they need not wait for the SQL server."""
 
     def stop(self) -> None:
@@ -98,7 +102,7 @@ class FaultyCluster(LocalCluster):
             peer.kill()
         shutil.rmtree(self.temporary, ignore_errors=True)
 
-    def leader(self, among: Sequence[FaultyPeer] | None = None, timeout_s: float = 10.0) -> FaultyPeer:
+    def leader(self, among: Sequence[FaultyPeer] | None = None) -> FaultyPeer:
         """Wait until the peers in `among` (default: all) agree that one of them is the leader; return it."""
         targets = list(among or self.members)
 
@@ -106,7 +110,7 @@ class FaultyCluster(LocalCluster):
             named = {info.leader_id if (info := info_of(peer)) else "" for peer in targets}
             return next((peer for peer in targets if named == {peer.name}), None)
 
-        return wait_for(agreed, timeout_s, f"a leader among {[peer.name for peer in targets]}")
+        return wait_for(agreed, f"a leader among {[peer.name for peer in targets]}")
 
     def revive(self) -> None:
         """Start all stopped peers, and wait until every peer knows a leader."""
@@ -127,7 +131,7 @@ def info_of(peer: PeerProcess) -> pb.ClusterInfo | None:
     with grpc.insecure_channel(peer.service_address) as channel:
         try:
             return pb.ClusterInfo.FromString(
-                channel.unary_unary("/z4.Admin/GetClusterInfo")(b"", timeout=1.0)
+                channel.unary_unary("/z4.Admin/GetClusterInfo")(b"", timeout=_INFO_TIMEOUT_S)
             )
         except grpc.RpcError:
             return None
@@ -137,14 +141,13 @@ def wait_for_all_shards(client: Client) -> None:
     """Wait until all three shards have three voters. A new cluster serves tasks before that."""
     wait_for(
         lambda: [len(shard.member_ids) for shard in client.cluster_info().shards] == [3] * 3,
-        60,
         "three voters in every shard",
     )
 
 
 def readiness(peer: PeerProcess) -> str:
     """Return the body of the peer's `/readyz` response, or an empty string if it is unreachable."""
-    connection = http.client.HTTPConnection("127.0.0.1", peer.ports.metrics, timeout=5)
+    connection = http.client.HTTPConnection("127.0.0.1", peer.ports.metrics, timeout=_READINESS_TIMEOUT_S)
     try:
         connection.request("GET", "/readyz")
         return connection.getresponse().read().decode()
@@ -207,12 +210,12 @@ def injected(pid: int, fault: str, path: Path | None = None) -> Iterator[None]:
     words = [*strace(fault, path=path), "-p", str(pid)]
     tracer = subprocess.Popen(words, stderr=subprocess.PIPE)
     try:
-        wait_for(lambda: _is_traced(pid), 5, f"a tracer on process {pid}")
+        wait_for(lambda: _is_traced(pid), f"a tracer on process {pid}")
         yield
     finally:
         tracer.send_signal(signal.SIGINT)
         try:
-            tracer.wait(5)
+            tracer.wait(EXPIRING_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             tracer.kill()
             tracer.wait()

@@ -15,6 +15,7 @@ import grpc
 from google.protobuf import json_format
 from google.protobuf.message import Message
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.client import Client
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.message_types import get_response_type
@@ -31,7 +32,7 @@ def _post(address: str, rpc: Rpc, request: Message, *, is_json: bool) -> Message
     body = json_format.MessageToJson(request).encode() if is_json else request.SerializeToString()
     kind = "application/json" if is_json else "application/proto"
     head = f"POST {rpc} HTTP/1.1\r\nhost: {address}\r\nsec-z4-client: test\r\ncontent-type: {kind}\r\n"
-    with closing(HTTPConnection(address, timeout=60)) as connection:
+    with closing(HTTPConnection(address, timeout=HANG_TIMEOUT_S)) as connection:
         try:
             # `HTTPConnection.request` would send the body separately, which a peer serves on another path.
             connection.send(f"{head}content-length: {len(body)}\r\n\r\n".encode() + body)
@@ -55,7 +56,7 @@ def _call(address: str, rpc: Rpc, request: Message) -> Message | None:
     """Make a unary gRPC call, or open a stream that has one message. The two look the same on the wire."""
     with grpc.insecure_channel(address, (("grpc.use_local_subchannel_pool", 1),)) as channel:
         try:
-            (data,) = channel.unary_stream(rpc)(request.SerializeToString(), timeout=60)
+            (data,) = channel.unary_stream(rpc)(request.SerializeToString(), timeout=HANG_TIMEOUT_S)
         except grpc.RpcError as error:
             assert error.code().value[0] in _TEMPORARY, error
             return None
@@ -120,7 +121,7 @@ class Retries:
             message = pb.PushTaskRequest(
                 request_id=request.request_id, queue=NAMESPACE, tts_seconds=self._delay_s
             )
-        deadline_s = time.monotonic() + 120
+        deadline_s = time.monotonic() + HANG_TIMEOUT_S
         while time.monotonic() < deadline_s:
             if (response := send(address, rpc, message)) is not None:
                 result = response.results[0] if is_batch else response

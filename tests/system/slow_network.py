@@ -19,7 +19,7 @@ from pathlib import Path
 
 from tests.system.acknowledged import NAMESPACE
 from tests.system.peers import FaultyCluster, FaultyPeer, readiness, wait_for_all_shards
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.cli import z4t
 from z4sql.client import Client, Tls
@@ -80,14 +80,14 @@ class DistantCluster(FaultyCluster):
             }
 
     def connect(self, peer: FaultyPeer) -> Client:
-        return Client(peer.service_address, tls=Tls(ca_file=self.ca_file), timeout_s=60)
+        return Client(peer.service_address, tls=Tls(ca_file=self.ca_file), timeout_s=HANG_TIMEOUT_S)
 
     def run_z4t(self, peer: FaultyPeer, *arguments: str) -> int:
         return z4t.main(["-t", peer.service_address, "--ca", str(self.ca_file), "-timeout", "1m", *arguments])
 
     def wait_ready(self) -> None:
         for peer in self.members:
-            wait_for(lambda peer=peer: readiness(peer) == "ok\n", 60, f"{peer.name} to be ready")
+            wait_for(lambda peer=peer: readiness(peer) == "ok\n", f"{peer.name} to be ready")
         with self.connect(self.members[0]) as client:
             wait_for_all_shards(client)
 
@@ -107,7 +107,7 @@ def run(cluster: DistantCluster) -> None:
         peer.start()
     cluster.wait_ready()
     report("move the leadership")
-    wait_for(lambda: cluster.run_z4t(second, "leader", "move", first.name) == 0, 30, "a transfer")
+    wait_for(lambda: cluster.run_z4t(second, "leader", "move", first.name) == 0, "a transfer")
     with cluster.connect(second) as client:
         report("write through a follower")
         started_s = time.monotonic()

@@ -13,6 +13,7 @@ import tempfile
 from pathlib import Path
 
 from tests.system.peers import FaultyPeer
+from tests.waiting import HANG_TIMEOUT_S
 
 _SOURCE = Path(__file__).with_name("sync_killer.c")
 
@@ -24,7 +25,7 @@ def _library() -> Path:
     atexit.register(shutil.rmtree, directory, ignore_errors=True)
     built = directory / "sync_killer.so"
     words = ["gcc", "-O1", "-Wall", "-Werror", "-shared", "-fPIC", "-o", str(built), str(_SOURCE), "-ldl"]
-    subprocess.run([*words, "-lpthread"], check=True, timeout=60)
+    subprocess.run([*words, "-lpthread"], check=True, timeout=HANG_TIMEOUT_S)
     return built
 
 

@@ -160,7 +160,7 @@ def test_archiver_ignores_forged_records_that_0_2_0_stored(tmp_path: Path) -> No
         run_source(peer, source_of("0.3.0", tmp_path))
         cluster.form()
         with Client([peer.service_address]) as client:
-            wait_for(lambda: client.cluster_info().cluster_version == 4, 60, "cluster version 4")
+            wait_for(lambda: client.cluster_info().cluster_version == 4, "cluster version 4")
         peer.stop()
         run_source(peer, ROOT)
         cluster.form()

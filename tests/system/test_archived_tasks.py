@@ -16,7 +16,7 @@ from typing import Any
 import pymysql
 import pytest
 
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
 
@@ -48,13 +48,13 @@ def start_peer(directory: Path, location: str) -> Iterator[PeerProcess]:
         (peer,) = cluster.peers
         peer.environment["Z4_ARCHIVE_LOCATION"] = location
         cluster.form()
-        wait_for(is_sql_ready, 120, "SQL")
+        wait_for(is_sql_ready, "SQL")
         yield peer
 
 
 def archive_three_tasks(peer: PeerProcess, location: str, kind: str) -> list[str]:
     """Archive a done, a dead and a canceled task of the same user, and return their IDs."""
-    with Client(peer.service_address, timeout_s=60) as client:
+    with Client(peer.service_address, timeout_s=HANG_TIMEOUT_S) as client:
         client.namespaces.set(NAMESPACE, ack_deadline=timedelta(hours=1))
         client.create(NAMESPACE, metadata=METADATA, payload=b"Hi", priority=3, group="g", batch="b")
         with client.consume(NAMESPACE) as tasks:

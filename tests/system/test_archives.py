@@ -28,6 +28,7 @@ from deltalake import DeltaTable
 
 from tests.cli.runner import run_cli
 from tests.system.idle_process import within
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.archive import archiver
 from z4sql.archive.archiver import Archiver
 from z4sql.archive.delta import DeltaDestination
@@ -313,7 +314,7 @@ def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -
             [sys.executable, "-m", f"z4sql.cli.{module}", *words, "-t", cluster.address],
             capture_output=True,
             text=True,
-            timeout=120,
+            timeout=HANG_TIMEOUT_S,
             check=False,
         )
 

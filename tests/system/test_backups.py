@@ -23,7 +23,7 @@ from raftcore.core.errors import DiskFull
 from raftcore.storage.base import Seed
 from raftcore.storage.log_store import RocksLogStore
 from tests.cli.runner import run_cli
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.backup.format import BackupInfo, write_backup
 from z4sql.backup.restore import RecoveryError, Survivor, find_live_members, restore
@@ -222,7 +222,7 @@ def test_restore_from_a_pipe_is_atomic(cluster: LocalCluster, tmp_path: Path) ->
                 [sys.executable, "-m", "z4sql.cli.z4", "restore", *words],
                 input=sent,
                 capture_output=True,
-                timeout=60,
+                timeout=HANG_TIMEOUT_S,
                 check=False,
             )
             assert done.returncode == code, done.stderr
@@ -274,7 +274,7 @@ def test_restore_can_be_retried_after_running_out_of_space(cluster: LocalCluster
     words = [sys.executable, "-m", "z4sql.cli.z4", "restore", str(file), *map(str, directories)]
     # Limit the file size to one kilobyte.
     bounded = ["bash", "-c", 'ulimit -f 1; exec "$@"', "bash", *words]
-    rejected = subprocess.run(bounded, capture_output=True, text=True, timeout=60, check=False)
+    rejected = subprocess.run(bounded, capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=False)
     assert rejected.returncode == 1
     assert "File too large; nothing was restored" in rejected.stderr
     assert restored(file, peer).returncode == 0
@@ -356,7 +356,7 @@ def test_recovered_peer_runs_alone_and_rejects_its_former_members(tmp_path: Path
                 # Together, these two peers formed a quorum of the old cluster.
                 peer.start()
             for peer in lost:
-                wait_for(lambda peer=peer: not peer.is_running(), 30, f"the end of {peer.name}")
+                wait_for(lambda peer=peer: not peer.is_running(), f"the end of {peer.name}")
                 assert "was replaced by cluster" in peer.log.read_text()
             assert client.get("mail", alone, linearizable=True).id == alone
             assert client.keys.get("mode").value == b"quiet"

@@ -54,14 +54,14 @@ def jumps(directory: Path, offsets_s: list[float]) -> None:
             peer.program = [sys.executable, "-m", "tests.system.clocked_server"]
         cluster.form()
         leader = cluster.leader()
-        before = wait_for(lambda: info_of(leader), 20, "an answer").term
-        with Writer(ledger, cluster.members, timeout_s=1) as writer:
+        before = wait_for(lambda: info_of(leader), "an answer").term
+        with Writer(ledger, cluster.members, attempt_s=1) as writer:
             writer.wait_acknowledged(10)
             for offset_s in offsets_s:
                 clocks[leader.name].jump(offset_s)
                 writer.wait_acknowledged(30)
-            wait_for(lambda: differing(cluster.members) == {leader.name}, 20, "all peers name the wrong one")
-            assert wait_for(lambda: info_of(leader), 20, "an answer").term == before
+            wait_for(lambda: differing(cluster.members) == {leader.name}, "all peers name the wrong one")
+            assert wait_for(lambda: info_of(leader), "an answer").term == before
             clocks[leader.name].jump(max(offsets_s))
             writer.wait_acknowledged(10)
             leader.kill()

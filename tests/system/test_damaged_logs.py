@@ -15,7 +15,7 @@ from tests.system.acknowledged import tasks_of
 from tests.system.disks import flip_byte, newest_wal
 from tests.system.peers import FaultyCluster, FaultyPeer, info_of, readiness
 from tests.system.releases import ROOT, run_source, source_of
-from tests.waiting import wait_for
+from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
 from z4sql.cli import z4t
 from z4sql.client import Client, OutcomeUnknown, Unavailable
 
@@ -56,23 +56,25 @@ def lost_manifest(log: Path, _: int) -> None:
 
 
 def write(cluster: FaultyCluster, peers: list[FaultyPeer], count: int) -> None:
-    with Client([peer.service_address for peer in peers], timeout_s=60) as client:
+    with Client([peer.service_address for peer in peers], timeout_s=HANG_TIMEOUT_S) as client:
         cluster.ledger.write(client, count)
 
 
 def read_metrics(peer: FaultyPeer) -> str:
-    with urllib.request.urlopen(f"http://127.0.0.1:{peer.ports.metrics}/metrics", timeout=30) as response:
+    with urllib.request.urlopen(
+        f"http://127.0.0.1:{peer.ports.metrics}/metrics", timeout=HANG_TIMEOUT_S
+    ) as response:
         return str(response.read().decode())
 
 
 def wait_repairing(peer: FaultyPeer) -> None:
-    wait_for(lambda: readiness(peer).startswith("repairing") or None, 30, f"{peer.name} reports the damage")
+    wait_for(lambda: readiness(peer).startswith("repairing") or None, f"{peer.name} reports the damage")
 
 
 def verify_repaired(cluster: FaultyCluster) -> None:
     """Start all peers, wait until they are ready, and check that each has every acknowledged task."""
     cluster.revive()
-    wait_for(lambda: all(readiness(peer) == "ok\n" for peer in cluster.members), 20, "all peers are ready")
+    wait_for(lambda: all(readiness(peer) == "ok\n" for peer in cluster.members), "all peers are ready")
     cluster.ledger.verify_cluster(cluster.members)
 
 
@@ -115,11 +117,13 @@ def test_damaged_follower_and_lagging_peer_wait_for_the_leader(
             wait_repairing(damaged)
         cluster.wait_healthy(lagging, leaderless=True)
         with (
-            Client([damaged.service_address, lagging.service_address], timeout_s=3) as client,
+            Client(
+                [damaged.service_address, lagging.service_address], timeout_s=EXPIRING_TIMEOUT_S
+            ) as client,
             pytest.raises((Unavailable, OutcomeUnknown)),
         ):
             cluster.ledger.write(client, 1)
-        wait_for(lambda: "\nz4_raft_log_repairing 1" in read_metrics(damaged) or None, 30, "the metric")
+        wait_for(lambda: "\nz4_raft_log_repairing 1" in read_metrics(damaged) or None, "the metric")
         for peer in (damaged, lagging):
             assert z4t.main(["-t", peer.service_address, "status"]) != 0
             assert f"{damaged.name} IS REPAIRING ITS LOG" in "".join(capsys.readouterr())
@@ -182,7 +186,7 @@ def test_single_peer_refuses_a_damaged_log_and_continues_after_recover(
             bit_flip(log, earlier_bytes)
         for _ in range(2):
             peer.start()
-            assert peer.wait_ended(30) == 1
+            assert peer.wait_ended() == 1
             assert "`z4 recover`" in peer.log_text().splitlines()[-1]
         directories = [f"--db-data-dir={peer.directory / 'db'}", f"--peer-data-dir={log}"]
         address = f"--peer-advertise-addr={peer.peer_address}"
@@ -212,5 +216,5 @@ def test_log_is_shared_with_the_previous_release_across_upgrade_and_rollback(tmp
         peer.kill()
         lost_file(peer.directory / "peer", 0)
         peer.start()
-        wait_for(lambda: info_of(peer), 30, "the peer runs")
+        wait_for(lambda: info_of(peer), "the peer runs")
         verify_repaired(cluster)

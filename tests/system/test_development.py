@@ -26,7 +26,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from tests.api_errors import raises_api_error
 from tests.system.peers import children_of, readiness
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import PeerProcess, free_ports
 from z4sql.client import Client
@@ -58,7 +58,9 @@ class Running:
         """
         probed = readiness(self.peers[name]).strip()
         with grpc.insecure_channel(self.peers[name].service_address) as channel:
-            response = health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=60)
+            response = health_pb2_grpc.HealthStub(channel).Check(
+                health_pb2.HealthCheckRequest(), timeout=HANG_TIMEOUT_S
+            )
         members = map(json.loads, self.z4t("-o", "json", "member", "list").splitlines())
         (reported,) = [member["state"] for member in members if member["id"] == name]
         return probed.partition(":")[0], response.status == health_pb2.HealthCheckResponse.SERVING, reported
@@ -74,11 +76,11 @@ class Running:
             with Client([peer.service_address for peer in self.peers.values()]) as client:
                 return client.cluster_info().leader_id
 
-        return wait_for(found, 20, "a leader")
+        return wait_for(found, "a leader")
 
     def until_ready(self) -> None:
         for peer in self.peers.values():
-            wait_for(lambda peer=peer: readiness(peer) == "ok\n", 30, f"{peer.name} is ready")
+            wait_for(lambda peer=peer: readiness(peer) == "ok\n", f"{peer.name} is ready")
 
 
 @pytest.fixture(scope="module")
@@ -108,7 +110,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
         finally:
             # SIGTERM acts like Ctrl-C, whose SIGINT is ignored if the tests run as a background job.
             process.send_signal(signal.SIGTERM)
-        assert process.wait(30) == 0
+        assert process.wait(HANG_TIMEOUT_S) == 0
         assert "stopping the cluster" in process.stdout.read()
         assert len(children) == 4 and not [pid for pid in children if Path(f"/proc/{pid}").exists()]
 
@@ -128,9 +130,7 @@ def test_reader_serves_queries_and_does_not_delay_writes(cluster: Running, tmp_p
         info = client.cluster_info()
         assert [member.id for member in info.members if not member.voter] == [READER]
         client.create("read")
-    wait_for(
-        lambda: f"{READER}  reader    ready" in cluster.z4t("member", "list"), 60, "it is called a reader"
-    )
+    wait_for(lambda: f"{READER}  reader    ready" in cluster.z4t("member", "list"), "it is called a reader")
     connection = pymysql.connect(host="127.0.0.1", port=reader.ports.sql, user="root", database="z4")
     with connection, connection.cursor() as cursor:
         cursor.execute("SELECT role, state FROM members WHERE id = %s", (READER,))
@@ -144,13 +144,13 @@ def test_reader_serves_queries_and_does_not_delay_writes(cluster: Running, tmp_p
             json.loads(line)["learners"] for line in cluster.z4t("-o", "json", "shard", "list").splitlines()
         ]
 
-    wait_for(lambda: listeners() == [[READER]] * 3, 60, "it listens in every shard")
+    wait_for(lambda: listeners() == [[READER]] * 3, "it listens in every shard")
     copy = str(tmp_path / "copy")
     assert cluster.z4t("-t", reader.service_address, "backup", copy)
     assert "is valid" in cluster.z4t("backup", "verify", copy)
     os.kill(cluster.pid(READER), signal.SIGSTOP)
     try:
-        with Client(cluster.peers[cluster.leader()].service_address, timeout_s=60) as client:
+        with Client(cluster.peers[cluster.leader()].service_address, timeout_s=HANG_TIMEOUT_S) as client:
             for _ in range(20):
                 client.create("read")
     finally:
@@ -160,11 +160,11 @@ def test_reader_serves_queries_and_does_not_delay_writes(cluster: Running, tmp_p
 def test_readiness_health_and_status_agree_on_a_draining_peer(cluster: Running) -> None:
     leader = cluster.leader()
     emptied = next(name for name in cluster.peers if name not in (leader, READER))
-    wait_for(lambda: cluster.states(emptied) == ("ok", True, "ready"), 60, "it is ready")
+    wait_for(lambda: cluster.states(emptied) == ("ok", True, "ready"), "it is ready")
     cluster.z4t("drain", emptied)
-    wait_for(lambda: cluster.states(emptied) == ("draining", False, "draining"), 60, "it is being emptied")
+    wait_for(lambda: cluster.states(emptied) == ("draining", False, "draining"), "it is being emptied")
     cluster.z4t("drain", emptied, "--undo")
-    wait_for(lambda: cluster.states(emptied) == ("ok", True, "ready"), 60, "it is ready again")
+    wait_for(lambda: cluster.states(emptied) == ("ok", True, "ready"), "it is ready again")
 
 
 @pytest.mark.long
@@ -176,17 +176,16 @@ def test_isolated_leader_is_replaced_and_recovers_when_the_fault_is_cleared(
     others = [peer.service_address for name, peer in cluster.peers.items() if name not in (leader, READER)]
     with Client(others) as client:
         client.create("sick")
-        wait_for(lambda: client.cluster_info().leader_id not in ("", leader), 20, "another one leads")
-    wait_for(lambda: readiness(cluster.peers[leader]).startswith("leaderless: "), 20, "it knows no leader")
+        wait_for(lambda: client.cluster_info().leader_id not in ("", leader), "another one leads")
+    wait_for(lambda: readiness(cluster.peers[leader]).startswith("leaderless: "), "it knows no leader")
     wait_for(
         lambda: f"{leader} HAS INJECTED FAULTS: disconnected from" in cluster.z4t("status"),
-        20,
         "status says so",
     )
     assert " 0 MB free" not in cluster.z4t("status"), "it is asked itself"
     assert cluster.z4t("fault", "clear") == "cleared the faults of all peers\n"
     cluster.until_ready()
-    wait_for(lambda: "SICK" not in cluster.z4t("status"), 60, "status says so")
+    wait_for(lambda: "SICK" not in cluster.z4t("status"), "status says so")
 
 
 def test_grpc_fault_rejects_clients_until_the_peer_restarts(cluster: Running) -> None:
@@ -204,13 +203,13 @@ def test_grpc_fault_rejects_clients_until_the_peer_restarts(cluster: Running) ->
         cluster.z4t("fault", "grpc", "off", faulty)
         for rejected in (
             lambda: next(stream),
-            lambda: channel.unary_unary("/z4.Collection/CreateTask")(b"", timeout=60),
+            lambda: channel.unary_unary("/z4.Collection/CreateTask")(b"", timeout=HANG_TIMEOUT_S),
         ):
             with raises_api_error(grpc.RpcError, "FAULT_INJECTED", match=r"peer\d"):
                 rejected()
         is_over.set()
     os.kill(cluster.pid(faulty), signal.SIGKILL)
-    wait_for(lambda: readiness(cluster.peers[faulty]) == "ok\n", 30, "it was started again")
+    wait_for(lambda: readiness(cluster.peers[faulty]) == "ok\n", "it was started again")
     with Client(cluster.peers[faulty].service_address) as client:
         client.create("refused")
 
@@ -218,7 +217,9 @@ def test_grpc_fault_rejects_clients_until_the_peer_restarts(cluster: Running) ->
 def test_leader_with_a_grpc_fault_still_serves_forwarded_calls(cluster: Running) -> None:
     cluster.z4t("fault", "grpc", "off", cluster.leader())
     try:
-        with Client([peer.service_address for peer in cluster.peers.values()], timeout_s=60) as client:
+        with Client(
+            [peer.service_address for peer in cluster.peers.values()], timeout_s=HANG_TIMEOUT_S
+        ) as client:
             client.create("passed")
             client.keys.set("passed", "on")
     finally:
@@ -232,7 +233,7 @@ def test_delay_fault_slows_peer_messages_in_both_directions(cluster: Running) ->
         json.dumps({"memberId": leader, "delayMs": 60}).encode(),
         {"content-type": "application/json"},
     )
-    urllib.request.urlopen(request, timeout=60).close()
+    urllib.request.urlopen(request, timeout=HANG_TIMEOUT_S).close()
     with Client(cluster.peers[leader].service_address) as client:
         started_s = time.monotonic()
         client.create("late")
@@ -263,7 +264,7 @@ def test_peers_exit_when_z4_up_is_killed(tmp_path: Path) -> None:
     file.write_text(yaml.safe_dump({"peers": {"alone": {**settings, "sql_enabled": False}}}))
     with subprocess.Popen([sys.executable, "-m", "z4sql.cli.z4", "up", str(file)]) as process:
         peer = PeerProcess("alone", ports, tmp_path, bootstrap=False)
-        wait_for(lambda: readiness(peer) == "ok\n", 30, "it is ready")
+        wait_for(lambda: readiness(peer) == "ok\n", "it is ready")
         (child,) = children_of(process.pid)
         process.kill()
-    wait_for(lambda: not Path(f"/proc/{child}").exists(), 20, "the peer has ended, too")
+    wait_for(lambda: not Path(f"/proc/{child}").exists(), "the peer has ended, too")

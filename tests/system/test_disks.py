@@ -42,12 +42,12 @@ def test_torn_unsynced_log_record_is_dropped(cluster: FaultyCluster) -> None:
     missing_bytes = random.Random(seed).randrange(1, 60)
     ledger = cluster.ledger
     victim = cluster.leader()
-    with Writer(ledger, cluster.others(victim), timeout_s=0.5) as writer:
+    with Writer(ledger, cluster.others(victim), attempt_s=0.5) as writer:
         writer.wait_acknowledged(20)
         # Kill the peer only at a sync of the log, so that the log's tail is certainly unsynced.
         log = newest_wal(victim.directory / "peer")
         with injected(victim.server_pid, f"{SYNCS}:signal=KILL", path=log):
-            victim.wait_ended(10)
+            victim.wait_ended()
         writer.wait_acknowledged(20)
     truncate(newest_wal(victim.directory / "peer"), missing_bytes)
     victim.start()
@@ -67,11 +67,11 @@ def full_disk(directory: Path, store: str) -> None:
         with SmallDisk(victim.directory / store, mebibytes=32) as disk:
             cluster.form()
             others = cluster.others(victim)
-            with Writer(ledger, others, timeout_s=1) as writer:
+            with Writer(ledger, others, attempt_s=1) as writer:
                 writer.wait_acknowledged(20)
                 disk.fill()
-                wait_for(lambda: "log_write_paused" in victim.log_text(), 30, "it takes no more entries")
-                writer.wait_acknowledged(200, 20)
+                wait_for(lambda: "log_write_paused" in victim.log_text(), "it takes no more entries")
+                writer.wait_acknowledged(200)
                 assert victim.is_running()
                 disk.empty()
                 writer.wait_acknowledged(20)
@@ -99,11 +99,11 @@ def test_follower_survives_a_full_state_disk_and_catches_up(tmp_path: Path) -> N
 def test_leader_exits_and_writes_continue_when_its_log_write_fails(cluster: FaultyCluster) -> None:
     ledger = cluster.ledger
     victim = cluster.leader()
-    with Writer(ledger, cluster.others(victim), timeout_s=1) as writer:
+    with Writer(ledger, cluster.others(victim), attempt_s=1) as writer:
         writer.wait_acknowledged(20)
         log = newest_wal(victim.directory / "peer")
         with injected(victim.server_pid, "write,writev,pwrite64:error=EIO", path=log):
-            assert victim.wait_ended(20) == 1
+            assert victim.wait_ended() == 1
         assert "Input/output error" in victim.log_text()
         writer.wait_acknowledged(20)
         victim.start()
@@ -116,10 +116,10 @@ def failing_sync(cluster: FaultyCluster, *, leader: bool) -> None:
     victim = cluster.leader()
     if not leader:
         victim = cluster.others(victim)[0]
-    with Writer(ledger, cluster.others(victim), timeout_s=1) as writer:
+    with Writer(ledger, cluster.others(victim), attempt_s=1) as writer:
         writer.wait_acknowledged(20)
         with injected(victim.server_pid, f"{SYNCS}:error=EIO"):
-            assert victim.wait_ended(10) == 1
+            assert victim.wait_ended() == 1
         assert "host_failed" in victim.log_text()
         writer.wait_acknowledged(20)
         victim.start()
@@ -147,14 +147,14 @@ def slow_disk(cluster: FaultyCluster, *, leader: bool, slow_s: float) -> None:
     victim = cluster.leader()
     if not leader:
         victim = cluster.others(victim)[0]
-    with Writer(ledger, cluster.members, timeout_s=3) as writer:
+    with Writer(ledger, cluster.members, attempt_s=3) as writer:
         writer.wait_acknowledged(20)
-        before = wait_for(lambda: info_of(cluster.members[0]), 20, "an answer").term
+        before = wait_for(lambda: info_of(cluster.members[0]), "an answer").term
         with injected(victim.server_pid, f"{SYNCS}:delay_enter=300000"):
             until = time.monotonic() + slow_s
             while time.monotonic() < until:
-                writer.wait_acknowledged(1, 3)
-        after = wait_for(lambda: info_of(cluster.members[0]), 20, "an answer").term
+                writer.wait_acknowledged(1)
+        after = wait_for(lambda: info_of(cluster.members[0]), "an answer").term
         assert after <= before + 1, f"terms went from {before} to {after}"
         writer.wait_acknowledged(20)
     ledger.verify_cluster(cluster.members)
@@ -183,7 +183,6 @@ def freeze(process: int) -> None:
         lambda: all(
             (one / "stat").read_text().rpartition(")")[2].split()[0] == "T" for one in threads.iterdir()
         ),
-        10,
         "every thread stands still",
     )
 
@@ -195,8 +194,8 @@ def power_cuts(directory: Path, cuts: int, seed: int) -> None:
     with LoopDisk(directory, mebibytes=512) as disk, FaultyCluster(disk.path) as cluster:
         cluster.form()
         for _ in range(cuts):
-            with Writer(ledger, cluster.members, timeout_s=0.5, pause_s=0) as writer:
-                writer.wait_acknowledged(30, 20)
+            with Writer(ledger, cluster.members, attempt_s=0.5, pause_s=0) as writer:
+                writer.wait_acknowledged(30)
                 time.sleep(generator.uniform(0, 0.3))
                 # No sync may be in progress. If the shutdown interrupts a sync, ext4 reports success because
                 # the journal transaction is gone. A simple program that appends and syncs saw this in one of

@@ -11,7 +11,7 @@ import pytest
 
 from tests.api_errors import raises_api_error
 from tests.system.peers import readiness
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
@@ -39,32 +39,32 @@ def test_removed_peer_rejects_requests_and_rejoins_with_empty_directories(
     with LocalCluster(tmp_path, free_ports(3)) as cluster:
         first, second, third = cluster.peers
         cluster.start_joining(first, second)
-        wait_for(lambda: readiness(first).startswith("joining: "), 20, "the first waits")
-        wait_for(lambda: third.peer_address in readiness(first), 20, "it says for whom")
+        wait_for(lambda: readiness(first).startswith("joining: "), "the first waits")
+        wait_for(lambda: third.peer_address in readiness(first), "it says for whom")
         cluster.start_joining(third)
         for peer in cluster.peers:
-            wait_for(lambda peer=peer: readiness(peer) == "ok\n", 30, f"{peer.name} is ready")
+            wait_for(lambda peer=peer: readiness(peer) == "ok\n", f"{peer.name} is ready")
         with Client(first.service_address) as client:
             id = client.create("kept")
         cluster.wait_sql(third)
-        wait_for(lambda: tasks(third) == 1, 20, "SQL tells the task")
+        wait_for(lambda: tasks(third) == 1, "SQL tells the task")
 
         assert z4t.main(["-t", first.service_address, "-id", third.name, "remove-peer"]) == 0
-        wait_for(lambda: readiness(third).startswith("removed: peer3 was removed"), 20, "it says so")
+        wait_for(lambda: readiness(third).startswith("removed: peer3 was removed"), "it says so")
         with grpc.insecure_channel(third.service_address) as channel:
             for method in ("Admin/ListNamespaces", "Admin/GetClusterInfo", "Collection/CreateTask"):
                 with raises_api_error(grpc.RpcError, "REMOVED", match="peer3"):
-                    channel.unary_unary(f"/z4.{method}")(b"", timeout=60)
-        wait_for(lambda: "peer3 was removed from cluster" in str(tasks(third)), 20, "SQL says so")
+                    channel.unary_unary(f"/z4.{method}")(b"", timeout=HANG_TIMEOUT_S)
+        wait_for(lambda: "peer3 was removed from cluster" in str(tasks(third)), "SQL says so")
 
         third.stop()
         shutil.rmtree(third.directory)
         (third.ports,) = free_ports(1)
-        with Client([first.service_address, second.service_address], timeout_s=5) as client:
+        with Client([first.service_address, second.service_address], timeout_s=HANG_TIMEOUT_S) as client:
             third.start()
             # Writes must keep succeeding while the peer rejoins.
             wait_for(
-                lambda: client.create("meanwhile") and readiness(third) == "ok\n", 30, "it is back, elsewhere"
+                lambda: client.create("meanwhile") and readiness(third) == "ok\n", "it is back, elsewhere"
             )
             assert third.name in {member.id for member in client.cluster_info().members}
         with Client(third.service_address) as client:

@@ -15,7 +15,7 @@ import pytest
 from raftcore.sim.linearizability import CallKind, Operation, check
 from tests.cli.runner import run_cli
 from tests.system.peers import info_of
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, Z4Error
 
@@ -28,7 +28,7 @@ KEYS = 8
 def use(endpoints: Sequence[str], number: int, history: list[Operation], is_over: Event) -> None:
     """Set and get random keys until `is_over` is set, and append each operation to `history`."""
     dice, values = Random(number), count(1)
-    with Client(endpoints, timeout_s=20) as client:
+    with Client(endpoints, timeout_s=HANG_TIMEOUT_S) as client:
         while not is_over.is_set():
             key, value = str(dice.randrange(KEYS)), f"{number}.{next(values)}"
             kind = dice.choice((CallKind.READ, CallKind.WRITE))
@@ -78,7 +78,7 @@ def test_keys_are_linearizable_while_all_peers_are_replaced(tmp_path: Path) -> N
                     run_z4t("-id", old.name, "remove-peer")
                     old.stop()
                 count_before = len(history)
-                wait_for(lambda: len(history) > count_before + 10 * KEYS, 30, "calls to the new peers")
+                wait_for(lambda: len(history) > count_before + 10 * KEYS, "calls to the new peers")
             finally:
                 is_over.set()
             for one in using:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client
 
@@ -64,19 +64,17 @@ def balancers(cluster: LocalCluster, directory: Path) -> Iterator[list[Balancer]
 def test_balancers_share_flows_without_loss_when_a_peer_or_balancer_is_killed(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(3), sql=False) as cluster:
         cluster.form()
-        with Client([peer.service_address for peer in cluster.peers], timeout_s=30) as client:
+        with Client([peer.service_address for peer in cluster.peers], timeout_s=HANG_TIMEOUT_S) as client:
             client.keys.set("ready", "1")
             with balancers(cluster, tmp_path) as (first, second):
-                wait_for(
-                    lambda: len(first.read_reports()) > 8 and len(second.read_reports()) > 8, 60, "flows"
-                )
+                wait_for(lambda: len(first.read_reports()) > 8 and len(second.read_reports()) > 8, "flows")
                 leader = client.cluster_info().leader_id
                 next(peer for peer in cluster.peers if peer.name == leader).kill()
                 before = len(first.read_reports())
-                wait_for(lambda: len(first.read_reports()) > before + 8, 60, "flows without the peer")
+                wait_for(lambda: len(first.read_reports()) > before + 8, "flows without the peer")
                 assert first.read_reports()[-1][3] > 100, "it follows no more"
                 assert all(lost == 0 for one in (first, second) for _, _, lost, *_ in one.read_reports())
                 second.process.kill()
-                wait_for(lambda: not any(client.keys.list("flows/b/")), 30, "the end of the dead one's")
+                wait_for(lambda: not any(client.keys.list("flows/b/")), "the end of the dead one's")
                 flows, own, lost, *_ = first.read_reports()[-1]
                 assert (lost, own > 2_000, abs(flows - own) < 2_600) == (0, True, True)

@@ -20,7 +20,7 @@ from tests.system.acknowledged import Writer
 from tests.system.idle_process import IdleProcess
 from tests.system.peers import FaultyCluster, FaultyPeer, info_of, wait_for_all_shards
 from tests.system.syncs import CountedSyncs
-from tests.waiting import wait_for
+from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client, Z4Error
 from z4sql.proto import z4_pb2 as pb
 from z4sql.testing import ClusterFailed
@@ -84,7 +84,7 @@ def scripted_run(
     victim.start()
     cluster.wait_healthy(victim)
     endpoints = [peer.service_address for peer in cluster.members]
-    with Client(endpoints, timeout_s=2) as client:
+    with Client(endpoints, timeout_s=EXPIRING_TIMEOUT_S) as client:
         while acknowledged_count < SCRIPT_WRITES:
             if not victim.is_running():
                 return
@@ -93,7 +93,7 @@ def scripted_run(
                 acknowledged_count += 1
                 arm()
     victim.send_signal(signal.SIGTERM)
-    victim.wait_ended(20)
+    victim.wait_ended()
 
 
 def unharmed_syncs(cluster: FaultyCluster, victim: FaultyPeer) -> list[str]:
@@ -114,7 +114,7 @@ def killed_at(cluster: FaultyCluster, victim: FaultyPeer, moment: Moment) -> Dea
     with CountedSyncs(victim, after=moment.after) as syncs:
         with contextlib.suppress(ClusterFailed):
             scripted_run(cluster, victim, syncs, moment)
-        code = victim.wait_ended(10) if victim.pid else victim.last_code
+        code = victim.wait_ended() if victim.pid else victim.last_code
         lines = syncs.lines
     assert code in (0, -signal.SIGKILL), (code, victim.log_text()[-2000:])
     if not moment.writes:
@@ -242,7 +242,7 @@ def random_kills(cluster: FaultyCluster, rounds: int, seed: int) -> None:
                 victim.start()
             for peer in cluster.members:
                 cluster.wait_healthy(peer)
-            writer.wait_acknowledged(5, 20)
+            writer.wait_acknowledged(5)
     ledger.verify_cluster(cluster.members)
 
 
@@ -263,7 +263,7 @@ def stopped_leader(cluster: FaultyCluster, stopped_s: float) -> None:
     ledger = cluster.ledger
     old = cluster.leader()
     survivors = cluster.others(old)
-    with Writer(ledger, survivors, timeout_s=0.5) as writer:
+    with Writer(ledger, survivors, attempt_s=0.5) as writer:
         writer.wait_acknowledged(20)
         idle = IdleProcess()
         old.send_signal(signal.SIGSTOP)
@@ -274,7 +274,7 @@ def stopped_leader(cluster: FaultyCluster, stopped_s: float) -> None:
         assert resumed_s < 2.0 + 10 * idle.latest_s(), f"writes went on after {resumed_s:.2f} s"
         time.sleep(max(0.0, stopped_at + stopped_s - time.monotonic()))
         old.send_signal(signal.SIGCONT)
-        wait_for(lambda: knows_leader(old, new), 20, "the old leader follows")
+        wait_for(lambda: knows_leader(old, new), "the old leader follows")
         writer.wait_acknowledged(20)
     ledger.verify_cluster(cluster.members)
 
@@ -302,7 +302,9 @@ def test_leader_becomes_a_follower_after_a_ten_second_suspension(cluster: Faulty
 
 def has_registry_records(peer: FaultyPeer) -> bool:
     with grpc.insecure_channel(peer.service_address) as channel:
-        state = pb.CheckStateResponse.FromString(channel.unary_unary("/z4.Admin/CheckState")(b"", timeout=60))
+        state = pb.CheckStateResponse.FromString(
+            channel.unary_unary("/z4.Admin/CheckState")(b"", timeout=HANG_TIMEOUT_S)
+        )
     return any(shard.name == "registry" for shard in state.shards)
 
 

@@ -98,8 +98,6 @@ def test_invariants_hold_under_partitions(tmp_path: Path, seed: int) -> None:
         if probe.returncode:
             pytest.skip(f"no network namespaces with bridges here: {probe.stderr.strip()}")
     actions = [sys.executable, "-m", "tests.system.ledger_run", str(seed), ",".join(names), str(tmp_path)]
-    done = subprocess.run(
-        [*fresh, *actions], cwd=ROOT, capture_output=True, text=True, timeout=300, check=False
-    )
+    done = subprocess.run([*fresh, *actions], cwd=ROOT, capture_output=True, text=True, check=False)
     print(done.stdout, f"replay: {' '.join([*fresh, *actions])}", sep="\n")
     assert done.returncode == 0, done.stdout + done.stderr

@@ -13,7 +13,7 @@ from urllib.request import Request, urlopen
 from tests.cli.runner import run_cli
 from tests.contrib.celery.application import create_app, run_worker
 from tests.system.peers import FaultyCluster, FaultyPeer
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client, Task, Worker
 from z4sql.cluster.shards import TASKS
 from z4sql.tasks.keys import SEQUENCE_BITS
@@ -24,7 +24,7 @@ LEASE_S = 600
 def call(peer: FaultyPeer, method: str, **fields: object) -> Any:
     """Make a call of the JSON API, and return its response."""
     url, headers = f"http://{peer.service_address}/z4.Queue/{method}", {"content-type": "application/json"}
-    with urlopen(Request(url, json.dumps(fields).encode(), headers), timeout=60) as response:
+    with urlopen(Request(url, json.dumps(fields).encode(), headers), timeout=HANG_TIMEOUT_S) as response:
         return json.load(response)
 
 
@@ -43,7 +43,7 @@ def run_python_worker(addresses: list[str], directory: Path) -> Iterator[None]:
     def block(task: Task) -> None:
         with (directory / "python").open("a") as file:
             file.write("started\n")
-        wait_for((directory / "continue").exists, LEASE_S)
+        wait_for((directory / "continue").exists, timeout_s=4 * LEASE_S)
 
     thread = threading.Thread(target=worker.run)
     thread.start()
@@ -66,7 +66,7 @@ def test_long_tasks_run_once_through_a_rolling_restart(tmp_path: Path) -> None:
     try:
         cluster.form()
         with (
-            Client(addresses, timeout_s=60) as client,
+            Client(addresses, timeout_s=HANG_TIMEOUT_S) as client,
             create_app(url) as app,
             run_python_worker(addresses, tmp_path),
             run_worker(url, tmp_path / "celery.log", "--pool=threads", "--without-mingle", lease_s=LEASE_S),
@@ -76,13 +76,13 @@ def test_long_tasks_run_once_through_a_rolling_restart(tmp_path: Path) -> None:
                 client.create(namespace)
             lease = {"lease_ms": LEASE_S * 1000, "wait_ms": 30_000}
             (held,) = call(cluster.leader(), "Lease", namespaces=["json"], **lease)["deliveries"]
-            wait_for(lambda: all(map(Path.exists, starts)), 60, "the handlers to start")
+            wait_for(lambda: all(map(Path.exists, starts)), "the handlers to start")
             client.namespaces.set("hung", max_attempts=1)
             (hung,) = call(cluster.leader(), "Lease", namespaces=["hung"], timeout_ms=8000, **lease)[
                 "deliveries"
             ]
             last_index = int(hung["leaseToken"]) >> SEQUENCE_BITS
-            wait_for(lambda: min(map(read_first_index, cluster.members)) > last_index, 60, "compaction")
+            wait_for(lambda: min(map(read_first_index, cluster.members)) > last_index, "compaction")
 
             leader = cluster.leader()
             for peer in (leader, *cluster.others(leader)):
@@ -102,7 +102,7 @@ def test_long_tasks_run_once_through_a_rolling_restart(tmp_path: Path) -> None:
                 is_finished = all(task.finished_at for task in tasks)
                 return [(task.state, task.attempts) for task in tasks] if is_finished else None
 
-            assert wait_for(read_outcomes, 60, "the tasks to finish") == [("done", 1)] * 3 + [("dead", 1)]
+            assert wait_for(read_outcomes, "the tasks to finish") == [("done", 1)] * 3 + [("dead", 1)]
         assert [path.read_text() for path in starts] == ["started\n"] * 2
         checked = run_cli("z4t", "-t", addresses[0], "-timeout", "30", "check")
         assert checked.returncode == 0, checked

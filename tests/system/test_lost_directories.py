@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.system.peers import FaultyCluster, info_of
-from tests.waiting import wait_for
+from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import PeerProcess
 from z4sql.client import Client, OutcomeUnknown, Unavailable
 
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.system, pytest.mark.long]
 
 def z4t(*arguments: str) -> str:
     command = [sys.executable, "-m", "z4sql.cli.z4t", *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=90)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_TIMEOUT_S)
     assert done.returncode == 0, done.stderr
     return done.stdout
 
@@ -38,12 +38,12 @@ def test_wiped_bootstrap_peer_accepts_no_writes_and_rejoins_after_remove_and_add
         assert wiped.bootstrap
         wiped.kill()
         others = cluster.others(wiped)
-        leader = cluster.leader(others, timeout_s=30)
+        leader = cluster.leader(others)
         shutil.rmtree(wiped.directory)
         wiped.start()
-        wait_for(lambda: "name_claimed" in wiped.log_text(), 30, "an error that says what to do")
+        wait_for(lambda: "name_claimed" in wiped.log_text(), "an error that says what to do")
         with (
-            Client(wiped.service_address, timeout_s=3) as client,
+            Client(wiped.service_address, timeout_s=EXPIRING_TIMEOUT_S) as client,
             pytest.raises((Unavailable, OutcomeUnknown)),
         ):
             client.create("kept")

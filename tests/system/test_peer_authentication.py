@@ -16,6 +16,7 @@ import grpc
 import pytest
 from structlog.testing import capture_logs
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import AccessFileError, new_token, token_hash
 from z4sql.backup.restore import RecoveryError, Survivor, find_live_members
@@ -28,11 +29,10 @@ from z4sql.server.security import Security
 pytestmark = pytest.mark.system
 
 ADMIN = new_token()
-_TIMEOUT_S = 90.0
 
 
 def until(condition: Callable[[], object], description: str) -> None:
-    deadline_s = time.monotonic() + _TIMEOUT_S
+    deadline_s = time.monotonic() + HANG_TIMEOUT_S
     while True:
         with suppress(grpc.RpcError):
             if condition():
@@ -75,7 +75,7 @@ class SecuredCluster(LocalCluster):
     def call(self, peer: PeerProcess, path: str, request: bytes = b"", name: str = "mallory") -> bytes:
         with self.dial(peer.service_address, name) as channel:
             metadata = [("authorization", f"Bearer {ADMIN}")]
-            return bytes(channel.unary_unary(path)(request, timeout=30, metadata=metadata))
+            return bytes(channel.unary_unary(path)(request, timeout=HANG_TIMEOUT_S, metadata=metadata))
 
     def info(self, peer: PeerProcess) -> pb.ClusterInfo:
         return pb.ClusterInfo.FromString(self.call(peer, "/z4.Admin/GetClusterInfo"))
@@ -92,7 +92,7 @@ class SecuredCluster(LocalCluster):
     def hello(self, peer: PeerProcess, name: str = "mallory") -> grpc.StatusCode:
         """Call the peer-to-peer port of `peer` without the peer token, and return the status of the call."""
         with self.dial(peer.peer_address, name) as channel:
-            return channel.unary_unary("/raftcore.Peer/Hello").future(b"{}", timeout=30).code()
+            return channel.unary_unary("/raftcore.Peer/Hello").future(b"{}", timeout=HANG_TIMEOUT_S).code()
 
     def assert_rejects_from_its_first_response(self, peer: PeerProcess) -> None:
         until(lambda: self.hello(peer) is not grpc.StatusCode.UNAVAILABLE, "the peer port is open")
@@ -126,10 +126,10 @@ def test_client_certificate_neither_opens_the_peer_port_nor_obtains_the_token(tm
         context.load_cert_chain(cluster.keys / "mallory.crt", cluster.keys / "mallory.key")
         context.set_alpn_protocols(["h2"])
         with socket.create_server(("127.0.0.1", cluster.peers[0].ports.service)) as impostor:
-            impostor.settimeout(_TIMEOUT_S)
+            impostor.settimeout(HANG_TIMEOUT_S)
             for _ in range(3):
                 with impostor.accept()[0] as accepted, suppress(ssl.SSLError, ConnectionError):
-                    accepted.settimeout(_TIMEOUT_S)
+                    accepted.settimeout(HANG_TIMEOUT_S)
                     with context.wrap_socket(accepted, server_side=True) as secured:
                         assert not secured.recv(1024), "a peer accepted the client's certificate"
 

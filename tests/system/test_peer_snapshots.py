@@ -12,13 +12,12 @@ from pathlib import Path
 import pymysql
 import pytest
 
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
 
 pytestmark = pytest.mark.system
 
-WAIT_S = 40.0
 SERVER = """
 import functools, sys
 import z4sql.server.wiring as wiring
@@ -66,8 +65,8 @@ def write_until_cut(peers: list[PeerProcess]) -> int:
     """Create tasks until all `peers` have compacted their logs, and return the number of tasks."""
     cut = [len(events(peer, "log_compacted")) for peer in peers]
     created = 0
-    deadline_s = time.monotonic() + WAIT_S
-    with Client([peer.service_address for peer in peers], timeout_s=10) as client:
+    deadline_s = time.monotonic() + HANG_TIMEOUT_S
+    with Client([peer.service_address for peer in peers], timeout_s=HANG_TIMEOUT_S) as client:
         # Write more data than the connections can buffer for a suspended peer.
         while created < 40 or any(
             len(events(peer, "log_compacted")) < before + 3 for peer, before in zip(peers, cut, strict=True)

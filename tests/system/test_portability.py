@@ -61,7 +61,7 @@ def test_peer_stores_delivers_and_queries_tasks_without_linux_only_calls(tmp_pat
         (peer,) = cluster.members
         peer.environment["PYTHONPATH"] = str(tmp_path)
         cluster.form()
-        wait_for(lambda: is_serving_sql(peer.ports.sql), 20, "the SQL port")
+        wait_for(lambda: is_serving_sql(peer.ports.sql), "the SQL port")
         with Client(peer.service_address) as client:
             task_id = client.create("mail", payload=b"hello")
             with client.consume("mail") as deliveries:
@@ -76,9 +76,9 @@ def test_peer_stores_delivers_and_queries_tasks_without_linux_only_calls(tmp_pat
                 )
                 return cursor.fetchall()
 
-            assert wait_for(query_done_tasks, 20, "the finished task") == ((task_id,),)
+            assert wait_for(query_done_tasks, "the finished task") == ((task_id,),)
         ballast = peer.directory / "db" / "ballast"
-        wait_for(lambda: ballast.exists() and ballast.stat().st_blocks, 20, "an allocated ballast file")
+        wait_for(lambda: ballast.exists() and ballast.stat().st_blocks, "an allocated ballast file")
         assert peer.stop() == 0
         assert "Linux-only calls removed" in peer.log_text()
         assert "Traceback" not in peer.log_text()

@@ -13,7 +13,7 @@ import pytest
 from tests.rpc.plain_calls import call
 from tests.system.peers import FaultyCluster, FaultyPeer
 from tests.system.releases import ROOT, restart_with, run_source, source_of, versions_of
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.cluster.members import EQUAL, check
 from z4sql.client import Client, Quota, QuotaExceeded
 from z4sql.proto import z4_pb2 as pb
@@ -56,20 +56,18 @@ def test_tenants_are_isolated_with_data_from_release_0_2_0(tmp_path: Path) -> No
         environment = os.environ | {"PYTHONPATH": str(source_of("0.3.0", tmp_path)), "PYTHONSAFEPATH": "1"}
         version = int(subprocess.check_output([sys.executable, "-c", WRITER, *endpoints], env=environment))
         first = create_batch(cluster.leader(), "a_jobs").task_id
-        with Client(endpoints, timeout_s=60) as client:
+        with Client(endpoints, timeout_s=HANG_TIMEOUT_S) as client:
             for source, expected_version in ((source_of("0.3.0", tmp_path), 4), (ROOT, NEWEST)):
                 for peer in cluster.members:
                     restart_with(cluster, peer.name, source)
-                wait_for(
-                    lambda wanted=expected_version: versions_of(cluster) == {wanted}, 60, "the new version"
-                )
+                wait_for(lambda wanted=expected_version: versions_of(cluster) == {wanted}, "the new version")
 
             client.quotas.set("a_*", max_tasks=5_001)
             leader = cluster.leader()
             leader.kill()
-            follower, *_ = cluster.others(leader, cluster.leader(cluster.others(leader), 60))
+            follower, *_ = cluster.others(leader, cluster.leader(cluster.others(leader)))
             expected = [Quota("a_*", 5_001, None, 5_001, 50_002, measuring=False)]
-            wait_for(lambda: list(client.quotas.list()) == expected, 60, "the measured quota")
+            wait_for(lambda: list(client.quotas.list()) == expected, "the measured quota")
             with pytest.raises(QuotaExceeded):
                 client.create("a_new")
             assert create_batch(follower, "a_new").reason == "QUOTA_EXCEEDED"
@@ -81,7 +79,7 @@ def test_tenants_are_isolated_with_data_from_release_0_2_0(tmp_path: Path) -> No
             assert client.schedules.get("long_cron").error.startswith("cron:")
             assert client.schedules.pause("long_cron").paused
             ticks = client.schedules.get("ticks").tasks
-            wait_for(lambda: client.schedules.get("ticks").tasks > ticks + 1, 60, "two more ticks")
+            wait_for(lambda: client.schedules.get("ticks").tasks > ticks + 1, "two more ticks")
             for namespace in ("long_cron", "heavy", "ticks"):
                 client.namespaces.delete(namespace)
         cluster.revive()

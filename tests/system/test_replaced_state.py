@@ -17,7 +17,7 @@ from raftcore.host.config import HostConfig
 from raftcore.host.host import Host
 from raftcore.storage.kv import Store
 from tests.system.idle_process import within
-from tests.waiting import until
+from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.changefeed import ChangeFeed
 from z4sql.cluster.peer_state import PeerState
 from z4sql.server.feed_source import FeedSource
@@ -28,7 +28,6 @@ from z4sql.tasks.reader import TaskReader
 from z4sql.testing.ports import free_address
 from z4sql.versions import NEWEST
 
-WAIT_S = 60.0
 NOW_US = 1_650_000_000_000_000
 
 
@@ -87,7 +86,7 @@ class TaskPeer:
         done = asyncio.get_running_loop().create_future()
         assert command.data is not None
         self.host.propose(command.data, done.set_result)
-        outcome = await asyncio.wait_for(done, WAIT_S)
+        outcome = await asyncio.wait_for(done, HANG_TIMEOUT_S)
         if isinstance(outcome, RaftError):
             raise outcome
 
@@ -109,7 +108,7 @@ async def running(peer: TaskPeer, bootstrap: bool = False) -> AsyncIterator[Task
 async def compacted(peer: TaskPeer) -> None:
     """Create tasks until every entry that is now in the peer's log has been compacted away."""
     last_index = (await peer.host.report()).last_index
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while (await peer.host.report()).first_index <= last_index:
             await peer.create(1, 600_000)
 
@@ -132,9 +131,9 @@ async def test_sql_copy_follows_its_peer_across_compaction_and_snapshot_install(
     # With three voters, the leader keeps its quorum while the follower is down.
     async with running(follower), running(TaskPeer("peer3", tmp_path / "peer3")) as third:
         for peer in (third, follower):
-            await leader.host.add_member(peer.name, peer.address, WAIT_S)
-        await asyncio.wait_for(copy.wait_ready(), WAIT_S)
-        await copy.wait_for(await follower.host.barrier(WAIT_S), WAIT_S)
+            await leader.host.add_member(peer.name, peer.address, HANG_TIMEOUT_S)
+        await asyncio.wait_for(copy.wait_ready(), HANG_TIMEOUT_S)
+        await copy.wait_for(await follower.host.barrier(HANG_TIMEOUT_S), HANG_TIMEOUT_S)
         await follower.stop()
         stalled_index = copy.applied_index
         former = follower.state
@@ -147,7 +146,7 @@ async def test_sql_copy_follows_its_peer_across_compaction_and_snapshot_install(
             await follower.start()
             assert follower.state is not former
             await until(lambda: follower.state.applied_index() > stalled_index)
-            index = await follower.host.barrier(WAIT_S)
+            index = await follower.host.barrier(HANG_TIMEOUT_S)
             await until(lambda: copy.applied_index >= index)
             assert TaskReader(view.store).state_hash(with_due_index=False) == before
         assert (await follower.host.report()).first_index > stalled_index + 1, "it was given a snapshot"
@@ -158,8 +157,8 @@ async def test_sql_copy_follows_its_peer_across_compaction_and_snapshot_install(
             theirs = reader.state_hash(with_due_index=False)
             assert TaskReader(view.store).state_hash(with_due_index=False) == theirs
         await leader.create(7)
-        await copy.wait_for(await follower.host.barrier(WAIT_S), WAIT_S)
-        await asyncio.gather(*(peer.host.barrier(WAIT_S) for peer in (third, follower)))
+        await copy.wait_for(await follower.host.barrier(HANG_TIMEOUT_S), HANG_TIMEOUT_S)
+        await asyncio.gather(*(peer.host.barrier(HANG_TIMEOUT_S) for peer in (third, follower)))
         assert follower.hash() == leader.hash() == third.hash()
         machine = follower.state.machine
         assert machine is not None and machine.counts("n") == leader.state.machine.counts("n")
@@ -197,7 +196,7 @@ async def test_writes_resume_before_the_election_timeout_when_leadership_is_tran
     ):
         others = [second, third]
         for peer in others:
-            await leader.host.add_member(peer.name, peer.address, WAIT_S)
+            await leader.host.add_member(peer.name, peer.address, HANG_TIMEOUT_S)
         # The write must succeed before the election timeout elapses.
         with within(leader.host.config.core.election_timeout_us / 1e6):
             handing = asyncio.create_task(leader.host.hand_over())
@@ -222,7 +221,7 @@ async def test_leader_reports_time_since_last_contact_when_it_loses_quorum(
     source = FeedSource(leader.host, leader.state, NoLive(), None, None)
     assert source.since_contact_ms() == 0
     async with running(TaskPeer("peer2", tmp_path / "peer2")) as follower:
-        await leader.host.add_member(follower.name, follower.address, WAIT_S)
+        await leader.host.add_member(follower.name, follower.address, HANG_TIMEOUT_S)
         follower_source = FeedSource(follower.host, follower.state, NoLive(), None, None)
         await until(lambda: follower_source.since_contact_ms() == 0)
         await until(lambda: source.since_contact_ms() == 0)

@@ -23,7 +23,7 @@ from google.protobuf.json_format import MessageToDict
 
 from tests.delivery.streams import Stream
 from tests.system.idle_process import within
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.cli import z4t
@@ -33,7 +33,6 @@ from z4sql.proto import z4_pb2 as pb
 pytestmark = pytest.mark.system
 
 ADMIN, MAILER, EATER, LEAVER, VIEWER = (new_token() for _ in range(5))
-_WAIT_S = 60.0
 
 
 class Secured:
@@ -48,14 +47,14 @@ class Secured:
     def call(self, peer: int, path: str, request: bytes, token: str | None) -> bytes:
         metadata = (("authorization", f"Bearer {token}"),) if token else ()
         with grpc.secure_channel(self.peers[peer].service_address, self._credentials) as channel:
-            response: bytes = channel.unary_unary(path)(request, timeout=60, metadata=metadata)
+            response: bytes = channel.unary_unary(path)(request, timeout=HANG_TIMEOUT_S, metadata=metadata)
             return response
 
     def json(self, peer: int, path: str, request: dict[str, object], token: str) -> None:
         """Call a method through the JSON gateway over HTTP/1.1, and assert that it succeeds."""
         host, _, port = self.peers[peer].service_address.rpartition(":")
         context = ssl.create_default_context(cafile=self.certificates / "ca.crt")
-        connection = HTTPSConnection(host, int(port), timeout=60, context=context)
+        connection = HTTPSConnection(host, int(port), timeout=HANG_TIMEOUT_S, context=context)
         headers = {"authorization": f"Bearer {token}", "content-type": "application/json"}
         connection.request("POST", path, json.dumps(request), headers)
         with closing(connection), connection.getresponse() as response:
@@ -310,7 +309,7 @@ def test_open_streams_close_when_permissions_are_revoked(secured: Secured) -> No
             _access(secured.access, leaver="")
             with within(4, "the end of all streams"):
                 for description, stream in streams:
-                    assert stream.ended.wait(_WAIT_S), f"{description} goes on"
+                    assert stream.ended.wait(HANG_TIMEOUT_S), f"{description} goes on"
             for description, stream in streams:
                 assert stream.error is not None, description
                 assert stream.error.code() is grpc.StatusCode.PERMISSION_DENIED, description
@@ -359,7 +358,7 @@ def _batch(namespace: str) -> bytes:
 def test_service_and_peer_ports_reject_plaintext_connections(secured: Secured) -> None:
     for port in (secured.peers[0].ports.service, secured.peers[0].ports.peer):
         with grpc.insecure_channel(f"127.0.0.1:{port}") as channel, pytest.raises(grpc.RpcError):
-            channel.unary_unary("/z4.Admin/CheckHealth")(b"", timeout=3)
+            channel.unary_unary("/z4.Admin/CheckHealth")(b"", timeout=HANG_TIMEOUT_S)
 
 
 @pytest.mark.parametrize("required", [None, pytest.param("false", marks=pytest.mark.long)])
@@ -404,12 +403,12 @@ def test_metrics_port_listens_only_on_localhost(secured: Secured) -> None:
     The test uses 127.0.0.2 in place of an external address of this machine.
     """
     ports = secured.peers[0].ports
-    with socket.create_connection(("127.0.0.2", ports.service), timeout=60):
+    with socket.create_connection(("127.0.0.2", ports.service), timeout=HANG_TIMEOUT_S):
         pass
-    with socket.create_connection(("127.0.0.1", ports.metrics), timeout=60):
+    with socket.create_connection(("127.0.0.1", ports.metrics), timeout=HANG_TIMEOUT_S):
         pass
     with pytest.raises(ConnectionRefusedError):
-        socket.create_connection(("127.0.0.2", ports.metrics), timeout=60)
+        socket.create_connection(("127.0.0.2", ports.metrics), timeout=HANG_TIMEOUT_S)
 
 
 def test_peer_port_requires_a_certificate_from_the_cluster_ca(secured: Secured, tmp_path: Path) -> None:
@@ -426,7 +425,7 @@ def test_peer_port_requires_a_certificate_from_the_cluster_ca(secured: Secured, 
             grpc.secure_channel(f"127.0.0.1:{secured.peers[0].ports.peer}", credentials) as channel,
             pytest.raises(grpc.RpcError),
         ):
-            channel.unary_unary("/raftcore.Transport/Hello")(b"{}", timeout=3)
+            channel.unary_unary("/raftcore.Transport/Hello")(b"{}", timeout=HANG_TIMEOUT_S)
 
 
 def test_sql_denies_queries_on_namespaces_without_permission(secured: Secured) -> None:
@@ -576,7 +575,9 @@ def _read_over_grpc(secured: Secured, peer: int) -> str:
     context = ssl.create_default_context(cafile=secured.certificates / "ca.crt")
     context.set_alpn_protocols(["h2"])
     with (
-        socket.create_connection(("127.0.0.1", secured.peers[peer].ports.service), timeout=60) as bare,
+        socket.create_connection(
+            ("127.0.0.1", secured.peers[peer].ports.service), timeout=HANG_TIMEOUT_S
+        ) as bare,
         context.wrap_socket(bare, server_hostname="127.0.0.1") as tls_socket,
     ):
         return _common_name(tls_socket)

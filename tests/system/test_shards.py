@@ -52,47 +52,40 @@ def test_documented_shard_commands_work_and_a_lost_replica_is_replaced(cluster: 
     block = "".join(page.read_text().partition("```console\n")[2].partition("```")[0] for page in pages)
     displayed = re.findall(r"^\$ z4t (.*?)(?: +#.*)?\n((?:(?!\$).*\n)*)", block, re.MULTILINE)
     assert len(displayed) > 5
-    wait_for(
-        lambda: run_z4t(cluster, "info").count("zone=") == len(ZONES), 20, "every peer has said what it is"
-    )
+    wait_for(lambda: run_z4t(cluster, "info").count("zone=") == len(ZONES), "every peer has said what it is")
     for command, response in displayed:
         assert without_indexes(run_z4t(cluster, *shlex.split(command))) == without_indexes(response)
     run_z4t(cluster, "replica", "delete", "sessions", "--on", "peer4")
     run_z4t(cluster, "shard", "set", "sessions", "--replicas", "1")
-    wait_for(lambda: list_replicas(cluster, "sessions") == ["peer1"], 20, "one copy")
+    wait_for(lambda: list_replicas(cluster, "sessions") == ["peer1"], "one copy")
     run_z4t(cluster, "shard", "set", "sessions", "--replicas", "3")
-    wait_for(lambda: list_replicas(cluster, "sessions") == ["peer1", "peer2", "peer3"], 20, "three again")
+    wait_for(lambda: list_replicas(cluster, "sessions") == ["peer1", "peer2", "peer3"], "three again")
     run_z4t(cluster, "voters", "all", "--replace-after", "3s")
     lost = cluster.peers[2]
     lost.kill()
     wait_for(
         lambda: "peer3 is unreachable and will be replaced as a voter" in run_z4t(cluster, "plan"),
-        10,
         "it is told",
     )
     wait_for(
         lambda: list_replicas(cluster, "sessions") == ["peer1", "peer2", "peer4"],
-        30,
         "a third copy elsewhere",
     )
     assert run_z4t(cluster, "kv", "--shard", "sessions", "get", "ada") == "lovelace\n"
     lost.start()
     cluster.wait_healthy(lost)
-    wait_for(lambda: not [*lost.directory.glob("db/state-4-*")], 30, "it gives its copy up")
+    wait_for(lambda: not [*lost.directory.glob("db/state-4-*")], "it gives its copy up")
     run_z4t(cluster, "shard", "create", "second", "--replicas", "1")
     run_z4t(cluster, "replica", "add", "second", "--on", "peer4")
     run_z4t(cluster, "shard", "set", "second", "--replicas", "1")
     run_z4t(cluster, "shard", "create", "third", "--replicas", "1", "--on", "zone=a")
     run_z4t(cluster, "shard", "set", "third", "--replicas", "1", "--on", "zone=b")
-    wait_for(
-        lambda: list_replicas(cluster, "third") == ["peer2"], 20, "it moves to a peer with the other tag"
-    )
+    wait_for(lambda: list_replicas(cluster, "third") == ["peer2"], "it moves to a peer with the other tag")
     run_z4t(cluster, "shard", "set", "third", "--replicas", "2", "--on", "any")
-    wait_for(lambda: len(list_replicas(cluster, "third")) == 2, 20, "a copy on a peer without that tag")
+    wait_for(lambda: len(list_replicas(cluster, "third")) == 2, "a copy on a peer without that tag")
     run_z4t(cluster, "-id", "peer4", "remove-peer")
     wait_for(
         lambda: list_replicas(cluster, "sessions") == ["peer1", "peer2", "peer3"],
-        30,
         "another one takes over",
     )
     gives_up = run_z4t(cluster, "replica", "delete", "second", "--on", "peer4")
@@ -103,22 +96,21 @@ def test_documented_shard_commands_work_and_a_lost_replica_is_replaced(cluster: 
     assert json.loads(second)["replicas"] == 1
     run_z4t(cluster, "shard", "create", "fourth", "--replicas", "2")
     wait_for(
-        lambda: run_z4t(cluster, "kv", "--shard", "fourth", "set", "ada", "lovelace") == "", 20, "it is there"
+        lambda: run_z4t(cluster, "kv", "--shard", "fourth", "set", "ada", "lovelace") == "", "it is there"
     )
     retained_name, lost_name = list_replicas(cluster, "fourth")
     next(peer for peer in cluster.peers if peer.name == lost_name).kill()
     scan = ("bus", "query", "fourth", '{"scan": {}}')
-    wait_for(lambda: '"lovelace"' in run_z4t(cluster, *scan), 20, "what the other copy has is read")
+    wait_for(lambda: '"lovelace"' in run_z4t(cluster, *scan), "what the other copy has is read")
     assert run_z4t(cluster, "shard", "delete", "fourth", "--yes") == "deleted shard fourth\n"
     # The killed peer may not be detected as down yet, so place the only replica on a live peer.
     (zone,) = (zone for peer, zone in zip(cluster.peers, ZONES, strict=True) if peer.name == retained_name)
     recreate = ("shard", "create", "fourth", "--replicas", "1", "--on", f"zone={zone}")
-    wait_for(lambda: run_z4t(cluster, *recreate).startswith("fourth has replicas on"), 20, "anew")
+    wait_for(lambda: run_z4t(cluster, *recreate).startswith("fourth has replicas on"), "anew")
     for peer in cluster.peers[1:]:
         peer.stop()
     wait_for(
         lambda: "so this list may be stale" in run_z4t(cluster, "shard", "list"),
-        20,
         "an old map",
     )
     assert list_replicas(cluster, "sessions") == ["peer1", "peer2", "peer3"]

@@ -25,5 +25,5 @@ def test_cluster_forms_and_fails_over_with_200_ms_of_network_delay(tmp_path: Pat
     if probe.returncode:
         pytest.skip(f"no network namespaces with TUN devices here: {probe.stderr.strip()}")
     scenario = [sys.executable, "-m", "tests.system.slow_network", str(tmp_path)]
-    done = subprocess.run([*isolated, *scenario], cwd=ROOT, capture_output=True, text=True, timeout=600)
+    done = subprocess.run([*isolated, *scenario], cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

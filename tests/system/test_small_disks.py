@@ -21,7 +21,7 @@ from tests.api_errors import raises_api_error
 from tests.system.acknowledged import Ledger, Writer, create
 from tests.system.disks import SmallDisk
 from tests.system.peers import FaultyCluster, FaultyPeer, needs_root
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli import z4t
 from z4sql.client import Client, NewTask, Overloaded, Z4Error
 from z4sql.cluster.disks import default_reserve
@@ -71,14 +71,16 @@ def collect_rejections(peer: FaultyPeer) -> dict[str, tuple[int, str, str]]:
     with grpc.insecure_channel(peer.service_address) as channel:
         for method, request in (("CreateTask", one), ("CreateTaskAsync", one), ("CreateTasks", many)):
             try:
-                channel.unary_unary(f"/z4.Collection/{method}")(request.SerializeToString(), timeout=20)
+                channel.unary_unary(f"/z4.Collection/{method}")(
+                    request.SerializeToString(), timeout=HANG_TIMEOUT_S
+                )
                 found[method] = (0, "", "")
             except grpc.RpcError as error:
                 rejection = CallError.from_rpc_error(error)
                 found[method] = (rejection.code.value[0], rejection.reason, rejection.message)
         for method, request in (("CreateTaskStream", one), ("CreateTasksStream", many)):
             responses = channel.stream_stream(f"/z4.Collection/{method}")(
-                iter([request.SerializeToString()]), timeout=20
+                iter([request.SerializeToString()]), timeout=HANG_TIMEOUT_S
             )
             (response,) = responses
             rejection = (
@@ -96,7 +98,7 @@ def collect_rejections(peer: FaultyPeer) -> dict[str, tuple[int, str, str]]:
 
 def get(peer: FaultyPeer, path: str, body: str | None = None) -> tuple[int, str]:
     """Send an HTTP GET, or a POST if the JSON `body` is given, and return the status and the body."""
-    connection = http.client.HTTPConnection("127.0.0.1", peer.ports.service, timeout=20)
+    connection = http.client.HTTPConnection("127.0.0.1", peer.ports.service, timeout=HANG_TIMEOUT_S)
     connection.request("POST" if body else "GET", path, body, {"content-type": "application/json"})
     response = connection.getresponse()
     with closing(connection):
@@ -108,7 +110,7 @@ def get(peer: FaultyPeer, path: str, body: str | None = None) -> tuple[int, str]
 def test_creates_are_rejected_until_a_purge_when_a_majority_is_low_on_disk(cluster: SmallCluster) -> None:
     first, second, third = cluster.members
     later = datetime(2100, 1, 1, tzinfo=UTC)
-    with Client([peer.service_address for peer in cluster.members], timeout_s=30) as client:
+    with Client([peer.service_address for peer in cluster.members], timeout_s=HANG_TIMEOUT_S) as client:
         cluster.ledger.write(client, 20)
         # More data would already fill the disks, given the stores' temporary files.
         for _ in range(10):
@@ -126,7 +128,6 @@ def test_creates_are_rejected_until_a_purge_when_a_majority_is_low_on_disk(clust
                 low.enter_context(cluster.disks[peer.name].shared(left_bytes=RESERVE - MIB))
             wait_for(
                 lambda: cluster.leader() is third and "DISK_LOW" in collect_rejections(third)["CreateTask"],
-                30,
                 "who has room leads, and refuses creates",
             )
             for peer in (first, third):
@@ -141,7 +142,7 @@ def test_creates_are_rejected_until_a_purge_when_a_majority_is_low_on_disk(clust
             for peer in cluster.members:
                 # Followers learn about the low disk space later than the leader.
                 words = ["-t", peer.service_address, *_PROPOSED]
-                wait_for(lambda words=words: z4t.main(words) != 0, 10, f"{peer.name} refuses values")
+                wait_for(lambda words=words: z4t.main(words) != 0, f"{peer.name} refuses values")
             with raises_api_error(Overloaded, "DISK_LOW"):
                 sessions.set("bob", "7")
             assert sessions.delete("ada")
@@ -154,7 +155,7 @@ def test_creates_are_rejected_until_a_purge_when_a_majority_is_low_on_disk(clust
         patient = ["-t", first.service_address, "--timeout", "60s"]
         assert z4t.main([*patient, "namespace", "purge", "large", "--yes"]) == 0
 
-        wait_for(lambda: accepts(cluster, client), 30, "creates are accepted again")
+        wait_for(lambda: accepts(cluster, client), "creates are accepted again")
         others = [client.create("due", deliver_at=later) for _ in range(2)]
         for disk in cluster.disks.values():
             disk.fill()
@@ -193,9 +194,9 @@ def test_single_peer_restarts_and_can_purge_when_its_disk_is_full(cluster: Small
         peer.start()
         cluster.wait_healthy(peer)
         assert "ballast_released" in peer.log_text()
-        wait_for(lambda: "DISK_LOW" in collect_rejections(peer)["CreateTask"], 10, "it refuses creates")
+        wait_for(lambda: "DISK_LOW" in collect_rejections(peer)["CreateTask"], "it refuses creates")
         assert z4t.main(["-t", peer.service_address, "namespace", "purge", "large", "--yes"]) == 0
-        wait_for(lambda: accepts(cluster, client), 30, "creates are accepted again")
+        wait_for(lambda: accepts(cluster, client), "creates are accepted again")
     cluster.ledger.verify(cluster.members)
 
 
@@ -205,11 +206,11 @@ def test_single_peer_restarts_and_can_purge_when_its_disk_is_full(cluster: Small
 def test_peer_with_a_full_disk_yields_leadership_restarts_and_catches_up(cluster: SmallCluster) -> None:
     ledger, victim = Ledger(), cluster.members[0]
     disk, others = cluster.disks[victim.name], cluster.others(victim)
-    with Writer(ledger, others, timeout_s=1) as writer:
+    with Writer(ledger, others, attempt_s=1) as writer:
         writer.wait_acknowledged(50)
         disk.fill()
-        wait_for(lambda: cluster.leader(others) in others or None, 20, "somebody with room leads")
-        writer.wait_acknowledged(100, 20)
+        wait_for(lambda: cluster.leader(others) in others or None, "somebody with room leads")
+        writer.wait_acknowledged(100)
         victim.kill()
         disk.fill()
         victim.start()
@@ -232,7 +233,7 @@ def test_only_creates_are_rejected_when_the_reserve_exceeds_the_disk_size(tmp_pa
             peer.environment["Z4_DISK_RESERVE"] = "1000TB"
             peer.start()
             cluster.wait_healthy(peer)
-            wait_for(lambda: "creates_rejected" in peer.log_text(), 10, "creates are refused")
+            wait_for(lambda: "creates_rejected" in peer.log_text(), "creates are refused")
             for way, (code, reason, _) in collect_rejections(peer).items():
                 assert code and "DISK_LOW" in reason, way
             assert get(peer, "/readyz")[0] == 200

@@ -30,7 +30,7 @@ from raftcore.storage.log_store import RocksLogStore
 from tests.cli.runner import run_cli
 from tests.system.peers import FaultyCluster, FaultyPeer
 from tests.system.standby_app import remind
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.app import App
 from z4sql.backup.restore import create_single_peer_cluster
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports, is_serving_sql
@@ -116,7 +116,7 @@ class Regions(FaultyCluster):
             peer.start()
             peer.environment = previous
             if arguments != ["server"]:
-                assert peer.wait_ended(30) == 0, peer.log_text()
+                assert peer.wait_ended() == 0, peer.log_text()
 
 
 @contextmanager
@@ -157,7 +157,9 @@ def read_lag_ms(peer: FaultyPeer) -> int:
 
 
 def read_metrics(peer: FaultyPeer) -> str:
-    with urllib.request.urlopen(f"http://127.0.0.1:{peer.ports.metrics}/metrics", timeout=60) as response:
+    with urllib.request.urlopen(
+        f"http://127.0.0.1:{peer.ports.metrics}/metrics", timeout=HANG_TIMEOUT_S
+    ) as response:
         return str(response.read().decode())
 
 
@@ -184,7 +186,7 @@ def test_standby_replaces_all_voters_and_keeps_a_prefix_of_the_writes(
         worker = stack.enter_context(run_worker(endpoints, output))
         load = stack.enter_context(ThreadPoolExecutor(1)).submit(producer.run)
         stack.callback(producer.stop.set)
-        wait_for(lambda: len(read_runs(output)) > 200 and is_serving_sql(standby.ports.sql), 60)
+        wait_for(lambda: len(read_runs(output)) > 200 and is_serving_sql(standby.ports.sql))
         series = re.findall(r'`(z4_\w+{member="standby"})`', GUIDE)
         assert series
         wait_for(lambda: all(one in "".join(map(read_metrics, voters)) for one in series))
@@ -198,7 +200,7 @@ def test_standby_replaces_all_voters_and_keeps_a_prefix_of_the_writes(
         assert standby.stop() == 0
         stopped_s = time.monotonic()
         regions.follow(fail_over)
-        wait_for(lambda: producer.writes[-1].acknowledged_s > stopped_s, 60, "a write after the failover")
+        wait_for(lambda: producer.writes[-1].acknowledged_s > stopped_s, "a write after the failover")
         producer.stop.set()
         load.result()
 
@@ -212,7 +214,7 @@ def test_standby_replaces_all_voters_and_keeps_a_prefix_of_the_writes(
         assert parse_id(after[0].task_id)[1] > parse_id(before[-1].task_id)[1]
 
         regions.follow(grow)
-        wait_for(lambda: find_voters(client) == {"standby", "peer4", "peer5"}, 60, "three new voters")
+        wait_for(lambda: find_voters(client) == {"standby", "peer4", "peer5"}, "three new voters")
         grown_s = time.monotonic()
 
         # The old voters are a quorum of their cluster, and they have writes that the new cluster lacks.
@@ -228,7 +230,7 @@ def test_standby_replaces_all_voters_and_keeps_a_prefix_of_the_writes(
         assert not any(exists(client, write) for write in lost)
 
         expected = {write.number for write in surviving + after}
-        wait_for(lambda: expected <= dict(read_runs(output)).keys(), 60, "all surviving tasks have run")
+        wait_for(lambda: expected <= dict(read_runs(output)).keys(), "all surviving tasks have run")
         due_s = {write.number: write.due_s for write in producer.writes}
         runs = read_runs(output)
         assert not [(number, at_s) for number, at_s in runs if at_s < due_s.get(number, 0)]
@@ -237,7 +239,7 @@ def test_standby_replaces_all_voters_and_keeps_a_prefix_of_the_writes(
         assert worker.poll() is None
 
         standby.kill()
-        with Client([peer.service_address for peer in regions.spares], timeout_s=120) as remaining:
+        with Client([peer.service_address for peer in regions.spares], timeout_s=HANG_TIMEOUT_S) as remaining:
             remaining.create("mail")
             assert all(exists(remaining, write) for write in surviving + after)
 

@@ -20,7 +20,7 @@ import pytest
 from tests.system.acknowledged import NAMESPACE, Writer
 from tests.system.disks import flip_byte
 from tests.system.peers import FaultyCluster, FaultyPeer, info_of, readiness
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.backup.format import BackupInfo, StateFile, write_backup
 from z4sql.cli import z4, z4t
 from z4sql.client import Client, NewTask
@@ -55,7 +55,7 @@ def payload_bytes(peer: FaultyPeer, namespace: str) -> object:
 def fill(cluster: FaultyCluster) -> None:
     """Write so many tasks and keys that a peer uses a child process to verify the resulting files."""
     random = Random(1)
-    with Client([peer.service_address for peer in cluster.members], timeout_s=60) as client:
+    with Client([peer.service_address for peer in cluster.members], timeout_s=HANG_TIMEOUT_S) as client:
         client.create_many(NewTask("bulk", payload=random.randbytes(2000)) for _ in range(400))
         for number in range(20):
             client.keys.set(f"key{number}", random.randbytes(10_000))
@@ -99,7 +99,7 @@ def test_single_peer_reports_damage_and_never_propagates_it(
         assert not (tmp_path / "db").exists()
 
         peer.start()
-        wait_for(lambda: metric(peer, "z4_state_damaged_shards") == 1 or None, 30, "the metric")
+        wait_for(lambda: metric(peer, "z4_state_damaged_shards") == 1 or None, "the metric")
         assert "state_damaged" in peer.log_text()
 
         def reported() -> str | None:
@@ -108,10 +108,10 @@ def test_single_peer_reports_damage_and_never_propagates_it(
             assert damage is None or code == 1
             return damage
 
-        assert table.name in wait_for(reported, 30, "the damage in z4t status")
+        assert table.name in wait_for(reported, "the damage in z4t status")
         assert z4t.main(["-t", peer.service_address, "backup", "/dev/null"]) != 0
         assert table.name in capsys.readouterr().err
-        with Client([peer.service_address], timeout_s=60) as client:
+        with Client([peer.service_address], timeout_s=HANG_TIMEOUT_S) as client:
             cluster.ledger.write(client, 1)
         assert table.read_bytes() == contents[table.name]
 
@@ -130,7 +130,7 @@ def test_peers_restore_every_shard_under_load(tmp_path: Path) -> None:
             for shard in (1, 2, 3):
                 largest_table(follower, shard).unlink()
             follower.start()
-            wait_for(lambda: metric(follower, "z4_state_restores_total") == 3 or None, 60, "the follower")
+            wait_for(lambda: metric(follower, "z4_state_restores_total") == 3 or None, "the follower")
             writer.wait_acknowledged(10)
 
             # The scrub of the running leader finds flipped bits.
@@ -140,14 +140,13 @@ def test_peers_restore_every_shard_under_load(tmp_path: Path) -> None:
                 flip_table(leader, shard)
                 wait_for(
                     lambda before=restores: metric(leader, "z4_state_restores_total") > before or None,
-                    60,
                     f"shard {shard} of the leader",
                 )
             writer.wait_acknowledged(10)
         cluster.ledger.verify_cluster(cluster.members)
         for peer in cluster.members:
             assert peer.is_running() and metric(peer, "z4_state_damaged_shards") == 0
-            wait_for(lambda peer=peer: payload_bytes(peer, "bulk") == 800_000 or None, 60, "the SQL copy")
+            wait_for(lambda peer=peer: payload_bytes(peer, "bulk") == 800_000 or None, "the SQL copy")
             assert payload_bytes(peer, NAMESPACE)
 
 
@@ -155,7 +154,7 @@ def test_peers_restore_every_shard_under_load(tmp_path: Path) -> None:
 def test_halted_peer_is_not_ready_and_waits_for_a_healthy_one(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path) as cluster:
         cluster.form()
-        with Client([peer.service_address for peer in cluster.members], timeout_s=60) as client:
+        with Client([peer.service_address for peer in cluster.members], timeout_s=HANG_TIMEOUT_S) as client:
             cluster.ledger.write(client, 20)
         for peer in cluster.members:
             peer.stop()
@@ -163,12 +162,12 @@ def test_halted_peer_is_not_ready_and_waits_for_a_healthy_one(tmp_path: Path) ->
         table = largest_table(damaged, 1)
         (table.parent / "CURRENT").unlink()
         damaged.start()
-        wait_for(lambda: readiness(damaged).startswith("damaged") or None, 30, "the readiness probe")
-        wait_for(lambda: info_of(damaged).members[0].report.state_damage or None, 30, "the report")
+        wait_for(lambda: readiness(damaged).startswith("damaged") or None, "the readiness probe")
+        wait_for(lambda: info_of(damaged).members[0].report.state_damage or None, "the report")
         assert z4t.main(["-t", damaged.service_address, "--timeout", "1s", "status"]) == 1
         assert table.exists()
         healthy.start()
-        wait_for(lambda: metric(damaged, "z4_state_restores_total") or None, 60, "the restore")
+        wait_for(lambda: metric(damaged, "z4_state_restores_total") or None, "the restore")
         cluster.revive()
         cluster.ledger.verify_cluster(cluster.members)
 
@@ -179,18 +178,18 @@ def test_peer_restores_shards_whose_directories_are_missing(tmp_path: Path) -> N
         for peer in cluster.members:
             peer.environment["Z4_REWRITE_INTERVAL"] = "2s"
         cluster.form()
-        with Client([peer.service_address for peer in cluster.members], timeout_s=60) as client:
+        with Client([peer.service_address for peer in cluster.members], timeout_s=HANG_TIMEOUT_S) as client:
             cluster.ledger.write(client, 20)
             client.keys.set("key", b"value")
         peer = cluster.members[2]
         # A rewrite compacts the logs, so that they cannot rebuild the states.
         rewrites = peer.log_text().count("files_rewritten")
-        wait_for(lambda: peer.log_text().count("files_rewritten") > rewrites + 1 or None, 60, "a rewrite")
+        wait_for(lambda: peer.log_text().count("files_rewritten") > rewrites + 1 or None, "a rewrite")
         peer.stop()
         for directory in list((peer.directory / "db").glob("state-[13]-*")):
             shutil.rmtree(directory)
         cluster.revive()
-        wait_for(lambda: peer.log_text().count("state_restored") == 2 or None, 60, "the restores")
+        wait_for(lambda: peer.log_text().count("state_restored") == 2 or None, "the restores")
         cluster.ledger.verify_cluster(cluster.members)
 
 
@@ -209,7 +208,7 @@ def test_consumer_receives_every_task_when_the_leader_reads_a_damaged_block(tmp_
         random = Random(1)
         missing = {random.randbytes(2000) for _ in range(400)}
         with (
-            Client([peer.service_address for peer in cluster.members], timeout_s=60) as client,
+            Client([peer.service_address for peer in cluster.members], timeout_s=HANG_TIMEOUT_S) as client,
             client.consume("bulk") as deliveries,
         ):
             for delivery in deliveries:
@@ -217,7 +216,7 @@ def test_consumer_receives_every_task_when_the_leader_reads_a_damaged_block(tmp_
                 delivery.ack()
                 if not missing:
                     break
-        wait_for(lambda: metric(leader, "z4_state_restores_total") or None, 60, "the restore")
+        wait_for(lambda: metric(leader, "z4_state_restores_total") or None, "the restore")
         cluster.ledger.verify_cluster(cluster.members)
 
 
@@ -240,10 +239,10 @@ def test_removed_payload_is_erased_from_all_files_of_an_idle_cluster(tmp_path: P
     removed, retained = Random(1).randbytes(300), Random(2).randbytes(300)
     with FaultyCluster(tmp_path, count, sql=True) as cluster:
         cluster.form()
-        with Client([peer.service_address for peer in cluster.members], timeout_s=60) as client:
+        with Client([peer.service_address for peer in cluster.members], timeout_s=HANG_TIMEOUT_S) as client:
             task_id, _ = client.create_many(NewTask("mail", payload=each) for each in (removed, retained))
             for peer in cluster.members:
-                wait_for(lambda peer=peer: payload_bytes(peer, "mail") == 600 or None, 60, "the SQL copy")
+                wait_for(lambda peer=peer: payload_bytes(peer, "mail") == 600 or None, "the SQL copy")
             if count > 1:
                 # The payload is flushed to table files before it is removed.
                 for peer in cluster.members:
@@ -255,7 +254,7 @@ def test_removed_payload_is_erased_from_all_files_of_an_idle_cluster(tmp_path: P
             assert files_with(removed[100:132], peer.directory)
             peer.environment["Z4_REWRITE_INTERVAL"] = "1s"
         cluster.revive()
-        wait_for(lambda: not files_with(removed[100:132], tmp_path) or None, 60, "the payload is erased")
+        wait_for(lambda: not files_with(removed[100:132], tmp_path) or None, "the payload is erased")
         for peer in cluster.members:
-            wait_for(lambda peer=peer: payload_bytes(peer, "mail") == 300 or None, 60, "the SQL copy")
+            wait_for(lambda peer=peer: payload_bytes(peer, "mail") == 300 or None, "the SQL copy")
             assert files_with(retained[100:132], peer.directory)

@@ -18,12 +18,14 @@ import pytest
 
 from tests.system.peers import FaultyCluster
 from tests.system.step_jobs import SLEEP_S, Event, build_app
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Task
+
+ARRIVAL_TIMEOUT_S = 40
+"""The time after which a scenario continues although its tasks have not reached the expected event."""
 
 pytestmark = pytest.mark.system
 
-PATIENCE_S = 90
 RUNS_AGAIN = "ran again after it was stored"
 LATE = "was stored by a lost lease"
 _SKEW_S = 0.05
@@ -76,7 +78,7 @@ def observe(cluster: FaultyCluster, directory: Path) -> list[str]:
             return all(last.get(handle.id) == (kind, name) for handle in handles[:count])
 
         with suppress(AssertionError):
-            wait_for(has_arrived, 10)
+            wait_for(has_arrived, timeout_s=ARRIVAL_TIMEOUT_S)
 
     def open_gate(worker: subprocess.Popen[bytes], gate: str) -> None:
         (directory / f"{gate}.{worker.pid}").touch()
@@ -112,7 +114,7 @@ def observe(cluster: FaultyCluster, directory: Path) -> list[str]:
         open_gate(last, "first")
         open_gate(last, "second")
         for handle in handles:
-            handle.wait(PATIENCE_S)
+            handle.wait(HANG_TIMEOUT_S)
     history = read_history()
     tasks = [app.client.get(handle.namespace, handle.id, linearizable=True) for handle in handles]
     return [

@@ -26,6 +26,7 @@ from tests.h2rpc.frames import (
     message,
     request,
 )
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
@@ -131,7 +132,7 @@ def test_no_election_happens_while_many_connections_flood_the_leader(tmp_path: P
 
     def call(port: int, path: str, data: bytes) -> bytes:
         with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
-            response: bytes = channel.unary_unary(path)(data, metadata=metadata, timeout=60)
+            response: bytes = channel.unary_unary(path)(data, metadata=metadata, timeout=HANG_TIMEOUT_S)
             return response
 
     with LocalCluster(tmp_path, free_ports(3), sql=False) as cluster:

@@ -16,7 +16,7 @@ import pymysql
 import pytest
 
 from tests.system.peers import children_of
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
@@ -61,7 +61,7 @@ def _info(peer: PeerProcess, token: str) -> pb.ClusterInfo:
     with grpc.insecure_channel(peer.service_address, options=[("grpc.enable_http_proxy", 0)]) as channel:
         call = channel.unary_unary("/z4.Admin/GetClusterInfo")
         return pb.ClusterInfo.FromString(
-            call(b"", timeout=60, metadata=(("authorization", f"Bearer {token}"),))
+            call(b"", timeout=HANG_TIMEOUT_S, metadata=(("authorization", f"Bearer {token}"),))
         )
 
 
@@ -71,7 +71,7 @@ def test_sighup_reloads_the_access_file_without_stopping_any_process(peer: PeerP
     _write_access(peer.directory.parent, FORMER, LATER)
     os.killpg(peer.pid, signal.SIGHUP)
     # No request is sent in the meantime, so only the signal can trigger the reload.
-    wait_for(lambda: "access_file_reloaded" in peer.log.read_text(), 10, "the file is read")
+    wait_for(lambda: "access_file_reloaded" in peer.log.read_text(), "the file is read")
     assert _info(peer, LATER).server_id == peer.name
     assert peer.is_running()
     assert "sql_process_exited" not in peer.log.read_text()
@@ -91,12 +91,14 @@ def test_connections_to_peers_ignore_proxy_variables(
 
     async def passed_on() -> bytes:
         async with Dialer(token=lambda: FORMER).dial(peer.service_address) as channel:
-            response: bytes = await channel.unary_unary("/z4.Admin/GetClusterInfo")(b"", timeout=60)
+            response: bytes = await channel.unary_unary("/z4.Admin/GetClusterInfo")(
+                b"", timeout=HANG_TIMEOUT_S
+            )
             return response
 
     assert pb.ClusterInfo.FromString(asyncio.run(passed_on())).server_id == peer.name
     assert z4t.main(["-t", peer.service_address, "health"]) == 0
-    with Client(peer.service_address, token=FORMER, timeout_s=5) as client:
+    with Client(peer.service_address, token=FORMER, timeout_s=HANG_TIMEOUT_S) as client:
         assert client.create("direct")
 
 
@@ -121,17 +123,17 @@ def test_sql_process_does_not_depend_on_the_temporary_directory(peer: PeerProces
             return None
 
     assert not list((peer.directory.parent / "temporary").iterdir())
-    assert wait_for(count, 20, "an answer of SQL") == 1
+    assert wait_for(count, "an answer of SQL") == 1
     (sql_process,) = children_of(peer.pid or 0)
     os.kill(sql_process, signal.SIGKILL)
-    wait_for(lambda: sql_process not in children_of(peer.pid or 0), 20, "the end of the SQL process")
-    assert wait_for(count, 20, "an answer of SQL after its restart") == 1
+    wait_for(lambda: sql_process not in children_of(peer.pid or 0), "the end of the SQL process")
+    assert wait_for(count, "an answer of SQL after its restart") == 1
     request = urllib.request.Request(  # noqa: S310 - our own address
         f"http://{peer.service_address}/v1/sql",
         b'{"query": "SELECT 5 AS five"}',
         {"content-type": "application/json", "authorization": f"Bearer {FORMER}"},
     )
-    with urllib.request.urlopen(request, timeout=60) as response:  # noqa: S310
+    with urllib.request.urlopen(request, timeout=HANG_TIMEOUT_S) as response:  # noqa: S310
         assert json.loads(response.read())["rows"] == [[5]]
 
 
@@ -143,7 +145,7 @@ def test_sql_process_does_not_depend_on_the_temporary_directory(peer: PeerProces
 def test_every_port_accepts_ipv4_and_ipv6_connections(peer: PeerProcess, host: str) -> None:
     ports = peer.ports
     for port in (ports.service, ports.peer, ports.metrics, ports.sql):
-        with socket.create_connection((host, port), timeout=60) as connection:
+        with socket.create_connection((host, port), timeout=HANG_TIMEOUT_S) as connection:
             assert port != ports.sql or connection.recv(5), "MySQL's server speaks first"
 
 
@@ -153,7 +155,7 @@ def test_sql_process_has_a_higher_oom_score_than_its_peer(peer: PeerProcess) -> 
         scores = [int(Path(f"/proc/{one}/oom_score_adj").read_text()) for one in processes]
         return len(scores) == 2 and scores[1] == min(scores[0] + 300, 1000)
 
-    wait_for(is_offered, 20, "SQL says that it may be ended")
+    wait_for(is_offered, "SQL says that it may be ended")
 
 
 def test_data_directory_is_accessible_only_to_its_owner(peer: PeerProcess) -> None:

@@ -28,7 +28,7 @@ from tests.cli.runner import run_cli
 from tests.contrib.test_failures import run_worker
 from tests.system.releases import ROOT
 from tests.system.test_backups import restored
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, change_reason
@@ -45,7 +45,6 @@ STATEMENTS = {
 TOKEN, PASSWORD = new_token(), "secret"
 CUSTOMERS = [f"customer{number}@example.com" for number in range(MIN_FAILING_TASKS + 1)]
 TRACE_ID = 0x4BF92F3577B34DA6A3CE929D0E0E4736
-TIMEOUT_S = 60
 SECOND, HOUR = timedelta(seconds=1), timedelta(hours=1)
 
 Row = dict[str, str | None]
@@ -100,7 +99,7 @@ def run_statement(port: int, sql: str) -> list[Row]:
     if program := shutil.which("mysql"):
         login = ["-h", "127.0.0.1", "-P", str(port), "-u", "oncall", f"-p{PASSWORD}", "z4"]
         command = [program, "--no-defaults", *login, "--xml", "-e", sql]
-        done = subprocess.run(command, capture_output=True, timeout=TIMEOUT_S)
+        done = subprocess.run(command, capture_output=True, timeout=HANG_TIMEOUT_S)
         assert done.returncode == 0, done.stderr
         rows = ElementTree.fromstring(done.stdout)  # noqa: S314 - the client is trusted
         return [{column.attrib["name"]: column.text for column in row} for row in rows]
@@ -147,7 +146,7 @@ class Stage:
                 client.namespaces.set(namespace, retention=SECOND, min_backoff=0, max_backoff=0)
             return not any(list(client.list(namespace)) for namespace in namespaces)
 
-        wait_for(archive_and_check, TIMEOUT_S, "retention")
+        wait_for(archive_and_check, "retention")
         for namespace in namespaces:
             client.namespaces.set(namespace, retention=HOUR)
 
@@ -174,7 +173,7 @@ class Stage:
             (shop.ids["late"],) = (task.id for task in client.list(shop.namespace, states=["scheduled"]))
         late_at = datetime.now(UTC) + 2 * SECOND
         with self._run_workers("v1"):
-            wait_for(lambda: datetime.now(UTC) > late_at, TIMEOUT_S, "the tasks to be late")
+            wait_for(lambda: datetime.now(UTC) > late_at, "the tasks to be late")
             for interface, shop in self.shops.items():
                 explanations[interface] = Investigation(self._peer, shop).explain(2, "late")
                 client.namespaces.resume(shop.namespace)
@@ -232,7 +231,7 @@ class Stage:
         def is_finished() -> bool:
             return not any(list(self._client.list(name, states=["scheduled", "leased"])) for name in names)
 
-        wait_for(is_finished, TIMEOUT_S, "the tasks to finish")
+        wait_for(is_finished, "the tasks to finish")
 
 
 @dataclass
@@ -263,7 +262,7 @@ def incidents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Incidents]:
         original.form()
         address = peers["original"].service_address
         with (
-            Client(address, token=TOKEN, timeout_s=TIMEOUT_S) as client,
+            Client(address, token=TOKEN, timeout_s=HANG_TIMEOUT_S) as client,
             pytest.MonkeyPatch.context() as patch,
         ):
             patch.setenv("Z4_TOKEN", TOKEN)
@@ -358,7 +357,7 @@ def test_task_names_have_failure_rates_and_run_times(session: Investigation) -> 
         (str(count), "0", "0.0000"),
         ("1", "0", None),
     ]
-    with Client(session.peer.service_address, token=TOKEN, timeout_s=TIMEOUT_S) as client:
+    with Client(session.peer.service_address, token=TOKEN, timeout_s=HANG_TIMEOUT_S) as client:
         tasks = client.list(shop.checkout_namespace, task_name=shop.checkout_name)
         times_ms = [(task.finished_at - task.last_attempt_at) / SECOND * 1000 for task in tasks]
     expected = median(times_ms), quantiles(times_ms, n=20, method="inclusive")[-1]
@@ -394,5 +393,5 @@ def test_alerts_report_the_dead_tasks_with_their_error(session: Investigation) -
     def find_alerts() -> list[Row]:
         return [row for row in session.ask(10) if session.shop.namespace in row["message"]]
 
-    wait_for(lambda: pick(find_alerts(), "kind") == [("dead",)], TIMEOUT_S, "the alert")
+    wait_for(lambda: pick(find_alerts(), "kind") == [("dead",)], "the alert")
     assert "GatewayError" in find_alerts()[0]["error"]

@@ -24,7 +24,7 @@ from tests.system.peers import FaultyCluster, FaultyPeer
 from tests.system.releases import LAST, ROOT, restart_with, run_source, source_of, versions_of
 from tests.system.test_backups import restored
 from tests.system.test_long_tasks import LEASE_S, call, read_first_index, run_python_worker
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from tests.web.test_diagnosis import query
 from z4sql.cli.cluster.members import EQUAL, check
 from z4sql.cli.dev.local_cluster import is_serving_sql
@@ -45,7 +45,6 @@ from z4sql.tasks.keys import SEQUENCE_BITS
 from z4sql.versions import NEWEST, OLDEST
 
 SECOND, DAY = timedelta(seconds=1), timedelta(days=1)
-TIMEOUT_S = 60
 LARGE_RESULT = bytes(range(256)) * 256
 NAMESPACES = ("hung", "failing", "lost", "imports", "batches", "brief", "limited", "skipping")
 """The namespaces whose state the previous release creates."""
@@ -63,7 +62,7 @@ def running(worker: Worker) -> Iterator[None]:
             yield
         finally:
             worker.stop()
-            finished.result(TIMEOUT_S)
+            finished.result(HANG_TIMEOUT_S)
 
 
 class Load:
@@ -78,7 +77,7 @@ class Load:
     @contextmanager
     def run(self) -> Iterator[None]:
         """Run the load within the context, then check that each create has one task with its result."""
-        worker = Worker(self._addresses, timeout_s=TIMEOUT_S)
+        worker = Worker(self._addresses, timeout_s=HANG_TIMEOUT_S)
         worker.handler("load", timeout=DAY, lease=5 * SECOND)(self._handle)
         with running(worker), ThreadPoolExecutor(2) as pool:
             self._producers = [pool.submit(self._produce), pool.submit(asyncio.run, self._produce_async())]
@@ -88,8 +87,8 @@ class Load:
                 self._stopped.set()
             for producer in self._producers:
                 producer.result()
-            with Client(self._addresses, timeout_s=TIMEOUT_S) as client:
-                results = {key: client.wait("load", key, timeout_s=TIMEOUT_S) for key in self._created}
+            with Client(self._addresses, timeout_s=HANG_TIMEOUT_S) as client:
+                results = {key: client.wait("load", key, timeout_s=HANG_TIMEOUT_S) for key in self._created}
                 assert results == self._created
                 assert {task.id for task in client.list("load")} == results.keys()
 
@@ -102,7 +101,7 @@ class Load:
                 assert not producer.done(), producer.result()
             return len({payload.split()[0] for payload in self._handled[start:]}) == 2
 
-        wait_for(has_both, TIMEOUT_S, "tasks of both clients")
+        wait_for(has_both, "tasks of both clients")
 
     def _handle(self, task: Task) -> bytes:
         current_attempt().report_progress("started")
@@ -110,13 +109,13 @@ class Load:
         return task.payload
 
     def _produce(self) -> None:
-        with Client(self._addresses, timeout_s=TIMEOUT_S) as client:
+        with Client(self._addresses, timeout_s=HANG_TIMEOUT_S) as client:
             while not self._stopped.wait(0.1):
                 payload = b"blocking %d" % len(self._created)
                 self._created[client.create("load", payload=payload, limit_key="key")] = payload
 
     async def _produce_async(self) -> None:
-        async with AsyncClient(self._addresses, timeout_s=TIMEOUT_S) as client:
+        async with AsyncClient(self._addresses, timeout_s=HANG_TIMEOUT_S) as client:
             while not self._stopped.is_set():
                 payload = b"async %d" % len(self._created)
                 self._created[await client.create("load", payload=payload)] = payload
@@ -126,7 +125,7 @@ class Load:
 def check_new_options_are_rejected(cluster: FaultyCluster) -> None:
     """Check that no peer of either release ignores an option that needs the newest cluster version."""
     for address in addresses_of(cluster):
-        with Client(address, timeout_s=TIMEOUT_S) as client, pytest.raises(PreconditionFailed) as raised:
+        with Client(address, timeout_s=HANG_TIMEOUT_S) as client, pytest.raises(PreconditionFailed) as raised:
             client.quotas.set("rejected*", max_tasks=1, max_keys=1)
         assert (raised.value.reason, raised.value.field) == ("UPGRADE_INCOMPLETE", "max_keys")
 
@@ -171,7 +170,7 @@ def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
         cluster.form()
         load = Load(addresses_of(cluster))
         with (
-            Client(addresses_of(cluster), timeout_s=TIMEOUT_S) as client,
+            Client(addresses_of(cluster), timeout_s=HANG_TIMEOUT_S) as client,
             load.run(),
             run_python_worker(addresses_of(cluster), tmp_path),
             run_old_worker(cluster, source, tmp_path),
@@ -179,10 +178,10 @@ def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
             client.namespaces.set("hung", attempt_timeout=5 * SECOND, max_attempts=1)
             for namespace in ("python", "old", "json", "hung"):
                 client.create(namespace, unique_key="key")
-            wait_for(lambda: all(map(Path.exists, starts)), TIMEOUT_S, "the handlers to start")
+            wait_for(lambda: all(map(Path.exists, starts)), "the handlers to start")
             token = lease(cluster, "json")
             is_compacted = lambda peer: read_first_index(peer) > int(token) >> SEQUENCE_BITS  # noqa: E731
-            wait_for(lambda: all(map(is_compacted, cluster.members)), TIMEOUT_S, "compaction")
+            wait_for(lambda: all(map(is_compacted, cluster.members)), "compaction")
 
             leader = cluster.leader()
             for peer in cluster.others(leader):
@@ -192,7 +191,7 @@ def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
             check_new_options_are_rejected(cluster)
             lease(cluster, "hung")
             restart_with(cluster, leader.name, ROOT)
-            wait_for(lambda: versions_of(cluster) == {NEWEST}, TIMEOUT_S, "the newest cluster version")
+            wait_for(lambda: versions_of(cluster) == {NEWEST}, "the newest cluster version")
             settle(cluster, "extensions", token)
             # The next leader can learn of the old leases only from the state.
             restart_with(cluster, cluster.leader().name, ROOT)
@@ -205,19 +204,19 @@ def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
             assert "timed out" in wait_for_task(client, "hung", "dead").last_error
             assert client.quotas.set("accepted*", max_keys=1).max_keys == 1
         assert [path.read_text() for path in starts] == ["started\n"] * 2
-        assert check(cluster.leader().service_address, TIMEOUT_S) == EQUAL
+        assert check(cluster.leader().service_address, HANG_TIMEOUT_S) == EQUAL
 
 
 def wait_for_task(client: Client, namespace: str, state: str) -> Task:
     """Wait until the task with the unique key "key" is in `state`, and return it."""
     get = lambda: client.get(namespace, unique_key="key")  # noqa: E731
-    wait_for(lambda: get().state == state, TIMEOUT_S, f"a {state} task in {namespace}")
+    wait_for(lambda: get().state == state, f"a {state} task in {namespace}")
     return get()
 
 
 def use_worker_features(client: Client, addresses: list[str]) -> None:
     """Create a timeout, a traceback, progress, a large result and two batches, of which one stays open."""
-    worker = Worker(addresses, timeout_s=TIMEOUT_S)
+    worker = Worker(addresses, timeout_s=HANG_TIMEOUT_S)
 
     @worker.handler("hung")
     async def hang(_task: Task) -> None:
@@ -252,8 +251,8 @@ def use_worker_features(client: Client, addresses: list[str]) -> None:
         assert wait_for_task(client, "imports", "done").result == LARGE_RESULT
         assert wait_for_task(client, "batches", "done").batch_result == BatchResult(1, 1, 0, 0)
         unfinished = lambda: list(client.list("batches", states=["scheduled", "leased"]))  # noqa: E731
-        wait_for(lambda: len(unfinished()) == 2, TIMEOUT_S, "the due members to finish")
-        wait_for(lambda: not list(client.list("brief")), TIMEOUT_S, "the end of the dead retention")
+        wait_for(lambda: len(unfinished()) == 2, "the due members to finish")
+        wait_for(lambda: not list(client.list("brief")), "the end of the dead retention")
 
 
 def lose_worker(client: Client, address: str) -> None:
@@ -292,7 +291,7 @@ def use_limits_and_schedules(client: Client, leader: FaultyPeer) -> None:
         return any(float(sample.split()[-1]) > 0 for sample in samples)
 
     for name in ("z4_due_tasks", "z4_schedule_skipped_total"):
-        wait_for(lambda name=name: has_metric(name), TIMEOUT_S, name)
+        wait_for(lambda name=name: has_metric(name), name)
     assert client.schedules.pause("skipping").skipped["waiting"] > 0
 
 
@@ -301,9 +300,9 @@ def read_state(cluster: FaultyCluster, **masked: object) -> dict[str, object]:
 
     `masked` replaces fields of the tasks.
     """
-    assert check(cluster.leader().service_address, TIMEOUT_S) == EQUAL
+    assert check(cluster.leader().service_address, HANG_TIMEOUT_S) == EQUAL
     state: dict[str, object] = {}
-    with Client(addresses_of(cluster), timeout_s=TIMEOUT_S) as client:
+    with Client(addresses_of(cluster), timeout_s=HANG_TIMEOUT_S) as client:
         for name in NAMESPACES:
             state[f"tasks of {name}"] = [
                 replace(client.get(name, task.id), **masked) for task in client.list(name)
@@ -317,7 +316,7 @@ def read_state(cluster: FaultyCluster, **masked: object) -> dict[str, object]:
 
 
 def finish_open_batch(cluster: FaultyCluster) -> None:
-    with Client(addresses_of(cluster), timeout_s=TIMEOUT_S) as client:
+    with Client(addresses_of(cluster), timeout_s=HANG_TIMEOUT_S) as client:
         assert client.get("failing", unique_key="key").state == "dead"
         client.cancel("batches", unique_key="last member")
         with client.consume("batches", limit=1) as deliveries:
@@ -326,13 +325,13 @@ def finish_open_batch(cluster: FaultyCluster) -> None:
 
 def check_diagnosis_tables(peer: FaultyPeer) -> None:
     """Check that SQL shows a failure from before the upgrade, and a cancellation from after it."""
-    wait_for(lambda: is_serving_sql(peer.ports.sql), TIMEOUT_S, "the SQL port")
+    wait_for(lambda: is_serving_sql(peer.ports.sql), "the SQL port")
     sql = (
         "SELECT error_type FROM task_failures WHERE namespace = 'failing' AND deliver_at >= '1970-01-01' "
         "UNION ALL SELECT kind FROM changes WHERE namespace = 'batches' AND tasks = 1 ORDER BY 1"
     )
     expected = [("canceled",), ("ZeroDivisionError",)]
-    wait_for(lambda: query(peer.ports.sql, sql) == expected, TIMEOUT_S, "the failure and the change")
+    wait_for(lambda: query(peer.ports.sql, sql) == expected, "the failure and the change")
 
 
 @pytest.mark.long
@@ -342,7 +341,7 @@ def test_stored_features_survive_an_upgrade_a_failover_and_a_restore(tmp_path: P
         for peer in cluster.members:
             run_source(peer, source_of(LAST, tmp_path))
         cluster.form()
-        with Client(addresses_of(cluster), timeout_s=TIMEOUT_S) as client:
+        with Client(addresses_of(cluster), timeout_s=HANG_TIMEOUT_S) as client:
             use_worker_features(client, addresses_of(cluster))
             lose_worker(client, cluster.leader().service_address)
             use_limits_and_schedules(client, cluster.leader())
@@ -351,7 +350,7 @@ def test_stored_features_survive_an_upgrade_a_failover_and_a_restore(tmp_path: P
         cluster.members[0].environment["Z4_SQL_ENABLED"] = "true"
         for peer in cluster.members:
             restart_with(cluster, peer.name, ROOT)
-        wait_for(lambda: versions_of(cluster) == {NEWEST}, TIMEOUT_S, "the newest cluster version")
+        wait_for(lambda: versions_of(cluster) == {NEWEST}, "the newest cluster version")
         # The new release derives these fields from the last error.
         assert read_state(cluster, error_fingerprint="", failures=()) == state
         state = read_state(cluster)

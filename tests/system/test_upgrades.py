@@ -16,7 +16,7 @@ from tests.system.peers import FaultyCluster, FaultyPeer
 from tests.system.releases import LAST, ROOT, restart_with, run_source, source_of, versions_of
 from tests.system.retries import NAMESPACE, Retries
 from tests.system.test_ledger_histories import chosen_seed
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli import z4t
 from z4sql.cli.cluster.members import EQUAL, check
 from z4sql.client import Client, Task, Worker, current_attempt
@@ -27,11 +27,11 @@ HERE = "tests/system/test_upgrades.py"
 
 def lead_with(cluster: FaultyCluster, peer: FaultyPeer) -> None:
     def is_leader() -> bool:
-        if (leader := cluster.leader(timeout_s=60)) is not peer:
+        if (leader := cluster.leader()) is not peer:
             z4t.main(["-t", leader.service_address, "leader", "move", peer.name])
         return leader is peer
 
-    wait_for(is_leader, 60, f"{peer.name} to be the leader")
+    wait_for(is_leader, f"{peer.name} to be the leader")
 
 
 def kill_and_restart(cluster: FaultyCluster, peer: FaultyPeer) -> None:
@@ -69,10 +69,10 @@ def test_task_with_steps_is_postponed_until_the_cluster_is_upgraded(tmp_path: Pa
                 for leader in (old, new):
                     lead_with(cluster, leader)
                     ids.append(client.create("n"))
-                    wait_for(lambda: is_postponed(ids[-1]), 60, "the task to be postponed")
+                    wait_for(lambda: is_postponed(ids[-1]), "the task to be postponed")
                 assert not runs
                 restart_with(cluster, old.name, ROOT)
-                wait_for(lambda: {task.state for task in client.list("n")} == {"done"}, 120, "the tasks")
+                wait_for(lambda: {task.state for task in client.list("n")} == {"done"}, "the tasks")
             finally:
                 worker.stop()
                 running.join()
@@ -103,14 +103,14 @@ def test_two_releases_work_together_until_all_members_run_the_new_one(
                 for leader in (second, first) if peer is second else ():
                     lead_with(cluster, leader)
                     retries.run()
-            wait_for(lambda: versions_of(cluster) == {NEWEST}, 20, "the newest cluster version")
+            wait_for(lambda: versions_of(cluster) == {NEWEST}, "the newest cluster version")
             retries.run(during=partial(kill_and_restart, cluster, cluster.leader()))
             with client.consume("n", prefetch=4) as deliveries:
                 for _, delivery in zip(range(4), deliveries, strict=False):
                     delivery.ack()
             assert check(first.service_address, 20) == EQUAL
         old_z4t = [sys.executable, "-m", "z4sql.cli.z4t", "-t", second.service_address, "task", "create", "n"]
-        subprocess.run(old_z4t, env=os.environ | late.environment, timeout=60, check=True)
+        subprocess.run(old_z4t, env=os.environ | late.environment, timeout=HANG_TIMEOUT_S, check=True)
         late.start()
         cluster.members.append(late)
         cluster.wait_healthy(late, leaderless=True)
@@ -135,7 +135,7 @@ def test_rolling_upgrade_under_load_loses_no_tasks_and_keeps_replicas_equal(
         ) -> None:
             restart_with(cluster, name, ROOT if release == RELEASE else last)
             if is_end:
-                wait_for(lambda: versions_of(cluster) == {NEWEST}, 20, "the newest cluster version")
+                wait_for(lambda: versions_of(cluster) == {NEWEST}, "the newest cluster version")
             else:
                 assert versions_of(cluster) <= {0, OLDEST}
 
@@ -164,11 +164,11 @@ def test_retried_create_runs_once_when_a_worker_waits_and_the_leader_is_killed(t
             with Client(addresses) as client:
                 retries.run()
                 for _ in range(2):
-                    wait_for(lambda: client.namespaces.consumers(NAMESPACE), 60, "the worker to connect")
+                    wait_for(lambda: client.namespaces.consumers(NAMESPACE), "the worker to connect")
                     retries.run(during=partial(kill_and_restart, cluster, cluster.leader()))
                 task_ids = [task.id for task in client.list(NAMESPACE)]
                 for task_id in task_ids:
-                    client.wait(NAMESPACE, task_id, timeout_s=120)
+                    client.wait(NAMESPACE, task_id, timeout_s=HANG_TIMEOUT_S)
         finally:
             worker.stop()
             thread.join()

@@ -18,7 +18,7 @@ import pytest
 from tests.cli.runner import run_cli
 from tests.system.idle_process import within
 from tests.system.peers import info_of
-from tests.waiting import wait_for
+from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
 from z4sql.backup.format import read_backup
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, OutcomeUnknown, Unavailable
@@ -44,7 +44,9 @@ def info(peer: PeerProcess) -> dict[str, object]:
     return response
 
 
-def leader_of(cluster: LocalCluster, among: list[PeerProcess], timeout_s: float = 60.0) -> PeerProcess:
+def leader_of(
+    cluster: LocalCluster, among: list[PeerProcess], timeout_s: float = HANG_TIMEOUT_S
+) -> PeerProcess:
     """Wait until all peers in `among` agree that one of them is the leader, and return it."""
     deadline = time.monotonic() + timeout_s
     while True:
@@ -97,7 +99,7 @@ def test_every_peer_lists_the_tasks_and_keys_shards(cluster: LocalCluster) -> No
         return is_led and tasks["members"] == keys["members"] == peers
 
     for peer in cluster.peers:
-        wait_for(lambda at=peer: are_alike(at), 10, "keys on all peers, led as the tasks are")
+        wait_for(lambda at=peer: are_alike(at), "keys on all peers, led as the tasks are")
     displayed = run_cli("z4t", "-t", cluster.peers[0].service_address, "shard", "list")
     assert displayed.stdout.split()[:4] == ["SHARD", "LEADER", "APPLIED", "MEMBERS"]
 
@@ -109,7 +111,7 @@ def test_info_prints_the_members_in_order(cluster: LocalCluster) -> None:
 
     # Members report their releases shortly after joining, and the cluster version then increases.
     newest = f'"cluster_version": {NEWEST}'
-    wait_for(lambda: newest in z4t_output() and z4t_output().count(RELEASE) > 3, 10, "all members' releases")
+    wait_for(lambda: newest in z4t_output() and z4t_output().count(RELEASE) > 3, "all members' releases")
     expected = {
         "server_id": "peer2",
         "leader_address": leader_of(cluster, cluster.peers).peer_address,
@@ -128,10 +130,10 @@ def test_leader_reports_its_load_and_member_lag(cluster: LocalCluster) -> None:
     with Client(leader.service_address) as client:
         for _ in range(20):
             client.create("status", payload=b"x")
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + HANG_TIMEOUT_S
     with grpc.insecure_channel(leader.service_address) as channel:
         while True:
-            response = channel.unary_unary("/z4.Admin/GetClusterInfo")(b"", timeout=60)
+            response = channel.unary_unary("/z4.Admin/GetClusterInfo")(b"", timeout=HANG_TIMEOUT_S)
             cluster_info = pb.ClusterInfo.FromString(response)
             if cluster_info.host.log_last_index >= 20 and not cluster_info.host.queued_commands:
                 break
@@ -144,7 +146,9 @@ def test_leader_reports_its_load_and_member_lag(cluster: LocalCluster) -> None:
     for member in cluster_info.members:
         assert member.lag_entries <= host.log_last_index and not member.needs_snapshot
         assert member.last_contact_ms < 5000
-    with urllib.request.urlopen(f"http://127.0.0.1:{leader.ports.metrics}/metrics", timeout=60) as responded:
+    with urllib.request.urlopen(
+        f"http://127.0.0.1:{leader.ports.metrics}/metrics", timeout=HANG_TIMEOUT_S
+    ) as responded:
         page = responded.read().decode()
     for worker in ("raft_loop", "applying", "flushing"):
         assert f'z4_host_busy_ratio{{worker="{worker}"}}' in page
@@ -156,7 +160,7 @@ def test_leader_reports_its_load_and_member_lag(cluster: LocalCluster) -> None:
 
 def test_every_peer_reports_the_leader_and_applied_indexes(cluster: LocalCluster) -> None:
     leader = leader_of(cluster, cluster.peers)
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + HANG_TIMEOUT_S
     for peer in cluster.peers:
         while True:
             rows = members(peer)
@@ -213,12 +217,12 @@ def test_learner_replaces_a_drained_voter(cluster: LocalCluster) -> None:
     assert (
         z4t_output("voters", "2") == "voters set to 2; a voter that is unreachable for 10 min is replaced\n"
     )
-    wait_for(lambda: len(voters()) == 2, 20, "two peers that vote")
+    wait_for(lambda: len(voters()) == 2, "two peers that vote")
     emptied = leader_of(cluster, cluster.peers)
     assert z4t_output("drain", emptied.name) == f"{emptied.name} is drained\n"
-    wait_for(lambda: voters() == names - {emptied.name}, 20, "the vote of another peer")
+    wait_for(lambda: voters() == names - {emptied.name}, "the vote of another peer")
     assert leader_of(cluster, cluster.peers) is not emptied
-    wait_for(lambda: z4t_output("plan") == "no pending changes\n", 10, "nothing left to be done")
+    wait_for(lambda: z4t_output("plan") == "no pending changes\n", "nothing left to be done")
     rejected_move = run_cli("z4t", "-t", emptied.service_address, "leader", "move", emptied.name)
     assert (rejected_move.returncode, "is draining" in rejected_move.stderr) == (2, True)
     wait_for(
@@ -226,11 +230,10 @@ def test_learner_replaces_a_drained_voter(cluster: LocalCluster) -> None:
             [member["id"] for member in info(emptied)["members"] if member.get("draining")]  # type: ignore[attr-defined]
             == [emptied.name]
         ),
-        10,
         "it knows that it is emptied",
     )
     with pytest.raises(urllib.error.HTTPError) as rejected:
-        urllib.request.urlopen(f"http://127.0.0.1:{emptied.ports.metrics}/readyz", timeout=60)
+        urllib.request.urlopen(f"http://127.0.0.1:{emptied.ports.metrics}/readyz", timeout=HANG_TIMEOUT_S)
     assert (rejected.value.code, b"draining" in rejected.value.read()) == (503, True)
     with Client(emptied.service_address) as client:
         assert client.create("emptied")
@@ -239,7 +242,7 @@ def test_learner_replaces_a_drained_voter(cluster: LocalCluster) -> None:
     audited = {json.loads(line)["action"] for line in lines if '"audit"' in line}
     assert audited >= {"set_placement", "drain_member", "use_member"}
     assert z4t_output("voters", "all") == "all peers will be voters\n"
-    wait_for(lambda: voters() == names, 20, "three peers that vote")
+    wait_for(lambda: voters() == names, "three peers that vote")
 
 
 @pytest.mark.long
@@ -267,13 +270,13 @@ def test_shard_on_a_subset_of_peers_is_reachable_through_every_peer(
     assert len(having) == 2 and having < names
     assert z4t_output(first, "shard", "create", "sessions", "--replicas", "2") == created
     (without,) = (peer for peer in cluster.peers if peer.name not in having)
-    wait_for(lambda: read_placement(without)[1] == having, 10, "who has no copy knows who does")
+    wait_for(lambda: read_placement(without)[1] == having, "who has no copy knows who does")
     z4t_output(without, "kv", "--shard", "sessions", "set", "ada", "7")
     for peer in cluster.peers:
         assert z4t_output(peer, "kv", "--shard", "sessions", "get", "ada") == "7\n"
         assert z4t_output(peer, "kv", "get", "ada", code=1) == ""
     page = f"http://{without.service_address}/v1/kv/ada?shard=sessions"
-    with urllib.request.urlopen(page, timeout=10) as responded:
+    with urllib.request.urlopen(page, timeout=HANG_TIMEOUT_S) as responded:
         assert json.load(responded)["value"] == "7"
     assert z4t_output(without, "kv", "watch", "--shard", "sessions", "--count", "1") == "set ada 7\n"
     version = json.loads(
@@ -299,14 +302,14 @@ def test_shard_on_a_subset_of_peers_is_reachable_through_every_peer(
     assert f"{without.name} because it is draining" in z4t_output(first, *adding, code=2)
     z4t_output(first, "drain", without.name, "--undo")
     z4t_output(without, *adding)
-    wait_for(lambda: read_placement(without)[2] == {without.name}, 20, "a copy to read")
+    wait_for(lambda: read_placement(without)[2] == {without.name}, "a copy to read")
     assert z4t_output(without, "bus", "query", "sessions", '{"get": {"key": "ada"}}').count("7") == 1
     assert "Pass --yes" in z4t_output(first, "shard", "delete", "sessions", code=2)
     for _ in range(2):
         assert z4t_output(first, "shard", "delete", "sessions", "--yes") == "deleted shard sessions\n"
     assert "unknown shard 'session'" in z4t_output(first, "shard", "delete", "session", "--yes", code=3)
-    wait_for(lambda: all(read_placement(peer)[1] == set() for peer in cluster.peers), 10, "it is deleted")
-    wait_for(lambda: not [*cluster.peers[0].directory.glob("db/state-4-*")], 10, "and its files")
+    wait_for(lambda: all(read_placement(peer)[1] == set() for peer in cluster.peers), "it is deleted")
+    wait_for(lambda: not [*cluster.peers[0].directory.glob("db/state-4-*")], "and its files")
 
 
 def test_adding_an_existing_member_is_rejected(cluster: LocalCluster) -> None:
@@ -345,7 +348,7 @@ def test_failover_completes_within_two_seconds_and_the_old_leader_rejoins(cluste
     with within(2.0, "a failover"):
         leader.kill()
         for peer in survivors:
-            with Client(peer.service_address, timeout_s=5) as client:
+            with Client(peer.service_address, timeout_s=HANG_TIMEOUT_S) as client:
                 ids.append(client.create("failover"))
     new_leader = leader_of(cluster, survivors)
     leader.start()
@@ -363,7 +366,7 @@ def test_writes_fail_without_a_quorum_and_resume_automatically(cluster: LocalClu
         peer.kill()
     with (
         within(8, "a write that cannot be done"),
-        Client(leader.service_address, timeout_s=3) as client,
+        Client(leader.service_address, timeout_s=EXPIRING_TIMEOUT_S) as client,
         pytest.raises(Exception) as ended,
     ):
         client.create("minority", request_id="first")
@@ -372,7 +375,7 @@ def test_writes_fail_without_a_quorum_and_resume_automatically(cluster: LocalClu
         peer.start()
     for peer in others:
         cluster.wait_healthy(peer)
-    with Client([peer.service_address for peer in cluster.peers], timeout_s=60) as client:
+    with Client([peer.service_address for peer in cluster.peers], timeout_s=HANG_TIMEOUT_S) as client:
         client.create("minority", request_id="first")
         client.create("minority", request_id="second")
     assert count(leader, "minority") == 2

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.system.releases import ROOT
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.testing import TestCluster
 
@@ -58,7 +59,7 @@ def test_testing_cluster_and_handler_processes_ignore_the_working_directory(
         subprocess.Popen([sys.executable, application / "main.py", cluster.address]) as worker,
     ):
         try:
-            assert cluster.client.wait("n", cluster.client.create("n"), timeout_s=60) == b"hello"
+            assert cluster.client.wait("n", cluster.client.create("n"), timeout_s=HANG_TIMEOUT_S) == b"hello"
         finally:
             worker.terminate()
     assert not imported.exists()

@@ -32,7 +32,7 @@ from raftcore.host.host import Host
 from raftcore.replica import ReplicaStatus
 from tests.rpc.plain_calls import call
 from tests.system.idle_process import within
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.cluster.peer_state import PeerState
@@ -71,7 +71,7 @@ def send_http(
     ``body`` is bytes, an iterable of chunks, or a dict to send as JSON. The method defaults to GET without a
     body and to POST with one.
     """
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=HANG_TIMEOUT_S)
     try:
         sent = json.dumps(body).encode() if isinstance(body, dict) else body
         connection.request(
@@ -232,14 +232,14 @@ def test_request_size_limit_applies_to_plain_and_compressed_bodies(port: int) ->
         send_http(port, CREATE, b"{}", {"content-encoding": "br"}),
     ]
     assert [response.status for response in rejected] == [413, 400, 501]
-    with socket.create_connection(("127.0.0.1", port), timeout=60) as connection:
+    with socket.create_connection(("127.0.0.1", port), timeout=HANG_TIMEOUT_S) as connection:
         head = f"POST {CREATE} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n"
         connection.sendall(f"{head}content-length: {17 << 20}\r\nexpect: 100-continue\r\n\r\n".encode())
         assert connection.recv(100).startswith(b"HTTP/1.1 413 ")
 
 
 def test_chunked_body_is_rejected_at_size_limit(port: int) -> None:
-    with socket.create_connection(("127.0.0.1", port), timeout=60) as connection:
+    with socket.create_connection(("127.0.0.1", port), timeout=HANG_TIMEOUT_S) as connection:
         head = f"POST {CREATE} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n"
         connection.sendall(f"{head}transfer-encoding: chunked\r\n\r\n".encode())
         chunk = b"100000\r\n" + b" " * (1 << 20) + b"\r\n"
@@ -256,7 +256,8 @@ def test_total_memory_of_request_bodies_is_bounded(port: int) -> None:
     part = b" " * (15 << 20)
     with ExitStack() as stack, ThreadPoolExecutor(5) as pool:
         senders = [
-            stack.enter_context(socket.create_connection(("127.0.0.1", port), timeout=60)) for _ in range(5)
+            stack.enter_context(socket.create_connection(("127.0.0.1", port), timeout=HANG_TIMEOUT_S))
+            for _ in range(5)
         ]
         for sender in senders:
             sender.sendall(f"{head}content-length: {16 << 20}\r\n\r\n".encode())
@@ -268,7 +269,6 @@ def test_total_memory_of_request_bodies_is_bounded(port: int) -> None:
         )
     wait_for(
         lambda: send_http(port, CREATE, {"namespace": "json", "payload_text": "x" * (1 << 20)}).status == 200,
-        20,
         "room again",
     )
 
@@ -399,10 +399,10 @@ def test_readiness_probe_reports_why_peer_is_not_ready(tmp_path: Path) -> None:
         assert created["forwardedTo"] == first.service_address
         assert passes_container_probe(second)
         first.kill()
-        wait_for(lambda: obstacle(second).startswith("leaderless: "), 10, "the loss of the leader")
+        wait_for(lambda: obstacle(second).startswith("leaderless: "), "the loss of the leader")
         assert send_http(second.ports.service, "/livez").status == 200
         first.start()
-        wait_for(lambda: send_http(second.ports.service, "/readyz").status == 200, 20, "a leader again")
+        wait_for(lambda: send_http(second.ports.service, "/readyz").status == 200, "a leader again")
 
 
 async def test_peer_is_not_ready_while_starting_joining_or_stopping(tmp_path: Path) -> None:
@@ -498,7 +498,7 @@ def test_http_uses_same_tokens_and_roles_as_grpc(tmp_path: Path) -> None:
 
 def get_error(peer: PeerProcess, metadata: tuple[tuple[str, str], ...]) -> CallError:
     with grpc.insecure_channel(peer.service_address) as channel, pytest.raises(grpc.RpcError) as rejected:
-        channel.unary_unary(CREATE)(b"", metadata=metadata, timeout=60)
+        channel.unary_unary(CREATE)(b"", metadata=metadata, timeout=HANG_TIMEOUT_S)
     return CallError.from_rpc_error(rejected.value)
 
 
@@ -529,7 +529,7 @@ def test_floods_of_tiny_chunks_and_frames_do_not_block_other_clients(peer: PeerP
     updates += bytes((0, 0, 4, 8, 0, 0, 0, 0, 0, 0, 0, 0, 1)) * 300_000
     slowest_s = 0.0
     for flood in (chunked, updates):
-        with socket.create_connection(("127.0.0.1", port), timeout=60) as connection:
+        with socket.create_connection(("127.0.0.1", port), timeout=HANG_TIMEOUT_S) as connection:
             sending = threading.Thread(target=_send, args=(connection, flood))
             sending.start()
             while sending.is_alive():

@@ -15,7 +15,7 @@ from typing import Any
 import pymysql
 import pytest
 
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.app import App
 from z4sql.app.policies import PolicyReconciler
@@ -48,8 +48,8 @@ def explain(port: int, namespace: str, task_id: str, user: str = "root", passwor
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[TestCluster]:
-    with TestCluster(timeout_s=60) as started:
-        wait_for(lambda: is_serving_sql(started.sql_port), 60, "the SQL port")
+    with TestCluster(timeout_s=HANG_TIMEOUT_S) as started:
+        wait_for(lambda: is_serving_sql(started.sql_port), "the SQL port")
         yield started
 
 
@@ -76,7 +76,7 @@ def test_late_task_is_explained_by_the_pause_the_limit_and_the_missing_worker(cl
             cluster.clock.advance(seconds=5)
             return cause in explain(port, "late.mail", task_id)
 
-        wait_for(is_recorded, 60, cause)
+        wait_for(is_recorded, cause)
 
     wait_for_cause("the namespace had no consumer")
     client.namespaces.set("late.mail", max_concurrency=0)
@@ -84,7 +84,7 @@ def test_late_task_is_explained_by_the_pause_the_limit_and_the_missing_worker(cl
     wait_for_cause("had reached its concurrency limit of 0")
     client.namespaces.set("late.mail", max_concurrency=5)
     finish(client, "late.mail")
-    wait_for(lambda: "until now" not in explain(port, "late.mail", task_id), 60, "the end of the backlog")
+    wait_for(lambda: "until now" not in explain(port, "late.mail", task_id), "the end of the backlog")
     text = explain(port, "late.mail", task_id)
     for part in ("The task completed", "was paused", "It was resumed", "no consumer", "from none to 0"):
         assert part in text
@@ -107,7 +107,7 @@ def test_removal_is_explained_when_a_retry_has_moved_the_task(cluster: TestClust
     assert "may have deleted it" in explain(port, "moved.purged", purged)
     client.cancel("moved.retained", retained)
     cluster.clock.advance(hours=25)
-    wait_for(lambda: "does not exist" in explain(port, "moved.retained", retained), 60, "retention")
+    wait_for(lambda: "does not exist" in explain(port, "moved.retained", retained), "retention")
     assert "Retention may have removed it" in explain(port, "moved.retained", retained)
 
 
@@ -128,7 +128,7 @@ def test_missing_task_is_explained_by_the_change_that_removed_it(
     client.reschedule("gone", moved, cluster.clock.now() + HOUR * 51)
     client.change_tasks("gone", "purge", deliver_to=cluster.clock.now() + HOUR * 52, states=["scheduled"])
     cluster.clock.advance(hours=25)
-    wait_for(lambda: "Retention may have removed it" in explain(port, "gone", retained), 60, "retention")
+    wait_for(lambda: "Retention may have removed it" in explain(port, "gone", retained), "retention")
     assert "purge" not in explain(port, "gone", retained)
     assert "may have deleted it: the purge deleted 102 scheduled tasks" in explain(port, "gone", purged)
     assert "may have deleted it" in explain(port, "gone", moved)
@@ -142,7 +142,7 @@ def test_missing_task_is_explained_by_the_change_that_removed_it(
     client.namespaces.delete("gone")
     assert "Its namespace was deleted" in explain(port, "gone", holder)
     sql = "SELECT tasks FROM changes WHERE namespace LIKE 'gon%' AND kind = 'namespace_deleted'"
-    wait_for(lambda: query(port, sql) == [(1,)], 60, "the row in the SQL replica")
+    wait_for(lambda: query(port, sql) == [(1,)], "the row in the SQL replica")
     with pytest.raises(pymysql.MySQLError, match="must name the namespace"):
         query(port, "SELECT * FROM task_explanations WHERE namespace = 'gone'")
 
@@ -170,9 +170,9 @@ def test_every_kind_of_change_is_recorded_once_and_survives_a_restart(cluster: T
         for change in ("pause", "resume", "run_now", "delete"):
             getattr(client.schedules, change)("kinds.send")
     cluster.restart(crash=True)
-    wait_for(lambda: is_serving_sql(cluster.sql_port), 60, "the SQL port")
+    wait_for(lambda: is_serving_sql(cluster.sql_port), "the SQL port")
     sql = "SELECT kind, tasks, LEFT(reason, 9), detail FROM changes WHERE namespace LIKE 'k%' AND reason > ''"
-    wait_for(lambda: "schedule_deleted" in str(query(cluster.sql_port, sql)), 60, "the replayed log")
+    wait_for(lambda: "schedule_deleted" in str(query(cluster.sql_port, sql)), "the replayed log")
     rows = query(cluster.sql_port, f"{sql} ORDER BY at")
     assert [row[:2] for row in rows] == [
         *(("settings_changed", None), ("canceled", 1), ("updated", 1), ("run_now", 3), ("canceled", 3)),
@@ -194,9 +194,7 @@ def test_concurrent_queries_on_alerts_do_not_exhaust_the_query_slots(cluster: Te
     sql = "SELECT COUNT(*) FROM alerts, namespaces WHERE kind = 'note' AND message NOT LIKE '%still running%'"
     with ThreadPoolExecutor(12) as threads:
         assert list(threads.map(query, [cluster.sql_port] * 12, [sql] * 12)) == [[(0,)]] * 12
-    wait_for(
-        lambda: not query(cluster.sql_port, "SELECT 1 FROM alerts WHERE kind = 'note'"), 60, "all checks"
-    )
+    wait_for(lambda: not query(cluster.sql_port, "SELECT 1 FROM alerts WHERE kind = 'note'"), "all checks")
 
 
 def post(peer: PeerProcess, path: str, body: object, headers: dict[str, str | bytes]) -> int:
@@ -225,18 +223,16 @@ def test_author_is_authenticated_through_a_follower_and_diagnosis_works_without_
         second.environment["Z4_SQL_ENABLED"] = "false"
         peers.start_joining()
         port = first.ports.sql
-        wait_for(lambda: is_serving_sql(port), 60, "the SQL port")
+        wait_for(lambda: is_serving_sql(port), "the SQL port")
 
         def select(sql: str, user: str = "ada") -> list[tuple[Any, ...]]:
             return query(port, sql, user, "pw")
 
-        with Client(first.service_address, token=TOKENS["root"], timeout_s=60) as client:
+        with Client(first.service_address, token=TOKENS["root"], timeout_s=HANG_TIMEOUT_S) as client:
             client.namespaces.pause("b.secret")
             other = client.create("b.secret")
             ids = [client.create("a.mail", deliver_at=datetime.now(UTC) - HOUR) for _ in range(3)]
-        wait_for(
-            lambda: select("SELECT COUNT(*) FROM members WHERE role = 'follower'") == [(1,)], 60, "voters"
-        )
+        wait_for(lambda: select("SELECT COUNT(*) FROM members WHERE role = 'follower'") == [(1,)], "voters")
         forged: dict[str, str | bytes] = {"z4-forwarded-user": "root", "z4-forwarded-address": "10.0.0.1:1"}
         for peer, task_id in zip(peers.peers, ids, strict=False):
             body = {"namespace": "a.mail", "task_id": task_id, "cancel": {}}
@@ -246,7 +242,7 @@ def test_author_is_authenticated_through_a_follower_and_diagnosis_works_without_
             assert post(peer, path, body, {**forged, "z4-reason": "für%20Zoë%00!".encode()}) == 200
         sql = "SELECT user, LEFT(address, 9), reason, task_id FROM changes WHERE kind = 'canceled'"
         expected = [("ada", "127.0.0.9", "für Zoë !", task_id) for task_id in ids[:2]]
-        wait_for(lambda: select(sql) == expected, 60, "the rows in the SQL replica")
+        wait_for(lambda: select(sql) == expected, "the rows in the SQL replica")
         sql = f"SELECT user, reason FROM task_events WHERE namespace = 'a.mail' AND task_id = '{ids[1]}'"
         assert select(sql) == [(None, None), ("ada", "für Zoë !")]
         assert "by ada from 127.0.0.9" in explain(port, "a.mail", ids[1], "ada", "pw")
@@ -256,28 +252,26 @@ def test_author_is_authenticated_through_a_follower_and_diagnosis_works_without_
         assert {name for (name,) in select("SELECT namespace FROM alerts")} - {None} == {"a.mail"}
 
         second.kill()
-        wait_for(lambda: "quorum is lost" in str(select("SELECT message FROM alerts")), 60, "the alert")
-        wait_for(lambda: "has no leader" in str(select("SELECT message FROM alerts")), 60, "no leader")
+        wait_for(lambda: "quorum is lost" in str(select("SELECT message FROM alerts")), "the alert")
+        wait_for(lambda: "has no leader" in str(select("SELECT message FROM alerts")), "no leader")
         assert explain(port, "a.mail", ids[2], "ada", "pw").startswith("This peer cannot reach a leader")
         second.start()
-        wait_for(
-            lambda: "had no leader for" in explain(port, "a.mail", ids[2], "ada", "pw"), 60, "the outage"
-        )
+        wait_for(lambda: "had no leader for" in explain(port, "a.mail", ids[2], "ada", "pw"), "the outage")
 
 
 def test_outage_after_a_crash_starts_at_the_last_write(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(1)) as peers:
         (peer,) = peers.peers
         peers.start_joining()
-        with Client(peer.service_address, timeout_s=60) as client:
+        with Client(peer.service_address, timeout_s=HANG_TIMEOUT_S) as client:
             before = datetime.now(UTC)
             client.create("mail")
         peer.kill()
         killed_at = datetime.now(UTC)
-        wait_for(lambda: datetime.now(UTC) - killed_at > timedelta(seconds=4), 60, "a long enough outage")
+        wait_for(lambda: datetime.now(UTC) - killed_at > timedelta(seconds=4), "a long enough outage")
         peer.start()
-        wait_for(lambda: is_serving_sql(peer.ports.sql), 60, "the SQL port")
+        wait_for(lambda: is_serving_sql(peer.ports.sql), "the SQL port")
         sql = "SELECT detail->>'$.since' FROM changes WHERE kind = 'outage'"
-        wait_for(lambda: query(peer.ports.sql, sql), 60, "the outage")
+        wait_for(lambda: query(peer.ports.sql, sql), "the outage")
         ((since,),) = query(peer.ports.sql, sql)
         assert before - timedelta(seconds=1) <= datetime.fromisoformat(since) <= killed_at

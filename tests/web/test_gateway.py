@@ -25,6 +25,7 @@ from tests.h2rpc.frames import (
     literal,
     response_to,
 )
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.methods import Context, Methods
 from z4sql.web import gateway as json_calls
@@ -36,7 +37,6 @@ from z4sql.web.kv import KeyValueEndpoints
 pytestmark = pytest.mark.fast
 
 PATH = "/z4.Collection/CreateTask"
-WAIT_S = 20.0
 
 
 class Client:
@@ -105,7 +105,7 @@ async def test_stalled_uploads_are_evicted_to_admit_others(path: str) -> None:
     for client in stuck:
         client.send(b" ", more=True)
     body = json.dumps({"namespace": "a", "payload_text": "x" * 150_000}).encode()
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         for _ in range(3):
             client = Client(calls)
             for at in range(0, len(body), 10_000):
@@ -133,7 +133,7 @@ async def test_request_parsing_stops_when_client_disconnects(
     leaving.send(b'{"namespace": "endless"}' + b" " * 40_000)
     waiting.send(b'{"namespace": "a"}' + b" " * 40_000)
     leaving.leave()
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         await asyncio.gather(leaving.finished, waiting.finished)
     assert (leaving.status, waiting.status) == (499, 200)
 
@@ -152,7 +152,7 @@ async def test_large_requests_of_one_client_do_not_delay_others(
         read_message(data, message, on_value)
         read.append(message.namespace)  # type: ignore[attr-defined]  # of the one method that is called
         if message.namespace == "much":  # type: ignore[attr-defined]
-            free.wait(WAIT_S)
+            free.wait(HANG_TIMEOUT_S)
 
     def send(namespace: str, host: str, size: int, *, packed: bool = False) -> Client:
         body = b'{"namespace": "%s"}' % namespace.encode() + b" " * size
@@ -163,7 +163,7 @@ async def test_large_requests_of_one_client_do_not_delay_others(
 
     monkeypatch.setattr(json_calls, "read_message", counted)
     flood = [send("much", "a", 600_000) for _ in range(4)]
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while not read:
             await asyncio.sleep(0.001)
         for size, packed in ((0, False), (0, True), (100_000, False), (100_000, True)):
@@ -191,7 +191,7 @@ async def test_call_interrupted_by_shutdown_reports_unknown_outcome(version: str
 
     async def wait(_data: bytes, _context: Context) -> bytes:
         started.set()
-        await asyncio.sleep(60)
+        await asyncio.Event().wait()
         raise AssertionError
 
     methods = Methods()
@@ -207,7 +207,7 @@ async def test_call_interrupted_by_shutdown_reports_unknown_outcome(version: str
         lines = b"".join(b"%b: %b\r\n" % field for field in ((b"host", b"a"), *fields))
         sent = b"POST %b HTTP/1.1\r\n%b\r\n{}" % (PATH.encode(), lines)
     response_task = asyncio.ensure_future(response_to(listener.port, sent))
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         await started.wait()
         await listener.stop(0.1)
         assert b'"code": "unavailable"' in (response := await response_task)

@@ -19,7 +19,7 @@ from starlette.requests import Request
 from tests.services.contexts import build_context
 from tests.tasks.life_history import History
 from tests.tasks.stores import add_tasks, open_machine
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.rpc.errors import CallError
 from z4sql.services.live_tables import LiveRows, LiveTables
 from z4sql.tasks.model import NewTask
@@ -144,11 +144,12 @@ async def test_overview_is_incomplete_until_charts_are_loaded(
     add_tasks(machine, [NewTask("mail", {}, b"", NOW_US)])
     assert not await is_complete()
     Sql.ready.set()
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while not await is_complete():
             await asyncio.sleep(0.01)
         Sql.ready.clear()
-        monkeypatch.setattr(overview, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 3600))
+        hour_s = 3600
+        monkeypatch.setattr(overview, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + hour_s))
         assert not await is_complete(), "the charts are an hour old"
         Sql.ready.set()
         Sql.problem = CallError(StatusCode.UNAVAILABLE, "SQL is disabled")
@@ -160,7 +161,7 @@ async def test_overview_is_incomplete_until_charts_are_loaded(
 
 
 def test_sleep_neither_hides_a_failure_nor_counts_as_lateness() -> None:
-    with TestCluster(timeout_s=60) as cluster:
+    with TestCluster(timeout_s=HANG_TIMEOUT_S) as cluster:
         client = cluster.client
         for namespace, sleep in (("long", timedelta(days=14)), ("short", timedelta(hours=1))):
             client.namespaces.set(namespace, min_backoff=timedelta(hours=1))
@@ -175,11 +176,11 @@ def test_sleep_neither_hides_a_failure_nor_counts_as_lateness() -> None:
                     getattr(delivery, delivery.task.metadata["outcome"])("offer rejected")
 
         def fetch_complete() -> Any:
-            with urlopen(f"http://{cluster.address}/v1/overview", timeout=60) as response:  # noqa: S310
+            with urlopen(f"http://{cluster.address}/v1/overview", timeout=HANG_TIMEOUT_S) as response:  # noqa: S310
                 content = json.load(response)
             return sum(error["tasks"] for error in content["errors"]) == 4 and content
 
-        content = wait_for(fetch_complete, 90, "the errors of all four tasks")
+        content = wait_for(fetch_complete, "the errors of all four tasks")
         (error,) = content["errors"]
         assert sorted(error["namespaces"]) == ["long", "short"]
         first_due = min(task.deliver_at for task in client.list("long"))
@@ -193,18 +194,18 @@ def test_blocked_group_raises_alert() -> None:
     with TestCluster() as cluster:
 
         def list_alerts() -> list[str]:
-            with urlopen(f"http://{cluster.address}/v1/overview", timeout=60) as response:  # noqa: S310
+            with urlopen(f"http://{cluster.address}/v1/overview", timeout=HANG_TIMEOUT_S) as response:  # noqa: S310
                 return [item["text"] for item in json.load(response)["alerts"]]
 
         cluster.client.namespaces.set("orders", min_backoff=timedelta(hours=1))
         first = cluster.client.create("orders", group="order 7")
         with cluster.client.consume("orders") as consumer:
             next(iter(consumer)).nack("out of stock")
-            wait_for(lambda: cluster.client.get("orders", first).last_error, 20, "a failure")
+            wait_for(lambda: cluster.client.get("orders", first).last_error, "a failure")
             for _ in range(12):
                 cluster.client.create("orders", group="order 7")
             cluster.clock.advance(timedelta(minutes=15))
-            wait_for(lambda: any("'order 7'" in text for text in list_alerts()), 90, "an alert for the group")
+            wait_for(lambda: any("'order 7'" in text for text in list_alerts()), "an alert for the group")
             (alert,) = list_alerts()
             assert alert.startswith("has 12 tasks blocked since ")
             assert alert.endswith(": no task of group 'order 7' has started recently")

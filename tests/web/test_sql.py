@@ -18,7 +18,7 @@ import pytest
 
 from tests.system.idle_process import within
 from tests.system.peers import children_of, info_of
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from tests.web.test_app_endpoints import send_http
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
@@ -57,9 +57,7 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
         peer.environment["Z4_ACCESS_FILE"] = str(access)
         cluster.form()
         port = peer.ports.service
-        wait_for(
-            lambda: send_http(port, "/v1/sql", {"query": "DO 1"}, as_user(READER)).status == 200, 20, "SQL"
-        )
+        wait_for(lambda: send_http(port, "/v1/sql", {"query": "DO 1"}, as_user(READER)).status == 200, "SQL")
         for namespace in ("mail_a", "mail_a", "other"):
             task = {"namespace": namespace, "tts_seconds": 60, "payload_text": "é"}
             assert send_http(port, "/z4.Collection/CreateTask", task, as_user(PRODUCER)).status == 200
@@ -155,7 +153,7 @@ def test_query_appears_in_processlist_and_can_be_killed(port: int) -> None:
     slow = "SELECT SLEEP(20), 'listed'"
     with ThreadPoolExecutor(1) as pool:
         request = pool.submit(send_http, port, "/v1/sql", {"query": slow}, as_user(READER))
-        wait_for(listed, 20, "the query is listed")
+        wait_for(listed, "the query is listed")
         ((number, user, command),) = listed()
         assert (user, command) == ("reader", "Query")
         assert (
@@ -163,7 +161,7 @@ def test_query_appears_in_processlist_and_can_be_killed(port: int) -> None:
             == 1095
         )
         assert send_http(port, "/v1/sql", {"query": f"KILL QUERY {number}"}, as_user(READER)).status == 200
-        response = request.result(20)
+        response = request.result(HANG_TIMEOUT_S)
     assert (response.status, response.content["code"]) == (400, 1317)
     assert listed() == []
 
@@ -182,10 +180,10 @@ def test_user_cannot_take_all_query_slots(port: int) -> None:
         def find_responded() -> list[HTTPConnection]:
             return [item for item in connections if select.select([item.sock], [], [], 0)[0]]
 
-        wait_for(lambda: len(find_responded()) >= 16, 20, "16 rejected queries")
+        wait_for(lambda: len(find_responded()) >= 16, "16 rejected queries")
         assert {json.load(item.getresponse())["code"] for item in find_responded()} == {1040}
         assert send_http(port, "/v1/sql", {"query": "SELECT 1"}, as_user(READER)).content["rows"] == [[1]]
-    wait_for(lambda: send_http(port, "/v1/sql", {"query": "DO 1"}, headers).status == 200, 20, "a free slot")
+    wait_for(lambda: send_http(port, "/v1/sql", {"query": "DO 1"}, headers).status == 200, "a free slot")
 
 
 def test_token_determines_permissions(port: int) -> None:
@@ -241,7 +239,7 @@ def test_concurrent_overview_requests_share_sql_queries(port: int) -> None:
     def fetch_overview(_: int = 0) -> dict[str, object]:
         return send_http(port, "/v1/overview", headers=as_user(READER)).content
 
-    wait_for(lambda: fetch_overview()["is_complete"], 30, "charts")
+    wait_for(lambda: fetch_overview()["is_complete"], "charts")
     before = statements()
     with ThreadPoolExecutor(10) as pool:
         assert all(content["namespaces"] for content in pool.map(fetch_overview, range(50)))
@@ -250,7 +248,7 @@ def test_concurrent_overview_requests_share_sql_queries(port: int) -> None:
 
 def test_overview_agrees_with_sql_and_prometheus(port: int) -> None:
     number, dead = 300, 12
-    with Client(f"127.0.0.1:{port}", token=CONSUMER, timeout_s=30) as client:
+    with Client(f"127.0.0.1:{port}", token=CONSUMER, timeout_s=HANG_TIMEOUT_S) as client:
         client.create_many([NewTask("mail_done")] * number)
         with client.consume("mail_done", limit=number) as deliveries:
             for at, delivery in enumerate(deliveries):
@@ -260,7 +258,7 @@ def test_overview_agrees_with_sql_and_prometheus(port: int) -> None:
         content: dict[str, Any] = send_http(port, "/v1/overview", headers=as_user(READER)).content
         return content if content["done_last_hour"] >= number - dead else None
 
-    content = wait_for(fetch_overview, 60, "the overview to count all done tasks")
+    content = wait_for(fetch_overview, "the overview to count all done tasks")
     assert [(item["example"], item["tasks"]) for item in content["errors"]] == [("no route", dead)]
     assert (content["dead"], content["done_last_hour"]) == (dead, number - dead)
     assert [item["text"] for item in content["alerts"]] == [f"has {dead} new dead tasks in the last hour"]
@@ -286,16 +284,16 @@ def test_overview_reports_errors_when_many_namespaces_are_overdue(port: int) -> 
         return content
 
     an_hour_ago = datetime.now(UTC) - timedelta(hours=1)
-    with Client(f"127.0.0.1:{port}", token=CONSUMER, timeout_s=30) as client:
+    with Client(f"127.0.0.1:{port}", token=CONSUMER, timeout_s=HANG_TIMEOUT_S) as client:
         client.create_many([NewTask(f"mail_{n}", deliver_at=an_hour_ago) for n in range(25)])
         client.create("mail_lost")
         with client.consume("mail_lost", limit=1) as deliveries:
             assert next(iter(deliveries)).dead("no such host") is Outcome.DONE
     before = wait_for(
-        lambda: (content := fetch_overview())["overdue"] >= 25 and content, 30, "what waits is told"
+        lambda: (content := fetch_overview())["overdue"] >= 25 and content, "what waits is told"
     )
     content = wait_for(
-        lambda: (content := fetch_overview())["from"] > before["from"] and content, 90, "new charts"
+        lambda: (content := fetch_overview())["from"] > before["from"] and content, "new charts"
     )
     assert "no such host" in {item["example"] for item in content["errors"]}
 
@@ -307,7 +305,7 @@ def test_query_is_rejected_when_sql_is_disabled(tmp_path: Path) -> None:
         rejected = send_http(peer.ports.service, "/v1/sql", {"query": "SELECT 1"})
         assert rejected.status == 503 and "Z4_SQL_ENABLED" in rejected.text
         known = wait_for(
-            lambda: (info := info_of(peer)) and info.members[0].service_address and info, 10, "its addresses"
+            lambda: (info := info_of(peer)) and info.members[0].service_address and info, "its addresses"
         )
         assert known.members[0].sql_address == ""
         assert not children_of(peer.pid or 0)

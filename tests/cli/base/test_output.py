@@ -15,6 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.base.completion import collect_completions, generate_script
 from z4sql.cli.base.errors import CommandError
 from z4sql.cli.base.output import bytes_json, clip, confirm, print_pairs, print_table, task_json, width
@@ -354,7 +355,7 @@ def completed(shell: str, tmp_path: Path, line: str) -> set[str]:
     flags = {"bash": ["--norc"], "zsh": ["-f"], "fish": ["--no-config"]}[shell]
     environment = os.environ | {"HOME": str(tmp_path), "ZDOTDIR": str(tmp_path)}
     done = subprocess.run(
-        [shell, *flags, "-c", code], capture_output=True, text=True, timeout=60, env=environment
+        [shell, *flags, "-c", code], capture_output=True, text=True, timeout=HANG_TIMEOUT_S, env=environment
     )
     assert done.returncode == 0 and not done.stderr, done.stderr
     # In real use, zsh itself filters the candidates by the typed prefix.
@@ -379,5 +380,5 @@ def test_scripts_are_accepted_by_their_shells(shell: str, tmp_path: Path) -> Non
         pytest.skip(f"{shell} is not installed")
     path = tmp_path / "script"
     path.write_text(generate_script(shell, collect_completions(make_parser())))
-    done = subprocess.run([shell, "-n", str(path)], capture_output=True, text=True, timeout=60)
+    done = subprocess.run([shell, "-n", str(path)], capture_output=True, text=True, timeout=HANG_TIMEOUT_S)
     assert done.returncode == 0, done.stderr

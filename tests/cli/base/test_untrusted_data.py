@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.runner import run_cli
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli import z4t
 from z4sql.cli.base.terminal import escape_controls
 from z4sql.testing import TestCluster
@@ -23,7 +24,7 @@ HOSTILE = "\x1b]0;title\x07\x9b2J\x7f\r\u202e"
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[TestCluster]:
-    with TestCluster(timeout_s=60) as started:
+    with TestCluster(timeout_s=HANG_TIMEOUT_S) as started:
         yield started
 
 

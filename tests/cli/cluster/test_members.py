@@ -169,7 +169,7 @@ def test_commands_fail_fast_and_name_the_unreachable_member_when_there_is_no_lea
     first, second, _ = peers
     second.send_signal(signal.SIGSTOP)
     try:
-        wait_for(lambda: z4t.main(["-t", first.service_address, "health"]) != 0, 10, "a leader that knows")
+        wait_for(lambda: z4t.main(["-t", first.service_address, "health"]) != 0, "a leader that knows")
         capsys.readouterr()
         for words in changes:
             endpoints = f"{second.service_address},{first.service_address}"

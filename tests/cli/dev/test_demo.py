@@ -10,7 +10,7 @@ import httpx
 import pytest
 
 from tests.cli.runner import run_cli
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.demo_traffic import DEPARTURES, INCIDENT_QUERY
 from z4sql.testing import TestCluster
 from z4sql.testing.ports import free_ports
@@ -22,24 +22,26 @@ def test_demo_stages_an_incident_on_an_existing_cluster() -> None:
 
     The demo runs this way in containers, where it may start before the peers.
     """
-    with TestCluster(timeout_s=60) as cluster:
+    with TestCluster(timeout_s=HANG_TIMEOUT_S) as cluster:
         command = [sys.executable, "-m", "z4sql.cli.z4", "demo", "-t", cluster.address]
         demo = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
 
         def find_incident() -> list[list[object]]:
             response = httpx.post(
-                f"http://{cluster.address}/v1/sql", json={"query": INCIDENT_QUERY}, timeout=60
+                f"http://{cluster.address}/v1/sql", json={"query": INCIDENT_QUERY}, timeout=HANG_TIMEOUT_S
             )
             return [row[:2] for row in response.json().get("rows", ()) if row[0] == "ValueError"]
 
         try:
-            assert wait_for(find_incident, 240, "the incident") == [["ValueError", "worker-2:57/2.4.0"]]
+            assert wait_for(find_incident, "the incident", timeout_s=2 * HANG_TIMEOUT_S) == [
+                ["ValueError", "worker-2:57/2.4.0"]
+            ]
             assert any(task.state == "done" for task in cluster.client.list(DEPARTURES))
             dead = next(iter(cluster.client.list("airline.send_boarding_pass", states=["dead"])))
             assert "sending the boarding pass" in cluster.client.get(dead.namespace, dead.id).failures[0].log
         finally:
             demo.send_signal(signal.SIGTERM)
-        assert (demo.communicate(timeout=60)[1], demo.returncode) == ("", 0)
+        assert (demo.communicate(timeout=HANG_TIMEOUT_S)[1], demo.returncode) == ("", 0)
 
 
 def test_demo_rejects_local_cluster_options_when_a_target_is_given() -> None:

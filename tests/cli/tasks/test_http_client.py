@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.tasks.endpoints import create_endpoint
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access.certificates import create_certificates
 from z4sql.cli.base.errors import CommandError
 from z4sql.cli.tasks.throttle import Throttle
@@ -173,10 +174,10 @@ def test_throttle_ramps_up_from_one_request_after_a_pause() -> None:
     assert throttle.pause(failed, 0)
     throttle.release(failed)
     throttle.release(late)
-    probe = throttle.acquire(60)
+    probe = throttle.acquire(HANG_TIMEOUT_S)
     assert throttle.acquire(0.6) is None
     throttle.release(probe)
-    first, second = throttle.acquire(60), throttle.acquire(60)
+    first, second = throttle.acquire(HANG_TIMEOUT_S), throttle.acquire(HANG_TIMEOUT_S)
     assert second - first > 0.39 and throttle.acquire(0.5) is None
 
 

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 from standardwebhooks import Webhook
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.tasks.push import retry_after_s
 from z4sql.client import Client, TaskFailed
 from z4sql.testing import TestCluster
@@ -76,7 +77,7 @@ class Hook(BaseHTTPRequestHandler):
 
 def ended(client: Client, task_id: str) -> str:
     try:
-        return client.wait("hooks", task_id, timeout_s=30).decode()
+        return client.wait("hooks", task_id, timeout_s=HANG_TIMEOUT_S).decode()
     except TaskFailed as problem:
         return f"{problem.state}: {problem.last_error}"
 
@@ -138,7 +139,7 @@ def test_push_signs_each_task_and_settles_it_by_the_http_response(
             finally:
                 hooks.shutdown()
         pushing.send_signal(signal.SIGTERM)
-        assert pushing.wait(60) == 0
+        assert pushing.wait(HANG_TIMEOUT_S) == 0
     finally:
         pushing.kill()
         pushing.communicate()

@@ -62,7 +62,7 @@ class Shop:
             tasks = self.find_tasks(result)
             return tuple(task.state for task in tasks) == states and tasks[-1]
 
-        return wait_for(find_last, 15, f"states {states}")
+        return wait_for(find_last, f"states {states}")
 
 
 def read_lines(path: Path) -> list[str]:
@@ -85,7 +85,7 @@ def run_worker(
             command, cwd=source, env=environment, stdout=output, stderr=output, start_new_session=True
         )
     try:
-        wait_for(lambda: " ready." in log.read_text() or worker.poll() is not None, 30, "a ready worker")
+        wait_for(lambda: " ready." in log.read_text() or worker.poll() is not None, "a ready worker")
         assert worker.poll() is None
         yield worker
     finally:

@@ -31,7 +31,7 @@ from tests.contrib.celery.application import (
     total,
 )
 from tests.system.peers import FaultyCluster
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
@@ -39,8 +39,6 @@ from z4sql.client import Client, UnknownToken
 from z4sql.contrib.celery import envelopes
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.testing import TestCluster
-
-TIMEOUT_S = 45
 
 
 @pytest.fixture(scope="module")
@@ -65,7 +63,7 @@ def query(cluster: TestCluster, statement: str, *arguments: object) -> Any:
 
 
 def ping(app: Celery) -> Any:
-    return app.control.ping(timeout=TIMEOUT_S, limit=1)
+    return app.control.ping(timeout=HANG_TIMEOUT_S, limit=1)
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "solo"])
@@ -84,9 +82,9 @@ def test_application_runs_on_each_pool(cluster: TestCluster, shop: Shop, tmp_pat
         summed = chord([add.s(1, 2), add.s(3, 4) | add.s(5)], total.s()).delay()
         failed, failed_late = fail.delay("ana"), fail_late.delay("bo")
         delayed = add.apply_async((2, 3), countdown=0.5)
-        assert (summed.get(TIMEOUT_S), delayed.get(TIMEOUT_S)) == (15, 5)
+        assert (summed.get(HANG_TIMEOUT_S), delayed.get(HANG_TIMEOUT_S)) == (15, 5)
         with pytest.raises(ValueError, match="no user bo"):
-            failed_late.get(TIMEOUT_S)
+            failed_late.get(HANG_TIMEOUT_S)
 
         shop.wait_for_states(delayed, "done")
         shop.wait_for_states(revoked_due, "canceled")
@@ -99,7 +97,7 @@ def test_application_runs_on_each_pool(cluster: TestCluster, shop: Shop, tmp_pat
             "FROM tasks WHERE namespace = %s AND deliver_at > '2000-01-01' AND id = %s AND state = 'dead'"
         )
         ((name, arguments, error),) = wait_for(
-            lambda: query(cluster, statement, shop.namespace, dead.id), 15, "SQL"
+            lambda: query(cluster, statement, shop.namespace, dead.id), "SQL"
         )
         assert (name, json.loads(arguments)) == ("fail", ["ana"])
         assert error == "ValueError: no user ana"
@@ -115,12 +113,12 @@ def test_application_runs_on_each_pool(cluster: TestCluster, shop: Shop, tmp_pat
                 while not any(event["uuid"] in sent for event in events):
                     assert len(sent) < 30
                     sent.append(add.delay(4, 5).id)
-                    listening.drain_events(timeout=TIMEOUT_S)
+                    listening.drain_events(timeout=HANG_TIMEOUT_S)
 
         for task_id in sent:
             shop.wait_for_states(AsyncResult(task_id), "done")
         worker.terminate()
-        assert worker.wait(TIMEOUT_S) == 0
+        assert worker.wait(HANG_TIMEOUT_S) == 0
     assert {task.state for task in shop.client.list(shop.namespace)} == {
         "done",
         "dead",
@@ -133,15 +131,13 @@ def test_application_runs_on_each_pool(cluster: TestCluster, shop: Shop, tmp_pat
 def test_killed_worker_loses_only_running_tasks_without_acks_late(shop: Shop, tmp_path: Path) -> None:
     early, late = block.delay(str(tmp_path / "early")), block_late.delay(str(tmp_path / "late"))
     with run_worker(shop.url, tmp_path / "log1", "--concurrency=2", lease_s=4):
-        wait_for(
-            lambda: read_lines(tmp_path / "late") and shop.find_tasks(early)[0].progress, 15, "two starts"
-        )
+        wait_for(lambda: read_lines(tmp_path / "late") and shop.find_tasks(early)[0].progress, "two starts")
         prefetched = add.delay(1, 2)
         first = shop.wait_for_states(prefetched, "leased")
-        wait_for(lambda: shop.find_tasks(prefetched)[0].lease_until > first.lease_until, 15, "an extension")
+        wait_for(lambda: shop.find_tasks(prefetched)[0].lease_until > first.lease_until, "an extension")
     (tmp_path / "continue").touch()
     with run_worker(shop.url, tmp_path / "log2", "--pool=solo"):
-        assert prefetched.get(TIMEOUT_S) == 3
+        assert prefetched.get(HANG_TIMEOUT_S) == 3
         shop.wait_for_states(late, "done")
         assert "acks_late" in shop.wait_for_states(early, "dead").last_error
         assert (len(read_lines(tmp_path / "early")), len(read_lines(tmp_path / "late"))) == (1, 2)
@@ -157,7 +153,7 @@ def test_interrupted_tasks_end_their_leases(shop: Shop, tmp_path: Path, pool: st
         for task in (block, block_late):
             path = tmp_path / task.name
             terminated = task.delay(str(path))
-            wait_for(lambda path=path: read_lines(path), 15, "the start")
+            wait_for(lambda path=path: read_lines(path), "the start")
             terminated.revoke(terminate=True)
             shop.wait_for_states(terminated, "canceled")
             timed_out = task.apply_async((str(path),), time_limit=0.5)
@@ -171,13 +167,13 @@ def test_warm_shutdown_finishes_running_tasks_and_releases_the_rest(shop: Shop, 
     path = tmp_path / "records"
     running = block.delay(str(path))
     with run_worker(shop.url, tmp_path / "log", "--concurrency=1") as worker:
-        wait_for(lambda: read_lines(path), 15, "the start")
+        wait_for(lambda: read_lines(path), "the start")
         prefetched = add.delay(1, 2)
-        wait_for(lambda: f"[{prefetched.id}] received" in (tmp_path / "log").read_text(), 15, "the prefetch")
+        wait_for(lambda: f"[{prefetched.id}] received" in (tmp_path / "log").read_text(), "the prefetch")
         worker.send_signal(signal.SIGTERM)
-        wait_for(lambda: "Warm shutdown" in (tmp_path / "log").read_text(), 15, "the shutdown")
+        wait_for(lambda: "Warm shutdown" in (tmp_path / "log").read_text(), "the shutdown")
         (tmp_path / "continue").touch()
-        assert worker.wait(TIMEOUT_S) == 0
+        assert worker.wait(HANG_TIMEOUT_S) == 0
     shop.wait_for_states(running, "done")
     (task,) = shop.find_tasks(prefetched)
     assert (task.state, task.attempts) in [("scheduled", 0), ("done", 1)]
@@ -196,12 +192,12 @@ def test_no_task_is_lost_when_the_leader_is_killed_under_load(tmp_path: Path) ->
             for number in range(count):
                 record.apply_async((str(log), number), countdown=number % 3 or None)
                 if number == count // 2:
-                    wait_for(lambda: read_lines(log), 15, "the first run")
+                    wait_for(lambda: read_lines(log), "the first run")
                     leader.kill()
-            wait_for(lambda: set(read_lines(log)) == set(map(str, range(count))), 60, "a run of every task")
+            wait_for(lambda: set(read_lines(log)) == set(map(str, range(count))), "a run of every task")
             print(f"{len(read_lines(log)) - count} tasks ran twice")
             with Client(survivors) as client:
-                wait_for(lambda: {task.state for task in client.list("celery")} == {"done"}, 30, "all acks")
+                wait_for(lambda: {task.state for task in client.list("celery")} == {"done"}, "all acks")
             assert ping(app)
 
 
@@ -225,8 +221,8 @@ def test_application_works_with_tls_and_a_token_for_its_name(tmp_path: Path) -> 
         address = f"{peer.service_address}/shop?ca_file={tmp_path / 'tls/ca.crt'}"
         url = f"z4://:{token}@{address}"
         with create_app(url) as app, run_worker(url, tmp_path / "log", "--pool=threads"):
-            assert add.delay(1, 2).get(TIMEOUT_S) == 3
-            inspector = app.control.inspect(timeout=TIMEOUT_S, limit=1)
+            assert add.delay(1, 2).get(HANG_TIMEOUT_S) == 3
+            inspector = app.control.inspect(timeout=HANG_TIMEOUT_S, limit=1)
             reports = [inspector.stats(), inspector.conf(), inspector.report()]
             assert all(reports)
             assert token not in repr(reports) + (tmp_path / "log").read_text()
@@ -241,7 +237,7 @@ def test_priorities_order_messages(shop: Shop, zero_is_highest: bool, expected: 
         queue = connection.SimpleQueue("celery")
         for priority in (5, 1, 8):
             queue.put(priority, priority=priority)
-        assert [queue.get(timeout=TIMEOUT_S).payload for _ in expected] == expected
+        assert [queue.get(timeout=HANG_TIMEOUT_S).payload for _ in expected] == expected
 
 
 def test_prefetch_count_limits_leases_and_close_releases_them(shop: Shop) -> None:
@@ -252,9 +248,9 @@ def test_prefetch_count_limits_leases_and_close_releases_them(shop: Shop) -> Non
         messages: list[Any] = []
         with kombu.Consumer(connection, kombu.Queue("celery"), on_message=messages.append, prefetch_count=2):
             while len(messages) < 2:
-                connection.drain_events(timeout=TIMEOUT_S)
+                connection.drain_events(timeout=HANG_TIMEOUT_S)
             messages[0].ack()
-            connection.drain_events(timeout=TIMEOUT_S)
+            connection.drain_events(timeout=HANG_TIMEOUT_S)
             with pytest.raises(TimeoutError):
                 connection.drain_events(timeout=0.2)
         assert len(messages) == 3

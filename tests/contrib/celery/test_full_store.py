@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.contrib.celery.application import create_app, run_worker
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.app import App
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, Overloaded, QuotaExceeded
@@ -28,7 +28,7 @@ def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 @pytest.fixture
 def client(address: str) -> Iterator[Client]:
-    with Client(address, timeout_s=60) as connected:
+    with Client(address, timeout_s=HANG_TIMEOUT_S) as connected:
         yield connected
         connected.keys.delete("other")
 
@@ -53,28 +53,26 @@ def test_celery_application_runs_tasks(address: str, client: Client, tmp_path: P
         earlier.send_task("add", (1, 2))
         earlier.send_task("add", (1, 2), queue="topics")
         earlier.control.revoke(earlier.send_task("add", (0, 0), countdown=3_600).id)
-    wait_for(lambda: not list(client.keys.list(f"{limit}.kombu/broadcasts/")), 60, "expired broadcasts")
+    wait_for(lambda: not list(client.keys.list(f"{limit}.kombu/broadcasts/")), "expired broadcasts")
     exhaust(client, limit, limit)
 
     with create_app(url) as producer, run_worker(url, log, "--pool=prefork", "-c1", "--task-events"):
         producer.send_task("add", (3, 4))
         producer.send_task("add", (3, 4), queue="other", exchange="other", routing_key="other")
-        wait_for(
-            lambda: [task.state for task in client.list(f"{limit}.other")] == ["done"], 60, "a new queue"
-        )
+        wait_for(lambda: [task.state for task in client.list(f"{limit}.other")] == ["done"], "a new queue")
         delayed = producer.send_task("add", (5, 6), countdown=3_600)
         with pytest.raises(QuotaExceeded):
             producer.control.revoke(delayed.id)
         with pytest.raises(QuotaExceeded):
             producer.control.ping()
         expected = ["canceled", "canceled", "done", "done"]
-        wait_for(lambda: sorted(task.state for task in client.list(namespace)) == expected, 60, "the tasks")
+        wait_for(lambda: sorted(task.state for task in client.list(namespace)) == expected, "the tasks")
         assert "dropped the result" in log.read_text() and "Traceback" not in log.read_text()
 
         client.keys.delete("other")
         client.quotas.delete(f"{limit}.*")
-        assert producer.send_task("add", (7, 8)).get(timeout=60) == 15
-        assert producer.control.ping(timeout=60, limit=1)
+        assert producer.send_task("add", (7, 8)).get(timeout=HANG_TIMEOUT_S) == 15
+        assert producer.control.ping(timeout=HANG_TIMEOUT_S, limit=1)
 
 
 @pytest.mark.parametrize("limit", ["store", "quota"])

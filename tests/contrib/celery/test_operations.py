@@ -22,7 +22,7 @@ from celery.result import AsyncResult
 from tests.contrib.celery import application as tasks
 from tests.contrib.celery.application import ROOT, Shop, add, echo, flaky, read_lines, run_worker, total
 from tests.system.releases import source_of
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.arguments import format_arguments
 from z4sql.client import change_reason
 from z4sql.contrib.celery.chords import Chord, ChordMonitor
@@ -33,7 +33,6 @@ from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
 
-TIMEOUT_S = 90
 GATEWAY_ERROR = "ConnectionError: the gateway is down"
 
 
@@ -73,7 +72,7 @@ def wait_for_retry(shop: Shop, result: AsyncResult, number: int = 1) -> Any:
 
 def test_retries_are_failed_attempts_of_one_task(shop: Shop) -> None:
     result = flaky.delay(2, {"countdown": 1})
-    assert result.get(TIMEOUT_S)[0] == 2
+    assert result.get(HANG_TIMEOUT_S)[0] == 2
     task = shop.wait_for_states(result, "done")
     events = shop.client.get(task.namespace, task.id).events
     assert [event.detail for event in events if event.kind == "nacked"] == [GATEWAY_ERROR] * 2
@@ -123,7 +122,7 @@ def test_discarded_messages_are_not_shown_as_done(shop: Shop) -> None:
     assert shop.wait_for_states(AsyncResult("broken"), "dead").last_error.startswith("DecodeError")
     assert "not registered" in shop.wait_for_states(shop.app.send_task("unknown"), "dead").last_error
 
-    shop.app.control.revoke_by_stamped_headers({"order": "17"}, reply=True, limit=1, timeout=TIMEOUT_S)
+    shop.app.control.revoke_by_stamped_headers({"order": "17"}, reply=True, limit=1, timeout=HANG_TIMEOUT_S)
     signature = add.s(1, 2)
     signature.stamp(order="17")
     assert shop.wait_for_states(signature.delay(), "canceled").last_error == "TaskRevokedError: revoked"
@@ -132,7 +131,7 @@ def test_discarded_messages_are_not_shown_as_done(shop: Shop) -> None:
 def test_redrive_runs_an_expired_or_revoked_task(shop: Shop) -> None:
     expired = add.apply_async((1, 2), countdown=0.3, expires=0.1)
     assert shop.wait_for_states(expired, "canceled").last_error.startswith("TaskRevokedError: expired at 2")
-    shop.app.control.revoke("revoked", reply=True, limit=1, timeout=TIMEOUT_S)
+    shop.app.control.revoke("revoked", reply=True, limit=1, timeout=HANG_TIMEOUT_S)
     for result in (expired, add.apply_async((1, 2), task_id="revoked")):
         shop.client.redrive(shop.namespace, shop.wait_for_states(result, "canceled").id)
         assert wait_for_result(result, "SUCCESS") == 3
@@ -145,13 +144,17 @@ def test_task_that_is_made_due_in_z4_does_not_wait_for_its_eta(shop: Shop) -> No
     shop.client.run_now(shop.namespace, shop.find_tasks(first)[0].id)
     shop.client.reschedule(shop.namespace, shop.find_tasks(second)[0].id, datetime.now(UTC))
     shop.client.run_now(shop.namespace, wait_for_retry(shop, retried).id)
-    assert [first.get(TIMEOUT_S), second.get(TIMEOUT_S), retried.get(TIMEOUT_S)[0]] == [3, 3, 1]
+    assert [first.get(HANG_TIMEOUT_S), second.get(HANG_TIMEOUT_S), retried.get(HANG_TIMEOUT_S)[0]] == [
+        3,
+        3,
+        1,
+    ]
 
 
 def test_revocation_records_its_reason_whether_or_not_the_task_has_an_eta(shop: Shop) -> None:
     waiting = add.apply_async((1, 2), countdown=3600)
     with change_reason("duplicate order"):
-        shop.app.control.revoke([waiting.id, "explained"], reply=True, limit=1, timeout=TIMEOUT_S)
+        shop.app.control.revoke([waiting.id, "explained"], reply=True, limit=1, timeout=HANG_TIMEOUT_S)
     for result in (waiting, add.apply_async((1, 2), task_id="explained")):
         event = shop.client.get(shop.namespace, shop.wait_for_states(result, "canceled").id).events[-1]
         assert event.reason.endswith(f":{os.getpid()}: duplicate order")
@@ -162,7 +165,7 @@ def test_revocation_after_a_redrive_takes_effect(shop: Shop) -> None:
     task = shop.wait_for_states(result, "canceled")
     shop.client.namespaces.pause(shop.namespace)
     shop.client.redrive(shop.namespace, task.id)
-    shop.app.control.revoke(result.id, reply=True, limit=1, timeout=TIMEOUT_S)
+    shop.app.control.revoke(result.id, reply=True, limit=1, timeout=HANG_TIMEOUT_S)
     shop.client.namespaces.resume(shop.namespace)
     shop.wait_for_states(result, "canceled")
 
@@ -208,7 +211,7 @@ def test_cancel_terminates_a_running_task(shop: Shop, tmp_path: Path) -> None:
         result = task.delay(str(tmp_path / task.name))
         wait_for(lambda task=task: read_lines(tmp_path / task.name))
         shop.client.cancel(shop.namespace, shop.find_tasks(result)[0].id)
-        assert add.delay(1, 2).get(TIMEOUT_S) == 3
+        assert add.delay(1, 2).get(HANG_TIMEOUT_S) == 3
         wait_for_result(result, "REVOKED")
         shop.wait_for_states(result, "canceled")
 
@@ -226,7 +229,7 @@ def test_prefetched_task_is_discarded_when_its_lease_is_lost(
         shop.client.cancel(shop.namespace, shop.wait_for_states(canceled, "leased").id)
         wait_for(lambda: "was canceled in z4" in (tmp_path / "log").read_text())
         path.with_name("continue").touch()
-        assert last.get(TIMEOUT_S) == 3
+        assert last.get(HANG_TIMEOUT_S) == 3
     assert read_lines(path) == ["started"]
 
 
@@ -242,7 +245,7 @@ def test_prefetched_task_runs_once_after_its_lease_has_expired(idle_shop: Shop, 
         path.with_name("continue").touch()
         worker.send_signal(signal.SIGCONT)
         shop.wait_for_states(prefetched, "done")
-        assert add.delay(1, 2).get(TIMEOUT_S) == 3
+        assert add.delay(1, 2).get(HANG_TIMEOUT_S) == 3
     assert read_lines(path) == ["started", "prefetched"]
 
 
@@ -266,7 +269,7 @@ def test_attempt_timeout_counts_from_the_start_of_a_task(shop: Shop, tmp_path: P
 
 def test_large_values_and_chords_leave_no_keys(shop: Shop) -> None:
     result = chord([echo.s(os.urandom(1_300_000).hex())])(tasks.measure.s())
-    assert result.get(TIMEOUT_S) == 2_600_000
+    assert result.get(HANG_TIMEOUT_S) == 2_600_000
     group_id = result.parent.id
     result.forget()
 
@@ -289,7 +292,7 @@ def count_writes(cluster: Cluster) -> tuple[int, int]:
 @pytest.mark.parametrize("size", [20, 5_000])
 @pytest.mark.long_after(1)
 def test_waiting_chord_causes_no_writes(tmp_path: Path, size: int) -> None:
-    with TestCluster(timeout_s=60, sql=False) as cluster, (shop := Shop(cluster)).app:
+    with TestCluster(timeout_s=HANG_TIMEOUT_S, sql=False) as cluster, (shop := Shop(cluster)).app:
         result = chord(echo.s(1).set(countdown=0 if number < 19 else 3600) for number in range(size))(
             total.s()
         )
@@ -338,7 +341,9 @@ def test_chord_with_nested_groups_waits_for_its_slowest_member(shop: Shop) -> No
         ([chord([echo.s(1), echo.s(2)], group(total.s(), total.s())), delay(4)], [[3, 3], 4]),
     ]
     results = [chord(members, echo.s()).delay() for members, _ in cases]
-    assert [result.get(TIMEOUT_S, propagate=False) for result in results] == [value for _, value in cases]
+    assert [result.get(HANG_TIMEOUT_S, propagate=False) for result in results] == [
+        value for _, value in cases
+    ]
 
 
 @pytest.mark.parametrize("sizes", [(3, 2), (2, 3), (2,)])
@@ -378,19 +383,19 @@ def test_releases_continue_each_others_chords_and_retries(idle_shop: Shop, tmp_p
     with run_worker(shop.url, tmp_path / "new", "--pool=threads", "--hostname=new"):
         retried = flaky.delay(1, path=str(tmp_path / "records"))
         wait_for(lambda: read_lines(tmp_path / "records"))
-        shop.app.control.cancel_consumer("celery", reply=True, limit=1, timeout=TIMEOUT_S)
+        shop.app.control.cancel_consumer("celery", reply=True, limit=1, timeout=HANG_TIMEOUT_S)
         (tmp_path / "continue").touch()
         with run_worker(shop.url, tmp_path / "old", "--pool=solo", "--queues=celery", source=source):
             mixed = chord([echo.s(1), echo.s(2).set(queue="other"), echo.s(3)])(echo.s())
             failed = chord([tasks.fail.s("ana"), echo.s(2).set(queue="other")])(echo.s())
             # The old worker starts this chord, and polls it.
             polled = (echo.s(1) | chord([add.s(1).set(queue="other"), add.s(2)], total.s())).delay()
-            assert mixed.get(TIMEOUT_S) == [1, 2, 3]
+            assert mixed.get(HANG_TIMEOUT_S) == [1, 2, 3]
             assert "no user ana" in str(wait_for_result(failed, "FAILURE"))
-            assert polled.get(TIMEOUT_S) == 5
-            assert retried.get(TIMEOUT_S)[0] == 1
+            assert polled.get(HANG_TIMEOUT_S) == 5
+            assert retried.get(HANG_TIMEOUT_S)[0] == 1
             assert len(shop.find_tasks(retried)) == 1
-            assert tasks.measure.delay(["a" * 2_000_000]).get(TIMEOUT_S) == 2_000_000
+            assert tasks.measure.delay(["a" * 2_000_000]).get(HANG_TIMEOUT_S) == 2_000_000
             too_large = echo.delay(os.urandom(1_300_000).hex())
             assert "not a kombu message" in shop.wait_for_states(too_large, "dead").last_error
     names = [task.metadata["task"] for task in shop.client.list(shop.namespace)]

@@ -16,6 +16,7 @@ from kombu.exceptions import OperationalError
 
 from tests.contrib.celery.application import Shop, add, create_app
 from tests.system.peers import FaultyCluster
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.client import Client
 from z4sql.client.errors import OutcomeUnknown, Unavailable
 from z4sql.client.http_connection import HttpConnection
@@ -44,7 +45,9 @@ def shop(cluster: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shop
 
 
 def test_other_brokers_do_not_import_the_transport() -> None:
-    imported = subprocess.check_output([sys.executable, "-c", PUBLISH], text=True, timeout=120).split()
+    imported = subprocess.check_output(
+        [sys.executable, "-c", PUBLISH], text=True, timeout=HANG_TIMEOUT_S
+    ).split()
     assert imported == ["z4sql", "z4sql.contrib", "z4sql.contrib.kombu_scheme"]
 
 

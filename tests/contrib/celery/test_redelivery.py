@@ -23,7 +23,6 @@ from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
 
-TIMEOUT_S = 45
 LEASE = timedelta(minutes=10)
 
 
@@ -59,16 +58,15 @@ class Broker:
             assert self.channel.basic_get(self.namespace) is None
             return all(task.state == "dead" for task in self.cluster.client.list(self.namespace))
 
-        wait_for(poll, TIMEOUT_S, "all tasks to be dead")
+        wait_for(poll, "all tasks to be dead")
         return list(self.cluster.client.list(self.namespace))
 
     def receive(self) -> Any:
-        return wait_for(lambda: self.channel.basic_get(self.namespace), TIMEOUT_S, "a message")
+        return wait_for(lambda: self.channel.basic_get(self.namespace), "a message")
 
     def wait_for_state(self, state: str) -> None:
         wait_for(
             lambda: {task.state for task in self.cluster.client.list(self.namespace)} == {state},
-            TIMEOUT_S,
             f"all tasks to be {state}",
         )
 
@@ -140,6 +138,6 @@ def test_channel_without_leases_sends_no_settlements(
     """The cluster rejects an empty request, so an idle worker would log a warning at every renewal."""
     broker.queue.put(1)
     broker.receive().ack()
-    wait_for(lambda: not broker.channel.leases.list_tokens(), TIMEOUT_S, "the ack")
+    wait_for(lambda: not broker.channel.leases.list_tokens(), "the ack")
     broker.channel.leases.close()
     assert "cannot settle" not in caplog.text

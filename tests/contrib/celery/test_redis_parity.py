@@ -22,12 +22,11 @@ from celery.result import AsyncResult, GroupResult
 from tests.contrib.celery import application as tasks
 from tests.contrib.celery.application import add, echo, fail, read_lines, total
 from tests.servers import run_redis
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
 
-TIMEOUT_S = 90
 Scenario = Callable[[Celery, Path], Any]
 """A function that takes the application and an unused path, and returns an outcome."""
 SCENARIOS: dict[str, tuple[Scenario, Any]] = {}
@@ -39,7 +38,7 @@ def expect(outcome: Any) -> Callable[[Scenario], None]:
 
 def get(result: AsyncResult) -> Any:
     """Return a task's result or, if it has not succeeded, its state and the class of its error."""
-    value = result.get(TIMEOUT_S, propagate=False, interval=0.05)
+    value = result.get(HANG_TIMEOUT_S, propagate=False, interval=0.05)
     return f"{result.state} {type(value).__name__}" if isinstance(value, Exception) else value
 
 
@@ -101,7 +100,7 @@ def custom_states_and_forget(app: Celery, path: Path) -> Any:
         if meta["status"] == "PROGRESS" or meta["status"] not in states:
             states.append(meta["status"])
 
-    result.get(TIMEOUT_S, on_message=on_message)
+    result.get(HANG_TIMEOUT_S, on_message=on_message)
     result.forget()
     return [states, app.AsyncResult(result.id).state]
 
@@ -174,7 +173,7 @@ def revoke_and_terminate(app: Celery, path: Path) -> Any:
 
 @expect("REVOKED TaskRevokedError")
 def revoke_by_stamp(app: Celery, path: Path) -> Any:
-    app.control.revoke_by_stamped_headers({"order": "17"}, reply=True, limit=1, timeout=TIMEOUT_S)
+    app.control.revoke_by_stamped_headers({"order": "17"}, reply=True, limit=1, timeout=HANG_TIMEOUT_S)
     signature = add.s(1, 2)
     signature.stamp(order="17")
     return get(signature.delay())
@@ -207,7 +206,7 @@ def chains_groups_and_chunks(app: Celery, path: Path) -> Any:
     saved.save()
     # Redis's backend notifies only one result object for each ID, so `get` could wait forever on this copy.
     restored = GroupResult.restore(saved.id)
-    wait_for(restored.ready, TIMEOUT_S, "the restored group")
+    wait_for(restored.ready, "the restored group")
     return [
         get(chain(add.s(1, 2), add.s(3), add.s(4))()),
         get(group(add.s(1, 2), add.s(3, 4))()),
@@ -296,7 +295,7 @@ def consume_in_order(app: Celery, options: dict[str, Any], messages: list[tuple[
 
         with connection.Consumer(list(queues.values()), on_message=on_message, prefetch_count=1):
             while len(received) < len(messages):
-                connection.drain_events(timeout=TIMEOUT_S)
+                connection.drain_events(timeout=HANG_TIMEOUT_S)
     return received
 
 

@@ -12,6 +12,8 @@ from unittest.mock import patch
 
 import django
 
+HANG_TIMEOUT_S = 120  # This program cannot import `tests.waiting`.
+
 django.setup()
 
 import jobs  # noqa: E402
@@ -26,7 +28,7 @@ from z4sql.contrib.django.framework import TaskResultDoesNotExist, task_backends
 
 
 def finish(result):
-    deadline_s = time.monotonic() + 120
+    deadline_s = time.monotonic() + HANG_TIMEOUT_S
     while not result.is_finished:
         assert time.monotonic() < deadline_s, result
         time.sleep(0.05)
@@ -149,13 +151,13 @@ def check_other_versions():
         "payload format": create("jobs.add", args=[1], encrypted="..."),
         "language": create("jobs.decorated", args=["!"], kwargs={"language": "de"}),
     }.items():
-        deadline_s = time.monotonic() + 120
+        deadline_s = time.monotonic() + HANG_TIMEOUT_S
         while (task := client.get("django.default", task_id)).events[-1].kind != "snoozed":
             assert time.monotonic() < deadline_s, task
             time.sleep(0.05)
         assert cause in task.events[-1].detail and task.attempts == 0, task
         client.cancel("django.default", task_id)
-    assert client.wait("django.default", create("former.plus", args=[1, 2]), timeout_s=120) == b"3"
+    assert client.wait("django.default", create("former.plus", args=[1, 2]), timeout_s=HANG_TIMEOUT_S) == b"3"
     assert finish(jobs.decorated.enqueue("!")).return_value == "session!"
     assert finish(jobs.decorated.enqueue(1)).status == "FAILED"
 

@@ -14,7 +14,7 @@ from raftcore.core.errors import NotAccepted, OutcomeUnknown
 from raftcore.core.types import ShardId
 from tests.raftcore.host.led_host import call_leader, is_leader, names
 from tests.raftcore.host.parent_shard import CHILD, Parent, cluster, create, hand_over, total
-from tests.waiting import until
+from tests.waiting import HANG_TIMEOUT_S, until
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -65,7 +65,12 @@ async def test_every_host_can_propose_to_and_query_every_shard(
 
 def test_bus_example_runs() -> None:
     ran = subprocess.run(
-        [sys.executable, "examples/bus.py"], cwd=ROOT, capture_output=True, text=True, timeout=60, check=False
+        [sys.executable, "examples/bus.py"],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=HANG_TIMEOUT_S,
+        check=False,
     )
     assert ran.returncode == 0, ran.stderr
     assert "proposal on a follower: b'2'" in ran.stdout

@@ -17,6 +17,7 @@ from raftcore.host.host import Host
 from raftcore.kv.machine import KvMachine
 from raftcore.kv.shard import KvShard
 from tests.raftcore.host.led_host import config_of, led
+from tests.waiting import HANG_TIMEOUT_S
 
 pytestmark = pytest.mark.fast
 
@@ -33,9 +34,9 @@ async def test_registry_stores_desired_state_and_drops_non_members_and_restored_
         await led(host)
         assert registry.desired_state() == DesiredState()
         own = HostRecord({"sql": "127.0.0.1:3306"}, ("zone=a",), "1.0")
-        await registry.drain("stranger", is_draining=True, timeout_s=5)
-        await registry.drain(name, is_draining=True, timeout_s=5)
-        await registry.set_voters(voters=3, replace_after_us=7, timeout_s=5)
+        await registry.drain("stranger", is_draining=True, timeout_s=HANG_TIMEOUT_S)
+        await registry.drain(name, is_draining=True, timeout_s=HANG_TIMEOUT_S)
+        await registry.set_voters(voters=3, replace_after_us=7, timeout_s=HANG_TIMEOUT_S)
         assert registry.draining() == {"stranger", name}
         await registry.update_records(own, {})
         assert registry.hosts() == {name: own}

@@ -12,7 +12,7 @@ from raftcore.core.config import CoreConfig
 from raftcore.core.errors import NotAccepted, OutcomeUnknown, ReadFailed
 from raftcore.core.types import Role, ShardId
 from raftcore.host.host import Host, HostConfig
-from tests.waiting import until
+from tests.waiting import HANG_TIMEOUT_S, until
 
 T = TypeVar("T")
 
@@ -62,7 +62,7 @@ async def call_leader(
         is_done: Checks on the leader whether an earlier attempt with an unknown outcome took effect. If it
             did, the request is not repeated and the result is None.
     """
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while True:
             for leader in [host for host in hosts if is_leader(host, shard)]:
                 with suppress(NotAccepted, OutcomeUnknown, ReadFailed):
@@ -73,7 +73,7 @@ async def call_leader(
 
 async def caught_up(host: Host, shard: ShardId = FIRST) -> Any:
     """Wait until ``host`` has applied all earlier writes, and return its state machine."""
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while True:
             with suppress(NotAccepted, ReadFailed):
                 await host.barrier(20, shard)

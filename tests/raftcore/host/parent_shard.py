@@ -23,7 +23,7 @@ from raftcore.host.shard_creation import CreatedShard
 from raftcore.host.states import state_directory
 from raftcore.storage.tables import MemoryTable
 from tests.raftcore.host.led_host import FIRST, call_leader, caught_up, config_of, is_leader, names
-from tests.waiting import until
+from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.testing.ports import free_address
 
 CHILD = ShardId(2)
@@ -88,7 +88,7 @@ def applied(directory: Path, shard: ShardId, node: NodeId) -> Index:
 async def hand_over(hosts: Sequence[Host], heir: Host, shard: ShardId = FIRST) -> None:
     """Transfer leadership of ``shard`` to ``heir``, retrying until it is the leader."""
     name = heir.config.name
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while not is_leader(heir, shard):
             with suppress(MembershipError):
                 await call_leader(hosts, lambda leader: leader.transfer_leadership(name, 5, shard), shard)

@@ -8,6 +8,7 @@ import os
 import sys
 from pathlib import Path
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.testing.ports import free_address
 
 HERE = Path(__file__).parent
@@ -62,7 +63,7 @@ class Peer:
 
     async def _line(self) -> bytes:
         while True:
-            line = await asyncio.wait_for(self.process.stdout.readline(), 60)
+            line = await asyncio.wait_for(self.process.stdout.readline(), HANG_TIMEOUT_S)
             assert line, f"{self.name} ended; the end of its log: {self.log_text()[-2000:]}"
             if line[:1] in b'{"':
                 return line
@@ -80,7 +81,7 @@ class Peer:
             self.process.kill()
         await self.process.wait()
 
-    async def until(self, condition, timeout_s: float = 60.0):
+    async def until(self, condition, timeout_s: float = HANG_TIMEOUT_S):
         """Wait until the host's status satisfies ``condition``, and return that status."""
         status = None
         try:
@@ -107,7 +108,7 @@ async def form(peers: list[Peer], **environment: str) -> Peer:
 
 
 async def leader_of(peers: list[Peer]) -> Peer:
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while True:
             for peer in peers:
                 status = await peer.call("status")

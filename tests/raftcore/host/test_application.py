@@ -20,6 +20,7 @@ from raftcore.host.host import Host, HostConfig
 from raftcore.host.states import state_directory
 from tests.raftcore.host.dict_machine import DictMachine
 from tests.raftcore.host.led_host import config_of, led
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.testing.ports import free_address
 
 
@@ -65,7 +66,7 @@ async def test_until_applied_returns_only_once_the_index_is_applied(host: Host) 
     for number, each in enumerate(waiting):
         assert not each.done()
         await host.apply(adding(1), 10)
-        assert await asyncio.wait_for(each, 10)
+        assert await asyncio.wait_for(each, HANG_TIMEOUT_S)
         assert host.status().applied >= index + 1 + number
     abandoned = asyncio.create_task(host.until_applied(Index(index + 4), 10))
     await asyncio.sleep(0)
@@ -78,7 +79,7 @@ async def test_until_applied_raises_not_leader_when_host_stops(host: Host) -> No
     await asyncio.sleep(0)
     await host.stop()
     with pytest.raises(NotLeader):
-        await asyncio.wait_for(waiting, 10)
+        await asyncio.wait_for(waiting, HANG_TIMEOUT_S)
 
 
 async def test_machine_is_unavailable_while_a_snapshot_replaces_it(host: Host) -> None:
@@ -107,7 +108,7 @@ async def test_application_service_is_served_on_the_peer_port(tmp_path: Path) ->
     host = Host(config, lambda shard, node: DictMachine(state_directory(tmp_path, shard, node)))
     await host.start()
     async with grpc.aio.insecure_channel(address) as channel:
-        assert await channel.unary_unary("/text.Text/Upper")(b"abc", timeout=60) == b"ABC"
+        assert await channel.unary_unary("/text.Text/Upper")(b"abc", timeout=HANG_TIMEOUT_S) == b"ABC"
     await host.stop()
 
 
@@ -121,7 +122,7 @@ def test_readme_example_keeps_its_count_across_a_restart(tmp_path: Path) -> None
             env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
             stdout=subprocess.PIPE,
             text=True,
-            timeout=60,
+            timeout=HANG_TIMEOUT_S,
             check=True,
         )
         assert printed in run.stdout

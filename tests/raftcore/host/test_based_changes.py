@@ -13,6 +13,7 @@ from raftcore.core.errors import StaleMembership
 from raftcore.core.types import Role
 from raftcore.host.host import Host, HostConfig
 from tests.raftcore.host.dict_machine import DictMachine
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.testing.ports import free_address
 
 
@@ -34,7 +35,7 @@ async def hosts(tmp_path: Path) -> AsyncIterator[list[Host]]:
         created.append(Host(config, lambda shard, node, at=directory: DictMachine(at / f"state-{node}")))
     for host in created:
         await host.start(bootstrap=host is created[0])
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while (status := created[0].status()) is None or status.role is not Role.LEADER:
             await asyncio.sleep(0.01)
     yield created

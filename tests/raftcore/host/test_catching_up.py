@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 from raftcore.core.types import Index, NodeId
 from raftcore.host.members import _CatchUpTracker
+from tests.waiting import EXPIRING_TIMEOUT_S
 
 NODE = NodeId(7)
 
@@ -92,7 +93,7 @@ def test_timeout_is_extended_by_its_full_duration() -> None:
         newcomer = NewMember()
         newcomer.sent_bytes = 1
         loop = asyncio.get_running_loop()
-        async with asyncio.timeout(5) as timeout:
+        async with asyncio.timeout(EXPIRING_TIMEOUT_S) as timeout:
             newcomer._catching_up.extend_timeout(timeout, 50)
             return (timeout.when() or 0) - loop.time()
 

@@ -15,6 +15,7 @@ from raftcore.core.types import Member, Membership, NodeId
 from raftcore.host.cluster_time import STEP_US, ClockCorrection, ClockReading, ClusterTime, HostClocks, agree
 from raftcore.host.host import Host
 from tests.raftcore.host.led_host import config_of
+from tests.waiting import HANG_TIMEOUT_S
 
 HOUR_US = 3_600_000_000
 ERRORS = st.integers(-100 * HOUR_US, 100 * HOUR_US)
@@ -117,5 +118,5 @@ async def test_new_leader_does_not_wait_for_the_clock_of_a_dead_host(
     host = Host(config_of(tmp_path), lambda *_: None)  # type: ignore[arg-type,return-value]  # never asked
     monkeypatch.setattr(host, "status", lambda _shard: status)
     monkeypatch.setattr(host, "_request_clock", read_clock)
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         assert await host.request_clocks(60, send_time=False, urgent=True) == {"peer2": response}

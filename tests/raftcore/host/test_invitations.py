@@ -18,6 +18,7 @@ from raftcore.transport.grpc_transport import SERVICE
 from tests.raftcore.host.dict_machine import DictMachine
 from tests.raftcore.host.led_host import config_of, led
 from tests.raftcore.host.peers import Peer, assert_same_state, form, propose
+from tests.waiting import HANG_TIMEOUT_S
 
 pytestmark = pytest.mark.system
 
@@ -25,7 +26,7 @@ pytestmark = pytest.mark.system
 async def send_request(peer: Peer, method: str, request: bytes) -> bytes:
     async with grpc.aio.insecure_channel(peer.address) as channel:
         call = channel.unary_unary(f"/{SERVICE}/{method}")
-        return await call(request, timeout=60)
+        return await call(request, timeout=HANG_TIMEOUT_S)
 
 
 async def invite(peer: Peer, node: int) -> None:

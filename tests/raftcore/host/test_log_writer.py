@@ -17,6 +17,7 @@ from raftcore.host.log_writer import LogWriter
 from raftcore.storage.log_store import RocksLogStore
 from raftcore.storage.watermark_file import WatermarkFile
 from tests.raftcore.storage.conformance import NODE, SHARD, entries_in, write_of
+from tests.waiting import HANG_TIMEOUT_S
 
 
 class GatedStore(RocksLogStore):
@@ -30,7 +31,7 @@ class GatedStore(RocksLogStore):
 
     def sync(self) -> None:
         self.started += 1
-        assert self.gate.acquire(timeout=60)
+        assert self.gate.acquire(timeout=HANG_TIMEOUT_S)
         if self.failure is not None:
             raise self.failure
         super().sync()
@@ -70,7 +71,7 @@ class Bench:
         self.writer.write()
 
     async def until(self, condition) -> None:
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while not condition():
                 await asyncio.sleep(0.002)
 
@@ -142,7 +143,7 @@ async def test_durable_returns_once_all_earlier_writes_are_synced(bench: Bench) 
     await bench.until(lambda: bench.sent == ["a"])
     assert not waiting.done(), "the first sync began before"
     bench.store.gate.release()
-    await asyncio.wait_for(waiting, 10)
+    await asyncio.wait_for(waiting, HANG_TIMEOUT_S)
 
 
 async def test_durable_raises_when_sync_fails(bench: Bench) -> None:
@@ -151,7 +152,7 @@ async def test_durable_raises_when_sync_fails(bench: Bench) -> None:
     await bench.until(lambda: bench.store.started == 1)
     bench.store.gate.release()
     with pytest.raises(StorageError):
-        await asyncio.wait_for(waiting, 10)
+        await asyncio.wait_for(waiting, HANG_TIMEOUT_S)
     with pytest.raises(StorageError):
         await bench.writer.durable()
     assert len(bench.failures) == 1

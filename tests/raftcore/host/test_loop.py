@@ -18,6 +18,7 @@ from raftcore.storage.log_store import RocksLogStore
 from raftcore.transport.base import Invitation, PeerRejected
 from tests.raftcore.host.dict_machine import DictMachine
 from tests.raftcore.host.led_host import config_of, led
+from tests.waiting import HANG_TIMEOUT_S
 
 
 @pytest.fixture
@@ -31,7 +32,7 @@ async def host(tmp_path: Path) -> AsyncIterator[Host]:
 async def command(host: Host, *words) -> object:
     future = asyncio.get_running_loop().create_future()
     host.propose(json.dumps(words).encode(), future.set_result)
-    outcome = await asyncio.wait_for(future, 10)
+    outcome = await asyncio.wait_for(future, HANG_TIMEOUT_S)
     if isinstance(outcome, Exception):
         raise outcome
     return json.loads(outcome)
@@ -77,7 +78,7 @@ async def test_role_changes_are_reported(tmp_path: Path) -> None:
     roles = []
     host.on_role_change(lambda status: roles.append(status.role))
     await host.start(bootstrap=True)
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while Role.LEADER not in roles:
             await asyncio.sleep(0.01)
     await host.stop()
@@ -138,7 +139,7 @@ async def test_command_is_not_acknowledged_before_the_log_is_synced(tmp_path: Pa
     sync = RocksLogStore.sync
 
     def slow_sync(self: RocksLogStore) -> None:
-        assert gate.wait(60)
+        assert gate.wait(HANG_TIMEOUT_S)
         sync(self)
 
     monkeypatch.setattr(RocksLogStore, "sync", slow_sync)
@@ -176,7 +177,7 @@ async def test_failed_sync_is_fatal_and_stops_acknowledgments(tmp_path: Path, mo
     with pytest.raises(OutcomeUnknown):
         await command(host, "set", "a", 2)
     with pytest.raises(StorageError):
-        await asyncio.wait_for(host.fatal, 5)
+        await asyncio.wait_for(host.fatal, HANG_TIMEOUT_S)
     with pytest.raises(NotLeader):
         host.propose(b"[]", lambda outcome: None)
     assert calls_after == [1]
@@ -273,7 +274,7 @@ async def test_entries_are_applied_during_a_sync_only_if_the_machine_allows_it(
 
         def sync(self):
             started.set()
-            assert gate.wait(60)
+            assert gate.wait(HANG_TIMEOUT_S)
             return super().sync()
 
     config = config_of(tmp_path, state_sync_interval_s=0.05)
@@ -296,7 +297,7 @@ async def test_log_is_compacted_up_to_the_trailing_entries(tmp_path: Path) -> No
     await led(host)
     for _ in range(60):
         await command(host, "add", "a", 1)
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while (report := await host.report()).first_index < report.last_index - 22:
             await asyncio.sleep(0.02)
     assert report.first_index <= report.last_index - 19

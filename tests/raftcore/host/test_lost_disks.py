@@ -9,6 +9,7 @@ import shutil
 import pytest
 
 from tests.raftcore.host.peers import CallFailed, Peer, assert_same_state, form, leader_of, propose
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.testing.ports import free_address
 
 pytestmark = pytest.mark.system
@@ -22,7 +23,7 @@ async def wiped(peer: Peer) -> None:
     shutil.rmtree(peer.directory)
 
 
-async def wait_for_log(peer: Peer, words: str, timeout_s: float = 60.0) -> None:
+async def wait_for_log(peer: Peer, words: str, timeout_s: float = HANG_TIMEOUT_S) -> None:
     async with asyncio.timeout(timeout_s):
         while words not in peer.log_text():
             await asyncio.sleep(0.05)
@@ -74,7 +75,7 @@ async def test_single_host_cluster_exits_when_another_cluster_claims_its_name(pe
     victim.address = address
     await victim.start(**LISTENING)
     cluster = (await leader.call("status"))["cluster"]
-    assert await asyncio.wait_for(victim.process.wait(), 60) != 0
+    assert await asyncio.wait_for(victim.process.wait(), HANG_TIMEOUT_S) != 0
     assert f"peer3 is a member of cluster {cluster}" in victim.log_text()
     await propose(leader, 0, 10)
 

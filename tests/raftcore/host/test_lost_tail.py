@@ -14,6 +14,7 @@ import pytest
 
 from tests.raftcore.host.peers import Peer, form, leader_of
 from tests.system.disks import newest_wal, truncate
+from tests.waiting import HANG_TIMEOUT_S
 
 pytestmark = pytest.mark.system
 
@@ -51,7 +52,7 @@ async def without_its_tail(peers: list[Peer], *, state_is_durable: bool) -> tupl
     applied = (await former.call("status"))["applied"]
     for peer in peers:
         await reached(peer, applied)
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while state_is_durable and (await victim.call("report"))["durable"] < applied:
             await asyncio.sleep(0.02)
     await victim.kill()

@@ -21,7 +21,7 @@ from raftcore.storage.log_store import RocksLogStore
 from raftcore.transport.base import Invitation
 from tests.raftcore.host.dict_machine import DictMachine
 from tests.raftcore.host.led_host import config_of, led
-from tests.waiting import until
+from tests.waiting import HANG_TIMEOUT_S, until
 
 PEER = NodeId(99)
 
@@ -45,7 +45,7 @@ async def host(tmp_path: Path) -> AsyncIterator[Host]:
 async def write(host: Host, key: str, size: int = 10) -> None:
     future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
     host.propose(json.dumps(["set", key, "x" * size]).encode(), future.set_result)
-    assert isinstance(await asyncio.wait_for(future, 10), bytes)
+    assert isinstance(await asyncio.wait_for(future, HANG_TIMEOUT_S), bytes)
 
 
 async def test_compaction_during_snapshot_checksumming_is_not_fatal(host: Host, monkeypatch) -> None:
@@ -54,7 +54,7 @@ async def test_compaction_during_snapshot_checksumming_is_not_fatal(host: Host, 
 
     def slow(directory: Path) -> Manifest:
         summing.set()
-        assert go_on.wait(20)
+        assert go_on.wait(HANG_TIMEOUT_S)
         return of(directory)
 
     monkeypatch.setattr(Manifest, "of", slow)
@@ -64,7 +64,7 @@ async def test_compaction_during_snapshot_checksumming_is_not_fatal(host: Host, 
     host._snapshots.outgoing.provide(runner, PEER)
     await until(summing.is_set)
     index = runner.applied
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while runner.replica.core.state.first_index <= index + 1:
             await write(host, "much", 300_000)
     go_on.set()

@@ -8,6 +8,7 @@ import signal
 import pytest
 
 from tests.raftcore.host.peers import CallFailed, Peer, assert_same_state, form, leader_of, propose
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.testing.ports import free_address
 
 pytestmark = pytest.mark.system
@@ -105,7 +106,7 @@ async def test_graceful_stop_transfers_leadership(peers: list[Peer]) -> None:
     leader = await form(peers)
     await propose(leader, 0, 100)
     await leader.call("stop")
-    assert await asyncio.wait_for(leader.process.wait(), 60) == 0
+    assert await asyncio.wait_for(leader.process.wait(), HANG_TIMEOUT_S) == 0
     following = await leader_of(peers[1:])
     await following.call("barrier", 10)
     await propose(following, 100, 200)

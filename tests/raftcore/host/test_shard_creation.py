@@ -33,7 +33,7 @@ from tests.raftcore.host.parent_shard import (
     join,
     total,
 )
-from tests.waiting import until
+from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.testing.ports import free_address
 
 
@@ -111,7 +111,7 @@ async def test_shard_creation_waits_for_disk_space_without_blocking_shutdown(
             await hosts[0].create_shard(create_child)
             await asyncio.sleep(0.1)
             assert not hosts[0].fatal.done()
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(HANG_TIMEOUT_S):
                 await hosts[0].stop()
             hosts[0] = again = host_at(tmp_path, "peer1", hosts[0].config.address)
             await again.start()

@@ -12,6 +12,7 @@ import pytest
 
 from tests.raftcore.host.peers import CallFailed, Peer, leader_of
 from tests.system.idle_process import IdleProcess
+from tests.waiting import HANG_TIMEOUT_S
 
 pytestmark = pytest.mark.system
 
@@ -49,7 +50,7 @@ async def compacted(peer: Peer) -> int:
     Return the index of the first entry that remains in the log.
     """
     last_index = (await peer.call("report"))["last_index"]
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         number = 0
         while (report := await peer.call("report"))["first_index"] <= last_index:
             number += 1
@@ -100,7 +101,7 @@ async def test_log_space_is_reclaimed_periodically_under_a_light_load(peers: lis
     await leader.until(lambda status: status["role"] == "LEADER")
     for _ in range(40):
         await leader.call("propose", [["set", "padding", PADDING]])
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while (await leader.call("report"))["log_bytes"] > 20 * len(PADDING):  # noqa: ASYNC110
             await asyncio.sleep(0.1)
 
@@ -115,7 +116,7 @@ async def test_two_new_members_share_a_snapshot_that_is_then_deleted(peers: list
     await assert_same_digest(peers)
     outgoing = leader.directory / "log-snapshots" / "outgoing"
     assert len(list(outgoing.iterdir())) == 1
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while list(outgoing.iterdir()):
             await asyncio.sleep(0.1)
     for peer in peers[1:]:
@@ -176,7 +177,7 @@ async def test_follower_recovers_from_a_crash_at_any_step_of_snapshot_installati
         await write(leader, number * 100, number * 100 + 100)
         await compacted(leader)
         await victim.start(HOST_DIE_AT=step, **ENVIRONMENT)
-        assert await asyncio.wait_for(victim.process.wait(), 60) == 9, step
+        assert await asyncio.wait_for(victim.process.wait(), HANG_TIMEOUT_S) == 9, step
         await victim.start(**ENVIRONMENT)
         await assert_same_digest(peers)
     leftovers = [path for path in (victim.directory / "log-snapshots").rglob("*") if path.is_file()]
@@ -191,7 +192,7 @@ async def test_log_size_stays_bounded(peers: list[Peer]) -> None:
         await leader.call("propose", [["set", f"padding{n}", PADDING] for n in range(20)])
         most_bytes = max(most_bytes, (await leader.call("report"))["log_bytes"])
     await compacted(leader)
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while (await leader.call("report"))["log_bytes"] > 110 << 20:
             await leader.call("propose", [["set", "padding", PADDING]])
             await asyncio.sleep(0.1)
@@ -213,7 +214,7 @@ async def test_large_snapshot_transfer_causes_no_election_and_does_not_block_wri
     stop = asyncio.Event()
     written = asyncio.create_task(writing(leader, stop))
     total_bytes = 0
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while (await follower.call("report"))["first_index"] < 10:
             for *_, done_bytes, known_bytes in (await leader.call("report"))["snapshots"]:
                 assert done_bytes <= known_bytes
@@ -298,14 +299,14 @@ async def test_add_member_times_out_only_when_the_new_member_makes_no_progress(p
 
 async def sent(leader: Peer, size_bytes: int) -> None:
     """Wait until the leader has sent at least ``size_bytes`` of a snapshot."""
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while not any(done >= size_bytes for *_, done, _ in (await leader.call("report"))["snapshots"]):
             await asyncio.sleep(0.02)
 
 
 async def received(peer: Peer, size_bytes: int) -> None:
     """Wait until the peer has received ``size_bytes`` of a snapshot or has installed the snapshot."""
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while (report := await peer.call("report"))["first_index"] < 8:
             if any(done >= size_bytes for _, _, done, _ in report["snapshots"]):
                 return

@@ -11,6 +11,7 @@ import structlog
 from raftcore.host.host import Host
 from tests.raftcore.host.dict_machine import DictMachine
 from tests.raftcore.host.test_loop import command, config_of, led
+from tests.waiting import HANG_TIMEOUT_S
 
 
 async def test_loop_stall_is_counted_and_logged_and_the_host_continues(tmp_path: Path) -> None:
@@ -19,7 +20,7 @@ async def test_loop_stall_is_counted_and_logged_and_the_host_continues(tmp_path:
     await led(host)
     before = host._context.saturation.stalls
     with structlog.testing.capture_logs() as events:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while not any(event["event"] == "loop_stalled" for event in events):
                 # Block for longer than the heartbeat interval, so that a timer is certain to fire late.
                 time.sleep(0.06)  # noqa: ASYNC251

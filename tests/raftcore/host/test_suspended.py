@@ -17,7 +17,7 @@ from raftcore.host.host import Host, HostConfig
 from raftcore.host.runner import MAX_DEFERRED_MESSAGES
 from tests.raftcore.host.dict_machine import DictMachine
 from tests.raftcore.host.led_host import led
-from tests.waiting import until
+from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.testing.ports import free_address
 
 
@@ -29,7 +29,7 @@ class SlowMachine(DictMachine):
 
     def install(self, path: Path) -> Index:
         self.installing.set()
-        assert self.go_on.wait(30)
+        assert self.go_on.wait(HANG_TIMEOUT_S)
         return super().install(path)
 
 
@@ -65,7 +65,7 @@ async def hosts(tmp_path: Path) -> AsyncIterator[list[Host]]:
     SlowMachine.installing.clear()
     SlowMachine.go_on.clear()
     last_index = leader._context.runner().replica.core.state.last_index
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while leader._context.runner().replica.core.state.first_index <= last_index + 1:
             await write(leader, 300_000)
     created[1] = make("peer2", addresses[1], tmp_path)
@@ -80,7 +80,7 @@ async def hosts(tmp_path: Path) -> AsyncIterator[list[Host]]:
 async def write(host: Host, size: int = 10) -> None:
     future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
     host.propose(json.dumps(["set", "a", "x" * size]).encode(), future.set_result)
-    assert isinstance(await asyncio.wait_for(future, 10), bytes)
+    assert isinstance(await asyncio.wait_for(future, HANG_TIMEOUT_S), bytes)
 
 
 async def test_leader_keeps_quorum_through_a_follower_that_is_installing_a_snapshot(

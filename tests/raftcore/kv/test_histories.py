@@ -20,6 +20,7 @@ from tests.raftcore.kv.jepsen.cluster import Cluster, Network, NodeProcess
 from tests.raftcore.kv.jepsen.nemesis import Nemesis
 from tests.raftcore.kv.jepsen.workload import Recorder
 from tests.samples import first_seed
+from tests.waiting import HANG_TIMEOUT_S
 
 pytestmark = pytest.mark.system
 
@@ -80,7 +81,7 @@ async def inject_faults(cluster: Cluster, seed: int, seconds: float, replay: str
         await read_everything(cluster, recorder)
         await recorder.until_ended(cluster.endpoints)
         await assert_same_state(cluster)
-        async with KvClient(cluster.endpoints, timeout_s=10) as client:
+        async with KvClient(cluster.endpoints, timeout_s=HANG_TIMEOUT_S) as client:
             await recorder.until_followed(following, client)
         violation = check(recorder.operations)
         assert violation is None, str(violation)
@@ -99,7 +100,7 @@ async def inject_faults(cluster: Cluster, seed: int, seconds: float, replay: str
 async def read_everything(cluster: Cluster, recorder: Recorder) -> None:
     """Read every key on every node, so that the history reveals any lost acknowledged write."""
     for node in cluster.nodes:
-        async with KvClient([node.address], timeout_s=10) as client:
+        async with KvClient([node.address], timeout_s=HANG_TIMEOUT_S) as client:
             for generation in range(recorder.generation() + 1):
                 await recorder.scan(f"last at {node.name}", client, f"g{generation}/")
                 await recorder.read_pair(f"last at {node.name}", client, f"pair{generation}/")
@@ -107,13 +108,13 @@ async def read_everything(cluster: Cluster, recorder: Recorder) -> None:
 
 async def assert_same_state(cluster: Cluster) -> None:
     """Assert that all replicas hold the same items and report the same changes, each exactly once."""
-    async with KvClient(cluster.endpoints, timeout_s=10) as client:
+    async with KvClient(cluster.endpoints, timeout_s=HANG_TIMEOUT_S) as client:
         last = await client.set(b"last", b"")
     states, histories = [], []
     for node in cluster.nodes:
-        async with KvClient([node.address], timeout_s=10) as client:
+        async with KvClient([node.address], timeout_s=HANG_TIMEOUT_S) as client:
             states.append((await client.scan(b"", 10_000)).items)
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(HANG_TIMEOUT_S):
                 histories.append(changes := [])
                 async for change in client.watch(from_index=1):
                     changes.append(change)
@@ -177,8 +178,8 @@ async def lagging_reads(
     recorder = Recorder()
     key = f"stale={stale}"
     async with (
-        KvClient([leader.address], timeout_s=10) as writer,
-        KvClient([follower.address], timeout_s=10, attempt_s=10) as reader,
+        KvClient([leader.address], timeout_s=HANG_TIMEOUT_S) as writer,
+        KvClient([follower.address], timeout_s=HANG_TIMEOUT_S, attempt_s=10) as reader,
     ):
         for number in range(rounds):
             await reader.get(key.encode())

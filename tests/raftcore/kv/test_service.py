@@ -17,6 +17,7 @@ from raftcore.kv.client import KvClient
 from raftcore.kv.errors import BadRequest, Unavailable
 from raftcore.kv.node import CALL, KvNode
 from tests.raftcore.kv.jepsen.cluster import Cluster, NodeProcess
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.testing.ports import free_address
 
 pytestmark = pytest.mark.system
@@ -121,7 +122,7 @@ async def test_client_can_run_many_concurrent_calls_on_one_connection(tmp_path: 
         # Avoid grpcio's client, which would transparently retry rejected calls.
         channel = Channel(address, None, ConnectionLimits(), 1 << 20)
         await channel.call_unary(CALL, request)
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             responses = await asyncio.gather(*(channel.call_unary(CALL, request) for _ in range(300)))
         channel.close()
         assert {Response.FromString(response).info.name for response in responses} == {"n1"}
@@ -130,7 +131,7 @@ async def test_client_can_run_many_concurrent_calls_on_one_connection(tmp_path: 
 
 
 async def test_write_retried_on_a_new_leader_is_applied_once(cluster: Cluster) -> None:
-    async with KvClient(cluster.endpoints, timeout_s=20) as client:
+    async with KvClient(cluster.endpoints, timeout_s=HANG_TIMEOUT_S) as client:
         first = await client.set(b"k", b"1", request_id=b"the first")
         await client.set(b"k", b"2", request_id=b"the second")
         await (await cluster.leader()).kill()
@@ -154,14 +155,14 @@ async def test_watch_delivers_every_change_once_and_in_order_when_nodes_die(clus
         return found
 
     watching = asyncio.create_task(watched())
-    async with KvClient(cluster.endpoints, timeout_s=20) as client:
+    async with KvClient(cluster.endpoints, timeout_s=HANG_TIMEOUT_S) as client:
         for number, value in enumerate(expected):
             await client.set(b"w/%d" % (number % 3), value)
             if number % 20 == 10:
                 node = cluster.nodes[number // 20]
                 await node.kill()
                 await node.start()
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         assert await watching == expected
 
 
@@ -180,12 +181,12 @@ async def test_watch_fails_over_when_its_node_is_removed(cluster: Cluster) -> No
     watching = asyncio.create_task(watched())
     async with KvClient(cluster.endpoints) as client:
         await client.set(b"before", b"v")
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while not seen:
                 await asyncio.sleep(0.01)
         await client.change("remove-node", removed.name)
         await client.set(b"after", b"v")
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         await watching
     assert seen == [b"before", b"after"]
 
@@ -198,7 +199,7 @@ async def test_nodes_join_by_snapshot_across_both_table_types(nodes: list[NodePr
     """
     for number, node in enumerate(nodes):
         await node.start(bootstrap=number == 0)
-    async with KvClient([nodes[0].address], timeout_s=30) as client:
+    async with KvClient([nodes[0].address], timeout_s=HANG_TIMEOUT_S) as client:
         for newcomer, leader in zip(nodes[1:], nodes, strict=False):
             for number in range(150):
                 await client.set(b"%s/%d" % (leader.name.encode(), number), b"v%d" % number)
@@ -208,14 +209,14 @@ async def test_nodes_join_by_snapshot_across_both_table_types(nodes: list[NodePr
             await client.change("transfer", newcomer.name)
     states = []
     for node in nodes:
-        async with KvClient([node.address], timeout_s=10) as client:
+        async with KvClient([node.address], timeout_s=HANG_TIMEOUT_S) as client:
             states.append((await client.scan(b"", 1_000)).items)
     assert len(states[0]) == 300
     assert states[0] == states[1] == states[2]
 
 
 async def until_logged(node: NodeProcess, event: str) -> None:
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while event not in (node.directory / "log.txt").read_text():
             await asyncio.sleep(0.05)
 
@@ -226,7 +227,7 @@ async def test_node_without_a_cluster_is_unavailable(
     # Leave no time for retries. A write whose last attempt is cut off by the deadline has an unknown outcome.
     monkeypatch.setattr("raftcore.kv.client._PAUSE_S", 60)
     await nodes[0].start()
-    async with KvClient([nodes[0].address], timeout_s=60, attempt_s=60) as client:
+    async with KvClient([nodes[0].address], timeout_s=HANG_TIMEOUT_S, attempt_s=60) as client:
         for call in (client.get(b"k", stale=True), client.get(b"k"), client.set(b"k", b"v")):
             with pytest.raises(Unavailable):
                 await call
@@ -243,9 +244,9 @@ async def test_node_stops_cleanly_on_sigterm_and_reports_an_address_in_use(
     assert await other.process.wait() == FAILED
     assert leader.address in other.log_end().splitlines()[-1]
     leader.process.terminate()
-    assert await asyncio.wait_for(leader.process.wait(), 20) == DONE
-    async with KvClient(cluster.endpoints, timeout_s=10) as client:
+    assert await asyncio.wait_for(leader.process.wait(), HANG_TIMEOUT_S) == DONE
+    async with KvClient(cluster.endpoints, timeout_s=HANG_TIMEOUT_S) as client:
         await client.set(b"k", b"v")
     await leader.start()
-    async with KvClient([leader.address], timeout_s=10) as client:
+    async with KvClient([leader.address], timeout_s=HANG_TIMEOUT_S) as client:
         assert (await client.get(b"k")).value == b"v"

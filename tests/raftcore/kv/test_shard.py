@@ -22,6 +22,7 @@ from raftcore.kv.node import KvNode
 from raftcore.kv.shard import KvShard, LeaderClock
 from raftcore.sim.linearizability import CallKind, Operation, check
 from tests.raftcore.host.led_host import config_of, led
+from tests.waiting import HANG_TIMEOUT_S
 
 NEVER_S = 0.7
 """How long to wait, in seconds, before concluding that an event will not happen."""
@@ -164,7 +165,7 @@ async def followed(store: KvShard, written: list[tuple], seed: int) -> list[Foll
     pauses_s = (0, 0, 0.01, 0, 0.03)
     following = [asyncio.create_task(follow(*each)) for each in zip(followers, pauses_s, strict=True)]
     try:
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             rounds = 0
             while rounds < 40 or all(one.started < 2 for one in followers):
                 check_all_follow()
@@ -235,7 +236,7 @@ async def test_write_wakes_only_watchers_of_its_key(tmp_path: Path) -> None:
 
 async def test_slow_watcher_has_a_bounded_buffer_and_misses_no_changes(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(watches, "_MAX_WAITING_BYTES", 1_000)
-    async with serving(tmp_path) as store, asyncio.timeout(60):
+    async with serving(tmp_path) as store, asyncio.timeout(HANG_TIMEOUT_S):
         watching = store.watch(b"", 0, 10)
         while not (await anext(watching)).index:
             pass
@@ -259,7 +260,7 @@ async def test_slow_watcher_has_a_bounded_buffer_and_misses_no_changes(tmp_path:
 async def test_watch_restarts_when_its_index_is_ahead_of_the_store(tmp_path: Path) -> None:
     async with serving(tmp_path) as store:
         await put(store, b"k", b"v")
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             received = await anext(store.watch(b"", 10_000, 10))
         assert [change.kind for change in received.changes] == ["begin"]
 
@@ -361,7 +362,7 @@ async def test_ttl_keys_and_unrenewed_leases_expire(tmp_path: Path, monkeypatch)
         await store.write(command(lease=pb.Lease(name=b"gone", ttl_ms=300)), 10)
         await put(store, b"own", b"v", ttl_ms=300)
         await put(store, b"stays", b"v")
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while len((await store.scan(b"", 10, b"", 10)).items) > 1:
                 await asyncio.sleep(0.01)
         assert time.monotonic() - started_s >= 0.3
@@ -378,7 +379,7 @@ async def test_key_expires_despite_frequent_leader_changes(tmp_path: Path, monke
     monkeypatch.setattr(shard, "_CLOCK_PERSIST_INTERVAL_US", 50_000)
     async with serving(tmp_path) as store:
         await put(store, b"own", b"v", ttl_ms=1_500)
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while await store.get(b"own", 10) is not None:
                 await asyncio.sleep(0.5)
                 store._time.begin()

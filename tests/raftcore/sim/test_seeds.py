@@ -12,6 +12,7 @@ from raftcore.sim.trace import SimulationFailed, demand
 from raftcore.sim.world import Summary, World
 from tests.raftcore.sim.leader_worlds import CommandsPileUp, LeadersArePaused, LeadersChangeMembers
 from tests.samples import first_seed, repeats
+from tests.waiting import HANG_TIMEOUT_S
 
 SEEDS = repeats(50)
 CHUNK = 10
@@ -82,7 +83,12 @@ def test_trace_is_independent_of_the_hash_seed() -> None:
     outputs = []
     for hash_seed in ("1", "2"):
         run = subprocess.run(
-            command, env={"PYTHONHASHSEED": hash_seed}, capture_output=True, text=True, timeout=60, check=True
+            command,
+            env={"PYTHONHASHSEED": hash_seed},
+            capture_output=True,
+            text=True,
+            timeout=HANG_TIMEOUT_S,
+            check=True,
         )
         outputs.append(run.stdout.split(" events/s")[0].rsplit(")", 1)[0])
     assert outputs[0] == outputs[1]
@@ -92,7 +98,7 @@ def test_trace_is_independent_of_the_hash_seed() -> None:
 def test_parallel_run_reports_each_seed_and_the_next_one_to_try() -> None:
     command = [sys.executable, "-m", "raftcore.sim", "--first", "7", "--seeds", "4", "--jobs", "2"]
     run = subprocess.run(
-        [*command, "--duration-ms", "300"], capture_output=True, text=True, timeout=120, check=True
+        [*command, "--duration-ms", "300"], capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=True
     )
     lines = run.stdout.splitlines()
     assert [line.split(",")[0] for line in lines[:-1]] == [f"Summary(seed={seed}" for seed in range(7, 11)]

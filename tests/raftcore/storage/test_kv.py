@@ -23,6 +23,7 @@ from raftcore.core.errors import Corrupt, DataLost, DiskFull, Stalled, StorageEr
 from raftcore.storage.kv import Batch, Store, StoreOptions, storage_error
 from tests.system.disks import SmallDisk
 from tests.system.peers import needs_root
+from tests.waiting import HANG_TIMEOUT_S
 
 
 @pytest.fixture
@@ -196,7 +197,7 @@ def test_deleted_rows_are_removed_by_compaction(tmp_path: Path) -> None:
 
 
 def wait_for_merges(store: Store) -> None:
-    deadline_s = time.monotonic() + 60
+    deadline_s = time.monotonic() + HANG_TIMEOUT_S
     while any(map(store.property_int, ("rocksdb.compaction-pending", "rocksdb.num-running-compactions"))):
         assert time.monotonic() < deadline_s, "merges end"
         time.sleep(0.002)
@@ -266,7 +267,7 @@ def test_open_reports_that_another_process_holds_the_store(tmp_path: Path) -> No
     program = "import sys; from raftcore.storage.kv import Store; Store.open(sys.argv[1], wal=True)"
     with closing(Store.open(tmp_path / "store", wal=True)):
         words = [sys.executable, "-c", program, str(tmp_path / "store")]
-        rejected = subprocess.run(words, capture_output=True, text=True, timeout=60, check=False)
+        rejected = subprocess.run(words, capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=False)
     assert "store: another process has it open" in rejected.stderr
 
 
@@ -301,7 +302,7 @@ def test_reopen_waits_until_scans_of_the_closed_store_are_released(tmp_path: Pat
             list(scan)
         scan.close()
         del scan
-        opened = opening.result(30)
+        opened = opening.result(HANG_TIMEOUT_S)
     assert opened.get(b"7") == b"x"
     opened.close()
 

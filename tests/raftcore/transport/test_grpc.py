@@ -17,7 +17,7 @@ from raftcore.transport import grpc_transport
 from raftcore.transport.base import HostInfo, Invitation, MembershipClaim, PeerRejected, Unreachable
 from raftcore.transport.frames import decode_frame
 from raftcore.transport.grpc_transport import SERVICE, GrpcTransport, GrpcTransportConfig
-from tests.waiting import until
+from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.testing.ports import free_address
 
 
@@ -154,7 +154,7 @@ async def test_lost_peer_is_logged_once_then_periodically_and_when_it_returns(
                 assert again[:2] == ["peer_unreachable"] * 2
                 await fail(20)
                 assert read_events() == again
-            async with station("ours", "peer2", address) as (_, remote, _), asyncio.timeout(60):
+            async with station("ours", "peer2", address) as (_, remote, _), asyncio.timeout(HANG_TIMEOUT_S):
                 while read_events()[-1] != "peer_reconnected":
                     one.send(address, heartbeat(1))
                     one.flush()

@@ -17,7 +17,7 @@ import pytest
 from raftcore.transport.base import HostInfo, MembershipClaim
 from raftcore.transport.grpc_transport import SERVICE
 from tests.raftcore.transport.test_grpc import append, heartbeat, station
-from tests.waiting import until
+from tests.waiting import HANG_TIMEOUT_S, until
 
 LARGE = 150 << 20
 
@@ -38,7 +38,7 @@ async def test_large_request_from_outside_the_cluster_is_not_buffered(method: st
     async with station("c", "peer1") as (_, here, address), dialled(address) as channel:
         request = bytes(LARGE)
         before_bytes = most_memory_bytes()
-        call = channel.unary_unary(f"/{SERVICE}/{method}")(request, timeout=60)
+        call = channel.unary_unary(f"/{SERVICE}/{method}")(request, timeout=HANG_TIMEOUT_S)
         if method == "Hello":
             assert json.loads(await call).items() >= {"name": "peer1", "cluster_id": "c"}.items()
         else:
@@ -58,11 +58,11 @@ async def test_invitation_is_limited_in_size_and_time(monkeypatch) -> None:
         join = channel.unary_unary(f"/{SERVICE}/Join")
         fields = {"cluster_id": "c", "shard": 1, "node": 7, "name": "peer1"}
         with pytest.raises(grpc.aio.AioRpcError, match="the limit of 65536") as rejected:
-            await join(json.dumps({**fields, "more": "x" * 70_000}).encode(), timeout=60)
+            await join(json.dumps({**fields, "more": "x" * 70_000}).encode(), timeout=HANG_TIMEOUT_S)
         assert rejected.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-        slow = channel.stream_unary(f"/{SERVICE}/Join")(timeout=60)
+        slow = channel.stream_unary(f"/{SERVICE}/Join")(timeout=HANG_TIMEOUT_S)
         await slow.wait_for_connection()
-        await join(json.dumps(fields).encode(), timeout=60)
+        await join(json.dumps(fields).encode(), timeout=HANG_TIMEOUT_S)
         assert [each.node for each in here.invitations] == [7]
         assert await slow.code() is grpc.StatusCode.INVALID_ARGUMENT
 

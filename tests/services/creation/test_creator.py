@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 
 from tests.services.contexts import build_context
 from tests.tasks.task_log import START_US, TaskLog, opened
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 from z4sql.services.creation.creator import MAX_GATHERED_TASKS, Creator
@@ -94,7 +95,7 @@ class Leader:
                     tasks=tasks, request_id=call.batch_id, with_etags=call.with_etags
                 )
                 self.creator.create_batch(batch.SerializeToString(), done, None)
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while len(results) < len(calls):
                 await asyncio.sleep(0)
                 self.commit()

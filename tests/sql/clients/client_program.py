@@ -6,8 +6,7 @@ import subprocess
 from collections.abc import Sequence
 
 from tests.sql.clients.matrix_peer import MatrixPeer
-
-_TIMEOUT_S = 60
+from tests.waiting import HANG_TIMEOUT_S
 
 
 def address(peer: MatrixPeer) -> list[str]:
@@ -28,7 +27,7 @@ def parse_output(command: Sequence[str], *, text: str = "", code: int = 0) -> st
         stderr=subprocess.STDOUT,
         encoding="utf-8",
         errors="replace",
-        timeout=_TIMEOUT_S,
+        timeout=HANG_TIMEOUT_S,
         check=False,
     )
     assert done.returncode == code, done.stdout

@@ -10,7 +10,7 @@ import time
 from collections.abc import Sequence
 from types import TracebackType
 
-_TIMEOUT_S = 30
+from tests.waiting import HANG_TIMEOUT_S
 
 
 class Terminal:
@@ -45,7 +45,7 @@ class Terminal:
         self.wait_for(*expected)
 
     def wait_for(self, *words: str) -> None:
-        output, deadline_s = "", time.monotonic() + _TIMEOUT_S
+        output, deadline_s = "", time.monotonic() + HANG_TIMEOUT_S
         while any(word not in output for word in words):
             ready, _, _ = select.select([self._terminal], [], [], max(0, deadline_s - time.monotonic()))
             assert ready, f"{words!r} are not all in {output!r}"
@@ -53,4 +53,4 @@ class Terminal:
 
     def wait_for_end(self) -> int:
         """Wait for the program to exit and return its exit code."""
-        return self._process.wait(_TIMEOUT_S)
+        return self._process.wait(HANG_TIMEOUT_S)

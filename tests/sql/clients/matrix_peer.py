@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pymysql
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
@@ -75,7 +76,9 @@ passwords = ["{format_password_hashes(password_hashes(PASSWORD))}"]
         peer.start()
         cluster.wait_sql(peer)
         ca_file = str(certificates / "ca.crt")
-        with Client(peer.service_address, timeout_s=60, token=token, tls=Tls(ca_file=ca_file)) as client:
+        with Client(
+            peer.service_address, timeout_s=HANG_TIMEOUT_S, token=token, tls=Tls(ca_file=ca_file)
+        ) as client:
             tasks = list(_tasks())
             for start in range(0, len(tasks), _BATCH):
                 client.create_many(tasks[start : start + _BATCH])

@@ -19,9 +19,9 @@ import pytest
 from tests.sql.clients.client_program import address, parse_output
 from tests.sql.clients.client_terminal import Terminal
 from tests.sql.clients.matrix_peer import EVERY_BYTE, MANY, USERS, MatrixPeer, matrix_peer
+from tests.waiting import HANG_TIMEOUT_S
 
 pytestmark = pytest.mark.client
-_TIMEOUT_S = 60
 _RANGE = "namespace = 'welcome_emails' AND deliver_at BETWEEN '2022-04-16' AND '2022-04-17'"
 _QUERY = f"SELECT namespace, metadata, lease_until FROM tasks WHERE {_RANGE} ORDER BY id LIMIT 1"  # noqa: S608
 
@@ -38,7 +38,9 @@ def _client(name: str) -> list[str] | None:
     before = shlex.split(os.environ.get("Z4_MYSQL_CLIENTS", ""))
     if not before and shutil.which(name) is None:
         return None
-    outcome = subprocess.run([*before, name, "--version"], capture_output=True, text=True, timeout=_TIMEOUT_S)
+    outcome = subprocess.run(
+        [*before, name, "--version"], capture_output=True, text=True, timeout=HANG_TIMEOUT_S
+    )
     return [*before, name] if outcome.returncode == 0 and "MariaDB" not in outcome.stdout else None
 
 

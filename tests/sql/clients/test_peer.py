@@ -11,6 +11,7 @@ import mysql.connector
 import pymysql
 import pytest
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask
 
@@ -133,7 +134,9 @@ def test_the_mariadb_command_line_browses_and_queries(port: int) -> None:
         arguments = ["mariadb", "-h", "127.0.0.1", "-P", str(port), "-u", "root", "z4", "--batch"]
         for statement in statements:
             arguments += ["-e", statement]
-        done = subprocess.run(arguments, capture_output=True, encoding="utf-8", errors="replace", timeout=60)
+        done = subprocess.run(
+            arguments, capture_output=True, encoding="utf-8", errors="replace", timeout=HANG_TIMEOUT_S
+        )
         assert done.returncode == 0, done.stderr
         return done.stdout
 

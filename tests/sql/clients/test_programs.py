@@ -22,13 +22,13 @@ import pymysql
 import pytest
 
 from tests.sql.clients.matrix_peer import EVERY_BYTE, MANY, USERS, MatrixPeer, matrix_peer
+from tests.waiting import HANG_TIMEOUT_S
 
 pytestmark = pytest.mark.client
 
 PROGRAMS = Path(__file__).with_name("programs")
 JDBC_JAR = Path("/usr/share/java/mariadb-java-client.jar")
 GO_LIBRARY = Path("/usr/share/gocode/src/github.com/go-sql-driver/mysql")
-_TIMEOUT_S = 120
 _PARAMETER = "it's \\ ?"
 ProgramOutput = dict[str, list[str]]
 
@@ -51,7 +51,7 @@ def _program(name: str, *requested: str) -> Callable[[], str | None]:
     def missing() -> str | None:
         if shutil.which(name) is None:
             return f"{name} is not installed"
-        done = subprocess.run([name, *requested], capture_output=True, cwd=PROGRAMS, timeout=60)
+        done = subprocess.run([name, *requested], capture_output=True, cwd=PROGRAMS, timeout=HANG_TIMEOUT_S)
         return None if done.returncode == 0 else f"{name} lacks its MySQL library"
 
     return missing
@@ -139,7 +139,7 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MatrixPeer]:
 
 def _kill_when_asleep(peer: MatrixPeer, connection_id: str) -> None:
     """Wait until the connection is running SLEEP, then kill the statement but not the connection."""
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + HANG_TIMEOUT_S
     with (
         pymysql.connect(
             host="127.0.0.1", port=peer.sql_port, user=peer.user, password=peer.password.encode()
@@ -171,7 +171,7 @@ def run_program(peer: MatrixPeer, driver: Driver, mode: str, problems: Path) -> 
             encoding="utf-8",
         ) as process,
     ):
-        guard = threading.Timer(_TIMEOUT_S, process.kill)
+        guard = threading.Timer(HANG_TIMEOUT_S, process.kill)
         guard.start()
         assert process.stdout is not None
         for line in process.stdout:

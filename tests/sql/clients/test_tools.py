@@ -16,10 +16,10 @@ import pytest
 from tests.sql.clients.client_program import address, parse_output
 from tests.sql.clients.client_terminal import Terminal
 from tests.sql.clients.matrix_peer import EVERY_BYTE, MANY, USERS, MatrixPeer, matrix_peer
+from tests.waiting import HANG_TIMEOUT_S
 
 pytestmark = pytest.mark.client
 PLUGINS = ("caching_sha2_password", "mysql_native_password")
-_TIMEOUT_S = 30
 
 
 @pytest.fixture(scope="module")
@@ -255,7 +255,7 @@ def test_isql_connects_through_odbc(peer: MatrixPeer, tmp_path: Path) -> None:
         env=os.environ | {"ODBCINI": str(source)},
         capture_output=True,
         encoding="utf-8",
-        timeout=_TIMEOUT_S,
+        timeout=HANG_TIMEOUT_S,
     )
     assert done.stdout.split() == ["many", "welcome_emails"], done.stdout + done.stderr
 
@@ -295,7 +295,7 @@ def test_postgresql_reads_tasks_as_foreign_tables(peer: MatrixPeer) -> None:
                 input=text,
                 capture_output=True,
                 encoding="utf-8",
-                timeout=2 * _TIMEOUT_S,
+                timeout=2 * HANG_TIMEOUT_S,
                 cwd=folder,
                 **account,
             )

@@ -22,6 +22,7 @@ import uvloop
 
 from tests.sql.wire.peer import FixedFront, reader, server_tls, serving_in_thread
 from tests.system.idle_process import within
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.sql.wire.stream import WireSettings
 
 FIRST_ROW = (
@@ -204,7 +205,7 @@ def test_slow_reader_applies_backpressure_to_the_engine(served: tuple[int, Fixed
     port, front = served
     connection = py(port)
     connection._execute_command(3, "rows 3000000")  # type: ignore[attr-defined]
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + HANG_TIMEOUT_S
     seen = -1
     while seen != front.batches_produced and time.monotonic() < deadline:
         seen = front.batches_produced
@@ -265,9 +266,9 @@ def test_kill_from_another_connection_interrupts_a_query(served: tuple[int, Fixe
 
     thread = threading.Thread(target=run)
     thread.start()
-    assert front.started.wait(60)
+    assert front.started.wait(HANG_TIMEOUT_S)
     killer.cursor().execute(kill.format(victim_id))
-    thread.join(60)
+    thread.join(HANG_TIMEOUT_S)
     assert outcome == [1317]
     assert front.cancelled.is_set()
     if "query" in kill:
@@ -293,10 +294,10 @@ def test_client_disconnect_cancels_its_query_within_half_a_second(served: tuple[
     port, front = served
     connection = py(port)
     connection._execute_command(3, "sleep")  # type: ignore[attr-defined]
-    assert front.started.wait(60)
+    assert front.started.wait(HANG_TIMEOUT_S)
     with within(0.5):
         connection._force_close()  # type: ignore[attr-defined]
-        assert front.cancelled.wait(60)
+        assert front.cancelled.wait(HANG_TIMEOUT_S)
 
 
 @both_connectors
@@ -331,10 +332,10 @@ def test_tls_logins_stream_and_cancel_on_either_loop(tmp_path: Path, library: An
         assert rejected.value.args[0] == 3159
         leaving = py(port, **ann)
         leaving._execute_command(3, "sleep")  # type: ignore[attr-defined]
-        assert front.started.wait(60)
+        assert front.started.wait(HANG_TIMEOUT_S)
         with within(0.5):
             leaving._force_close()  # type: ignore[attr-defined]
-            assert front.cancelled.wait(60)
+            assert front.cancelled.wait(HANG_TIMEOUT_S)
 
 
 @pytest.mark.client
@@ -353,7 +354,7 @@ def test_the_mariadb_command_line_connects_completes_and_prints(served: tuple[in
             stderr=subprocess.STDOUT,
             encoding="utf-8",
             errors="replace",
-            timeout=60,
+            timeout=HANG_TIMEOUT_S,
             check=False,
         )
         return done.stdout

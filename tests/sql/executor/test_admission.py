@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.sql.errors import SqlError, TimedOut
 from z4sql.sql.executor.admission import Admission
 
@@ -40,7 +41,7 @@ async def test_one_user_cannot_fill_the_wait_queue() -> None:
         one.cancel()
     await asyncio.gather(*waiting, return_exceptions=True)
     slots.release("ann")
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         await bob
 
 

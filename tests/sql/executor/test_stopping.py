@@ -17,6 +17,7 @@ import pytest
 from tests.sql.planner_tables import NOW_US
 from tests.sql.service import DirectCopy, create_service, run_query
 from tests.tasks.stores import open_machine
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.sql.context import ResourceLimits, StatementContext
 from z4sql.sql.engine.engine import RunningQuery
 from z4sql.sql.errors import SqlError, TimedOut
@@ -46,7 +47,7 @@ class Stage:
     def before(self, work: Callable[P, T]) -> Callable[P, T]:
         def held(*arguments: P.args, **named: P.kwargs) -> T:
             self.reached.set()
-            self.let_go.wait(30)
+            self.let_go.wait(HANG_TIMEOUT_S)
             return work(*arguments, **named)
 
         return held
@@ -75,7 +76,7 @@ def stage(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> It
 
 
 async def _reached(stage: Stage) -> None:
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while not stage.reached.is_set():
             await asyncio.sleep(0.001)
 
@@ -84,7 +85,7 @@ async def _usable_again(served: tuple[QueryService, DirectCopy], stage: Stage) -
     service, copy = served
     stage.let_go.set()
     assert await run_query(service, "SELECT 2") == [(2,)]
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while copy.readers:
             await asyncio.sleep(0.001)
 
@@ -165,7 +166,7 @@ async def test_query_releases_its_slot_when_no_thread_can_start(
     service, copy = served
     service.close()
     for _ in range(QuerySettings().max_concurrency + 1):
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             with pytest.raises(SqlError) as rejected:
                 await run_query(service, f"SELECT COUNT(*) FROM tasks a, tasks b WHERE {BOTH}")
         assert rejected.value.code == 1135
@@ -196,5 +197,7 @@ for _ in range(3):
 print(taken_mb() - before_mb)
 """
     command = [sys.executable, "-c", program]
-    ran = subprocess.run(command, env=os.environ | ALLOCATOR_ENVIRONMENT, capture_output=True, timeout=60)
+    ran = subprocess.run(
+        command, env=os.environ | ALLOCATOR_ENVIRONMENT, capture_output=True, timeout=HANG_TIMEOUT_S
+    )
     assert int(ran.stdout) < 700, ran.stderr.decode()

@@ -18,8 +18,9 @@ from typing import Any
 import pymysql
 from pymysql.converters import encoders
 
+from tests.waiting import HANG_TIMEOUT_S
+
 UNPACKED = Path(__file__).resolve().parents[3] / ".mysql"
-_START_TIMEOUT_S = 60.0
 
 
 def server_program() -> str | None:
@@ -41,7 +42,7 @@ def initialized_data(program: str, shared: Path) -> Path:
         if not marker.exists():
             shutil.rmtree(data, ignore_errors=True)
             command = [*_options(program, data), "--initialize-insecure"]
-            subprocess.run(command, check=True, capture_output=True, timeout=180)
+            subprocess.run(command, check=True, capture_output=True)
             marker.touch()
     return data
 
@@ -90,14 +91,14 @@ class ReferenceServer:
     def close(self) -> None:
         self._process.terminate()
         try:
-            self._process.wait(60)
+            self._process.wait(HANG_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()
         shutil.rmtree(self._folder, ignore_errors=True)
 
     def _await_start(self) -> None:
-        deadline_s = time.monotonic() + _START_TIMEOUT_S
+        deadline_s = time.monotonic() + HANG_TIMEOUT_S
         while True:
             if self._process.poll() is not None or time.monotonic() > deadline_s:
                 raise RuntimeError((self._folder / "log").read_text()[-2000:])

@@ -24,6 +24,7 @@ from tests.sql.corpus import TASKS
 from tests.sql.planner.test_results import HOUR, World
 from tests.sql.reference.comparison import CorpusCatalog, Z4Runner, rows_of_corpus
 from tests.sql.reference.reference_server import ReferenceServer
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.sql.context import StatementContext
 from z4sql.sql.values.temporal import EPOCH, naive_text, to_utc_us, transitions
 from z4sql.sql.values.types import TableDefinition
@@ -230,6 +231,6 @@ def statements_of_zone(program: str, name: str) -> list[str]:
     folders = "/usr/share/zoneinfo", *TZPATH
     path = next(path for folder in folders if (path := Path(folder) / name).exists())
     completed = subprocess.run(
-        [tool, str(path), name], check=True, capture_output=True, timeout=60, text=True
+        [tool, str(path), name], check=True, capture_output=True, timeout=HANG_TIMEOUT_S, text=True
     )
     return [one for one in completed.stdout.split(";\n") if one.startswith(("INSERT", "SET @time_zone_id"))]

@@ -27,6 +27,7 @@ from tests.samples import more_seeds, sampled
 from tests.sql.service import DirectCopy
 from tests.tasks.life_history import NAMESPACES, SECOND_US, History
 from tests.tasks.task_log import START_US, TaskLog, opened
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.proto.fields import TASK_FIELDS
 from z4sql.sql.context import ResourceLimits
 from z4sql.sql.engine.engine import Engine
@@ -290,7 +291,7 @@ def test_concurrent_scans_each_see_a_snapshot_while_tasks_change(tmp_path: Path,
     finally:
         ended.set()
         for thread in threads:
-            thread.join(60)
+            thread.join(HANG_TIMEOUT_S)
     assert not failures, failures
     machine.close()
     witness.close()

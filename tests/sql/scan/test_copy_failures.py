@@ -18,14 +18,12 @@ from raftcore.core.types import Entry, Index
 from raftcore.storage.kv import Batch, Store
 from tests.sql.feeding_peer import FeedingPeer
 from tests.tasks.task_log import opened
-from tests.waiting import until
+from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.changefeed import HEAD, MAX_FRAME_BYTES, READ, ChangeFeed, FrameType, Hello, frame, read_frame
 from z4sql.sql.errors import ReplicaUnavailable
 from z4sql.sql.scan.follower import SqlReplica
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.reader import TaskReader
-
-WAIT_S = 60.0
 
 
 class LoggedPeer(FeedingPeer):
@@ -53,7 +51,7 @@ async def peer(tmp_path: Path) -> AsyncIterator[LoggedPeer]:
 async def copy(peer: LoggedPeer, tmp_path: Path) -> AsyncIterator[SqlReplica]:
     copy = SqlReplica(tmp_path / "feed")
     running = asyncio.create_task(copy.run())
-    await asyncio.wait_for(copy.wait_ready(), WAIT_S)
+    await asyncio.wait_for(copy.wait_ready(), HANG_TIMEOUT_S)
     await until(lambda: copy.connected)
     yield copy
     with copy.acquire() as view:
@@ -82,13 +80,13 @@ async def test_slow_copy_catches_up_from_the_log(peer: LoggedPeer, copy: SqlRepl
         # This loop never yields to the event loop, so nothing is sent and the buffer fills up.
         peer.add([NewTask("n", {"n": str(number)}, bytes(4000))])
     assert peer.log_reads <= 1
-    await copy.wait_for(peer.applied(), WAIT_S)
+    await copy.wait_for(peer.applied(), HANG_TIMEOUT_S)
     assert peer.log_reads > 5
     assert copy.lag == 0
     assert_same_state(peer, copy)
     before = peer.log_reads
     peer.add([NewTask("n")])
-    await copy.wait_for(peer.applied(), WAIT_S)
+    await copy.wait_for(peer.applied(), HANG_TIMEOUT_S)
     assert peer.log_reads == before, "it is live again"
 
 
@@ -107,7 +105,7 @@ async def test_copy_retries_after_a_write_stall(
 
     monkeypatch.setattr(Store, "write", failing)
     peer.add([NewTask("new", request_id="r")])
-    await copy.wait_for(peer.applied(), WAIT_S)
+    await copy.wait_for(peer.applied(), HANG_TIMEOUT_S)
     assert len(rejected) == 3
     assert_same_state(peer, copy)
     with copy.acquire() as view:
@@ -127,7 +125,7 @@ async def test_failed_store_is_replaced_with_a_new_checkpoint(
 
         monkeypatch.setattr(Store, "write", failing)
         peer.add([NewTask("n")])
-        await copy.wait_for(peer.applied(), WAIT_S)
+        await copy.wait_for(peer.applied(), HANG_TIMEOUT_S)
         assert_same_state(peer, copy)
         assert TaskReader(held.store).count("n") == 1, "who reads the old one goes on"
     assert not held.store.path.exists()
@@ -157,7 +155,7 @@ async def test_readers_keep_their_store_while_the_copy_is_replaced(
             with copy.acquire() as view:
                 before = view.store.path
             peer.add([NewTask("n")])
-            await copy.wait_for(peer.applied(), WAIT_S)
+            await copy.wait_for(peer.applied(), HANG_TIMEOUT_S)
             with copy.acquire() as view:
                 assert view.store.path != before
     finally:
@@ -243,12 +241,12 @@ class TestMisbehavingCopies:
     ) -> None:
         reader, writer = await send_frames(tmp_path / "feed", data)
         writer.write_eof()
-        await asyncio.wait_for(reader.read(), WAIT_S)
+        await asyncio.wait_for(reader.read(), HANG_TIMEOUT_S)
         writer.close()
         reader, writer = await send_frames(
             tmp_path / "feed", frame(FrameType.HELLO, Hello("y", 1, []).encode())
         )
-        assert (await asyncio.wait_for(read_frame(reader), WAIT_S))[0] is FrameType.CHECKPOINT
+        assert (await asyncio.wait_for(read_frame(reader), HANG_TIMEOUT_S))[0] is FrameType.CHECKPOINT
         writer.close()
 
 
@@ -266,16 +264,16 @@ async def test_pending_read_fails_when_the_peer_disconnects(peer: LoggedPeer, co
 
     async def never(timeout_s: float) -> Index:
         requested.set()
-        await asyncio.sleep(WAIT_S * 2)
+        await asyncio.sleep(HANG_TIMEOUT_S * 2)
         return Index(0)
 
     peer.barrier = never  # type: ignore[method-assign]
-    read = asyncio.create_task(copy.read_index(WAIT_S))
+    read = asyncio.create_task(copy.read_index(2 * HANG_TIMEOUT_S))
     await requested.wait()
     assert peer.feed is not None
     await peer.feed.stop()
     with pytest.raises(ReplicaUnavailable):
-        await asyncio.wait_for(read, 5)
+        await asyncio.wait_for(read, HANG_TIMEOUT_S)
 
 
 def test_peer_survives_an_aborted_feed_connection(tmp_path: Path) -> None:

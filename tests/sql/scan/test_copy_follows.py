@@ -13,7 +13,7 @@ import pytest
 
 from raftcore.core.codec import encode_group
 from raftcore.core.types import Entry, EntryKind, Index, Term
-from tests.waiting import until
+from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql import changefeed
 from z4sql.changefeed import ChangeFeed
 from z4sql.sql.engine.engine import Engine
@@ -30,8 +30,6 @@ from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.reader import TaskReader
 from z4sql.versions import NEWEST, RELEASE
-
-WAIT_S = 60.0
 
 
 class Peer:
@@ -99,7 +97,7 @@ async def following(tmp_path: Path) -> AsyncIterator[tuple[Peer, SqlReplica, Pat
     copy = SqlReplica(socket)
     running = asyncio.create_task(copy.run())
     try:
-        await asyncio.wait_for(copy.wait_ready(), WAIT_S)
+        await asyncio.wait_for(copy.wait_ready(), HANG_TIMEOUT_S)
         yield peer, copy, socket
     finally:
         running.cancel()
@@ -112,8 +110,8 @@ async def test_the_copy_starts_from_a_checkpoint_and_follows(tmp_path: Path) -> 
     async with following(tmp_path) as (peer, copy, _):
         for _ in range(50):
             peer.write("after", 2)
-        await copy.wait_for(51, WAIT_S)
-        assert await copy.read_index(WAIT_S) == 51
+        await copy.wait_for(51, HANG_TIMEOUT_S)
+        assert await copy.read_index(HANG_TIMEOUT_S) == 51
         with copy.acquire() as view:
             assert TaskReader(view.store).count("before") == 3
             assert TaskReader(view.store).count("after") == 100
@@ -126,23 +124,23 @@ async def test_linearizable_read_does_not_wait_for_a_batch_of_entries(
     async with following(tmp_path) as (peer, copy, _):
         for _ in range(5):
             peer.write("after")
-        await copy.wait_for(2, WAIT_S)
-        await copy.fetch_rows("consumers", ["*"], WAIT_S)
+        await copy.wait_for(2, HANG_TIMEOUT_S)
+        await copy.fetch_rows("consumers", ["*"], HANG_TIMEOUT_S)
         assert copy.applied_index == 2, "the other entries wait in a batch"
-        assert await copy.read_index(WAIT_S) == copy.applied_index == 6
+        assert await copy.read_index(HANG_TIMEOUT_S) == copy.applied_index == 6
 
 
 async def test_batched_entries_arrive_without_a_read(tmp_path: Path) -> None:
     async with following(tmp_path) as (peer, copy, _):
         for _ in range(300):
             peer.write("after")
-        await copy.wait_for(301, WAIT_S)
+        await copy.wait_for(301, HANG_TIMEOUT_S)
 
 
 async def test_lag_includes_the_time_since_the_peer_had_cluster_contact(tmp_path: Path) -> None:
     async with following(tmp_path) as (peer, copy, _):
         peer.write("after")
-        await copy.wait_for(2, WAIT_S)
+        await copy.wait_for(2, HANG_TIMEOUT_S)
         await until(lambda: copy.lag_ms == 0)
         peer.last_contact_ms = 8_000
         await until(lambda: copy.lag_ms >= 8_000)
@@ -154,10 +152,10 @@ async def test_lag_includes_the_time_since_the_peer_had_cluster_contact(tmp_path
 
 async def test_unavailable_peer_table_is_an_error_not_an_empty_result(tmp_path: Path) -> None:
     async with following(tmp_path) as (peer, copy, _):
-        assert await copy.fetch_rows("consumers", ["*"], WAIT_S) == ([], False)
+        assert await copy.fetch_rows("consumers", ["*"], HANG_TIMEOUT_S) == ([], False)
         peer.table_rows = ""
         with pytest.raises(ReplicaUnavailable, match="'consumers'.*leader"):
-            await copy.fetch_rows("consumers", ["*"], WAIT_S)
+            await copy.fetch_rows("consumers", ["*"], HANG_TIMEOUT_S)
 
 
 async def test_lag_grows_while_the_peer_sends_no_status(tmp_path: Path) -> None:
@@ -199,7 +197,7 @@ async def test_copy_waits_until_its_peer_joins_the_cluster(
             await asyncio.wait_for(copy.wait_ready(), 0.5)
         peer.replica = 1
         peer.write("joined")
-        await asyncio.wait_for(copy.wait_ready(), WAIT_S)
+        await asyncio.wait_for(copy.wait_ready(), HANG_TIMEOUT_S)
         output = "".join(capfd.readouterr())
         assert "feed_connection_failed" not in output
         assert "sql_replica_disconnected" not in output
@@ -220,7 +218,7 @@ async def test_copy_resumes_from_its_position_after_reconnecting(tmp_path: Path)
             peer.write("meanwhile")
         peer.feed = ChangeFeed(peer, socket, tmp_path / "sql-next")
         await peer.feed.start()
-        await copy.wait_for(21, WAIT_S)
+        await copy.wait_for(21, HANG_TIMEOUT_S)
         with copy.acquire() as view:
             assert view.store is store, "the same state went on"
             assert TaskReader(view.store).count("meanwhile") == 20
@@ -230,12 +228,12 @@ async def test_read_index_waits_for_the_copy_to_reconnect(tmp_path: Path) -> Non
     async with following(tmp_path) as (peer, copy, socket):
         assert peer.feed is not None
         await peer.feed.stop()
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while copy.connected:
                 await asyncio.sleep(0.01)
         with pytest.raises(ReplicaUnavailable, match="could not connect"):
             await copy.read_index(0.1)
-        reading = asyncio.create_task(copy.read_index(WAIT_S))
+        reading = asyncio.create_task(copy.read_index(HANG_TIMEOUT_S))
         await asyncio.sleep(0)
         peer.feed = ChangeFeed(peer, socket, tmp_path / "sql-next")
         await peer.feed.start()
@@ -251,7 +249,7 @@ async def test_new_replica_replaces_the_copy_without_affecting_running_queries(t
             peer.write("new")
             peer.feed = ChangeFeed(peer, socket, tmp_path / "sql-next")
             await peer.feed.start()
-            await copy.wait_for(2, WAIT_S)
+            await copy.wait_for(2, HANG_TIMEOUT_S)
             with copy.acquire() as view:
                 assert view.store is not held.store
                 assert TaskReader(view.store).count("new") == 1
@@ -273,13 +271,13 @@ async def test_segments_are_invalidated_by_writes_and_by_a_new_copy(tmp_path: Pa
     async with following(tmp_path) as (peer, copy, socket):
         assert peer.feed is not None
         peer.write("many", 2_000)
-        await copy.wait_for(2, WAIT_S)
+        await copy.wait_for(2, HANG_TIMEOUT_S)
         with copy.acquire() as held:
             assert count(held) == count(held) == 2_000
             assert held.segments.rows_found >= 2_000
             peer.write("many", 5)
             peer.write("other", 5)
-            await copy.wait_for(4, WAIT_S)
+            await copy.wait_for(4, HANG_TIMEOUT_S)
             assert count(held) == 2_005
             assert len(held.segments) > 0
             await peer.feed.stop()
@@ -287,7 +285,7 @@ async def test_segments_are_invalidated_by_writes_and_by_a_new_copy(tmp_path: Pa
             peer.write("many", 1)
             peer.feed = ChangeFeed(peer, socket, tmp_path / "sql-next")
             await peer.feed.start()
-            await copy.wait_for(5, WAIT_S)
+            await copy.wait_for(5, HANG_TIMEOUT_S)
             with copy.acquire() as view:
                 assert view.segments is not held.segments
                 assert len(held.segments) == len(view.segments) == 0
@@ -306,7 +304,7 @@ class TestTheNextProcess:
         copy = SqlReplica(tmp_path / "feed", tmp_path / "copy")
         running = asyncio.create_task(copy.run())
         try:
-            await asyncio.wait_for(copy.wait_ready(), WAIT_S)
+            await asyncio.wait_for(copy.wait_ready(), HANG_TIMEOUT_S)
             yield copy
         finally:
             running.cancel()
@@ -362,7 +360,7 @@ class TestTheNextProcess:
                     assert TaskReader(view.store).count("later") == 5, "it is read when it has caught up"
                     assert self.found(view) == 2_000
                     peer.write("many")
-                    await copy.wait_for(7, WAIT_S)
+                    await copy.wait_for(7, HANG_TIMEOUT_S)
                     assert self.found(view) == 0
             assert [one for one in (tmp_path / "sql").iterdir() if one.is_dir()] == [path]
 
@@ -453,4 +451,4 @@ async def test_wait_times_out_and_reports_the_applied_index(tmp_path: Path) -> N
             await copy.wait_for(99, 0.05)
         peer.reachable = False
         with pytest.raises(ReplicaUnavailable):
-            await copy.read_index(WAIT_S)
+            await copy.read_index(HANG_TIMEOUT_S)

@@ -18,11 +18,10 @@ from tests.sql.feeding_peer import FeedingPeer
 from tests.sql.front_driver import engine
 from tests.sql.planner_tables import NOW_US
 from tests.sql.scan.test_cache import begin, finish, random_request
-from tests.sql.scan.test_copy_follows import WAIT_S
 from tests.sql.service import create_service, run_query
 from tests.tasks.life_history import NAMESPACES, SECOND_US, History
 from tests.tasks.task_log import opened
-from tests.waiting import until
+from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql import changefeed
 from z4sql.changefeed import ChangeFeed
 from z4sql.sql.catalog.catalog import Z4Catalog
@@ -231,7 +230,7 @@ async def test_cached_columns_are_reused_only_if_all_changes_are_known(
         monkeypatch.setattr(changefeed, "_MAX_CHANGED_BUCKETS", 0)
     world.add(1, day=20_000)
     with world.copy.activity.query():
-        await world.copy.wake(WAIT_S)
+        await world.copy.wake(HANG_TIMEOUT_S)
         assert machine.observer is None
         with world.copy.acquire() as view:
             assert sum(segment.rows for segment in view.segments.segments) == (
@@ -277,9 +276,9 @@ async def test_scans_and_views_match_the_peer_after_random_changes_while_idle(
         grow(30)
         for _ in range(10):
             with copy.activity.query():
-                await copy.wake(WAIT_S)
+                await copy.wake(HANG_TIMEOUT_S)
                 grow(choose.choice((0, 0, 1)))
-                await copy.wait_for(peer.applied(), WAIT_S)
+                await copy.wait_for(peer.applied(), HANG_TIMEOUT_S)
                 with copy.acquire() as view:
                     reused += len(view.segments)
                     cached = CachedSource(view.store, None, view.segments, engine())

@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 
 from tests.sql.service import DirectCopy, create_service
 from tests.tasks.stores import add_tasks
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.planner.requests import (
     MAX_TIMESTAMP_US,
@@ -39,7 +40,6 @@ from z4sql.tasks.model import NewTask
 
 ROWS = 3_000
 HOUR_US = 3_600 * 10**6
-WAIT_S = 20.0
 SETTLED = BuilderSettings(settled_s=0)
 EVERYTHING = (TimeRange("shop", MIN_TIMESTAMP_US, MAX_TIMESTAMP_US),)
 
@@ -171,7 +171,9 @@ def test_one_visit_reads_a_bounded_number_of_rows_newest_first(tmp_path: Path, e
 
 def test_builder_waits_while_a_query_runs(tmp_path: Path, engine: Engine) -> None:
     machine = filled(tmp_path, SegmentCache())
-    builder = builder_over(machine, engine, BuilderSettings(settled_s=0, quiet_s=0.01, max_wait_s=WAIT_S))
+    builder = builder_over(
+        machine, engine, BuilderSettings(settled_s=0, quiet_s=0.01, max_wait_s=HANG_TIMEOUT_S)
+    )
     cache = machine.observer
     assert isinstance(cache, SegmentCache)
     with builder.activity.query():
@@ -196,7 +198,7 @@ def test_long_running_query_does_not_block_the_builder_forever(tmp_path: Path, e
 
 
 def await_segments(cache: SegmentCache) -> None:
-    deadline_s = time.monotonic() + WAIT_S
+    deadline_s = time.monotonic() + HANG_TIMEOUT_S
     while sum(segment.rows for segment in cache.segments) < ROWS:
         assert time.monotonic() < deadline_s, "nothing is read ahead"
         time.sleep(0.01)
@@ -211,7 +213,7 @@ def test_builder_thread_survives_an_error(engine: Engine) -> None:
 
     builder = SegmentBuilder(SimpleNamespace(acquire=broken), engine)
     builder.start()
-    assert failed.wait(WAIT_S)
+    assert failed.wait(HANG_TIMEOUT_S)
     assert [thread for thread in threading.enumerate() if thread.name == "segments"]
     builder.stop()
     assert not [thread for thread in threading.enumerate() if thread.name == "segments"]
@@ -288,7 +290,7 @@ def test_scans_are_complete_under_concurrent_writes_and_prefetching(tmp_path: Pa
     finally:
         stopped.set()
         for thread in threads:
-            thread.join(WAIT_S)
+            thread.join(HANG_TIMEOUT_S)
         builder.stop()
     assert not failures, failures
     machine.close()
@@ -314,7 +316,7 @@ def test_written_tasks_are_prefetched_once_writes_stop(tmp_path: Path, engine: E
     machine = filled(tmp_path, SegmentCache())
     cache, builder = machine.observer, builder_over(machine, engine, BuilderSettings(settled_s=0.2))
     assert isinstance(cache, SegmentCache)
-    deadline_s = time.monotonic() + WAIT_S
+    deadline_s = time.monotonic() + HANG_TIMEOUT_S
     while sum(segment.rows for segment in cache.segments) < ROWS:
         assert time.monotonic() < deadline_s
         built(builder)

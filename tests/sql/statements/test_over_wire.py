@@ -15,6 +15,7 @@ import pytest
 from pymysql.constants.COMMAND import COM_PROCESS_KILL
 
 from tests.sql.front_driver import NOW_US, RecordingRunner
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access.users import User, UserRole
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.z4_tables import TASKS
@@ -31,7 +32,7 @@ async def served(use: Callable[[int], Any], users: UserDirectory = NO_ACCOUNTS) 
     server = WireServer(front, None, connections=connections)
     port = await server.start("127.0.0.1", 0)
     try:
-        return await asyncio.wait_for(asyncio.to_thread(use, port), 20)
+        return await asyncio.wait_for(asyncio.to_thread(use, port), HANG_TIMEOUT_S)
     finally:
         await server.stop(1)
 

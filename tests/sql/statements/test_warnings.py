@@ -14,6 +14,7 @@ import pytest
 
 from tests.sql.front_driver import NOW_US
 from tests.sql.service import create_service
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.statements.server import Front
 from z4sql.sql.wire.connections import ConnectionRegistry
@@ -60,7 +61,7 @@ def seen(tmp_path: Path) -> Seen:
                 return use(cursor)
 
         async with served(tmp_path) as port:
-            return await asyncio.wait_for(asyncio.to_thread(connected, port), 20)
+            return await asyncio.wait_for(asyncio.to_thread(connected, port), HANG_TIMEOUT_S)
 
     return in_thread
 

@@ -19,6 +19,7 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access.users import User, UserRole, password_hashes
 from z4sql.sql.errors import SqlError, SqlSyntaxError, TimedOut, UnknownDatabase, UnknownTable
 from z4sql.sql.executor.result import Ok, Result, ResultSet
@@ -37,7 +38,7 @@ def server_tls(folder: Path) -> ssl.SSLContext:
     subprocess.run(
         ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2", "-subj", "/CN=localhost",
          "-keyout", key, "-out", certificate],
-        check=True, capture_output=True, timeout=60,
+        check=True, capture_output=True, timeout=HANG_TIMEOUT_S,
     )  # fmt: skip
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificate, key)
@@ -315,10 +316,10 @@ def serving_in_thread(
     thread = threading.Thread(target=lambda: loop.run_until_complete(serve()))
     thread.start()
     try:
-        assert up.wait(60), "the server did not start"
+        assert up.wait(HANG_TIMEOUT_S), "the server did not start"
         yield ready[0]
     finally:
         loop.call_soon_threadsafe(stopping.set)
-        thread.join(60)
+        thread.join(HANG_TIMEOUT_S)
         loop.close()
         assert not thread.is_alive()

@@ -9,6 +9,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
+from tests.waiting import HANG_TIMEOUT_S
+
 PROTOCOL_41 = 0x200
 SECURE = 0x8000
 SSL = 0x800
@@ -44,7 +46,7 @@ class Raw:
 
     async def packet(self) -> tuple[int, bytes]:
         """Read one packet and return (sequence number, payload)."""
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             header = await self.reader.readexactly(4)
             return header[3], await self.reader.readexactly(int.from_bytes(header[:3], "little"))
 
@@ -67,7 +69,7 @@ class Raw:
     async def closed(self) -> bool:
         """Discard incoming data and return True if the server closes the connection within 20 seconds."""
         try:
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(HANG_TIMEOUT_S):
                 while await self.reader.read(1 << 16):
                     pass
         except ConnectionError:

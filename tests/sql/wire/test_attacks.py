@@ -15,6 +15,7 @@ from tests.sql.service import create_service, run_query
 from tests.sql.wire.peer import FixedFront, serving
 from tests.sql.wire.raw import Raw, error_code, login, raw
 from tests.tasks.stores import open_machine
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.sql.context import ResourceLimits, StatementContext
 from z4sql.sql.errors import SqlError
 from z4sql.sql.executor.executor import QueryService
@@ -90,7 +91,7 @@ async def test_connection_reset_during_rows_leaks_no_session_or_result(rows: str
                 client.send(b"\x03" + rows.encode())
                 await client.payload()
                 client.writer.transport.abort()
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while front.sessions or front.open_results:
                 await asyncio.sleep(0.01)
         await alive(port)
@@ -200,7 +201,7 @@ async def test_string_longer_than_max_allowed_packet_is_null(service: QueryServi
     ],
 )
 async def test_long_strings_are_processed_in_linear_time(service: QueryService, sql: str) -> None:
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         assert len(await run_query(service, sql)) == 1
 
 
@@ -216,7 +217,7 @@ async def test_functions_are_not_called_after_the_query_times_out(tmp_path: Path
     with pytest.raises(SqlError) as ended:
         await run_query(service, sql, StatementContext(NOW_US, limits=ResourceLimits(execution_time_ms=50)))
     assert ended.value.code == 3024
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while copy.readers:
             await asyncio.sleep(0.01)
     service.close()
@@ -258,12 +259,12 @@ async def test_empty_select_list_or_in_list_is_a_syntax_error(sql: str) -> None:
     ],
 )
 async def test_patterns_do_not_backtrack_exponentially(service: QueryService, sql: str) -> None:
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         assert await run_query(service, sql) == [(0,)]
 
 
 async def test_a_pattern_that_backtracks_is_stopped_as_in_mysql(service: QueryService) -> None:
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         with pytest.raises(SqlError) as rejected:
             await run_query(service, "SELECT REPEAT('a', 30000) REGEXP '(a|aa)+$b'")
     assert rejected.value.code == 3699
@@ -286,7 +287,7 @@ async def test_endless_queries_stop_at_the_recursion_limit_or_timeout(
     # On a busy machine, a short timeout could expire before the recursion limit is reached.
     timeout_ms = 300 if code == 3024 else 50_000
     context = StatementContext(NOW_US, limits=ResourceLimits(execution_time_ms=timeout_ms))
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         with pytest.raises(SqlError) as rejected:
             await run_query(service, sql, context)
     assert rejected.value.code == code

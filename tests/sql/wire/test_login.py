@@ -26,6 +26,7 @@ from tests.sql.wire.raw import (
     raw,
     sha2_response,
 )
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access.users import User, UserRole
 from z4sql.sql.wire.stream import WireSettings
 
@@ -239,7 +240,7 @@ async def test_connections_above_the_limit_are_rejected() -> None:
             async with raw(port) as three:
                 assert await three.payload() == b"\xff\x10\x04Too many connections"
                 assert await three.closed()
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while len(front.connections):
                 await asyncio.sleep(0.01)
         await alive(port)
@@ -262,7 +263,7 @@ async def test_unauthenticated_connections_are_evicted_for_new_logins() -> None:
                     assert await second.closed()
                     assert (await third.query("select 1"))[0] == 1
             assert (await known.query("select 1"))[0] == 1
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while len(front.connections):
                 await asyncio.sleep(0.01)
 
@@ -312,7 +313,7 @@ class TlsClient:
         return self.outgoing.read()
 
     async def pump(self, step: str, *arguments: object) -> object:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while True:
                 try:
                     done = getattr(self.tls, step)(*arguments)

@@ -46,7 +46,7 @@ def place_orders(cluster: TestCluster, app: App, minutes: int, rng: random.Rando
         for _ in range(rng.randrange(8, 16)):
             prefix = rng.choice(["+1 202 555 01", "+44 20 7946 00"])
             send_receipt.enqueue(rng.randrange(10_000, 99_999), f"{prefix}{rng.randrange(100):02}")
-        wait_for(lambda: not any(cluster.client.list(send_receipt.namespace, states=["leased"])), 60, "acks")
+        wait_for(lambda: not any(cluster.client.list(send_receipt.namespace, states=["leased"])), "acks")
 
 
 async def stage_incident(cluster: TestCluster) -> None:

@@ -76,7 +76,7 @@ class Incident:
             return sum(task.attempts > 0 and task.state != "leased" for task in tasks)
 
         with self._run(TYPED_WORKER, release):
-            wait_for(lambda: count_attempted() == total, 120, "the welcome emails")
+            wait_for(lambda: count_attempted() == total, "the welcome emails")
 
     def stage(self) -> None:
         with self._run(CELERY_WORKER, "v1"):
@@ -84,8 +84,8 @@ class Incident:
             assert self._start(["python", "-c", script]).wait(120) == 0
             self._sign_up("v1", ["ada", "bob", "eve"], 3)
             self._sign_up("v2", ["grace", "linus"], 5)
-            wait_for(lambda: len(self.list_tasks("billing.celery", "dead")) == 4, 120, "the dead tasks")
-            wait_for(lambda: len(self.list_tasks("billing.celery", "done")) == 28, 120, "the other tasks")
+            wait_for(lambda: len(self.list_tasks("billing.celery", "dead")) == 4, "the dead tasks")
+            wait_for(lambda: len(self.list_tasks("billing.celery", "done")) == 28, "the other tasks")
         self.client.create("shop.send_summary", after_batch="newsletter", scope="shop.*")
 
 

@@ -104,7 +104,6 @@ class ConsoleCluster:
             self.client.create_many([NewTask(namespace, metadata=user, payload=b"Hi")] * number)
             wait_for(
                 lambda: self.count("last_error <> ''", namespace) >= before + number,
-                120,
                 f"{number} failures",
             )
 
@@ -142,7 +141,7 @@ def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConsoleCluster]:
 
 
 def wait_for_sql(env: ConsoleCluster, peer: int) -> None:
-    wait_for(lambda: env.send_http("/v1/sql", {"query": "DO 1"}, peer=peer).status == 200, 60, "SQL")
+    wait_for(lambda: env.send_http("/v1/sql", {"query": "DO 1"}, peer=peer).status == 200, "SQL")
 
 
 @pytest.fixture(scope="module")
@@ -403,7 +402,7 @@ def test_05_purged_tasks_can_be_restored_from_downloaded_file(
                 for n in range(41)
             ]
         )
-        wait_for(lambda: env.count("state = 'dead'", "mail_dead") == 41, 60, "41 dead tasks")
+        wait_for(lambda: env.count("state = 'dead'", "mail_dead") == 41, "41 dead tasks")
     page = console.open("#/tasks?ns=mail_dead&state=dead")
     page.get_by_label("Select this page").check()
     press(page, "Purge")
@@ -684,7 +683,7 @@ def test_single_changes_can_be_undone_and_errors_preserve_input(
 ) -> None:
     done = env.client.create("mail_edit", metadata={"a": "1"}, payload=b"first", priority=4, group="account")
     with env.run_worker("mail_edit", lambda _task: None):
-        wait_for(lambda: env.count("state = 'done'", "mail_edit"), 60, "the task to finish")
+        wait_for(lambda: env.count("state = 'done'", "mail_edit"), "the task to finish")
     metadata = {"a": "1", "b": "two\nlines"}
     later = env.client.create("mail_edit", delay=HOUR, metadata=metadata, payload=b"old\r\nlines")
     before = env.client.get("mail_edit", later)
@@ -792,7 +791,7 @@ def test_single_changes_can_be_undone_and_errors_preserve_input(
     # A namespace whose pause has expired is not shown as paused.
     over = datetime.now(UTC) + HOUR / 3600
     env.client.namespaces.pause("mail_edit", until=over)
-    wait_for(lambda: datetime.now(UTC) > over, 10, "the end of the pause")
+    wait_for(lambda: datetime.now(UTC) > over, "the end of the pause")
     open_view(page, "#/namespaces/mail_edit")
     expect(page.get_by_role("button", name="Pause", exact=True)).to_be_visible()
     open_view(page, "#/namespaces?name=mail_edit")
@@ -876,7 +875,7 @@ def test_search_accepts_metadata_errors_ids_and_links(env: ConsoleCluster, conso
     metadata = {"user_id": "finder@example.com", "city": "New York", "note": note}
     found = env.client.create("found", metadata=metadata)
     with env.run_worker("found", fail):
-        wait_for(lambda: env.count("last_error <> ''", "found") == 1, 60, "a failure")
+        wait_for(lambda: env.count("last_error <> ''", "found") == 1, "a failure")
     page = console.open("#/cluster")
     for text in (
         *(
@@ -982,7 +981,7 @@ def test_search_matches_arbitrary_values_and_errors_literally(
         raise ConnectionError(task.payload.decode())
 
     with env.run_worker("odd_errors", work):
-        wait_for(lambda: env.count("last_error <> ''", "odd_errors") == len(texts), 60, "all failures")
+        wait_for(lambda: env.count("last_error <> ''", "odd_errors") == len(texts), "all failures")
     page = console.open("#/cluster")
     missed = page.evaluate(
         """async (wanted) => {
@@ -1095,7 +1094,7 @@ def test_long_names_and_errors_do_not_overflow_any_view(
             raise ConnectionError("e" * 300)
 
         with env.run_worker(LONG_NAME, work):
-            wait_for(lambda: env.count("last_error <> ''", LONG_NAME) == 1, 60, "a failure")
+            wait_for(lambda: env.count("last_error <> ''", LONG_NAME) == 1, "a failure")
     page = console.open(width=width)
     for address in view_urls(env, LONG_NAME):
         open_view(page, address)
@@ -1140,13 +1139,13 @@ def test_schedules_can_be_run_and_paused_from_namespace_view(
     row = page.locator("section", has_text="Schedules").get_by_role("row", name="0 9 * * MON Europe/Berlin")
     row.get_by_role("button", name="Run now").click()
     expect(page.get_by_text("Task created")).to_be_visible()
-    wait_for(lambda: len(list(env.client.list("weekly"))) == 1, 10, "the task")
+    wait_for(lambda: len(list(env.client.list("weekly"))) == 1, "the task")
     row.get_by_role("button", name="Pause").click()
     expect(row).to_contain_text("paused")
-    wait_for(lambda: env.client.schedules.get("weekly").paused, 10, "the pause")
+    wait_for(lambda: env.client.schedules.get("weekly").paused, "the pause")
     press(page, "Undo")
     expect(row.get_by_role("button", name="Pause")).to_be_visible()
-    wait_for(lambda: not env.client.schedules.get("weekly").paused, 10, "the schedule to resume")
+    wait_for(lambda: not env.client.schedules.get("weekly").paused, "the schedule to resume")
 
 
 @pytest.mark.long
@@ -1279,7 +1278,7 @@ def test_traceback_stays_open_when_the_page_refreshes(console: ConsoleBrowser, e
     page = console.open(f"#/tasks/tracebacks/{task_id}")
     page.get_by_text("Traceback", exact=True).click()
     opened = page.locator("main details[open]").element_handle()
-    wait_for(lambda: not opened.evaluate("element => element.isConnected"), 60, "a refresh")
+    wait_for(lambda: not opened.evaluate("element => element.isConnected"), "a refresh")
     expect(page.locator("main details pre")).to_be_visible()
     expect(page.locator("main details pre")).to_have_text(MARKUP)
 

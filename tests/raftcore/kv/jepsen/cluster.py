@@ -15,6 +15,7 @@ from raftcore.core.errors import OutcomeUnknown
 from raftcore.kv._pb.kv_pb2 import Info
 from raftcore.kv.client import KvClient
 from raftcore.kv.errors import KvError, MembershipRejected
+from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S
 from z4sql.testing.ports import free_address
 
 ROOT = Path(__file__).resolve().parents[4]
@@ -56,7 +57,7 @@ class NodeProcess:
                 stderr=log,
                 env={**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT), *sys.path])},
             )
-        line = await asyncio.wait_for(self.process.stdout.readline(), 60)
+        line = await asyncio.wait_for(self.process.stdout.readline(), HANG_TIMEOUT_S)
         assert line.startswith(b"ready"), f"{self.name} did not start: {self.log_end()}"
 
     async def kill(self) -> None:
@@ -101,7 +102,7 @@ class Cluster:
     async def start(self) -> None:
         first, *others = self.nodes
         await asyncio.gather(first.start(bootstrap=True), *(node.start() for node in others))
-        async with KvClient([first.address], timeout_s=30) as client:
+        async with KvClient([first.address], timeout_s=HANG_TIMEOUT_S) as client:
             for node in others:
                 await client.change("add-node", node.name, node.address)
 
@@ -129,12 +130,12 @@ class Cluster:
         return self.nodes[max(leaders)[1]] if leaders else None
 
     async def transfer(self, name: str) -> None:
-        async with KvClient(self.endpoints, timeout_s=3) as client:
+        async with KvClient(self.endpoints, timeout_s=EXPIRING_TIMEOUT_S) as client:
             with contextlib.suppress(KvError, OutcomeUnknown):
                 await client.change("transfer", name)
 
     async def remove(self, name: str) -> None:
-        async with KvClient(self.endpoints, timeout_s=5) as client:
+        async with KvClient(self.endpoints, timeout_s=EXPIRING_TIMEOUT_S) as client:
             with contextlib.suppress(KvError, OutcomeUnknown):
                 await client.change("remove-node", name)
 
@@ -157,7 +158,7 @@ class Cluster:
             node.resume()
             if not node.alive:
                 await node.start()
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while not await self._whole():
                 await asyncio.sleep(0.1)
 

@@ -17,6 +17,7 @@ from raftcore.kv._pb import kv_pb2 as pb
 from raftcore.kv.client import KvClient
 from raftcore.kv.errors import KvError
 from raftcore.sim.linearizability import CallKind, Operation
+from tests.waiting import HANG_TIMEOUT_S
 
 KEYS = 4
 GENERATION_S = 2.0
@@ -221,7 +222,7 @@ class Recorder:
 
         Call this after the lease renewals and the fault injection have stopped.
         """
-        async with KvClient(endpoints, timeout_s=10) as client, asyncio.timeout(20):
+        async with KvClient(endpoints, timeout_s=HANG_TIMEOUT_S) as client, asyncio.timeout(HANG_TIMEOUT_S):
             while (await client.scan(b"session/", 1)).items or (await client.scan(b"owned", 1)).items:
                 await asyncio.sleep(0.05)
 

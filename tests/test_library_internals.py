@@ -94,11 +94,7 @@ def test_celery_and_kombu_have_the_internals_that_the_adapter_uses(owner: str) -
     found = resolve_name(owner)
     # Instance attributes and nested functions are visible only in the source.
     source = "".join(map(inspect.getsource, found.__mro__[:-1] if inspect.isclass(found) else [found]))
-    missing = [
-        name
-        for name in names
-        if not hasattr(found, name) and not re.search(rf"(def |self\.){name}\b", source)
-    ]
+    missing = set(names) - {*dir(found), *re.findall(r"(?:def |self\.)(\w+)", source)}
     assert not missing, describe_change(owner.partition(".")[0], missing, "z4sql.contrib.celery")
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
@@ -27,7 +26,6 @@ LANES = "other"
 """The namespace whose tasks have priorities, groups and limit keys."""
 SEEDS = [*range(10), 127]
 """The default random seeds. Seed 127 is included because it releases a task while the clock is being set."""
-SEEDS_LONG = int(os.environ.get("Z4_DELIVERY_SEEDS", "200"))
 
 
 async def chaos(path: Path, seed: int, worker_kind: type[Worker] = Worker) -> Counter[str]:
@@ -184,7 +182,7 @@ async def run_until_idle(world: World, created: dict[str, str]) -> None:
         assert world.acked[task_id] <= (task.state is State.DONE), task
 
 
-@pytest.mark.parametrize("seed", [*SEEDS, *more_seeds(SEEDS_LONG)])
+@pytest.mark.parametrize("seed", [*SEEDS, *more_seeds(200)])
 @pytest.mark.long_after(4)
 def test_every_task_is_delivered_in_time_and_settled_once(
     tmp_path: Path, seed: int, record_property: Callable[[str, object], None]

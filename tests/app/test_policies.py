@@ -12,7 +12,7 @@ from types import ModuleType
 
 import pytest
 
-from tests.system.releases import COMMITS
+from tests.system.releases import COMMITS, LAST
 from z4sql.app import TaskPolicy, policies
 from z4sql.app.policies import PolicyReconciler
 from z4sql.client import Client
@@ -203,19 +203,25 @@ def test_worker_applies_its_options_and_removes_none_when_it_cannot_write_keys(
     assert list_crons(client) and client.namespaces.get("a.job").max_attempts == 2
 
 
-def test_workers_of_release_0_3_neither_lose_nor_undo_options(
-    client: Client, start: Start, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    command = ["git", "show", f"{COMMITS['0.3.0']}:z4sql/app/policies.py"]
+def load_previous(release: str, monkeypatch: pytest.MonkeyPatch) -> type[PolicyReconciler]:
+    """Return the reconciler of an earlier release."""
+    command = ["git", "show", f"{COMMITS[release]}:z4sql/app/policies.py"]
     source = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True)
     if source.returncode:
-        pytest.skip("release 0.3.0 is not in the repository")
+        pytest.skip(f"release {release} is not in the repository")
     monkeypatch.setitem(sys.modules, "previous", previous := ModuleType("previous"))
     exec(source.stdout, previous.__dict__)  # noqa: S102
-    old = previous.PolicyReconciler(client, "a", {"a.job": {"max_attempts": 1}, "a.gone": {"cron": CRON}})
+    return previous.PolicyReconciler
+
+
+def test_workers_of_the_previous_release_neither_lose_nor_undo_options(
+    client: Client, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    previous = load_previous(LAST, monkeypatch)
+    old = previous(client, "a", {"a.job": {"max_attempts": 1}, "a.gone": {"cron": CRON}})
     old.reconcile(force=True)
     new = start(job={"max_attempts": 2}, added={"cron": CRON})
-    other = previous.PolicyReconciler(client, "a", {"a.resize": {"max_attempts": 3}})
+    other = previous(client, "a", {"a.resize": {"max_attempts": 3}})
     for worker in (old, other, new, old, other):
         worker.reconcile(force=worker is not new)
         assert list_crons(client).keys() == {"gone", "added"}
@@ -226,6 +232,17 @@ def test_workers_of_release_0_3_neither_lose_nor_undo_options(
     expire(client, new)
     old.reconcile()
     assert client.namespaces.get("a.job").max_attempts == 1 and "gone" in list_crons(client)
+
+
+def test_options_that_release_0_3_applied_are_removed_when_no_worker_declares_them(
+    client: Client, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    previous = load_previous("0.3.0", monkeypatch)
+    old = previous(client, "a", {"a.job": {"max_attempts": 1}, "a.gone": {"cron": CRON}})
+    old.reconcile(force=True)
+    expire(client, old)
+    start(job={})
+    assert not list_crons(client) and client.namespaces.get("a.job").max_attempts == 20
 
 
 def test_defaults_that_removed_options_return_to_are_those_of_the_server(client: Client) -> None:

@@ -12,7 +12,7 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.users import new_token, token_hash
 from z4sql.app import App
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports, is_serving_sql
-from z4sql.client import AccessDenied, Client, Conflict, NewTask
+from z4sql.client import AccessDenied, Client, NewTask
 
 pytestmark = pytest.mark.system
 
@@ -98,19 +98,6 @@ def test_group_is_local_with_a_warning_when_its_scope_is_denied(
     owner = connect("shop.*")
     later = owner.create("shop.charge", group="g", scope="shop.*")
     assert f"task {first.id}, which is due" in owner.get("shop.charge", later).blocked_by
-
-
-def test_request_id_of_a_local_group_is_recognized_after_the_client_is_upgraded(peer: PeerProcess) -> None:
-    app = App("shop", peer.service_address, token=TOKENS["shop.*"])
-
-    @app.task
-    def ship(number: int) -> None: ...
-
-    with app.client:
-        once = ship.using(group="once", request_id="r")
-        assert once.using(scope="").enqueue(1).id == once.enqueue(1).id
-        with pytest.raises(Conflict):
-            once.enqueue(2)
 
 
 def test_callback_is_released_when_its_members_are_canceled_or_purged(connect: Connect) -> None:

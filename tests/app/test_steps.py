@@ -27,7 +27,6 @@ from z4sql.client.consumer.outbox import Outbox, Outcome
 from z4sql.client.workers.attempts import WrappedHandler, apply_step_verdict, running_attempt
 from z4sql.client.workers.steps import NewStep, StepWriter, Suspended, resolve_with
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.fields import STEPS_SINCE
 
 if TYPE_CHECKING:
     from sqlite3 import Connection
@@ -375,7 +374,7 @@ def test_errors_name_the_step_and_the_remedy() -> None:
 def test_concurrent_steps_do_not_queue_ahead_of_a_renewal() -> None:
     async def scenario() -> None:
         outbox = Outbox(Credit(1, None), 10)
-        outbox.cluster_version, leases = STEPS_SINCE, LeaseTable(outbox)
+        leases = LeaseTable(outbox)
         leases.open[1] = Delivery(leases, Task.from_message(pb.Task()), 1, 0)
         writer = StepWriter(leases.open[1], threading.Event())
         for name in "abc":

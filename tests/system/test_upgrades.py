@@ -19,7 +19,7 @@ from tests.system.test_ledger_histories import chosen_seed
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli import z4t
 from z4sql.cli.cluster.members import EQUAL, check
-from z4sql.client import Client, Task, Worker, current_attempt
+from z4sql.client import Client, PreconditionFailed, Worker
 from z4sql.versions import NEWEST, OLDEST, RELEASE
 
 HERE = "tests/system/test_upgrades.py"
@@ -39,45 +39,15 @@ def kill_and_restart(cluster: FaultyCluster, peer: FaultyPeer) -> None:
     cluster.revive()
 
 
-def test_task_with_steps_is_postponed_until_the_cluster_is_upgraded(tmp_path: Path) -> None:
-    """The worker's stream stays open while the version rises, because the upgraded peer is the leader."""
-    runs: list[str] = []
-    with FaultyCluster(tmp_path) as cluster:
-        old, new, _ = cluster.members
-        run_source(old, source_of(LAST, tmp_path))
-        cluster.peers = cluster.members = [old, new]
-        run_source(new, source_of(LAST, tmp_path))
+def test_consumer_rejects_a_cluster_that_would_ignore_its_steps(tmp_path: Path) -> None:
+    with FaultyCluster(tmp_path, 1) as cluster:
+        run_source(cluster.members[0], source_of("0.3.0", tmp_path))
         cluster.form()
-        restart_with(cluster, new.name, ROOT)
-        addresses = [old.service_address, new.service_address]
-        worker = Worker(addresses)
-
-        @worker.handler("n")
-        def resume(task: Task) -> None:
-            current_attempt().step("first", runs.append, task.id)
-            current_attempt().sleep("pause", 0)
-
-        running = threading.Thread(target=worker.run)
-        with Client(addresses) as client:
-
-            def is_postponed(task_id: str) -> bool:
-                return any("have been upgraded" in event.detail for event in client.get("n", task_id).events)
-
-            ids = []
-            running.start()
-            try:
-                for leader in (old, new):
-                    lead_with(cluster, leader)
-                    ids.append(client.create("n"))
-                    wait_for(lambda: is_postponed(ids[-1]), "the task to be postponed")
-                assert not runs
-                restart_with(cluster, old.name, ROOT)
-                wait_for(lambda: {task.state for task in client.list("n")} == {"done"}, "the tasks")
-            finally:
-                worker.stop()
-                running.join()
-            assert sorted(runs) == sorted(ids)
-            assert [task.last_step for task in client.list("n")] == ["pause"] * 2
+        with Client(cluster.members[0].service_address) as client:
+            client.create("n")
+            with pytest.raises(PreconditionFailed) as raised, client.consume("n") as deliveries:
+                next(iter(deliveries))
+            assert raised.value.reason == "UPGRADE_INCOMPLETE"
 
 
 def test_two_releases_work_together_until_all_members_run_the_new_one(

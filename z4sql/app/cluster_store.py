@@ -12,17 +12,7 @@ from functools import cached_property
 from typing import Any, Final
 
 from z4sql.app.functions import TaskFunction
-from z4sql.client import (
-    AccessDenied,
-    AsyncClient,
-    Client,
-    Conflict,
-    NewTask,
-    PreconditionFailed,
-    Task,
-    WaitTimeout,
-    Z4Error,
-)
+from z4sql.client import AccessDenied, AsyncClient, Client, NewTask, Task, WaitTimeout, Z4Error
 from z4sql.client.model import to_arguments
 
 _FIRST_CHECK_S: Final = 3.0
@@ -47,27 +37,19 @@ class ClusterStore:
     def create(self, function: TaskFunction[..., Any, Any], task: NewTask, /) -> str:
         """Create a task.
 
-        If the cluster rejects the default scope of a group, the group is local to the function, as it was in
-        release 0.3.0. A batch has no such fallback, because its callback could then start early.
+        If the caller has no access to the default scope of a group, the group is local to the function. A
+        batch has no such fallback, because its callback could then start early.
 
         Returns:
             The ID of the task.
         """
-        can_be_local = (
-            bool(task.scope) and function.has_default_scope and not (task.batch or task.after_batch)
-        )
         try:
             return self._send(task)
-        except Conflict as error:
-            if not can_be_local or error.reason != "REQUEST_ID_REUSED":
-                raise
-            # The original request may have had no scope, for example because a 0.3.0 client sent it.
-            return self._send(replace(task, scope=""))
-        except (AccessDenied, PreconditionFailed) as error:
+        except AccessDenied as error:
             if not task.scope:
                 raise
-            requirement = f"requires an upgraded cluster and the produce role for {task.scope}"
-            if not can_be_local:
+            requirement = f"requires the produce role for {task.scope}"
+            if not function.has_default_scope or task.batch or task.after_batch:
                 error.add_note(
                     f"Sharing a group or batch between functions {requirement}. "
                     'To keep it local to this function, pass using(scope="").'

@@ -8,10 +8,9 @@ running generation declares it. After a rollback, the older generation therefore
 
 These keys exist under ``APP.declarations/``:
 
-- ``state`` holds the order of the generations. Workers of release 0.3.0 share it, so its format is fixed.
+- ``state`` holds the order of the generations. Release 0.3.0 also stored the applied options there.
 - ``applied`` holds the options that workers have applied, and the resulting values.
 - ``running/GENERATION`` lists the options of a generation, until a minute after its last worker has stopped.
-  It is empty for a worker of release 0.3.0.
 - ``workers/GENERATION/ID`` exists for each worker until it stops.
 """
 
@@ -236,7 +235,7 @@ class PolicyReconciler:
         while True:
             with suppress(PreconditionFailed):  # Another worker has changed a key, so read it again.
                 running = self._list_running(force)
-                generations = self._join(running)
+                generations = self._join()
                 record = self._read_record()
                 changes = self._plan(self._find_owned(generations, running), running, record, force)
                 if not changes:
@@ -277,26 +276,25 @@ class PolicyReconciler:
         record.mark_uncertain(changes, self._generation)
         self._store(record)
 
-    def _list_running(self, is_starting: bool) -> dict[str, _Options | None]:
-        """Return the options of each running generation, or None for one of release 0.3.0.
+    def _list_running(self, is_starting: bool) -> dict[str, _Options]:
+        """Return the options of each running generation.
 
         A generation whose workers have just stopped may be restarting, so only a starting worker omits it.
         """
         keys = self._client.keys
         running = {
-            item.key.rpartition("/")[2]: json.loads(item.value or b"null")
+            item.key.rpartition("/")[2]: json.loads(item.value or b"{}")
             for item in keys.list(self._prefix + "running/")
         }
         if not is_starting:
             return running
         alive = {item.key.split("/")[-2] for item in keys.list(self._prefix + "workers/")}
-        return {name: options for name, options in running.items() if options is None or name in alive}
+        return {name: options for name, options in running.items() if name in alive}
 
-    def _join(self, running: Mapping[str, _Options | None]) -> list[str]:
+    def _join(self) -> list[str]:
         """Return the generations, oldest first, after adding this worker's to the stored order.
 
-        A worker of release 0.3.0 removes every option in ``state`` that it does not declare, unless a newer
-        generation is running. Its options are therefore moved to the record, and it always counts as older.
+        Options that release 0.3.0 has left in ``state`` are moved to the record, so that they can be removed.
         """
         state, version = self._read("state")
         if adopted := state.get("options"):
@@ -306,24 +304,23 @@ class PolicyReconciler:
             self._store(record)
         generations = list(dict.fromkeys([*state.get("generations", ()), self._generation]))
         generations = generations[-_MAX_GENERATIONS:]
-        generations.sort(key=lambda name: running.get(name, {}) is not None)
         joined = {"generations": generations, "applied": "", "options": {}}
         if joined != state:
             self._client.keys.set(self._prefix + "state", json.dumps(joined), expected_version=version)
         return generations
 
-    def _find_owned(self, generations: list[str], running: Mapping[str, _Options | None]) -> _Options:
+    def _find_owned(self, generations: list[str], running: Mapping[str, _Options]) -> _Options:
         """Return this worker's options, except those that a newer running generation declares."""
         is_known = self._generation in generations
         newer = generations[generations.index(self._generation) + 1 :] if is_known else []
-        declarations = [running.get(generation) or {} for generation in newer]
+        declarations = [running.get(generation, {}) for generation in newer]
         return {
             namespace: [name for name in names if not _is_declared(declarations, namespace, name)]
             for namespace, names in self._declared.items()
         }
 
     def _plan(
-        self, owned: _Options, running: Mapping[str, _Options | None], record: _Record, force: bool
+        self, owned: _Options, running: Mapping[str, _Options], record: _Record, force: bool
     ) -> _Options:
         """Return the options that this worker must apply or remove."""
         changes: _Options = {}
@@ -332,9 +329,8 @@ class PolicyReconciler:
                 generation, value = record.options.get(namespace, {}).get(name, ("", None))
                 if force or generation != self._generation or value is None:
                     changes.setdefault(namespace, []).append(name)
-        # It is unknown which options a worker of release 0.3.0 declares.
-        may_remove = None not in running.values() and time.time() >= self._may_remove_at_s
-        declarations = [self._declared, *filter(None, running.values())]
+        may_remove = time.time() >= self._may_remove_at_s
+        declarations = [self._declared, *running.values()]
         for namespace, entries in record.options.items():
             for name, (generation, _) in entries.items():
                 if not may_remove or _is_declared(declarations, namespace, name):

@@ -688,7 +688,6 @@ class AsyncClient:
 
         Raises:
             InvalidArgument: An argument is invalid.
-            PreconditionFailed: The cluster has not been upgraded to release 0.4.0.
         """
         request = build_message(
             pb.CancelBatchRequest, namespace=namespace, batch=batch, cancel_callbacks=cancel_callbacks

@@ -10,11 +10,10 @@ from z4sql.client.errors import PreconditionFailed
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.proto.since import find_unsupported
+from z4sql.versions import OLDEST, RELEASE, RELEASES
 
 UPGRADE_INCOMPLETE: Final = "UPGRADE_INCOMPLETE"
 """The reason of the error for a feature that requires every peer to be upgraded."""
-_UNREPORTED_VERSION: Final = 4
-"""The newest cluster version of release 0.3.0, whose response to GetClusterId does not include it."""
 
 
 def find_upgrade_error(
@@ -27,20 +26,23 @@ def find_upgrade_error(
         request: The request, which may be encoded.
         max_cluster_version: The field of that name in the peer's response to GetClusterId.
     """
-    name = find_unsupported(path, request, max_cluster_version or _UNREPORTED_VERSION)
-    return upgrade_incomplete(name) if name else None
+    if not (name := find_unsupported(path, request, max_cluster_version)):
+        return None
+    return PreconditionFailed(
+        f"{name}: cannot be used until all members have been upgraded. "
+        "Run `z4t status` to see their versions",
+        reason=UPGRADE_INCOMPLETE,
+        field=name,
+    )
 
 
 def has_new_option(request: pb.CreateTaskRequest | pb.CreateTasksRequest) -> bool:
     """Return True if `request` sets an option that the previous release does not support."""
-    return bool(find_unsupported(Rpc.CREATE_TASKS, request, _UNREPORTED_VERSION))
+    return bool(find_unsupported(Rpc.CREATE_TASKS, request, OLDEST))
 
 
-def upgrade_incomplete(field: str) -> PreconditionFailed:
-    """Return the error for an option that was not sent because the peer would ignore it."""
-    return PreconditionFailed(
-        f"{field}: cannot be used until all members have been upgraded. "
-        "Run `z4t status` to see their versions",
-        reason=UPGRADE_INCOMPLETE,
-        field=field,
-    )
+def check_cluster_version(cluster_version: int) -> None:
+    """Raise `PreconditionFailed` if a cluster is too old for a consumer, whose steps it would ignore."""
+    if cluster_version < OLDEST:
+        problem = f"a consumer of z4 {RELEASE} requires every member to run z4 {RELEASES[-2].name} or newer"
+        raise PreconditionFailed(f"{problem}. Upgrade the cluster first", reason=UPGRADE_INCOMPLETE)

@@ -7,9 +7,7 @@ from dataclasses import dataclass, fields
 from types import EllipsisType
 from typing import Any
 
-from z4sql.client.compatibility import UPGRADE_INCOMPLETE
 from z4sql.client.connection import ClusterConnection
-from z4sql.client.errors import PreconditionFailed
 from z4sql.client.model import build_message, encode_limit
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -93,7 +91,6 @@ class AsyncQuotas:
             AccessDenied: The caller is not an administrator.
             InvalidArgument: The name is invalid, a limit is negative, all limits are omitted, or keys are
                 limited without a pattern.
-            PreconditionFailed: Records or keys are limited, and the cluster still has members that run 0.3.0.
         """
         request = build_message(
             pb.SetQuotaRequest,
@@ -118,14 +115,9 @@ class AsyncQuotas:
             AccessDenied: The caller is not an administrator.
             InvalidArgument: The name is invalid.
         """
-        try:
-            await self.set(
-                namespace, max_tasks=None, max_bytes=None, max_records=None, max_keys=None, max_key_bytes=None
-            )
-        except PreconditionFailed as error:
-            if error.reason != UPGRADE_INCOMPLETE:
-                raise
-            await self.set(namespace, max_tasks=None, max_bytes=None)
+        await self.set(
+            namespace, max_tasks=None, max_bytes=None, max_records=None, max_keys=None, max_key_bytes=None
+        )
 
     async def list(self, namespace: str = "") -> AsyncIterator[Quota]:
         """Yield quotas with their usage.

@@ -32,8 +32,6 @@ FINGERPRINT_BYTES: Final = 16
 MAX_STEPS: Final = 100
 MAX_STEP_BYTES: Final = 16 << 10
 """The maximum total size of the names and values of a task's steps. Both limits affect replicated state."""
-STEPS_SINCE: Final = 5
-"""The first cluster version that stores steps."""
 MAX_REASON_BYTES: Final = 500
 REASON_HEADER: Final = "z4-reason"
 """The request header with the reason for a change, as percent-encoded UTF-8."""

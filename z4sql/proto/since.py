@@ -14,17 +14,15 @@ from typing import Final, NamedTuple
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 
-from z4sql.proto.fields import SCHEDULE_OPTIONS, SETTINGS, STEPS_SINCE, TASK_OPTIONS
+from z4sql.proto.fields import SCHEDULE_OPTIONS, SETTINGS, TASK_OPTIONS
 from z4sql.proto.message_types import get_request_type
 from z4sql.proto.rpcs import DECLARATIONS
 
 FIELDS_SINCE: Final[Mapping[str, Mapping[str, int]]] = {
     "SetQuotaRequest": {"max_records": 5, "max_keys": 5, "max_key_bytes": 5},
     "ListTasksRequest": {"error_fingerprint": 5, "task_name": 5},
-    "ChangeTaskRequest": {"discard_steps": STEPS_SINCE},
-    "ChangeTasksRequest": {"error_fingerprint": 5, "task_name": 5, "discard_steps": STEPS_SINCE},
-    "Extension": {"step": STEPS_SINCE},
-    "Nack": {"step": STEPS_SINCE},
+    "ChangeTaskRequest": {"discard_steps": 5},
+    "ChangeTasksRequest": {"error_fingerprint": 5, "task_name": 5, "discard_steps": 5},
     "CreateTaskRequest": {row.name: row.since for row in TASK_OPTIONS},
     "Schedule": {row.name: row.since for row in SCHEDULE_OPTIONS},
     "UpdateNamespaceRequest": {row.name: row.since for row in SETTINGS},

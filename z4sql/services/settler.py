@@ -24,10 +24,9 @@ from z4sql.proto.fields import (
     MAX_RESULT_BYTES,
     MAX_STEP_BYTES,
     MAX_STEPS,
-    STEPS_SINCE,
     find_step_name_problem,
 )
-from z4sql.rpc.errors import CallError, invalid, upgrade_incomplete
+from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.limits import MAX_SETTLEMENTS
 from z4sql.rpc.messages import (
     encode_repeated,
@@ -183,8 +182,6 @@ class Settler:
 
     def _check_step(self, name: str, value: str) -> CallError | None:
         """Return the error for a step that no task could store, or None."""
-        if self._consumer.cluster_version < STEPS_SINCE:
-            return upgrade_incomplete("step: cannot be used", "step")
         if problem := find_step_name_problem(name):
             return invalid("step", problem)
         return _STEP_REJECTED if len(value.encode()) > MAX_STEP_BYTES else None

@@ -31,7 +31,6 @@ from z4sql.proto.fields import (
     MAX_PAYLOAD_BYTES,
     MAX_REQUEST_ID_BYTES,
     MAX_UNIQUE_FOR_MS,
-    STEPS_SINCE,
 )
 from z4sql.tasks import accelerator
 from z4sql.tasks._pb import command_pb2 as pb
@@ -1029,7 +1028,6 @@ class LifecycleCommands:
                 if item.end is not None:
                     command.ends[position].CopyFrom(item.end)
         if steps.count(None) < len(items):
-            require(self.cluster_version() >= STEPS_SINCE, "steps require a newer cluster version")
             for position, step in enumerate(steps):
                 if step is not None:
                     command.steps[position].CopyFrom(step)

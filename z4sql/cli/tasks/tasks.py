@@ -392,9 +392,8 @@ def _explain(options: argparse.Namespace) -> int:
         for at, task_id in enumerate(ids):
             path = f"/v1/explain?{urlencode({'namespace': namespace, 'task_id': task_id})}"
             explained = get_connection(options).get_json(path, options.timeout_s or TIMEOUT_S)
-            # A peer of release 0.3.0 sends neither ``remedy`` nor ``exists``.
-            lines, task = [*explained["lines"], *filter(None, [explained.get("remedy")])], None
-            if explained.get("exists", True):
+            lines, task = [*explained["lines"], *filter(None, [explained["remedy"]])], None
+            if explained["exists"]:
                 with suppress(NotFound, Unavailable):
                     task = client.get(namespace, task_id)
             else:

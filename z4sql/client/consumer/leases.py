@@ -8,7 +8,6 @@ import math
 from datetime import timedelta
 from typing import Any, Final, Protocol
 
-from z4sql.client.compatibility import upgrade_incomplete
 from z4sql.client.consumer.outbox import Outbox, Outcome
 from z4sql.client.consumer.stalls import StallDetector
 from z4sql.client.errors import MAX_DELAY_S, format_error, invalid
@@ -17,7 +16,7 @@ from z4sql.client.model import Task, encode_result, to_lease_ms, to_ms
 from z4sql.client.worker_log import log
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.failures import NO_REPORT, FailureReport
-from z4sql.proto.fields import MAX_PROGRESS_BYTES, STEPS_SINCE, find_step_name_problem
+from z4sql.proto.fields import MAX_PROGRESS_BYTES, find_step_name_problem
 
 INTERRUPTED: Final = "the handler was stopped because its lease could not be confirmed"
 """The reason that a worker reports when it snoozes a task because the task's lease could not be confirmed."""
@@ -248,10 +247,9 @@ class Delivery:
 
         Raises:
             InvalidArgument: `name` is invalid, or the task would have more than 100 steps or 16 KiB of them.
-            PreconditionFailed: The cluster has a peer that does not support steps.
             RuntimeError: The task is already settled.
         """
-        await self._check_step(name)
+        _check_step_name(name)
         return await self._extend(self._current_lease_ms, step=name, step_value=value)
 
     async def sleep(self, name: str, delay: timedelta | float) -> Outcome:
@@ -266,23 +264,12 @@ class Delivery:
 
         Raises:
             InvalidArgument: `name` or `delay` is invalid, or the task cannot have another step.
-            PreconditionFailed: The cluster has a peer that does not support steps.
             RuntimeError: The task is already settled.
         """
         nack = self._build_nack(f"sleeping in step {name!r}", delay, snooze=True)
-        await self._check_step(name)
+        _check_step_name(name)
         nack.step = name
         return await self._settle(nack)
-
-    async def _check_step(self, name: str) -> None:
-        """Reject a step that the leader would ignore."""
-        if problem := find_step_name_problem(name):
-            raise invalid("step", problem)
-        # The cluster may have been upgraded since the stream started. An extension reports its version.
-        if self.leases.outbox.cluster_version < STEPS_SINCE:
-            await self._extend(self._current_lease_ms)
-        if self.leases.outbox.cluster_version < STEPS_SINCE:
-            raise upgrade_incomplete("step")
 
     @property
     def _current_lease_ms(self) -> int:
@@ -330,6 +317,11 @@ class Delivery:
     async def _settle(self, message: pb.Ack | pb.Nack) -> Outcome:
         self._check_unsettled()
         return await self.leases.outbox.submit(message) if self.leases.remove(self) else Outcome.STALE
+
+
+def _check_step_name(name: str) -> None:
+    if problem := find_step_name_problem(name):
+        raise invalid("step", problem)
 
 
 def format_timeout(timeout: timedelta) -> str:

@@ -77,8 +77,6 @@ class Outbox:
         self.is_closing = False
         self.is_closed = False
         """Whether the last stream has ended, so that nothing can be sent any more."""
-        self.cluster_version = 0
-        """The cluster version that the leader reported most recently."""
         self.pending: dict[int, deque[_Request]] = {}
         """The requests without a response, by lease token. Only the first one of each lease is in flight."""
         self.started_tokens: set[int] = set()
@@ -182,8 +180,6 @@ class Outbox:
             if settlement.HasField("lease_until") != request.is_extension or settlement.step != step:
                 # This is a late response to an earlier request that timed out.
                 return
-            if request.is_extension:
-                self.cluster_version = max(self.cluster_version, settlement.cluster_version)
             request.resolve(Outcome.DONE)
         elif settlement.status == _FAILED_PRECONDITION:
             is_uncertain = request.is_resent and not request.is_extension

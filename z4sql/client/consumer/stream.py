@@ -10,6 +10,7 @@ from typing import Final
 
 import grpc
 
+from z4sql.client.compatibility import check_cluster_version
 from z4sql.client.consumer.inbox import Inbox
 from z4sql.client.consumer.leases import LeaseTable
 from z4sql.client.consumer.stalls import POLL_S, SUSPECT_S
@@ -189,8 +190,8 @@ class ConsumeStream:
             self._is_outage_logged = False
             log.info("cluster_reconnected namespaces=%s", ",".join(self.start.namespaces))
         if response.HasField("started"):
+            check_cluster_version(response.started.cluster_version)
             self.start.consumer = response.started.consumer
-            self._outbox.cluster_version = response.started.cluster_version
             if session_loss.is_set():
                 # The leader may have released these tasks. Only an extension can confirm their leases.
                 for delivery in self._leases.open.values():

@@ -9,7 +9,6 @@ from datetime import UTC, datetime
 from typing import Final
 
 from z4sql.client.client import Client
-from z4sql.client.compatibility import upgrade_incomplete
 from z4sql.client.errors import AccessDenied, Snooze, Z4Error
 from z4sql.client.model import Task
 from z4sql.client.worker_log import log
@@ -17,8 +16,6 @@ from z4sql.proto.fields import INCOMPATIBLE_PREFIX
 
 _MIN_SNOOZE_S: Final = 1.0
 _MAX_SNOOZE_S: Final = 60.0
-_MAX_UPGRADE_SNOOZE_S: Final = 600.0
-"""With the default ``max_snoozes``, this lets an upgrade take almost a week before it costs an attempt."""
 _SNOOZE_SHARE: Final = 0.2
 """The length of a snooze as a fraction of the time for which the task has been due."""
 _FIRST_REPORT_INTERVAL_S: Final = 2.0
@@ -31,17 +28,9 @@ def postpone_incompatible(task: Task, problem: object) -> Snooze:
 
     The namespace's ``max_snoozes`` limits how often the task is postponed without using an attempt.
     """
-    return _postpone(task, f"{INCOMPATIBLE_PREFIX}{problem}", _MAX_SNOOZE_S)
-
-
-def postpone_until_upgrade(task: Task, feature: str) -> Snooze:
-    """Return the verdict that postpones `task` because the cluster does not support `feature` yet."""
-    return _postpone(task, str(upgrade_incomplete(feature)), _MAX_UPGRADE_SNOOZE_S)
-
-
-def _postpone(task: Task, reason: str, max_delay_s: float) -> Snooze:
+    reason = f"{INCOMPATIBLE_PREFIX}{problem}"
     waited_s = (datetime.now(UTC) - max(task.deliver_at, task.created_at)).total_seconds()
-    delay_s = min(max(waited_s * _SNOOZE_SHARE, _MIN_SNOOZE_S), max_delay_s)
+    delay_s = min(max(waited_s * _SNOOZE_SHARE, _MIN_SNOOZE_S), _MAX_SNOOZE_S)
     log.warning("task_incompatible namespace=%s task=%s: %s", task.namespace, task.id, reason)
     return Snooze(delay_s, reason)
 

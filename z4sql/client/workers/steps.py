@@ -24,8 +24,8 @@ from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.errors import MAX_DELAY_S, Dead, HandlerVerdict, Snooze, Z4Error, flatten_errors
 from z4sql.client.model import Task, to_timedelta
 from z4sql.client.serialization import Serializer, build_result_serializer
-from z4sql.client.workers.deploys import postpone_incompatible, postpone_until_upgrade
-from z4sql.proto.fields import MAX_STEP_BYTES, MAX_STEPS, STEPS_SINCE, find_step_name_problem
+from z4sql.client.workers.deploys import postpone_incompatible
+from z4sql.proto.fields import MAX_STEP_BYTES, MAX_STEPS, find_step_name_problem
 
 STEP_NOTE_PREFIX: Final = "in step "
 """The start of the note that names the step in which an exception was raised."""
@@ -94,7 +94,7 @@ class StepWriter:
         if step is None:
             if self._stopping.is_set():
                 return resolve_with(Snooze(0, "the worker is stopping, so another one runs the next step"))
-            if self._is_supported() and not (self._delivery.lost.is_set() or self._delivery.is_settled):
+            if not (self._delivery.lost.is_set() or self._delivery.is_settled):
                 return resolve_with(None)
         sending = self._send(step)
         try:
@@ -108,11 +108,8 @@ class StepWriter:
         """The lock that keeps concurrent steps from queuing ahead of the lease's renewal."""
         return asyncio.Lock()
 
-    def _is_supported(self) -> bool:
-        return self._delivery.leases.outbox.cluster_version >= STEPS_SINCE
-
     async def _send(self, step: NewStep | None) -> HandlerVerdict | None:
-        """Store `step`. Without one, an extension confirms the lease and reports the cluster's version."""
+        """Store `step`. Without one, an extension confirms the lease."""
         delivery, outcome = self._delivery, Outcome.UNKNOWN
         while not (delivery.is_settled or delivery.leases.outbox.is_closed):
             try:
@@ -124,9 +121,7 @@ class StepWriter:
             if outcome is not Outcome.UNKNOWN:
                 break
             await asyncio.sleep(_RETRY_S)
-        if outcome is not Outcome.DONE:
-            return Snooze(0, INTERRUPTED)
-        return None if self._is_supported() else postpone_until_upgrade(delivery.task, "steps")
+        return None if outcome is Outcome.DONE else Snooze(0, INTERRUPTED)
 
 
 class StepState(Protocol):

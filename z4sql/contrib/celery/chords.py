@@ -130,8 +130,7 @@ class Chord:
     def check(self, awaited_id: str) -> str:
         """Conclude the chord if all members have finished, even if some of them were not counted.
 
-        A worker of release 0.3.0 stores only the result of a member, and any worker can be killed before it
-        has sent the callback.
+        A worker can be killed after it has stored a member's result, or before it has sent the callback.
 
         Args:
             awaited_id: The return value of the previous call, or an empty string.

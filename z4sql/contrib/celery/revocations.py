@@ -25,7 +25,7 @@ from z4sql.proto.rpcs import Rpc
 
 _KEY_PREFIX: Final = "kombu/revoked/"
 _TIME_PREFIX: Final = "kombu/revoked-at/"
-"""The time and the reason have a separate key, because release 0.3.0 expects only the ID in the other."""
+"""The prefix of the keys that hold the time and the reason of each revocation."""
 _TTL_MS: Final = 86_400_000
 
 

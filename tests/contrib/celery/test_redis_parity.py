@@ -1,15 +1,14 @@
 """The same Celery scenarios have the same outcomes on Redis and on z4, as broker and as result backend.
 
-Each scenario states its outcome, so z4 is also checked on a machine without ``redis-server``.
+Each scenario states its outcome. Only long runs check it on Redis, because Celery's Redis backend has races.
 """
 
 from __future__ import annotations
 
 import os
-import shutil
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -312,30 +311,27 @@ def priorities(app: Celery, path: Path) -> Any:
     return consume_in_order(app, {"zero_is_highest": True}, [("a", 9), ("a", 0), ("a", 3)])
 
 
-@pytest.fixture(scope="module")
-def apps(cluster: TestCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Celery]]:
-    """Provide the application on each broker, with a running worker."""
-    with ExitStack() as stack:
-        urls = {"z4": f"z4://{cluster.address}/shop"}
-        if shutil.which("redis-server"):
-            urls["redis"] = stack.enter_context(run_redis())
-        for url in urls.values():
-            log = tmp_path_factory.mktemp("worker") / "log"
-            stack.enter_context(tasks.run_worker(url, log, "--concurrency=3", "--without-mingle"))
-        created = {name: stack.enter_context(tasks.create_app(url)) for name, url in urls.items()}
+@pytest.fixture(scope="module", params=["z4", pytest.param("redis", marks=pytest.mark.long)])
+def app(
+    request: pytest.FixtureRequest, cluster: TestCluster, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Celery]:
+    """Provide the application on a broker, with a running worker."""
+    is_redis = request.param == "redis"
+    with (
+        run_redis() if is_redis else nullcontext(f"z4://{cluster.address}/shop") as url,
+        tasks.run_worker(
+            url, tmp_path_factory.mktemp("worker") / "log", "--concurrency=3", "--without-mingle"
+        ),
+        tasks.create_app(url) as created,
+    ):
         yield created
-        if "redis" in created:
+        if is_redis:
             # Otherwise, the finalizer of each result object would keep reconnecting to the stopped server.
-            created["redis"].backend.result_consumer.cancel_for = lambda task_id: None
+            created.backend.result_consumer.cancel_for = lambda task_id: None
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_scenario_has_the_same_outcome_on_each_broker(
-    apps: dict[str, Celery], tmp_path: Path, name: str
-) -> None:
-    (scenario, expected), outcomes = SCENARIOS[name], {}
-    for broker, app in apps.items():
-        app.set_current()
-        (tmp_path / broker).mkdir()
-        outcomes[broker] = scenario(app, tmp_path / broker / "records")
-    assert outcomes == dict.fromkeys(apps, expected)
+def test_scenario_has_the_same_outcome_on_each_broker(app: Celery, tmp_path: Path, name: str) -> None:
+    scenario, expected = SCENARIOS[name]
+    app.set_current()
+    assert scenario(app, tmp_path / "records") == expected

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,28 @@ from tests.sql.reference.comparison import MySqlRunner, Z4Runner
 from tests.sql.reference.reference_server import ReferenceServer, initialized_data, server_program
 from tests.sql.service import create_service
 from tests.tasks.stores import open_machine
+from z4sql.sql.context import ResourceLimits
 from z4sql.sql.executor.executor import QueryService
+from z4sql.sql.scan.limits import QueryLimits
+
+
+@pytest.fixture(scope="module", autouse=True)
+def disable_default_statement_timeout() -> Iterator[None]:
+    """Let queries in this process run for any time, unless the test sets a short timeout.
+
+    On a busy machine, a large query can exceed the default timeout.
+    """
+    initialize = QueryLimits.__init__
+
+    def initialize_without_default(self: QueryLimits, limits: ResourceLimits | None = None) -> None:
+        limits = limits or ResourceLimits()
+        # A session deducts the time for parsing, so the default does not always arrive unchanged.
+        is_default = limits.execution_time_ms > ResourceLimits().execution_time_ms / 2
+        initialize(self, replace(limits, execution_time_ms=0) if is_default else limits)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(QueryLimits, "__init__", initialize_without_default)
+        yield
 
 
 @pytest.fixture

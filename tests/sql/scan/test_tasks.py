@@ -239,7 +239,7 @@ def test_ranges_are_half_open_and_scan_in_both_directions(machine: TaskMachine) 
 
 def test_batches_grow_from_the_requested_size(machine: TaskMachine) -> None:
     add_tasks(machine, [NewTask("a", deliver_at_us=at) for at in range(1_000)])
-    source = TaskSource(machine.store, QueryLimits(ResourceLimits(execution_time_ms=0)))
+    source = TaskSource(machine.store)
     for columns in (("deliver_at",), ("metadata",)):
         sizes = [len(batch) for batch in source.scan(ScanRequest(whole("a"), columns, batch_rows=10))]
         assert sizes == [10, 40, 160, 640, 150]
@@ -267,7 +267,7 @@ def test_a_long_scan_loses_no_row_while_memory_is_reused(machine: TaskMachine) -
             machine, [NewTask("a", {"n": str(at)}, deliver_at_us=at) for at in range(start, start + 20_000)]
         )
     machine.sync()
-    source = TaskSource(machine.store, QueryLimits(ResourceLimits(execution_time_ms=0)))
+    source = TaskSource(machine.store)
     for columns in (("deliver_at",), ("metadata", "id")):
         count, churn = 0, []
         for batch in source.scan(ScanRequest(whole("a"), columns, batch_rows=64)):

@@ -285,7 +285,7 @@ async def test_endless_queries_stop_at_the_recursion_limit_or_timeout(
     service: QueryService, sql: str, code: int
 ) -> None:
     # On a busy machine, a short timeout could expire before the recursion limit is reached.
-    timeout_ms = 300 if code == 3024 else 50_000
+    timeout_ms = 300 if code == 3024 else 0
     context = StatementContext(NOW_US, limits=ResourceLimits(execution_time_ms=timeout_ms))
     async with asyncio.timeout(HANG_TIMEOUT_S):
         with pytest.raises(SqlError) as rejected:

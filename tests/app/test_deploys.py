@@ -317,8 +317,8 @@ async def test_incompatible_and_unserved_tasks_are_visible_in_sql_and_alerts() -
         client.namespaces.set("shop.drained", max_attempts=1)
         async with working(app):
             await until(lambda: "unknown argument 'language'" in list_alerts().get("shop.greet", ""))
-            alerts = list_alerts()
-            assert alerts.keys() == {"shop.greet", "shop.removed", "shop.scheduled"}
+            expected = {"shop.greet", "shop.removed", "shop.scheduled"}
+            alerts = await until(lambda: (found := list_alerts()).keys() == expected and found, "the alerts")
             assert "1 waiting task" in alerts["shop.removed"] and "a schedule" in alerts["shop.scheduled"]
             await until(lambda: "'language'" in str(query(incompatible)))
             assert "'language'" in str(query("SELECT incompatibility FROM consumers"))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import re
 import subprocess
 import sys
 import threading
@@ -18,6 +17,7 @@ from urllib.request import urlopen
 import pytest
 
 from tests.client.test_worker import running
+from tests.metrics import read_metrics
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import AsyncClient, Attempt, Dead, Task, TaskFailed, Worker, current_attempt
 from z4sql.proto import z4_pb2 as pb
@@ -312,11 +312,8 @@ def test_hung_program_is_reported_and_stopped_by_a_new_timeout(cluster: TestClus
     ) as process:
         try:
             wait_for(is_reported)
-            with urlopen(f"http://{cluster.address}/metrics") as response:
-                age = re.search(
-                    r'z4_longest_attempt_seconds{task_namespace="hung"} (\S+)', response.read().decode()
-                )
-            assert age is not None and float(age[1]) > 0
+            port, age = int(cluster.address.rpartition(":")[2]), "z4_longest_attempt_seconds"
+            wait_for(lambda: read_metrics(port).get(age + '{task_namespace="hung"}', 0) > 0, age)
             client.namespaces.set("hung", attempt_timeout=timedelta(seconds=15))
             wait_for(lambda: client.get("hung", second).state == "done")
         finally:

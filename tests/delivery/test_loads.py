@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import time
-import urllib.request
 from collections.abc import Iterator
 from datetime import UTC, datetime
 
@@ -14,9 +13,10 @@ import pytest
 
 from raftcore.core.config import CoreConfig
 from tests.delivery.streams import ConsumeCall, StuckConsumer
+from tests.metrics import read_metrics, sample_metrics
 from tests.system.idle_process import IdleProcess
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask
 from z4sql.proto import z4_pb2 as pb
 
@@ -39,16 +39,6 @@ def create_many(channel: grpc.Channel, items: list[pb.CreateTaskRequest]) -> Non
         method(pb.CreateTasksRequest(tasks=items[at : at + step]).SerializeToString(), timeout=HANG_TIMEOUT_S)
 
 
-def metrics(peer: PeerProcess) -> dict[str, float]:
-    """Return the peer's Prometheus samples, keyed by metric name and labels."""
-    address = f"http://127.0.0.1:{peer.ports.metrics}/metrics"
-    with urllib.request.urlopen(address, timeout=HANG_TIMEOUT_S) as response:
-        lines = response.read().decode().splitlines()
-    return {
-        name: float(value) for name, _, value in (line.rpartition(" ") for line in lines if line[0] != "#")
-    }
-
-
 def elections(cluster: LocalCluster) -> int:
     return sum(peer.log.read_text().count("role_changed") for peer in cluster.peers)
 
@@ -67,16 +57,15 @@ class Heartbeats:
     def longest_contact_gap_s(self) -> float:
         """Wait for fresh metrics, and return the longest heartbeat gap on any peer in the last minute."""
         return max(
-            self._fresh(peer)["z4_raft_leader_max_contact_gap_seconds"] for peer in self._cluster.peers
+            sample_metrics(peer.ports.metrics)["z4_raft_leader_max_contact_gap_seconds"]
+            for peer in self._cluster.peers
         )
 
     def _missed(self) -> float:
-        return sum(metrics(peer)["z4_raft_missed_heartbeats_total"] for peer in self._cluster.peers)
-
-    def _fresh(self, peer: PeerProcess) -> dict[str, float]:
-        read = 'z4_host_busy_ratio{worker="raft_loop"}'
-        previous = metrics(peer)[read]
-        return wait_for(lambda: (now := metrics(peer))[read] != previous and now, "a reading")
+        return sum(
+            read_metrics(peer.ports.metrics)["z4_raft_missed_heartbeats_total"]
+            for peer in self._cluster.peers
+        )
 
 
 @pytest.mark.parametrize("number", [10_000, pytest.param(100_000, marks=pytest.mark.long)])
@@ -140,7 +129,10 @@ def test_stalled_consumer_does_not_block_others(cluster: LocalCluster) -> None:
         create_many(channel, [pb.CreateTaskRequest(namespace=namespace, payload=b"x" * 200_000)] * number)
         stuck = StuckConsumer(stuck_channel, namespace, credit=150, lease_ms=6_000)
         held = f'z4_tasks{{state="leased",task_namespace="{namespace}"}}'
-        wait_for(lambda: metrics(cluster.peers[0]).get(held, 0) >= 150, "it holds what it asked for")
+        wait_for(
+            lambda: read_metrics(cluster.peers[0].ports.metrics).get(held, 0) >= 150,
+            "it holds what it asked for",
+        )
         with ConsumeCall(channel, namespace, credit=20, auto_ack=True) as consumer:
             consumer.wait(50)
             fresh = time.monotonic()
@@ -159,10 +151,13 @@ def test_f59_metrics_count_events_under_current_and_legacy_names(
     cluster: LocalCluster,
 ) -> None:
     peer = wait_for(
-        lambda: next((item for item in cluster.peers if metrics(item)["z4_is_leader"]), None), "a leader"
+        lambda: next(
+            (item for item in cluster.peers if read_metrics(item.ports.metrics)["z4_is_leader"]), None
+        ),
+        "a leader",
     )
     namespace = "counted"
-    before = metrics(peer)
+    before = sample_metrics(peer.ports.metrics)
     with (
         grpc.insecure_channel(peer.service_address) as channel,
         ConsumeCall(channel, namespace, credit=100, auto_ack=True) as consumer,
@@ -172,15 +167,15 @@ def test_f59_metrics_count_events_under_current_and_legacy_names(
                 pb.CreateTaskRequest(namespace=namespace).SerializeToString(), timeout=HANG_TIMEOUT_S
             )
         consumer.wait(10)
-        wait_for(lambda: metrics(peer)["z4_consumer_credits"] == 100, "what the consumer still takes")
+        wait_for(
+            lambda: read_metrics(peer.ports.metrics)["z4_consumer_credits"] == 100,
+            "what the consumer still takes",
+        )
         key = f'z4_removed_task_total{{method="ack",task_namespace="{namespace}"}}'
-        synced = "z4_raft_log_fsync_duration_seconds_count"
-
-        def reported() -> dict[str, float] | None:
-            found = metrics(peer)
-            return found if found.get(key) == 10 and found[synced] > before[synced] > 0 else None
-
-        after = wait_for(reported, "ten acknowledged, and what was synced for them")
+        wait_for(lambda: read_metrics(peer.ports.metrics).get(key) == 10, "ten acks")
+        after = sample_metrics(peer.ports.metrics)
+    synced = "z4_raft_log_fsync_duration_seconds_count"
+    assert after[synced] > before[synced] > 0
     labels = f'{{method="CreateTask",namespace="{namespace}"}}'
     assert after["create_task_request_total" + labels] == after["z4_create_task_request_total" + labels] == 10
     assert after[f'z4_pushed_task_total{{method="CreateTask",task_namespace="{namespace}"}}'] == 10
@@ -191,11 +186,13 @@ def test_f59_metrics_count_events_under_current_and_legacy_names(
     assert after["z4_is_leader"] == 1
     assert after['grpc_server_handled_total{code="OK",method="/z4.Collection/CreateTask"}'] >= 10
     done = f'z4_tasks{{state="done",task_namespace="{namespace}"}}'
-    wait_for(lambda: metrics(peer).get(done) == 10, "the leader counts ten that are done")
-    assert f'z4_oldest_due_age_seconds{{task_namespace="{namespace}"}}' in metrics(peer)
+    wait_for(lambda: read_metrics(peer.ports.metrics).get(done) == 10, "the leader counts ten that are done")
+    assert f'z4_oldest_due_age_seconds{{task_namespace="{namespace}"}}' in read_metrics(peer.ports.metrics)
     took = "z4_ack_latency_seconds_count"
     # The count may include earlier acks that are only reported now.
-    wait_for(lambda: metrics(peer)[took] - before[took] >= 10, "ten acknowledgements are timed")
+    wait_for(
+        lambda: read_metrics(peer.ports.metrics)[took] - before[took] >= 10, "ten acknowledgements are timed"
+    )
     handled = 'grpc_server_handling_seconds_count{method="/z4.Collection/CreateTask"}'
     assert after[handled] - before.get(handled, 0) == 10
     assert after["z4_raft_leader_changes_total"] >= 1
@@ -212,8 +209,8 @@ def test_f59_metrics_count_events_under_current_and_legacy_names(
 
 def test_metrics_count_sql_connections_statements_and_rows(cluster: LocalCluster) -> None:
     peer = cluster.peers[1]
-    before = metrics(peer)
     cluster.wait_sql(peer)
+    before = sample_metrics(peer.ports.metrics, sql=True)
     with Client([peer.service_address]) as client:
         client.create_many(NewTask("read", deliver_at=datetime(2099, 1, 1, tzinfo=UTC)) for _ in range(3))
     connection = pymysql.connect(host="127.0.0.1", port=peer.ports.sql, user="root", database="z4")
@@ -226,15 +223,17 @@ def test_metrics_count_sql_connections_statements_and_rows(cluster: LocalCluster
             cursor.execute("SELECT * FROM tasks")
         with pytest.raises(pymysql.err.OperationalError):
             cursor.execute("DELETE FROM tasks")
-        wait_for(lambda: metrics(peer)["z4_sql_connections"] >= 1, "the connection is counted")
+        # The server counts a statement after it has responded, and before it reads the next command.
+        connection.ping(reconnect=False)
+        after = sample_metrics(peer.ports.metrics, sql=True)
+        assert after["z4_sql_connections"] >= 1
 
         def grown(name: str) -> float:
-            return metrics(peer).get(name, 0) - before.get(name, 0)
+            return after.get(name, 0) - before.get(name, 0)
 
-        rejected_metric = 'z4_sql_statements_total{outcome="refused",verb="select"}'
-        wait_for(lambda: grown(rejected_metric) == 1, "the unbounded one was refused")
+        assert grown('z4_sql_statements_total{outcome="refused",verb="select"}') == 1
         assert grown('z4_sql_statements_total{outcome="refused",verb="other"}') == 1
         assert grown('z4_sql_statements_total{outcome="ok",verb="select"}') >= 1
         assert grown("z4_sql_scanned_rows_total") == 3
         assert grown("z4_sql_rows_total") >= 4 and grown("z4_sql_statement_duration_seconds_count") >= 3
-    wait_for(lambda: metrics(peer)["z4_sql_connections"] == 0, "it is gone")
+    wait_for(lambda: read_metrics(peer.ports.metrics)["z4_sql_connections"] == 0, "it is gone")

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.delivery.test_loads import ELECTION_TIMEOUT_S, elections, metrics
+from tests.delivery.test_loads import ELECTION_TIMEOUT_S, elections
+from tests.metrics import read_metrics
 from tests.system.idle_process import IdleProcess
 from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
@@ -32,7 +33,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 def leader_of(cluster: LocalCluster) -> PeerProcess:
     return wait_for(
-        lambda: next((peer for peer in cluster.peers if metrics(peer)["z4_is_leader"]), None), "a leader"
+        lambda: next(
+            (peer for peer in cluster.peers if read_metrics(peer.ports.metrics)["z4_is_leader"]), None
+        ),
+        "a leader",
     )
 
 
@@ -100,7 +104,9 @@ async def share(cluster: LocalCluster, number: int) -> None:
     before, memory, idle = elections(cluster), resident_mib(leader.pid), IdleProcess()
     crowd = Crowd(addresses, [namespace] * number)
     async with AsyncClient(addresses, timeout_s=HANG_TIMEOUT_S) as client, crowd.consuming():
-        await until(lambda: metrics(leader)["z4_consumers"] == number, f"{number} consumers")
+        await until(
+            lambda: read_metrics(leader.ports.metrics)["z4_consumers"] == number, f"{number} consumers"
+        )
         created: list[str] = []
         while len(created) < 5 * number:
             # Create fewer tasks than there are consumers, so that each round must reach different ones.
@@ -127,7 +133,10 @@ async def run_concurrently(cluster: LocalCluster, number: int) -> None:
     crowd = Crowd(addresses, [*namespaces, *namespaces])
     per_namespace = 6
     async with AsyncClient(addresses, timeout_s=HANG_TIMEOUT_S) as client, crowd.consuming():
-        await until(lambda: metrics(leader)["z4_consumers"] == 2 * number, f"{2 * number} consumers")
+        await until(
+            lambda: read_metrics(leader.ports.metrics)["z4_consumers"] == 2 * number,
+            f"{2 * number} consumers",
+        )
         created: list[str] = []
         for _ in range(per_namespace):
             created += await asyncio.gather(*(client.create(namespace) for namespace in namespaces))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-import urllib.request
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
@@ -17,6 +16,7 @@ from google.rpc.error_details_pb2 import BadRequest, ErrorInfo
 from grpc import StatusCode
 from grpc_status import rpc_status
 
+from tests.metrics import read_metrics
 from tests.rpc.plain_calls import call
 from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
@@ -68,15 +68,12 @@ class Peers:
 
     def count_created(self, role: str) -> dict[tuple[str, str], int]:
         """Return the number of tasks created through a peer, by method and namespace."""
-        url = f"http://127.0.0.1:{self.at(role).ports.metrics}/metrics"
-        with urllib.request.urlopen(url, timeout=HANG_TIMEOUT_S) as response:  # noqa: S310 - our own peer
-            text = response.read().decode()
         found = {}
-        for line in text.splitlines():
-            if line.startswith("z4_pushed_task_total{"):
-                labels, value = line.removeprefix("z4_pushed_task_total{").split("} ")
+        for series, value in read_metrics(self.at(role).ports.metrics).items():
+            if series.startswith("z4_pushed_task_total{"):
+                labels = series.removeprefix("z4_pushed_task_total{").removesuffix("}")
                 method, namespace = (label.split("=")[1].strip('"') for label in labels.split(","))
-                found[method, namespace] = int(float(value))
+                found[method, namespace] = int(value)
         return found
 
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
-from urllib.request import urlopen
 
 import pymysql
 import pytest
-from prometheus_client.parser import text_string_to_metric_families
 
+from tests.metrics import sample_metrics
 from tests.waiting import wait_for
 from z4sql.access.tls import TlsFiles
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
@@ -41,11 +41,10 @@ def query(peer: PeerProcess, sql: str) -> object:
 
 
 def read_memory(peer: PeerProcess) -> dict[tuple[str, str], float]:
-    with urlopen(f"http://127.0.0.1:{peer.ports.metrics}/metrics") as response:
-        families = {one.name: one for one in text_string_to_metric_families(response.read().decode())}
-    assert families["z4_memory_budget_bytes"].samples[0].value == 320e6
-    samples = families["z4_memory_bytes"].samples
-    return {(sample.labels["process"], sample.labels["use"]): sample.value for sample in samples}
+    metrics = sample_metrics(peer.ports.metrics, sql=True)
+    assert metrics["z4_memory_budget_bytes"] == 320e6
+    found = (re.fullmatch(r'z4_memory_bytes{process="(\w+)",use="(\w+)"}', series) for series in metrics)
+    return {(match[1], match[2]): metrics[match[0]] for match in found if match}
 
 
 def test_smallest_budget_limits_the_caches_without_changing_results(peer: PeerProcess) -> None:
@@ -54,17 +53,13 @@ def test_smallest_budget_limits_the_caches_without_changing_results(peer: PeerPr
             client.create_many([NewTask("n", payload=bytes(2_000), metadata={"a": "b"})] * 1_000)
     for _ in range(3):
         assert query(peer, f"SELECT SUM(LENGTH(payload)) {TASKS} AND metadata->>'$.a' = 'b'") == 20_000_000
-    earlier_bytes = read_memory(peer).get(("peer", "raft_log"))
-
-    def read_new_sample() -> dict[tuple[str, str], float] | None:
-        # Each process samples its memory once a second, and an eviction can leave the log's cache empty.
-        with Client(peer.service_address) as client:
-            client.create("n")
-        found = read_memory(peer)
-        caches = (("peer", "raft_log"), ("sql", "search_index"), ("sql", "block_cache"))
-        return found if all(map(found.get, caches)) and found["peer", "raft_log"] != earlier_bytes else None
-
-    uses = wait_for(read_new_sample, description="a sample of memory from after the writes")
+    with Client(peer.service_address) as client:
+        # An eviction can leave the log's cache empty, and the search index is built in the background.
+        caches = (("peer", "raft_log"), ("sql", "search_index"))
+        uses = wait_for(
+            lambda: client.create("n") and all(map((found := read_memory(peer)).get, caches)) and found,
+            "entries in both caches",
+        )
     assert 0 < uses["peer", "raft_log"] < 10e6
     assert uses["sql", "column_cache"] <= SIZES.column_cache_bytes
     assert 0 < uses["sql", "block_cache"] <= 2 * SIZES.block_cache_bytes

@@ -8,7 +8,6 @@ import socket
 import struct
 import threading
 import time
-import urllib.request
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -17,6 +16,7 @@ import pymysql
 import pytest
 
 from tests.delivery.test_loads import ELECTION_TIMEOUT_S
+from tests.metrics import read_metrics
 from tests.system.idle_process import IdleProcess
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
@@ -60,11 +60,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 def _term(peer: PeerProcess) -> float:
-    with urllib.request.urlopen(
-        f"http://127.0.0.1:{peer.ports.metrics}/metrics", timeout=HANG_TIMEOUT_S
-    ) as page:
-        lines = page.read().decode().splitlines()
-    return float(next(line.split()[1] for line in lines if line.startswith("z4_raft_term ")))
+    return read_metrics(peer.ports.metrics)["z4_raft_term"]
 
 
 def _load(port: int, stopping: threading.Event, outcomes: list[str], query_s: int) -> None:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import shutil
-import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from tests.cli.runner import run_cli
+from tests.metrics import sample_metrics
 from tests.system.acknowledged import tasks_of
 from tests.system.disks import flip_byte, newest_wal
 from tests.system.peers import FaultyCluster, FaultyPeer, info_of, readiness
@@ -58,13 +58,6 @@ def lost_manifest(log: Path, _: int) -> None:
 def write(cluster: FaultyCluster, peers: list[FaultyPeer], count: int) -> None:
     with Client([peer.service_address for peer in peers], timeout_s=HANG_TIMEOUT_S) as client:
         cluster.ledger.write(client, count)
-
-
-def read_metrics(peer: FaultyPeer) -> str:
-    with urllib.request.urlopen(
-        f"http://127.0.0.1:{peer.ports.metrics}/metrics", timeout=HANG_TIMEOUT_S
-    ) as response:
-        return str(response.read().decode())
 
 
 def wait_repairing(peer: FaultyPeer) -> None:
@@ -123,7 +116,7 @@ def test_damaged_follower_and_lagging_peer_wait_for_the_leader(
             pytest.raises((Unavailable, OutcomeUnknown)),
         ):
             cluster.ledger.write(client, 1)
-        wait_for(lambda: "\nz4_raft_log_repairing 1" in read_metrics(damaged) or None, "the metric")
+        assert sample_metrics(damaged.ports.metrics)["z4_raft_log_repairing"] == 1
         for peer in (damaged, lagging):
             assert z4t.main(["-t", peer.service_address, "status"]) != 0
             assert f"{damaged.name} IS REPAIRING ITS LOG" in "".join(capsys.readouterr())

@@ -9,6 +9,7 @@ from urllib.request import Request, urlopen
 import pymysql
 import pytest
 
+from tests.metrics import read_metrics
 from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
@@ -20,8 +21,7 @@ COUNT = f"SELECT COUNT(*) FROM {TASKS}"
 
 
 def is_idle(peer: PeerProcess) -> bool:
-    with urlopen(f"http://127.0.0.1:{peer.ports.metrics}/metrics") as response:
-        is_reported = b"z4_sql_replica_idle 1" in response.read()
+    is_reported = read_metrics(peer.ports.metrics)["z4_sql_replica_idle"] == 1
     return is_reported and not any(path.is_dir() for path in (peer.directory / "db" / "sql").iterdir())
 
 

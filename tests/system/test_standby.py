@@ -14,7 +14,6 @@ import subprocess
 import sys
 import threading
 import time
-import urllib.request
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -28,6 +27,7 @@ import pytest
 
 from raftcore.storage.log_store import RocksLogStore
 from tests.cli.runner import run_cli
+from tests.metrics import read_metrics
 from tests.system.peers import FaultyCluster, FaultyPeer
 from tests.system.standby_app import remind
 from tests.waiting import HANG_TIMEOUT_S, wait_for
@@ -156,13 +156,6 @@ def read_lag_ms(peer: FaultyPeer) -> int:
         return int(cursor.fetchall()[0][0])
 
 
-def read_metrics(peer: FaultyPeer) -> str:
-    with urllib.request.urlopen(
-        f"http://127.0.0.1:{peer.ports.metrics}/metrics", timeout=HANG_TIMEOUT_S
-    ) as response:
-        return str(response.read().decode())
-
-
 def test_standby_replaces_all_voters_and_keeps_a_prefix_of_the_writes(
     tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:
@@ -189,7 +182,7 @@ def test_standby_replaces_all_voters_and_keeps_a_prefix_of_the_writes(
         wait_for(lambda: len(read_runs(output)) > 200 and is_serving_sql(standby.ports.sql))
         series = re.findall(r'`(z4_\w+{member="standby"})`', GUIDE)
         assert series
-        wait_for(lambda: all(one in "".join(map(read_metrics, voters)) for one in series))
+        wait_for(lambda: set(series) <= {one for peer in voters for one in read_metrics(peer.ports.metrics)})
 
         for peer in voters:
             peer.send_signal(signal.SIGKILL)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import urllib.request
 from contextlib import suppress
 from pathlib import Path
 from random import Random
@@ -17,6 +16,7 @@ from random import Random
 import pymysql
 import pytest
 
+from tests.metrics import read_metrics, sample_metrics
 from tests.system.acknowledged import NAMESPACE, Writer
 from tests.system.disks import flip_byte
 from tests.system.peers import FaultyCluster, FaultyPeer, info_of, readiness
@@ -29,9 +29,8 @@ pytestmark = pytest.mark.system
 
 
 def metric(peer: FaultyPeer, name: str) -> float:
-    with suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{peer.ports.metrics}/metrics") as page:
-        lines = page.read().decode().splitlines()
-        return sum(float(line.split()[1]) for line in lines if line.startswith(f"{name} "))
+    with suppress(OSError):
+        return read_metrics(peer.ports.metrics).get(name, 0)
     return 0
 
 
@@ -136,7 +135,7 @@ def test_peers_restore_every_shard_under_load(tmp_path: Path) -> None:
             # The scrub of the running leader finds flipped bits.
             leader = cluster.leader()
             for shard in (1, 3):
-                restores = metric(leader, "z4_state_restores_total")
+                restores = sample_metrics(leader.ports.metrics)["z4_state_restores_total"]
                 flip_table(leader, shard)
                 wait_for(
                     lambda before=restores: metric(leader, "z4_state_restores_total") > before or None,
@@ -145,7 +144,7 @@ def test_peers_restore_every_shard_under_load(tmp_path: Path) -> None:
             writer.wait_acknowledged(10)
         cluster.ledger.verify_cluster(cluster.members)
         for peer in cluster.members:
-            assert peer.is_running() and metric(peer, "z4_state_damaged_shards") == 0
+            assert peer.is_running() and sample_metrics(peer.ports.metrics)["z4_state_damaged_shards"] == 0
             wait_for(lambda peer=peer: payload_bytes(peer, "bulk") == 800_000 or None, "the SQL copy")
             assert payload_bytes(peer, NAMESPACE)
 

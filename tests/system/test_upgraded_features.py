@@ -8,7 +8,6 @@ import os
 import subprocess
 import sys
 import threading
-import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -20,6 +19,7 @@ import grpc
 import pytest
 
 from tests.cli.runner import run_cli
+from tests.metrics import read_metrics
 from tests.system.peers import FaultyCluster, FaultyPeer
 from tests.system.releases import LAST, ROOT, restart_with, run_source, source_of, versions_of
 from tests.system.test_backups import restored
@@ -285,10 +285,8 @@ def use_limits_and_schedules(client: Client, leader: FaultyPeer) -> None:
     assert client.namespaces.set_limit("limited", "key", rate_limit=1, burst=4).burst == 4
 
     def has_metric(name: str) -> bool:
-        with urllib.request.urlopen(f"http://127.0.0.1:{leader.ports.metrics}/metrics") as response:
-            lines = response.read().decode().splitlines()
-        samples = [line for line in lines if line.startswith(name + "{") and '"skipping"' in line]
-        return any(float(sample.split()[-1]) > 0 for sample in samples)
+        metrics = read_metrics(leader.ports.metrics)
+        return any(metrics[one] > 0 for one in metrics if one.startswith(name + "{") and '"skipping"' in one)
 
     for name in ("z4_due_tasks", "z4_schedule_skipped_total"):
         wait_for(lambda name=name: has_metric(name), name)

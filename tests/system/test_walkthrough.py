@@ -16,6 +16,7 @@ import pymysql
 import pytest
 
 from tests.cli.runner import run_cli
+from tests.metrics import sample_metrics
 from tests.system.idle_process import within
 from tests.system.peers import info_of
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
@@ -146,15 +147,10 @@ def test_leader_reports_its_load_and_member_lag(cluster: LocalCluster) -> None:
     for member in cluster_info.members:
         assert member.lag_entries <= host.log_last_index and not member.needs_snapshot
         assert member.last_contact_ms < 5000
-    with urllib.request.urlopen(
-        f"http://127.0.0.1:{leader.ports.metrics}/metrics", timeout=HANG_TIMEOUT_S
-    ) as responded:
-        page = responded.read().decode()
+    metrics = sample_metrics(leader.ports.metrics)
     for worker in ("raft_loop", "applying", "flushing"):
-        assert f'z4_host_busy_ratio{{worker="{worker}"}}' in page
-    behind = {
-        line.split('"')[1] for line in page.splitlines() if line.startswith("z4_raft_member_lag_entries{")
-    }
+        assert f'z4_host_busy_ratio{{worker="{worker}"}}' in metrics
+    behind = {series.split('"')[1] for series in metrics if series.startswith("z4_raft_member_lag_entries{")}
     assert behind == others
 
 

@@ -249,7 +249,8 @@ def test_author_is_authenticated_through_a_follower_and_diagnosis_works_without_
         sql = "SELECT user FROM changes WHERE namespace LIKE 'b%'"
         assert (select(sql), select(sql, "root")) == ([], [("root",)])
         assert not explain(port, "b.secret", other, "ada", "pw")
-        assert {name for (name,) in select("SELECT namespace FROM alerts")} - {None} == {"a.mail"}
+        sql = "SELECT DISTINCT namespace FROM alerts WHERE namespace IS NOT NULL"
+        assert wait_for(lambda: select(sql), "an alert about a namespace") == [("a.mail",)]
 
         second.kill()
         wait_for(lambda: "quorum is lost" in str(select("SELECT message FROM alerts")), "the alert")

@@ -205,7 +205,7 @@ def test_blocked_group_raises_alert() -> None:
             for _ in range(12):
                 cluster.client.create("orders", group="order 7")
             cluster.clock.advance(timedelta(minutes=15))
-            wait_for(lambda: any("'order 7'" in text for text in list_alerts()), "an alert for the group")
+            wait_for(lambda: "has 12 tasks blocked" in str(list_alerts()), "an alert for the whole group")
             (alert,) = list_alerts()
             assert alert.startswith("has 12 tasks blocked since ")
             assert alert.endswith(": no task of group 'order 7' has started recently")

@@ -256,9 +256,11 @@ def test_overview_agrees_with_sql_and_prometheus(port: int) -> None:
 
     def fetch_overview() -> dict[str, Any] | None:
         content: dict[str, Any] = send_http(port, "/v1/overview", headers=as_user(READER)).content
-        return content if content["done_last_hour"] >= number - dead else None
+        counts = (content["dead"], sum(item["tasks"] for item in content["errors"]))
+        has_all = content["done_last_hour"] >= number - dead and min(counts) >= dead
+        return content if has_all and content["alerts"] else None
 
-    content = wait_for(fetch_overview, "the overview to count all done tasks")
+    content = wait_for(fetch_overview, "the overview to count all finished tasks")
     assert [(item["example"], item["tasks"]) for item in content["errors"]] == [("no route", dead)]
     assert (content["dead"], content["done_last_hour"]) == (dead, number - dead)
     assert [item["text"] for item in content["alerts"]] == [f"has {dead} new dead tasks in the last hour"]

@@ -199,6 +199,11 @@ class Metrics:
         self._memory_budget = Gauge(
             "z4_memory_budget_bytes", "memory budget of this peer and its SQL process"
         )
+        self._sampled = Gauge(
+            "z4_last_sample_timestamp_seconds",
+            "Unix time at which the process started its last complete sample of its gauges",
+            ["process"],
+        )
         self._state_bytes = Gauge("z4_state_bytes", "size of the state on disk, including the data for SQL")
         self._background_errors = Gauge(
             "z4_state_background_errors",
@@ -339,6 +344,12 @@ class Metrics:
             self._sql_durations.add([duration_ms / 1e3] * count)
         self._sql_rows.add(counts.get("rows", 0))
         self._sql_scanned.add(counts.get("scanned_rows", 0))
+        if "sampled_at_s" in counts:
+            self.record_sample_time("sql", counts["sampled_at_s"])
+
+    def record_sample_time(self, process: str, started_at_s: float) -> None:
+        """Record that the process ``peer`` or ``sql`` completed the sample that started at a Unix time."""
+        self._sampled.labels(process).set(started_at_s)
 
     def record_memory(self, process: str, uses: Mapping[str, int]) -> None:
         """Record the bytes that the process ``peer`` or ``sql`` uses for each purpose."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from itertools import count
 from pathlib import Path
 from typing import Final
@@ -43,6 +44,7 @@ class MetricsPublisher:
         """
         had_state = False
         for second in count():
+            started_at_s = time.time()
             has_state = self._state.store() is not None
             try:
                 if second % _DISK_INTERVAL_S == 0 or has_state > had_state:
@@ -56,6 +58,7 @@ class MetricsPublisher:
                     problem := self._security.certificate_problem()
                 ):
                     _log.error("certificate_rejected", own=True, reason=problem)
+                self._metrics.record_sample_time("peer", started_at_s)
             except Exception as error:
                 # The store and its directory are briefly unavailable while a snapshot replaces them.
                 _log.warning("metrics_update_failed", reason=f"{type(error).__name__}: {error}")

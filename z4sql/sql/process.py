@@ -183,11 +183,13 @@ async def _report(
     """Report query counts and gauges to the parent once per second."""
     while True:
         await asyncio.sleep(_REPORT_INTERVAL_S)
+        started_at_s = time.time()
         caches = {
             "result_cache": results.size_bytes,
             "statement_cache": queries.cached_statement_count * STATEMENT_BYTES,
         }
         gauges = {
+            "sampled_at_s": started_at_s,
             "connections": sum(connection.user is not None for connection in connections),
             "idle": int(replica.is_idle),
             "memory": measure_memory({**caches, **replica.measure_caches()}),

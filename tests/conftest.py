@@ -93,6 +93,9 @@ def cluster(shared_peer: TestCluster) -> Iterator[TestCluster]:
         client.namespaces.delete(namespace.name)
     for key in client.keys.list():
         client.keys.delete(key.key)
+    # The next module gets a new client, without the threads and streams of this one.
+    client.close()
+    shared_peer._client = None
 
 
 @pytest.fixture

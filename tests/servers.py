@@ -6,16 +6,15 @@ import os
 import shutil
 import subprocess
 import tempfile
-import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psycopg
 import pytest
 
 from benchmarks.processes import connect_when_listening
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.testing.ports import free_ports
 
 
@@ -51,14 +50,14 @@ def run_postgresql() -> Iterator[str]:
             )
         try:
             found = f"host={directory} user=z4 dbname=postgres"
-            deadline = time.monotonic() + HANG_TIMEOUT_S
-            while True:
-                try:
-                    with psycopg.connect(found, autocommit=True):
-                        break
-                except psycopg.OperationalError:
-                    assert time.monotonic() < deadline and server.poll() is None, log.read_text()
-                    time.sleep(0.05)
+
+            def is_ready() -> bool:
+                assert server.poll() is None, log.read_text()
+                with suppress(psycopg.OperationalError), psycopg.connect(found):
+                    return True
+                return False
+
+            wait_for(is_ready, "PostgreSQL")
             yield directory
         finally:
             server.terminate()

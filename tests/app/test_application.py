@@ -24,7 +24,7 @@ from z4sql.app import App, cluster_store
 from z4sql.client import Client, TaskFailed, WaitTimeout
 from z4sql.testing import TestCluster
 
-PATIENCE = timedelta(seconds=60)
+PATIENCE = timedelta(seconds=HANG_TIMEOUT_S)
 
 
 class Receipt(BaseModel):

@@ -24,7 +24,7 @@ from z4sql.client import Dead, Retry, Snooze, TaskFailed, Z4Error, current_attem
 from z4sql.client.serialization import Serializer
 from z4sql.testing import TestCluster
 
-PATIENCE = timedelta(seconds=60)
+PATIENCE = timedelta(seconds=HANG_TIMEOUT_S)
 
 
 class Model(BaseModel, frozen=True):

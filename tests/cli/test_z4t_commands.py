@@ -571,10 +571,7 @@ def test_consume_with_legacy_flags_prints_the_legacy_format_and_acks(
     keys = ["id", names[0], "metadata", "payload", names[1], "created_at"]
     assert [list(one) for one in printed] == [keys, keys]
     assert printed[0]["payload"] == "aGk=" and set(printed[0][names[1]]) == {"seconds", "nanos"}
-    deadline = time.monotonic() + HANG_TIMEOUT_S
-    while states(client, namespace) != ["done", "done"]:
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+    wait_for(lambda: states(client, namespace) == ["done", "done"])
     consuming.send_signal(signal.SIGTERM)
     assert consuming.communicate(timeout=HANG_TIMEOUT_S) == ("", "") and consuming.returncode == 0
 
@@ -703,10 +700,7 @@ def test_consume_exec_stops_the_program_of_a_canceled_task_and_continues(
     second = client.create("ended", payload=b"0")
     program = f"echo $$ > {tmp_path}/$Z4_TASK_ID; sleep $(cat)"
     consuming = process(cluster, "consume", "ended", "--exec", program, "--count", "2")
-    deadline = time.monotonic() + HANG_TIMEOUT_S
-    while not ((tmp_path / first).exists() and (tmp_path / first).read_text()):
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+    wait_for(lambda: (tmp_path / first).exists() and (tmp_path / first).read_text())
     client.cancel("ended", first)
     consuming.communicate(timeout=HANG_TIMEOUT_S)
     assert consuming.returncode == 0

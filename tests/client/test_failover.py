@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
-import time
 from collections import Counter
 from collections.abc import Iterator
 from datetime import timedelta
@@ -13,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, Client, NewTask, Outcome, Task, Worker
 
@@ -35,15 +34,12 @@ def addresses(cluster: LocalCluster) -> list[str]:
 
 
 def leader(cluster: LocalCluster) -> PeerProcess:
-    deadline = time.monotonic() + HANG_TIMEOUT_S
+    def find_leader() -> PeerProcess | None:
+        name = client.cluster_info().leader_id
+        return next((peer for peer in cluster.peers if peer.name == name and peer.is_running()), None)
+
     with Client(addresses(cluster)) as client:
-        while True:
-            name = client.cluster_info().leader_id
-            for peer in cluster.peers:
-                if peer.name == name and peer.is_running():
-                    return peer
-            assert time.monotonic() < deadline, f"no leader: {name!r}"
-            time.sleep(0.05)
+        return wait_for(find_leader, "a leader")
 
 
 async def find_done(client: AsyncClient, tasks: list[Task]) -> set[str]:
@@ -78,24 +74,16 @@ def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, 
         ticks = client.schedule(f"ticks-{mode}", every=timedelta(seconds=1), overlap="all")
         thread.start()
         try:
-            deadline = time.monotonic() + HANG_TIMEOUT_S
-            while len(calls) < count // 4:
-                assert time.monotonic() < deadline, f"only {len(calls)} handlers started"
-                time.sleep(0.001)
+            wait_for(lambda: len(calls) >= count // 4, "a quarter of the handlers to start")
             lost.kill() if mode == "kill" else lost.stop()
-            while unfinished := list(client.list(namespace, states=["scheduled", "leased"])):
-                assert time.monotonic() < deadline, (
-                    f"{len(unfinished)} tasks are unfinished: {unfinished[:3]}"
-                )
-                time.sleep(0.05)
+            wait_for(lambda: not list(client.list(namespace, states=["scheduled", "leased"])), "all tasks")
         finally:
             worker.stop()
             thread.join(HANG_TIMEOUT_S)
         assert not thread.is_alive(), "the worker did not stop"
         assert {task.state for task in client.list(namespace)} == {"done"}
-        while len(times := [task.deliver_at for task in client.list(ticks.namespace)]) < 2:
-            assert time.monotonic() < deadline, f"too few tasks were created: {times}"
-            time.sleep(0.05)
+        wait_for(lambda: len(list(client.list(ticks.namespace))) >= 2, "two tasks of the schedule")
+        times = [task.deliver_at for task in client.list(ticks.namespace)]
         assert times == [ticks.next_times[0] + timedelta(seconds=at) for at in range(len(times))]
         client.schedules.delete(ticks.namespace)
     assert calls == Counter(ids), "each task must be handled exactly once"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import runpy
-import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
@@ -16,7 +15,7 @@ import pytest
 
 from tests.client.killed_relay import RELAY, STEPS, load, run
 from tests.servers import run_postgresql
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.app import App
 from z4sql.client import AccessDenied, NewTask, Unavailable, Z4Error
 from z4sql.testing import TestCluster
@@ -53,10 +52,9 @@ def finish(address: str, cluster: TestCluster) -> None:
     """Run a relay until it has processed all remaining rows."""
     relay = start_relay(address, cluster)
     with psycopg.connect(address, autocommit=True) as database:
-        deadline = time.monotonic() + HANG_TIMEOUT_S
-        while database.execute("SELECT 1 FROM z4_outbox WHERE error IS NULL LIMIT 1").fetchone():
-            assert time.monotonic() < deadline and relay.is_alive()
-            time.sleep(0.02)
+        pending = "SELECT 1 FROM z4_outbox WHERE error IS NULL LIMIT 1"
+        wait_for(lambda: not relay.is_alive() or not database.execute(pending).fetchone(), "an empty outbox")
+        assert not database.execute(pending).fetchone(), "the relay exited"
     relay.kill()
     relay.join()
 

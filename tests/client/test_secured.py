@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
-import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.system.idle_process import within
-from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S
+from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli import z4t
@@ -62,18 +62,18 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
             "Z4_TLS_CA_FILE": str(ca),
         }
         peer.start()
-        deadline = time.monotonic() + HANG_TIMEOUT_S
-        while True:
-            try:
-                with Client(
+
+        def has_leader() -> bool:
+            with (
+                suppress(Unavailable),
+                Client(
                     peer.service_address, timeout_s=EXPIRING_TIMEOUT_S, token=TOKENS["root"], tls=Tls(ca)
-                ) as client:
-                    if client.cluster_info().leader_service_address:
-                        break
-            except Unavailable:
-                pass
-            assert time.monotonic() < deadline, f"not healthy: see {peer.log}"
-            time.sleep(0.05)
+                ) as client,
+            ):
+                return bool(client.cluster_info().leader_service_address)
+            return False
+
+        wait_for(has_leader, f"a leader (see {peer.log})")
         yield Secured(peer.service_address, ca, users)
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.system.idle_process import within
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Outcome, Task, Worker
 from z4sql.testing import Clock, TestCluster
 
@@ -78,19 +78,14 @@ def test_restart_during_a_handler_does_not_use_an_attempt(
         assert started.wait(HANG_TIMEOUT_S)
         cluster.restart(crash=crash)
         restarted.set()
-        deadline = time.monotonic() + HANG_TIMEOUT_S
-        while (task := cluster.client.get(namespace, task_id)).state != "done":
-            assert time.monotonic() < deadline, task
-            time.sleep(0.05)
-        while f"cluster_reconnected namespaces={namespace}" not in caplog.text:
-            assert time.monotonic() < deadline, caplog.text
-            time.sleep(0.05)
+        wait_for(lambda: cluster.client.get(namespace, task_id).state == "done", "the task to finish")
+        wait_for(lambda: f"cluster_reconnected namespaces={namespace}" in caplog.text, "the log record")
         assert f"cluster_unreachable namespaces={namespace} duration_s=" in caplog.text
     finally:
         restarted.set()
         worker.stop()
         running.join(HANG_TIMEOUT_S)
-    assert task.attempts == 1 and cluster.clock.now() > at
+    assert cluster.client.get(namespace, task_id).attempts == 1 and cluster.clock.now() > at
     assert not running.is_alive()
 
 
@@ -114,10 +109,7 @@ def test_peer_exits_when_the_test_process_is_killed() -> None:
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_TIMEOUT_S
     )
     pid, directory = done.stdout.split()
-    deadline = time.monotonic() + HANG_TIMEOUT_S
-    while Path(f"/proc/{pid}").exists():
-        assert time.monotonic() < deadline, f"the peer, process {pid}, outlived its parent"
-        time.sleep(0.05)
+    wait_for(lambda: not Path(f"/proc/{pid}").exists(), f"the peer, process {pid}, to exit with its parent")
     for path in sorted(Path(directory).rglob("*"), reverse=True):
         path.rmdir() if path.is_dir() else path.unlink()
     os.rmdir(directory)

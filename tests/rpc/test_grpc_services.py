@@ -34,8 +34,6 @@ PREFIXES = {
 HANDSHAKE_MS = 300
 PING_MS = 300
 MAX_CONNECTIONS = 40
-BUSY_S = 30.0
-"""The extra time allowed for a busy machine, in seconds."""
 
 
 PATIENCE = ListenerConfig(
@@ -73,7 +71,7 @@ async def is_dropped(connection: socket.socket) -> bool:
     """Return whether the server closes the connection in time. Any data that it sends is discarded."""
     loop = asyncio.get_running_loop()
     try:
-        async with asyncio.timeout(HANDSHAKE_MS / 1000 + 2 * PING_MS / 1000 + BUSY_S):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             while await loop.sock_recv(connection, 4096):
                 continue
     except ConnectionResetError:
@@ -90,7 +88,7 @@ async def measure_call_s(port: int) -> float:
     it has noticed that other connections have closed.
     """
     options = (("grpc.use_local_subchannel_pool", 1),)
-    async with asyncio.timeout(BUSY_S):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while True:
             started_s = time.monotonic()
             try:

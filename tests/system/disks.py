@@ -8,7 +8,6 @@ import shutil
 import struct
 import subprocess
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,7 +15,7 @@ from typing import Self
 
 import pytest
 
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import wait_for
 
 _SHUTDOWN = 2 << 30 | 4 << 16 | ord("X") << 8 | 125
 """The ioctl request number that shuts a file system down, which is used to simulate a power cut.
@@ -122,10 +121,8 @@ class LoopDisk:
 
     def restore_power(self) -> None:
         """Remount the file system after a power cut. All files on it must have been closed."""
-        deadline = time.monotonic() + HANG_TIMEOUT_S
-        while subprocess.run(["umount", str(self.path)], capture_output=True, check=False).returncode:
-            assert time.monotonic() < deadline, f"{self.path} stays busy"
-            time.sleep(0.05)
+        unmount = ["umount", str(self.path)]
+        wait_for(lambda: not subprocess.run(unmount, capture_output=True, check=False).returncode, "umount")
         self._mount()
 
     def _mount(self) -> None:

@@ -8,10 +8,10 @@ import shutil
 import ssl
 import subprocess
 import sys
-import time
 from argparse import Namespace
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, NoReturn
 
@@ -404,9 +404,8 @@ def test_peer_removal_is_rejected_when_it_would_lose_quorum(tmp_path: Path) -> N
             done = run_cli("z4t", "-t", leader.service_address, "-id", alive.name, "remove-peer")
             return done.stderr if done.returncode else None
 
-        # Wait until the leader detects that the peer is unreachable. An operator would take longer.
-        time.sleep(4)
-        reported = run_cli("z4t", "-t", leader.service_address, "status")
+        status = partial(run_cli, "z4t", "-t", leader.service_address, "status")
+        reported = wait_for(lambda: "unreachable for" in (done := status()).stdout and done, "the report")
         lines = {line.split()[0]: line for line in reported.stdout.splitlines() if line}
         assert reported.returncode == 1
         assert "unreachable for" in lines[dead.name] and "ready" in lines[alive.name]

@@ -7,7 +7,6 @@ import os
 import shutil
 import socket
 import ssl
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -16,7 +15,7 @@ import grpc
 import pytest
 from structlog.testing import capture_logs
 
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import AccessFileError, new_token, token_hash
 from z4sql.backup.restore import RecoveryError, Survivor, find_live_members
@@ -32,13 +31,12 @@ ADMIN = new_token()
 
 
 def until(condition: Callable[[], object], description: str) -> None:
-    deadline_s = time.monotonic() + HANG_TIMEOUT_S
-    while True:
+    def holds() -> object:
         with suppress(grpc.RpcError):
-            if condition():
-                return
-        assert time.monotonic() < deadline_s, description
-        time.sleep(0.05)
+            return condition()
+        return False
+
+    wait_for(holds, description)
 
 
 def write_access(path: Path, *peer_tokens: str) -> None:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import grpc
 import pymysql
@@ -45,18 +46,14 @@ def info(peer: PeerProcess) -> dict[str, object]:
     return response
 
 
-def leader_of(
-    cluster: LocalCluster, among: list[PeerProcess], timeout_s: float = HANG_TIMEOUT_S
-) -> PeerProcess:
+def leader_of(cluster: LocalCluster, among: list[PeerProcess]) -> PeerProcess:
     """Wait until all peers in `among` agree that one of them is the leader, and return it."""
-    deadline = time.monotonic() + timeout_s
-    while True:
+
+    def find_agreed() -> PeerProcess | None:
         named = {str(info(peer).get("leader_address")) for peer in among}
-        for peer in among:
-            if named == {peer.peer_address}:
-                return peer
-        assert time.monotonic() < deadline, f"no leader among {[p.name for p in among]}: {named}"
-        time.sleep(0.05)
+        return next((peer for peer in among if named == {peer.peer_address}), None)
+
+    return wait_for(find_agreed, f"a leader among {[peer.name for peer in among]}")
 
 
 def count(peer: PeerProcess, namespace: str) -> int:
@@ -131,15 +128,14 @@ def test_leader_reports_its_load_and_member_lag(cluster: LocalCluster) -> None:
     with Client(leader.service_address) as client:
         for _ in range(20):
             client.create("status", payload=b"x")
-    deadline = time.monotonic() + HANG_TIMEOUT_S
+
+    def read_settled_info() -> pb.ClusterInfo | None:
+        response = channel.unary_unary("/z4.Admin/GetClusterInfo")(b"", timeout=HANG_TIMEOUT_S)
+        info = pb.ClusterInfo.FromString(response)
+        return info if info.host.log_last_index >= 20 and not info.host.queued_commands else None
+
     with grpc.insecure_channel(leader.service_address) as channel:
-        while True:
-            response = channel.unary_unary("/z4.Admin/GetClusterInfo")(b"", timeout=HANG_TIMEOUT_S)
-            cluster_info = pb.ClusterInfo.FromString(response)
-            if cluster_info.host.log_last_index >= 20 and not cluster_info.host.queued_commands:
-                break
-            assert time.monotonic() < deadline, cluster_info
-            time.sleep(0.05)
+        cluster_info = wait_for(read_settled_info, "a sample of the host after the writes")
     host = cluster_info.host
     assert 0 <= host.raft_loop_ratio + host.applying_ratio <= 1.1 and 0 <= host.flushing_ratio <= 1.1
     assert host.max_queued_commands > 1000 and not host.state_stalled
@@ -156,15 +152,14 @@ def test_leader_reports_its_load_and_member_lag(cluster: LocalCluster) -> None:
 
 def test_every_peer_reports_the_leader_and_applied_indexes(cluster: LocalCluster) -> None:
     leader = leader_of(cluster, cluster.peers)
-    deadline = time.monotonic() + HANG_TIMEOUT_S
+
+    def list_caught_up(peer: PeerProcess) -> list[dict[str, Any]]:
+        rows = members(peer)
+        applied, lags = ({row[column] for row in rows} for column in ("applied_index", "lag_entries"))
+        return rows if len(applied) == 1 and None not in applied and lags == {0} else []
+
     for peer in cluster.peers:
-        while True:
-            rows = members(peer)
-            applied = {row["applied_index"] for row in rows}
-            if len(applied) == 1 and None not in applied and {row["lag_entries"] for row in rows} == {0}:
-                break
-            assert time.monotonic() < deadline, rows
-            time.sleep(0.05)
+        rows = wait_for(partial(list_caught_up, peer), "all members to apply the same index")
         assert [row["id"] for row in rows] == ["peer1", "peer2", "peer3"]
         assert [row["id"] for row in rows if row["role"] == "leader"] == [leader.name]
 

@@ -9,7 +9,6 @@ import gc
 import os
 import subprocess
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
@@ -23,7 +22,7 @@ from raftcore.core.errors import Corrupt, DataLost, DiskFull, Stalled, StorageEr
 from raftcore.storage.kv import Batch, Store, StoreOptions, storage_error
 from tests.system.disks import SmallDisk
 from tests.system.peers import needs_root
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 
 
 @pytest.fixture
@@ -197,10 +196,8 @@ def test_deleted_rows_are_removed_by_compaction(tmp_path: Path) -> None:
 
 
 def wait_for_merges(store: Store) -> None:
-    deadline_s = time.monotonic() + HANG_TIMEOUT_S
-    while any(map(store.property_int, ("rocksdb.compaction-pending", "rocksdb.num-running-compactions"))):
-        assert time.monotonic() < deadline_s, "merges end"
-        time.sleep(0.002)
+    properties = ("rocksdb.compaction-pending", "rocksdb.num-running-compactions")
+    wait_for(lambda: not any(map(store.property_int, properties)), "the compactions to finish")
 
 
 def test_closed_store_raises_storage_error(tmp_path: Path) -> None:

@@ -12,7 +12,6 @@ import shutil
 import subprocess
 import sys
 import threading
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -22,7 +21,7 @@ import pymysql
 import pytest
 
 from tests.sql.clients.matrix_peer import EVERY_BYTE, MANY, USERS, MatrixPeer, matrix_peer
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 
 pytestmark = pytest.mark.client
 
@@ -139,19 +138,21 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MatrixPeer]:
 
 def _kill_when_asleep(peer: MatrixPeer, connection_id: str) -> None:
     """Wait until the connection is running SLEEP, then kill the statement but not the connection."""
-    deadline = time.monotonic() + HANG_TIMEOUT_S
     with (
         pymysql.connect(
             host="127.0.0.1", port=peer.sql_port, user=peer.user, password=peer.password.encode()
         ) as connection,
         connection.cursor() as cursor,
     ):
-        while time.monotonic() < deadline:
+
+        def is_asleep() -> bool:
             cursor.execute("SHOW PROCESSLIST")
-            if any(str(row[0]) == connection_id and "SLEEP" in (row[7] or "") for row in cursor.fetchall()):
-                cursor.execute(f"KILL QUERY {connection_id}")
-                return
-            time.sleep(0.02)
+            return any(
+                str(row[0]) == connection_id and "SLEEP" in (row[7] or "") for row in cursor.fetchall()
+            )
+
+        wait_for(is_asleep, "the SLEEP statement")
+        cursor.execute(f"KILL QUERY {connection_id}")
 
 
 def run_program(peer: MatrixPeer, driver: Driver, mode: str, problems: Path) -> ProgramOutput:

@@ -22,7 +22,7 @@ import uvloop
 
 from tests.sql.wire.peer import FixedFront, reader, server_tls, serving_in_thread
 from tests.system.idle_process import within
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.sql.wire.stream import WireSettings
 
 FIRST_ROW = (
@@ -205,16 +205,13 @@ def test_slow_reader_applies_backpressure_to_the_engine(served: tuple[int, Fixed
     port, front = served
     connection = py(port)
     connection._execute_command(3, "rows 3000000")  # type: ignore[attr-defined]
-    deadline = time.monotonic() + HANG_TIMEOUT_S
     seen = -1
-    while seen != front.batches_produced and time.monotonic() < deadline:
+    while seen != front.batches_produced:
         seen = front.batches_produced
         time.sleep(0.3)
     assert 0 < front.batches_produced < 5000
     connection._force_close()  # type: ignore[attr-defined]
-    while front.open_results and time.monotonic() < deadline:
-        time.sleep(0.01)
-    assert front.open_results == 0
+    wait_for(lambda: not front.open_results, "the result to be closed")
 
 
 @pytest.mark.parametrize(

@@ -11,14 +11,14 @@ import os
 import shutil
 import subprocess
 import tempfile
-import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pymysql
 from pymysql.converters import encoders
 
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 
 UNPACKED = Path(__file__).resolve().parents[3] / ".mysql"
 
@@ -98,12 +98,11 @@ class ReferenceServer:
         shutil.rmtree(self._folder, ignore_errors=True)
 
     def _await_start(self) -> None:
-        deadline_s = time.monotonic() + HANG_TIMEOUT_S
-        while True:
-            if self._process.poll() is not None or time.monotonic() > deadline_s:
+        def is_ready() -> bool:
+            if self._process.poll() is not None:
                 raise RuntimeError((self._folder / "log").read_text()[-2000:])
-            try:
-                self.connect().close()
-                return
-            except pymysql.err.OperationalError:
-                time.sleep(0.05)
+            with suppress(pymysql.err.OperationalError), self.connect():
+                return True
+            return False
+
+        wait_for(is_ready, f"MySQL (see {self._folder / 'log'})")

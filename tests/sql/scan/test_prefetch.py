@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 
 from tests.sql.service import DirectCopy, create_service
 from tests.tasks.stores import add_tasks
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.planner.requests import (
     MAX_TIMESTAMP_US,
@@ -198,10 +198,7 @@ def test_long_running_query_does_not_block_the_builder_forever(tmp_path: Path, e
 
 
 def await_segments(cache: SegmentCache) -> None:
-    deadline_s = time.monotonic() + HANG_TIMEOUT_S
-    while sum(segment.rows for segment in cache.segments) < ROWS:
-        assert time.monotonic() < deadline_s, "nothing is read ahead"
-        time.sleep(0.01)
+    wait_for(lambda: sum(segment.rows for segment in cache.segments) >= ROWS, "the segments")
 
 
 def test_builder_thread_survives_an_error(engine: Engine) -> None:
@@ -316,11 +313,12 @@ def test_written_tasks_are_prefetched_once_writes_stop(tmp_path: Path, engine: E
     machine = filled(tmp_path, SegmentCache())
     cache, builder = machine.observer, builder_over(machine, engine, BuilderSettings(settled_s=0.2))
     assert isinstance(cache, SegmentCache)
-    deadline_s = time.monotonic() + HANG_TIMEOUT_S
-    while sum(segment.rows for segment in cache.segments) < ROWS:
-        assert time.monotonic() < deadline_s
+
+    def build() -> bool:
         built(builder)
-        time.sleep(0.05)
+        return sum(segment.rows for segment in cache.segments) >= ROWS
+
+    wait_for(build, "the segments")
     _, from_memory = read(machine, engine, "state")
     assert from_memory == ROWS
     machine.close()

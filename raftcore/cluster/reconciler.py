@@ -391,7 +391,8 @@ class Reconciler:
         observed = self._observe()
         step = next_step(self._desired_state(), replace(observed, lost={**observed.lost, **lost}), _now())
         if step is None:
-            return True
+            # A new leader is ready to create the missing shards within moments.
+            return self._global_shards.keys() <= set(observed.created)
         # Log a step that keeps failing only once at the info level.
         emit = log.debug if step in self._failed else log.info
         emit("placement_step_started", step=repr(step))

@@ -842,6 +842,14 @@ class Host:
         return self._context.identity is not None and self._context.identity.is_removed
 
     @property
+    def newcomers(self) -> frozenset[str]:
+        """The names of this host and of the hosts on its join list that it found to be without a cluster.
+
+        The set is empty if this host already belonged to a cluster when it started.
+        """
+        return self._joining.newcomers
+
+    @property
     def not_member_reason(self) -> str:
         """The reason why this host is not a member of a cluster, or an empty string if it is a member."""
         if FIRST_SHARD in self._context.runners:

@@ -317,6 +317,8 @@ class Joining:
         """The reason why this host has not finished joining a cluster. Ignore the value after it has
         joined.
         """
+        self.newcomers: frozenset[str] = frozenset()
+        """See `Host.newcomers`."""
         self._context = context
         self._replicas = replicas
         self._claims: dict[str, MembershipClaim] = {}
@@ -334,6 +336,8 @@ class Joining:
         context = self._context
         if context.identity is not None and context.identity.is_removed:
             return
+        if not context.cluster_id:
+            self.newcomers = frozenset({context.config.name})
         begin = self._watch_for_conflicts
         if context.config.join:
             begin = self._join
@@ -425,6 +429,9 @@ class Joining:
             # Also probe the hosts that claim this one as a member, because they belong to a cluster.
             addresses_to_probe = dict.fromkeys((*context.config.join, *self._claims))
             probes = await probe_addresses(context.transport, addresses_to_probe)
+            if self.newcomers:
+                hosts = [probe.host for probe in probes if probe.host is not None]
+                self.newcomers |= {host.name for host in hosts if host.join and not host.cluster_id}
             if has_namesake(context.hello(), probes):
                 context.name_conflict_at = now()
             match next_step(context.hello(), probes):

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from tests.waiting import HANG_TIMEOUT_S, until, wait_for
+from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.app import App
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Retry, Task, current_attempt
@@ -220,10 +220,10 @@ async def test_waits_and_debounced_tasks_survive_a_leader_change(
         for peer in peers.peers:
             peer.environment["Z4_SQL_ENABLED"] = "false"
         peers.start_joining()
+        peers.wait_ready()
         addresses = [f"127.0.0.1:{peer.ports.service}" for peer in peers.peers]
         monkeypatch.setenv("Z4_ENDPOINT", ",".join(addresses))
         read_info = orders.app.client.cluster_info
-        wait_for(lambda: sum(len(shard.member_ids) for shard in read_info().shards) == 9, "voters")
         debounced, waiting = search.code.on_page_saved(7, 1), orders.code.wait_for_payment(1)
         early = orders.code.on_payment(2, "early")
         orders.code.TIMEOUT = search.code.QUIET_PERIOD = timedelta(seconds=1)

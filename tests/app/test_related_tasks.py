@@ -12,7 +12,6 @@ from typing import Any
 import httpx
 import pytest
 
-from tests.system.peers import wait_for_all_shards
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.app import App, TaskHandle
 from z4sql.cli import z4t
@@ -58,6 +57,7 @@ def peers(tmp_path: Path) -> Iterator[LocalCluster]:
         for peer in cluster.peers[:2]:
             peer.environment["Z4_SQL_ENABLED"] = "false"
         cluster.start_joining()
+        cluster.wait_ready()
         yield cluster
 
 
@@ -82,7 +82,6 @@ def test_groups_and_batches_span_functions_through_a_leader_change(
     shop = Shop(addresses)
     client, url = shop.app.client, f"http://{addresses[2]}"
     wait_for(lambda: is_serving_sql(peers.peers[2].ports.sql), "the SQL port")
-    wait_for_all_shards(client)
     shop.ship.using(batch="import", group="order").enqueue(-1)
     summary = shop.enqueue_batch("import", 6, group="order")
     canceled = shop.enqueue_batch("canceled", 3, delay=3600)

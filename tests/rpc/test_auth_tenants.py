@@ -68,8 +68,8 @@ def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[PeerProcess
             peer.environment["Z4_ACCESS_FILE"] = str(access)
         cluster.peers[1].environment["Z4_SQL_ENABLED"] = "false"
         cluster.start_joining()
+        cluster.wait_ready()
         for peer in cluster.peers:
-            wait_for(lambda peer=peer: http(peer, "/readyz")[0] == 200, "a ready peer")
             wait_for(lambda peer=peer: is_writable(peer), "a key store")
         wait_for(lambda: is_serving_sql(cluster.peers[0].ports.sql), "the SQL port")
         yield cluster.peers

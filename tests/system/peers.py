@@ -19,7 +19,6 @@ import pytest
 from tests.system.acknowledged import Ledger
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerPorts, PeerProcess, free_ports
-from z4sql.client import Client
 from z4sql.proto import z4_pb2 as pb
 
 # These probes are polled, and their peer may be frozen or partitioned.
@@ -135,14 +134,6 @@ def info_of(peer: PeerProcess) -> pb.ClusterInfo | None:
             )
         except grpc.RpcError:
             return None
-
-
-def wait_for_all_shards(client: Client) -> None:
-    """Wait until all three shards have three voters. A new cluster serves tasks before that."""
-    wait_for(
-        lambda: [len(shard.member_ids) for shard in client.cluster_info().shards] == [3] * 3,
-        "three voters in every shard",
-    )
 
 
 def readiness(peer: PeerProcess) -> str:

@@ -18,7 +18,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from tests.system.acknowledged import NAMESPACE
-from tests.system.peers import FaultyCluster, FaultyPeer, readiness, wait_for_all_shards
+from tests.system.peers import FaultyCluster, FaultyPeer
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.cli import z4t
@@ -84,12 +84,6 @@ class DistantCluster(FaultyCluster):
 
     def run_z4t(self, peer: FaultyPeer, *arguments: str) -> int:
         return z4t.main(["-t", peer.service_address, "--ca", str(self.ca_file), "-timeout", "1m", *arguments])
-
-    def wait_ready(self) -> None:
-        for peer in self.members:
-            wait_for(lambda peer=peer: readiness(peer) == "ok\n", f"{peer.name} to be ready")
-        with self.connect(self.members[0]) as client:
-            wait_for_all_shards(client)
 
 
 def report(step: str) -> None:

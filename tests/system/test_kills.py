@@ -18,7 +18,7 @@ from tests.cli.runner import run_cli
 from tests.samples import first_seed
 from tests.system.acknowledged import Writer
 from tests.system.idle_process import IdleProcess
-from tests.system.peers import FaultyCluster, FaultyPeer, info_of, wait_for_all_shards
+from tests.system.peers import FaultyCluster, FaultyPeer, info_of
 from tests.system.syncs import CountedSyncs
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client, Z4Error
@@ -32,9 +32,6 @@ SCRIPT_WRITES = 12
 def formed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyCluster]:
     with FaultyCluster(tmp_path_factory.mktemp("cluster")) as cluster:
         cluster.form()
-        for peer in cluster.members:
-            with Client(peer.service_address) as client:
-                wait_for_all_shards(client)
         yield cluster
 
 

@@ -85,7 +85,6 @@ class SecuredCluster(LocalCluster):
     def wait_until_all_write(self) -> None:
         for peer in self.peers:
             until(lambda peer=peer: self.create(peer), f"create: see {peer.log}")
-            until(lambda peer=peer: len(self.info(peer).members) == len(self.peers), "all are members")
 
     def hello(self, peer: PeerProcess, name: str = "mallory") -> grpc.StatusCode:
         """Call the peer-to-peer port of `peer` without the peer token, and return the status of the call."""
@@ -100,6 +99,7 @@ class SecuredCluster(LocalCluster):
 def test_client_certificate_neither_opens_the_peer_port_nor_obtains_the_token(tmp_path: Path) -> None:
     with SecuredCluster(tmp_path, 3) as cluster:
         cluster.start_joining()
+        cluster.wait_ready()
         cluster.wait_until_all_write()
         assert {cluster.hello(peer) for peer in cluster.peers} == {grpc.StatusCode.UNAUTHENTICATED}
 
@@ -136,6 +136,7 @@ def test_client_certificate_neither_opens_the_peer_port_nor_obtains_the_token(tm
 def test_token_and_certificates_rotate_without_a_restart(tmp_path: Path) -> None:
     with SecuredCluster(tmp_path, 3) as cluster:
         cluster.start_joining()
+        cluster.wait_ready()
         cluster.wait_until_all_write()
         for step in (("old", "new"), ("new", "old"), ("new",)):
             for peer in cluster.peers:
@@ -168,6 +169,7 @@ def test_peer_requires_authentication_from_its_first_response_after_a_crash_or_d
     with SecuredCluster(tmp_path, 3) as cluster:
         last = cluster.peers[2]
         cluster.start_joining()
+        cluster.wait_ready()
         cluster.wait_until_all_write()
         for peer in cluster.peers:
             peer.kill()

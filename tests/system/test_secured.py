@@ -139,6 +139,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
                 "Z4_SQL_REQUIRE_SECURE_TRANSPORT": "true",
             }
         cluster.start_joining()
+        cluster.wait_ready()
         for number, peer in enumerate(cluster.peers):
             wait_for(lambda number=number: _healthy(secured, number), description=f"healthy: see {peer.log}")  # type: ignore[misc]
             cluster.wait_sql(peer)

@@ -139,8 +139,7 @@ def test_no_election_happens_while_many_connections_flood_the_leader(tmp_path: P
         for peer in cluster.peers:
             peer.environment["Z4_ACCESS_FILE"] = str(access)
         cluster.start_joining()
-        for peer in cluster.peers:
-            cluster.wait_healthy(peer)
+        cluster.wait_ready()
 
         def leadership() -> tuple[int, str]:
             reported = call(cluster.peers[0].ports.service, "/z4.Admin/GetClusterInfo", b"")

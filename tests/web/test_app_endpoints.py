@@ -36,7 +36,7 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.cluster.peer_state import PeerState
-from z4sql.cluster.shards import REGISTRY
+from z4sql.cluster.shards import NAMES, REGISTRY
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.health import Health
@@ -408,7 +408,7 @@ def test_readiness_probe_reports_why_peer_is_not_ready(tmp_path: Path) -> None:
 async def test_peer_is_not_ready_while_starting_joining_or_stopping(tmp_path: Path) -> None:
     config = HostConfig(name="peer1", address="127.0.0.1:1", listen="127.0.0.1:1", data_dir=tmp_path)
     host = Host(config, PeerState(tmp_path).machine_for)
-    health = Health(host, Registry(host, Bus(host), REGISTRY))
+    health = Health(host, Registry(host, Bus(host), REGISTRY), NAMES)
     assert (await health.check_ready()).startswith("starting: ")
     health.mark_started()
     assert (await health.check_ready()).startswith("joining: ")
@@ -422,6 +422,7 @@ async def test_peer_is_ready_once_it_has_caught_up_with_leader() -> None:
 
         lacks = True
         log_damage = ""
+        newcomers = frozenset[str]()
         config = SimpleNamespace(name="peer1")
         heard: Callable[[ReplicaStatus], None]
 
@@ -439,7 +440,7 @@ async def test_peer_is_ready_once_it_has_caught_up_with_leader() -> None:
                 raise ReadFailed("not applied in time")
 
     host = LaggingHost()
-    health = Health(host, SimpleNamespace(draining=tuple))  # type: ignore[arg-type]  # see there
+    health = Health(host, SimpleNamespace(draining=tuple), NAMES)  # type: ignore[arg-type]  # see there
     health.mark_started()
     assert (
         await health.check_ready() == "joining: this peer is catching up with the leader (applied index: 17)"
@@ -466,8 +467,7 @@ def test_http_uses_same_tokens_and_roles_as_grpc(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(1)) as cluster:
         peer = cluster.peers[0]
         peer.environment["Z4_ACCESS_FILE"] = str(access)
-        peer.start()
-        cluster.wait_healthy(peer)
+        cluster.form()
 
         def status(path: str, token: str, body: object = None) -> int:
             headers = {"authorization": f"Bearer {token}"} if token else {}

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from enum import StrEnum
 from typing import Any, Final
@@ -14,7 +15,8 @@ from grpc import StatusCode
 from grpc_health.v1 import health_pb2_grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
-from raftcore import Host, RaftError, ReplicaStatus
+from raftcore import FIRST_SHARD, Host, RaftError, ReplicaStatus, ShardId
+from raftcore.cluster.partial_shards import describe_placement
 from raftcore.cluster.registry import Registry
 from z4sql.rpc.errors import truncate
 
@@ -31,6 +33,11 @@ On a slow network, an attempt can take longer than the readiness check that star
 continues, and a later check uses its result.
 """
 _POLL_S: Final = 1.0
+_SHARDS_TIMEOUT_S: Final = 60.0
+"""How long a new peer's first readiness waits for the built-in shards, in seconds.
+
+Without a limit, a peer that fails while it joins would keep the working peers out of service.
+"""
 
 _log = structlog.get_logger()
 
@@ -40,7 +47,7 @@ class Readiness(StrEnum):
 
     STARTING = "starting"
     JOINING = "joining"
-    """The peer has not joined a cluster yet, or is still catching up after finding the leader."""
+    """The peer has not joined a cluster yet, or is still catching up or waiting for the built-in shards."""
     REPAIRING = "repairing"
     """The peer's log has lost entries that were on disk. The peer does not vote until a leader resends
     them.
@@ -123,12 +130,16 @@ class HealthService(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # gr
 class Health:
     """The readiness of this peer, which probes, the gRPC health service and member reports all use.
 
-    The state is `Readiness.STARTING` until `opened` is called.
+    The state is `Readiness.STARTING` until `mark_started` is called. `shards` holds the name of each shard
+    that is replicated to all peers, starting with the first shard.
     """
 
-    def __init__(self, host: Host, registry: Registry) -> None:
+    def __init__(self, host: Host, registry: Registry, shards: Mapping[ShardId, str]) -> None:
         self._host = host
         self._registry = registry
+        self._shards = shards
+        self._shards_deadline_s: float | None = None
+        """The `time.monotonic` time until which readiness depends on the shards, once the wait has begun."""
         self.state = Readiness.STARTING
         """The peer's readiness, as determined by the latest call of `check_ready`."""
         self.on_change: Callable[[Readiness], None] = lambda _state: None
@@ -205,11 +216,46 @@ class Health:
                 self._catching_up = asyncio.create_task(self._catch_up())
             await asyncio.wait((self._catching_up,), timeout=_CATCH_UP_S)
         if self._caught_up:
-            return Readiness.READY, ""
+            reason = self._check_first_readiness()
+            return Readiness.JOINING if reason else Readiness.READY, reason
         return (
             Readiness.JOINING,
             f"this peer is catching up with the leader (applied index: {status.applied})",
         )
+
+    def _check_first_readiness(self) -> str:
+        """Return why a peer that started without data is not ready for the first time, or an empty string.
+
+        A cluster serves tasks as soon as it has one voter, but it survives the loss of that peer only when
+        the others vote in every shard.
+        """
+        now_s = time.monotonic()
+        if self._shards_deadline_s is None:
+            self._shards_deadline_s = now_s + _SHARDS_TIMEOUT_S if self._host.newcomers else 0.0
+        if self._shards_deadline_s and (reason := self._find_missing_replica()):
+            if now_s < self._shards_deadline_s:
+                return reason
+            _log.warning("shard_wait_timed_out", reason=reason, waited_s=_SHARDS_TIMEOUT_S)
+        self._shards_deadline_s = 0.0
+        return ""
+
+    def _find_missing_replica(self) -> str:
+        """Describe a shard in which one of `Host.newcomers` lacks its final role, or return ""."""
+        host = self._host
+        voters = host.newcomers - self._registry.readers()
+        if host.config.is_reader:
+            voters -= {host.config.name}
+        for shard, shard_name in self._shards.items():
+            status = host.status(shard)
+            if status is None or status.membership_index > status.commit:
+                return f"the shard {shard_name} is being set up"
+            placement = describe_placement(status.membership)
+            if shard == FIRST_SHARD and self._registry.has_enough_voters():
+                voters = frozenset(placement.voters)
+            for name in sorted(host.newcomers.difference(placement.voters)):
+                if name in voters or name not in placement.learners:
+                    return f"{name} has not finished joining the shard {shard_name}"
+        return ""
 
     async def _catch_up(self) -> None:
         """Try to apply all writes that the cluster has acknowledged, and record whether that succeeded.

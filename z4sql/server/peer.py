@@ -202,6 +202,7 @@ class Peer:
         self._cluster.metrics.record_role(status)
         self._clock_watch.check_leadership()
         self._cluster.dispatcher.role_changed()
+        self._cluster.reconciler.wake()
 
     def _start_background_tasks(self) -> None:
         """Start the periodic background jobs, which run until `stop` is called. The stores must be open."""

@@ -21,7 +21,7 @@ from z4sql.cluster.host_metrics import HostMonitor
 from z4sql.cluster.kv_stores import KvStores
 from z4sql.cluster.member_reports import MemberReports
 from z4sql.cluster.peer_state import ClusterClock, PeerState
-from z4sql.cluster.shards import BUILT_IN, REGISTRY, TASKS
+from z4sql.cluster.shards import BUILT_IN, NAMES, REGISTRY, TASKS
 from z4sql.cluster.upgrade import Upgrade
 from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.rpc.audit_log import AuditLog
@@ -151,7 +151,7 @@ def build_cluster(
     bus = Bus(host, closed=(TASKS,))
     registry = Registry(host, bus, REGISTRY)
     host.set_policy(registry)
-    health, host_monitor = Health(host, registry), HostMonitor(host)
+    health, host_monitor = Health(host, registry, NAMES), HostMonitor(host)
     leadership = Leadership(host, state, security.dialer)
     forwarding = Forwarding(host, leadership)
     builder = CommandBuilder(host.time.monotonic_us, state.clock_us, state.cluster_version, state.offset_us)

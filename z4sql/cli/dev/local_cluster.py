@@ -11,6 +11,8 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Self
+from urllib.error import HTTPError
+from urllib.request import ProxyHandler, build_opener
 
 from z4sql.cli import z4t
 from z4sql.proto.rpcs import Rpc
@@ -21,6 +23,8 @@ from z4sql.testing.ports import lock_port
 
 _READY_TIMEOUT_S = 60.0
 _STOP_TIMEOUT_S = 30.0
+_PROBE_TIMEOUT_S = 5.0
+_DIRECT_OPENER = build_opener(ProxyHandler({}))
 
 
 @dataclass(slots=True, frozen=True)
@@ -96,6 +100,18 @@ class PeerProcess:
     def is_running(self) -> bool:
         return self._process is not None and self._process.poll() is None
 
+    def check_ready(self) -> str:
+        """Return the reason why the peer's ``/readyz`` fails, or an empty string if the peer is ready."""
+        url = f"http://{self.service_address.rpartition(':')[0]}:{self.ports.metrics}/readyz"
+        try:
+            with _DIRECT_OPENER.open(url, timeout=_PROBE_TIMEOUT_S):
+                return ""
+        except HTTPError as response:
+            with response:
+                return response.read().decode().strip()
+        except OSError:
+            return "it is not responding"
+
     def kill(self) -> None:
         """Kill the peer with SIGKILL to simulate a crash. Its SQL process exits with it."""
         self._signal(signal.SIGKILL)
@@ -150,6 +166,8 @@ class LocalCluster:
     def form(self) -> None:
         """Start all peers, add them to the first peer's cluster, and wait until they are ready.
 
+        Every peer then votes in every built-in shard, unless it is meant to be a learner.
+
         Raises:
             ClusterFailed: If a peer exits, cannot be added or is not ready in time.
         """
@@ -162,8 +180,8 @@ class LocalCluster:
             arguments = ["-t", self.peers[0].service_address, "-p", peer.peer_address, "-id", peer.name]
             if z4t.main([*arguments, "add-peer"]) != 0:
                 raise ClusterFailed(f"cannot add {peer.name} to the cluster: see {peer.log}")
+        self.wait_ready()
         for peer in self.peers:
-            self.wait_healthy(peer)
             if self.sql:
                 self.wait_sql(peer)
 
@@ -179,6 +197,18 @@ class LocalCluster:
             peer.send_signal(signal.SIGTERM)
         for peer in self.peers:
             peer.stop()
+
+    def wait_ready(self) -> None:
+        """Wait until every peer reports that it is ready.
+
+        Raises:
+            ClusterFailed: If a peer exits or is not ready in time.
+        """
+        for peer in self.peers:
+            deadline = time.monotonic() + _READY_TIMEOUT_S
+            while reason := peer.check_ready():
+                self._check(peer, deadline, reason)
+                time.sleep(0.02)
 
     def wait_healthy(
         self, peer: PeerProcess, timeout_s: float = _READY_TIMEOUT_S, *, leaderless: bool = False

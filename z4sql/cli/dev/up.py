@@ -18,8 +18,6 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
-from urllib.error import HTTPError
-from urllib.request import ProxyHandler, build_opener
 
 import yaml
 
@@ -45,9 +43,7 @@ _CONTROLLER_PORTS: Final = {"port": "peer_port", "rest": "service_port", "metric
 """Maps each port field of an entry in ``artifact.cluster.controllers`` to the corresponding setting."""
 _CONTROLLER_FIELDS: Final = ("address", *_CONTROLLER_PORTS, "wwwroot")
 _POLL_S: Final = 0.2
-_DIRECT_OPENER: Final = build_opener(ProxyHandler({}))
 """A URL opener that ignores proxy environment variables, because a proxy cannot reach loopback."""
-_PROBE_TIMEOUT_S: Final = 1.0
 _QUIET_STARTUP_S: Final = 10.0
 """How long the cluster may take to start before ``z4 up`` prints what it is waiting for, in seconds."""
 _RESTART_DELAY_S: Final = 1.0
@@ -161,8 +157,10 @@ def _check_peers(cluster: LocalCluster, with_sql: Collection[str]) -> dict[str, 
     for peer in cluster.peers:
         if not peer.is_running():
             raise ClusterFailed(f"{peer.name} failed to start: {_read_last_log_line(peer)}")
-        if obstacle := _check_readiness(peer, has_sql=peer.name in with_sql):
+        if obstacle := peer.check_ready():
             found[peer.name] = obstacle
+        elif peer.name in with_sql and not is_serving_sql(peer.ports.sql):
+            found[peer.name] = "its SQL port is not responding"
     return found
 
 
@@ -180,16 +178,6 @@ def _print_peers(cluster: LocalCluster, with_sql: Collection[str]) -> None:
         ),
     )
     print("the cluster is ready; press Ctrl-C to stop it", flush=True)
-
-
-def _check_readiness(peer: PeerProcess, *, has_sql: bool) -> str:
-    try:
-        with _DIRECT_OPENER.open(f"http://127.0.0.1:{peer.ports.metrics}/readyz", timeout=_PROBE_TIMEOUT_S):
-            return "" if not has_sql or is_serving_sql(peer.ports.sql) else "its SQL port is not responding"
-    except HTTPError as response:
-        return response.read().decode().strip()
-    except OSError:
-        return "it is not responding"
 
 
 def _read_last_log_line(peer: PeerProcess) -> str:

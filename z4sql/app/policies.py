@@ -29,6 +29,7 @@ from datetime import timedelta
 from typing import Any, Final, TypedDict, get_args, get_type_hints
 
 from z4sql.client import Client, Namespace, NotFound, PreconditionFailed, Schedule, Z4Error, change_reason
+from z4sql.client.compatibility import read_latest
 from z4sql.client.origins import build_worker_name
 
 CHECK_INTERVAL_S = 15.0
@@ -384,7 +385,7 @@ class PolicyReconciler:
         if not names:
             return {}
         try:
-            before = self._client.namespaces.get(namespace)
+            before = read_latest(lambda on: self._client.namespaces.get(namespace, linearizable=on))
         except NotFound:
             before = None
         policy, settings = self._policies[namespace], {}
@@ -433,7 +434,7 @@ class PolicyReconciler:
 
     def _find_schedule(self, namespace: str) -> Schedule | None:
         try:
-            return self._client.schedules.get(namespace)
+            return read_latest(lambda on: self._client.schedules.get(namespace, linearizable=on))
         except NotFound:
             return None
 

@@ -399,11 +399,12 @@ class AsyncClient:
         error_fingerprint: str | None = None,
         with_payload: bool = False,
         page_size: int = 500,
+        linearizable: bool = False,
     ) -> AsyncIterator[Task]:
         """Iterate over the tasks of a namespace, ordered by due time.
 
         The tasks come from the connected peer. If that is a follower, as it can be after an election, the
-        latest changes may be missing. To confirm a change, call `get` with ``linearizable=True``.
+        latest changes may be missing unless `linearizable` is True. Each page is a separate read.
 
         Args:
             namespace: The namespace to list.
@@ -414,6 +415,7 @@ class AsyncClient:
             error_fingerprint: The fingerprint that their most recent failure must have (default: any).
             with_payload: Whether to fetch each task's payload, failures and steps (default: False).
             page_size: The number of tasks to fetch per call, at most 1,000 (default: 500).
+            linearizable: Whether to see every write that was confirmed before the call (default: False).
 
         Yields:
             Each matching task.
@@ -428,6 +430,7 @@ class AsyncClient:
             states=_encode_selection("states", states),
             with_payload=with_payload,
             page_size=page_size,
+            linearizable=linearizable,
             **_encode_filter(task_name=task_name, error_fingerprint=error_fingerprint),
         )
         _set_range(request, deliver_from, deliver_to)

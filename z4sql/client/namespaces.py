@@ -38,11 +38,12 @@ class AsyncNamespaces:
         self._connection = connection
         self._timeout_s = timeout_s
 
-    async def get(self, name: str) -> Namespace:
+    async def get(self, name: str, *, linearizable: bool = False) -> Namespace:
         """Return the settings and task counts of a namespace.
 
         Args:
             name: The namespace.
+            linearizable: Whether to see every write that was confirmed before the call (default: False).
 
         Raises:
             NotFound: The namespace has never had a task or a setting.
@@ -50,7 +51,9 @@ class AsyncNamespaces:
         return Namespace.from_message(
             await self._connection.call(
                 Rpc.GET_NAMESPACE,
-                build_message(pb.GetNamespaceRequest, _ARGUMENT_NAMES, namespace=name),
+                build_message(
+                    pb.GetNamespaceRequest, _ARGUMENT_NAMES, namespace=name, linearizable=linearizable
+                ),
                 pb.Namespace,
                 self._timeout_s,
             )
@@ -174,31 +177,41 @@ class AsyncNamespaces:
         response = await self._connection.call(Rpc.SET_LIMIT, request, pb.Limit, self._timeout_s)
         return Limit.from_message(response)
 
-    async def limit(self, name: str, limit_key: str) -> Limit:
+    async def limit(self, name: str, limit_key: str, *, linearizable: bool = False) -> Limit:
         """Return the limits and usage of a limit key. An unused key has the namespace's defaults.
 
         Args:
             name: The namespace.
             limit_key: The limit key.
+            linearizable: Whether to see every write that was confirmed before the call (default: False).
 
         Raises:
             InvalidArgument: `limit_key` is empty.
         """
-        request = build_message(pb.ListLimitsRequest, _ARGUMENT_NAMES, namespace=name, limit_key=limit_key)
+        request = build_message(
+            pb.ListLimitsRequest,
+            _ARGUMENT_NAMES,
+            namespace=name,
+            limit_key=limit_key,
+            linearizable=linearizable,
+        )
         if not limit_key:
             raise invalid("limit_key", "must not be empty")
         return Limit.from_message((await self._list_limits(request)).limits[0])
 
-    async def limits(self, name: str) -> AsyncIterator[Limit]:
+    async def limits(self, name: str, *, linearizable: bool = False) -> AsyncIterator[Limit]:
         """Iterate over the limit keys that have overrides or unfinished tasks.
 
         Args:
             name: The namespace.
+            linearizable: Whether to see every write that was confirmed before the call (default: False).
 
         Yields:
             The limits and usage of each key, shortest name first.
         """
-        request = build_message(pb.ListLimitsRequest, _ARGUMENT_NAMES, namespace=name)
+        request = build_message(
+            pb.ListLimitsRequest, _ARGUMENT_NAMES, namespace=name, linearizable=linearizable
+        )
         while True:
             page = await self._list_limits(request)
             for message in page.limits:
@@ -274,11 +287,12 @@ class AsyncNamespaces:
             build_message(pb.UpdateNamespaceRequest, _ARGUMENT_NAMES, namespace=name, paused=False)
         )
 
-    async def list(self, *, page_size: int = 100) -> AsyncIterator[Namespace]:
+    async def list(self, *, page_size: int = 100, linearizable: bool = False) -> AsyncIterator[Namespace]:
         """Iterate over all namespaces.
 
         Args:
             page_size: The number of namespaces to fetch per call, at most 1,000 (default: 100).
+            linearizable: Whether to see every write that was confirmed before the call (default: False).
 
         Yields:
             Each namespace, sorted by name.
@@ -290,7 +304,7 @@ class AsyncNamespaces:
         while True:
             page = await self._connection.call(
                 Rpc.LIST_NAMESPACES,
-                pb.ListNamespacesRequest(page_size=page_size, page_token=token),
+                pb.ListNamespacesRequest(page_size=page_size, page_token=token, linearizable=linearizable),
                 pb.ListNamespacesResponse,
                 self._timeout_s,
             )

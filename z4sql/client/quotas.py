@@ -119,17 +119,18 @@ class AsyncQuotas:
             namespace, max_tasks=None, max_bytes=None, max_records=None, max_keys=None, max_key_bytes=None
         )
 
-    async def list(self, namespace: str = "") -> AsyncIterator[Quota]:
+    async def list(self, namespace: str = "", *, linearizable: bool = False) -> AsyncIterator[Quota]:
         """Yield quotas with their usage.
 
         Args:
             namespace: If given, yield the quotas that apply to it, including those of patterns. By default,
                 yield all quotas whose names the caller may read.
+            linearizable: Whether to see every write that was confirmed before the call (default: False).
 
         Raises:
             AccessDenied: The caller lacks the read role for ``namespace``.
         """
-        request = build_message(pb.ListQuotasRequest, namespace=namespace)
+        request = build_message(pb.ListQuotasRequest, namespace=namespace, linearizable=linearizable)
         while True:
             page = await self._connection.call(
                 Rpc.LIST_QUOTAS, request, pb.ListQuotasResponse, self._timeout_s

@@ -149,32 +149,40 @@ class AsyncSchedules:
         self._connection = connection
         self._timeout_s = timeout_s
 
-    async def get(self, namespace: str, name: str = "") -> Schedule:
+    async def get(self, namespace: str, name: str = "", *, linearizable: bool = False) -> Schedule:
         """Return a schedule.
 
         Args:
             namespace: The namespace of the schedule.
             name: The name of the schedule (default: the name of the namespace).
+            linearizable: Whether to see every write that was confirmed before the call (default: False).
 
         Raises:
             NotFound: The schedule does not exist.
         """
-        request = build_message(pb.GetScheduleRequest, namespace=namespace, name=name)
+        request = build_message(
+            pb.GetScheduleRequest, namespace=namespace, name=name, linearizable=linearizable
+        )
         return Schedule.from_message(
             await self._connection.call(Rpc.GET_SCHEDULE, request, pb.Schedule, self._timeout_s)
         )
 
-    async def list(self, namespace: str = "", *, page_size: int = 100) -> AsyncIterator[Schedule]:
+    async def list(
+        self, namespace: str = "", *, page_size: int = 100, linearizable: bool = False
+    ) -> AsyncIterator[Schedule]:
         """Iterate over schedules, sorted by namespace and name.
 
         Args:
             namespace: The namespace to list (default: all namespaces).
             page_size: The number of schedules to fetch per call, at most 1,000 (default: 100).
+            linearizable: Whether to see every write that was confirmed before the call (default: False).
 
         Yields:
             Each schedule.
         """
-        request = build_message(pb.ListSchedulesRequest, namespace=namespace, page_size=page_size)
+        request = build_message(
+            pb.ListSchedulesRequest, namespace=namespace, page_size=page_size, linearizable=linearizable
+        )
         while True:
             page = await self._connection.call(
                 Rpc.LIST_SCHEDULES, request, pb.ListSchedulesResponse, self._timeout_s

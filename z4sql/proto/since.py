@@ -20,9 +20,15 @@ from z4sql.proto.rpcs import DECLARATIONS
 
 FIELDS_SINCE: Final[Mapping[str, Mapping[str, int]]] = {
     "SetQuotaRequest": {"max_records": 5, "max_keys": 5, "max_key_bytes": 5},
-    "ListTasksRequest": {"error_fingerprint": 5, "task_name": 5},
+    "ListTasksRequest": {"error_fingerprint": 5, "task_name": 5, "linearizable": 6},
     "ChangeTaskRequest": {"discard_steps": 5},
     "ChangeTasksRequest": {"error_fingerprint": 5, "task_name": 5, "discard_steps": 5},
+    "GetNamespaceRequest": {"linearizable": 6},
+    "GetScheduleRequest": {"linearizable": 6},
+    "ListLimitsRequest": {"linearizable": 6},
+    "ListNamespacesRequest": {"linearizable": 6},
+    "ListQuotasRequest": {"linearizable": 6},
+    "ListSchedulesRequest": {"linearizable": 6},
     "CreateTaskRequest": {row.name: row.since for row in TASK_OPTIONS},
     "Schedule": {row.name: row.since for row in SCHEDULE_OPTIONS},
     "UpdateNamespaceRequest": {row.name: row.since for row in SETTINGS},

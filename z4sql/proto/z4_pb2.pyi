@@ -704,7 +704,7 @@ class AckReference(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., task_id: _Optional[str] = ...) -> None: ...
 
 class ListTasksRequest(_message.Message):
-    __slots__ = ("namespace", "to", "states", "page_size", "page_token", "with_payload", "error_fingerprint", "task_name")
+    __slots__ = ("namespace", "to", "states", "page_size", "page_token", "with_payload", "error_fingerprint", "task_name", "linearizable")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     FROM_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
@@ -714,6 +714,7 @@ class ListTasksRequest(_message.Message):
     WITH_PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     ERROR_FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     TASK_NAME_FIELD_NUMBER: _ClassVar[int]
+    LINEARIZABLE_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     to: _timestamp_pb2.Timestamp
     states: _containers.RepeatedScalarFieldContainer[str]
@@ -722,7 +723,8 @@ class ListTasksRequest(_message.Message):
     with_payload: bool
     error_fingerprint: str
     task_name: str
-    def __init__(self, namespace: _Optional[str] = ..., to: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., states: _Optional[_Iterable[str]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., with_payload: _Optional[bool] = ..., error_fingerprint: _Optional[str] = ..., task_name: _Optional[str] = ..., **kwargs) -> None: ...
+    linearizable: bool
+    def __init__(self, namespace: _Optional[str] = ..., to: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., states: _Optional[_Iterable[str]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., with_payload: _Optional[bool] = ..., error_fingerprint: _Optional[str] = ..., task_name: _Optional[str] = ..., linearizable: _Optional[bool] = ..., **kwargs) -> None: ...
 
 class ListTasksResponse(_message.Message):
     __slots__ = ("tasks", "next_page_token")
@@ -843,12 +845,14 @@ class CancelBatchResponse(_message.Message):
     def __init__(self, canceled: _Optional[int] = ...) -> None: ...
 
 class GetNamespaceRequest(_message.Message):
-    __slots__ = ("request_id", "namespace")
+    __slots__ = ("request_id", "namespace", "linearizable")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    LINEARIZABLE_FIELD_NUMBER: _ClassVar[int]
     request_id: str
     namespace: str
-    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ...) -> None: ...
+    linearizable: bool
+    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., linearizable: _Optional[bool] = ...) -> None: ...
 
 class DeleteNamespaceRequest(_message.Message):
     __slots__ = ("namespace", "allow_partial")
@@ -867,12 +871,14 @@ class DeleteNamespaceResponse(_message.Message):
     def __init__(self, tasks: _Optional[int] = ..., is_partial: _Optional[bool] = ...) -> None: ...
 
 class ListNamespacesRequest(_message.Message):
-    __slots__ = ("page_size", "page_token")
+    __slots__ = ("page_size", "page_token", "linearizable")
     PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    LINEARIZABLE_FIELD_NUMBER: _ClassVar[int]
     page_size: int
     page_token: str
-    def __init__(self, page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
+    linearizable: bool
+    def __init__(self, page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., linearizable: _Optional[bool] = ...) -> None: ...
 
 class ListNamespacesResponse(_message.Message):
     __slots__ = ("namespaces", "next_page_token")
@@ -1076,14 +1082,16 @@ class SetQuotaRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., max_tasks: _Optional[int] = ..., max_bytes: _Optional[int] = ..., max_records: _Optional[int] = ..., max_keys: _Optional[int] = ..., max_key_bytes: _Optional[int] = ...) -> None: ...
 
 class ListQuotasRequest(_message.Message):
-    __slots__ = ("namespace", "page_size", "page_token")
+    __slots__ = ("namespace", "page_size", "page_token", "linearizable")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    LINEARIZABLE_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     page_size: int
     page_token: str
-    def __init__(self, namespace: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
+    linearizable: bool
+    def __init__(self, namespace: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., linearizable: _Optional[bool] = ...) -> None: ...
 
 class ListQuotasResponse(_message.Message):
     __slots__ = ("quotas", "next_page_token")
@@ -1094,16 +1102,18 @@ class ListQuotasResponse(_message.Message):
     def __init__(self, quotas: _Optional[_Iterable[_Union[Quota, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class ListLimitsRequest(_message.Message):
-    __slots__ = ("namespace", "limit_key", "page_size", "page_token")
+    __slots__ = ("namespace", "limit_key", "page_size", "page_token", "linearizable")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     LIMIT_KEY_FIELD_NUMBER: _ClassVar[int]
     PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    LINEARIZABLE_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     limit_key: str
     page_size: int
     page_token: str
-    def __init__(self, namespace: _Optional[str] = ..., limit_key: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
+    linearizable: bool
+    def __init__(self, namespace: _Optional[str] = ..., limit_key: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., linearizable: _Optional[bool] = ...) -> None: ...
 
 class ListLimitsResponse(_message.Message):
     __slots__ = ("limits", "next_page_token")
@@ -1209,22 +1219,26 @@ class SetScheduleRequest(_message.Message):
     def __init__(self, schedule: _Optional[_Union[Schedule, _Mapping]] = ...) -> None: ...
 
 class GetScheduleRequest(_message.Message):
-    __slots__ = ("namespace", "name")
+    __slots__ = ("namespace", "name", "linearizable")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
+    LINEARIZABLE_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     name: str
-    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ...) -> None: ...
+    linearizable: bool
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., linearizable: _Optional[bool] = ...) -> None: ...
 
 class ListSchedulesRequest(_message.Message):
-    __slots__ = ("namespace", "page_size", "page_token")
+    __slots__ = ("namespace", "page_size", "page_token", "linearizable")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    LINEARIZABLE_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     page_size: int
     page_token: str
-    def __init__(self, namespace: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
+    linearizable: bool
+    def __init__(self, namespace: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., linearizable: _Optional[bool] = ...) -> None: ...
 
 class ListSchedulesResponse(_message.Message):
     __slots__ = ("schedules", "next_page_token")

@@ -421,18 +421,19 @@ class Forwarding:
             call.cancel()
         return True
 
-    async def find(self, read: Callable[[], T], context: CallHeaders) -> T:
+    async def find(self, read: Callable[[], T], context: CallHeaders, *, linearizable: bool = False) -> T:
         """Call `read` to look up an object in the local replica, and return the result.
 
         The local replica may lack recent writes. If `read` raises NOT_FOUND, this method therefore catches up
-        with the leader and calls `read` once more.
+        with the leader and calls `read` once more. If `linearizable` is True, it catches up first instead.
 
         Raises:
             CallError: The error from `read`, or UNAVAILABLE if this peer cannot confirm that it is up to
                 date. NOT_FOUND is raised only after catching up.
         """
         try:
-            return read()
+            if not linearizable:
+                return read()
         except CallError as error:
             if error.code is not StatusCode.NOT_FOUND:
                 raise

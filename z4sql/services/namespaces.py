@@ -61,7 +61,9 @@ class Namespaces:
 
     async def get(self, request: pb.GetNamespaceRequest, context: Context) -> pb.Namespace:
         name = request.namespace
-        settings = await self._forwarding.find(lambda: self._settings(name), context)
+        settings = await self._forwarding.find(
+            lambda: self._settings(name), context, linearizable=request.linearizable
+        )
         message = self._message(name, settings)
         message.due_tasks = await self._count_due(name, time.monotonic() + MAX_WAIT_S)
         return message
@@ -139,7 +141,9 @@ class Namespaces:
         check_quota_result(await self._forwarding.execute_change(build_command, context))
         return self._limit(request.namespace, request.limit_key)
 
-    async def list_limits(self, request: pb.ListLimitsRequest, _context: Context) -> pb.ListLimitsResponse:
+    async def list_limits(self, request: pb.ListLimitsRequest, context: Context) -> pb.ListLimitsResponse:
+        if request.linearizable:
+            await self._forwarding.catch_up(context)
         reader, limit = require_open(self._state.reader()), page_limit(request.page_size)
         reject_pattern(reader, request.namespace)
         if request.limit_key:
@@ -173,6 +177,8 @@ class Namespaces:
     async def list(self, request: pb.ListNamespacesRequest, context: Context) -> pb.ListNamespacesResponse:
         """Return a page of the namespaces that the caller has access to, sorted by name."""
         limit = page_limit(request.page_size)
+        if request.linearizable:
+            await self._forwarding.catch_up(context)
         names = await self._find_names(lambda name: name > request.page_token and can_access(context, name))
 
         def describe(name: str) -> pb.Namespace | None:

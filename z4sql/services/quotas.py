@@ -130,6 +130,9 @@ class Quotas:
         If the request names a namespace, return the quotas that apply to that namespace, the most general one
         first. Otherwise, return one page of the quotas that the caller may read.
         """
+        if request.linearizable:
+            await self._forwarding.catch_up(context)
+            await self._host.barrier(time_left_s(context), KEYS)
         quotas, limit = self.read_all(), page_limit(request.page_size)
         if wanted := request.namespace:
             validate_namespace(wanted)

@@ -76,10 +76,8 @@ class TaskReads:
             return read_task(require_open(self._state.reader()), request, self._clock.now_us())
 
         # On a replica that lags, a unique key may still refer to an earlier task.
-        if not (request.linearizable or request.unique_key):
-            return await self._forwarding.find(read, context)
-        await self._forwarding.catch_up(context)
-        return read()
+        linearizable = request.linearizable or bool(request.unique_key)
+        return await self._forwarding.find(read, context, linearizable=linearizable)
 
     async def wait_task(self, request: pb.WaitTaskRequest, context: Context) -> pb.Task:
         """Poll the local replica at growing intervals until the task finishes or the wait time elapses."""
@@ -109,9 +107,11 @@ class TaskReads:
             self._waiting -= 1
         return task_message(await self.find(wanted, context))
 
-    async def list_tasks(self, request: pb.ListTasksRequest, _context: Context) -> pb.ListTasksResponse:
+    async def list_tasks(self, request: pb.ListTasksRequest, context: Context) -> pb.ListTasksResponse:
         from_us, to_us = time_range(request)
         limit = page_limit(request.page_size)
+        if request.linearizable:
+            await self._forwarding.catch_up(context)
         reject_pattern(require_open(self._state.reader()), request.namespace)
         try:
             page = require_open(self._state.reader()).page(

@@ -92,7 +92,9 @@ class Schedules:
 
     async def get(self, request: pb.GetScheduleRequest, context: Context) -> pb.Schedule:
         found = await self._forwarding.find(
-            lambda: self._require_schedule(request.namespace, request.name), context
+            lambda: self._require_schedule(request.namespace, request.name),
+            context,
+            linearizable=request.linearizable,
         )
         return self._message(found)
 
@@ -105,6 +107,8 @@ class Schedules:
             raise invalid(
                 "page_token", "invalid page token. Pass the next_page_token of the previous page"
             ) from None
+        if request.linearizable:
+            await self._forwarding.catch_up(context)
         schedules, token = await build_page(
             require_open(self._state.reader()).schedules(request.namespace, after),
             limit,

@@ -194,6 +194,15 @@ def format_example(command_line: str) -> str:
     return f"example:\n  {command_line}"
 
 
+def add_linearizable_flag(parser: argparse.ArgumentParser) -> None:
+    """Add ``--linearizable`` to a command that reads the local state of a peer by default."""
+    parser.add_argument(
+        "--linearizable",
+        action="store_true",
+        help="see all committed writes (default: a possibly stale read from one replica)",
+    )
+
+
 def add_range_flags(
     parser: argparse.ArgumentParser, *, states: bool = True, default_states: str = "all"
 ) -> None:

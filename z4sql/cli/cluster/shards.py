@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from z4sql.cli.base.errors import USAGE, CommandError
 from z4sql.cli.base.output import confirm, format_count, print_json
-from z4sql.cli.base.parser import Commands, add_command, parse_count_argument
+from z4sql.cli.base.parser import Commands, add_command, add_linearizable_flag, parse_count_argument
 from z4sql.cli.cluster.members import call_admin, list_shards
 from z4sql.cli.cluster.placement import fetch_plan, submit_placement_change
 from z4sql.proto.rpcs import Rpc
@@ -138,11 +138,7 @@ def add(commands: Commands) -> None:
     )
     query_parser.add_argument("shard", metavar="SHARD", help="name of the shard")
     query_parser.add_argument("question", metavar="QUERY", help="JSON object with one of: get, scan")
-    query_parser.add_argument(
-        "--linearizable",
-        action="store_true",
-        help="see all committed writes (default: a possibly stale read from one replica)",
-    )
+    add_linearizable_flag(query_parser)
 
 
 def _add_group(commands: Commands, name: str, explanation: str, *, example: str) -> Commands:

@@ -15,7 +15,14 @@ from typing import IO, TYPE_CHECKING, Final, Protocol
 
 from z4sql.cli.base.connection import connect
 from z4sql.cli.base.output import format_count, open_output, task_json
-from z4sql.cli.base.parser import Commands, add_command, add_range_flags, read_namespace, read_range_flags
+from z4sql.cli.base.parser import (
+    Commands,
+    add_command,
+    add_linearizable_flag,
+    add_range_flags,
+    read_namespace,
+    read_range_flags,
+)
 from z4sql.proto.fields import TASK_FIELDS
 
 if TYPE_CHECKING:
@@ -68,6 +75,7 @@ def add(commands: Commands) -> None:
         help="file format (default: from the file extension, or else jsonl)",
     )
     add_range_flags(parser)
+    add_linearizable_flag(parser)
 
 
 def _export(options: argparse.Namespace) -> None:
@@ -75,7 +83,7 @@ def _export(options: argparse.Namespace) -> None:
     suffix = Path(options.file).suffix.removeprefix(".")
     kind = options.format or (suffix if suffix in _WRITERS else "jsonl")
     count = 0
-    with connect(options) as client:
+    with connect(options, needs_leader=options.linearizable) as client:
         client.namespaces.get(namespace)
         tasks = client.list(
             namespace,
@@ -83,6 +91,7 @@ def _export(options: argparse.Namespace) -> None:
             states=options.states or "all",
             with_payload=True,
             page_size=_BATCH_SIZE,
+            linearizable=options.linearizable,
         )
         with open_output(options.file, "Parquet" if kind == "parquet" else "") as file:
             writer = _WRITERS[kind](file)

@@ -30,6 +30,7 @@ from z4sql.cli.base.parser import (
     Commands,
     add_command,
     add_field_flag,
+    add_linearizable_flag,
     add_range_flags,
     parse_count_argument,
     parse_duration_argument,
@@ -77,13 +78,17 @@ def add(commands: Commands) -> None:
         example="z4t namespace list",
     )
     subcommands = parser.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
-    add_command(subcommands, "list", _list, "list all namespaces", example="z4t namespace list")
-    _add_namespace_command(
-        subcommands,
-        "get",
-        _get,
-        "show the settings and task counts of a namespace",
-        example="z4t namespace get welcome_emails",
+    add_linearizable_flag(
+        add_command(subcommands, "list", _list, "list all namespaces", example="z4t namespace list")
+    )
+    add_linearizable_flag(
+        _add_namespace_command(
+            subcommands,
+            "get",
+            _get,
+            "show the settings and task counts of a namespace",
+            example="z4t namespace get welcome_emails",
+        )
     )
     set_parser = _add_namespace_command(
         subcommands,
@@ -149,19 +154,23 @@ def add(commands: Commands) -> None:
         example="z4t limit list webhooks",
     )
     subcommands = limit.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
-    _add_namespace_command(
-        subcommands,
-        "list",
-        _list_limits,
-        "list the keys that have limits or unfinished tasks",
-        example="z4t limit list webhooks",
+    add_linearizable_flag(
+        _add_namespace_command(
+            subcommands,
+            "list",
+            _list_limits,
+            "list the keys that have limits or unfinished tasks",
+            example="z4t limit list webhooks",
+        )
     )
-    _add_key_command(
-        subcommands,
-        "get",
-        _get_limit,
-        "show the limits and current usage of a key",
-        example="z4t limit get webhooks acme",
+    add_linearizable_flag(
+        _add_key_command(
+            subcommands,
+            "get",
+            _get_limit,
+            "show the limits and current usage of a key",
+            example="z4t limit get webhooks acme",
+        )
     )
     limit_set = _add_key_command(
         subcommands,
@@ -216,8 +225,8 @@ def _parse_rate(text: str) -> float | None:
 
 def _list(options: argparse.Namespace) -> None:
     now = datetime.now(UTC)
-    with connect(options) as client:
-        found = client.namespaces.list()
+    with connect(options, needs_leader=options.linearizable) as client:
+        found = client.namespaces.list(linearizable=options.linearizable)
         if options.output == "json":
             for namespace in found:
                 print_json(namespace_json(namespace), lines=True)
@@ -226,8 +235,11 @@ def _list(options: argparse.Namespace) -> None:
 
 
 def _get(options: argparse.Namespace) -> None:
-    with connect(options) as client:
-        _print(options, client.namespaces.get(read_namespace(options, options.name)))
+    with connect(options, needs_leader=options.linearizable) as client:
+        _print(
+            options,
+            client.namespaces.get(read_namespace(options, options.name), linearizable=options.linearizable),
+        )
 
 
 def _set(options: argparse.Namespace) -> None:
@@ -240,9 +252,9 @@ def _set(options: argparse.Namespace) -> None:
 
 def _list_limits(options: argparse.Namespace) -> None:
     name = read_namespace(options, options.name)
-    with connect(options) as client:
+    with connect(options, needs_leader=options.linearizable) as client:
         client.namespaces.get(name)
-        found = client.namespaces.limits(name)
+        found = client.namespaces.limits(name, linearizable=options.linearizable)
         if options.output == "json":
             for limit in found:
                 print_json(limit_json(limit), lines=True)
@@ -252,8 +264,8 @@ def _list_limits(options: argparse.Namespace) -> None:
 
 def _get_limit(options: argparse.Namespace) -> None:
     name, key = _read_limit_key(options)
-    with connect(options) as client:
-        _print_limit(options, client.namespaces.limit(name, key))
+    with connect(options, needs_leader=options.linearizable) as client:
+        _print_limit(options, client.namespaces.limit(name, key, linearizable=options.linearizable))
 
 
 def _set_limit(options: argparse.Namespace) -> None:
@@ -350,9 +362,11 @@ def _purge(options: argparse.Namespace) -> int:
 
 
 def _delete(options: argparse.Namespace) -> None:
+    from z4sql.client.compatibility import read_latest
+
     name = read_namespace(options, options.name)
     with connect(options, needs_leader=True) as client:
-        tasks = sum(client.namespaces.get(name).tasks.values())
+        tasks = sum(read_latest(lambda on: client.namespaces.get(name, linearizable=on)).tasks.values())
         confirm(f"delete {name!r} with {format_count(tasks, 'task')}?", yes=options.yes)
         count = client.namespaces.delete(name, timeout_s=options.timeout_s or _DAY_S)
     if options.output == "json":

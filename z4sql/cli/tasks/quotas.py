@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from z4sql.cli.base.connection import connect
 from z4sql.cli.base.errors import NOT_FOUND, USAGE, CommandError
 from z4sql.cli.base.output import print_json, print_table
-from z4sql.cli.base.parser import Commands, add_command, read_namespace
+from z4sql.cli.base.parser import Commands, add_command, add_linearizable_flag, read_namespace
 
 if TYPE_CHECKING:
     from z4sql.client import Quota
@@ -41,13 +41,17 @@ def add(commands: Commands) -> None:
         commands, "quota", None, "limit the tasks and keys that a tenant stores", example="z4t quota list"
     )
     verbs = parser.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
-    add_command(verbs, "list", _list, "list all quotas with their usage", example="z4t quota list")
-    _add_named(
-        verbs,
-        "get",
-        _get,
-        "print the quotas that apply to a namespace, with their usage",
-        example="z4t quota get team_a.mail",
+    add_linearizable_flag(
+        add_command(verbs, "list", _list, "list all quotas with their usage", example="z4t quota list")
+    )
+    add_linearizable_flag(
+        _add_named(
+            verbs,
+            "get",
+            _get,
+            "print the quotas that apply to a namespace, with their usage",
+            example="z4t quota get team_a.mail",
+        )
     )
     setting = _add_named(
         verbs,
@@ -92,14 +96,14 @@ def _parse_size(text: str) -> int | None:
 
 
 def _list(options: argparse.Namespace) -> None:
-    with connect(options) as client:
-        _print(options, client.quotas.list())
+    with connect(options, needs_leader=options.linearizable) as client:
+        _print(options, client.quotas.list(linearizable=options.linearizable))
 
 
 def _get(options: argparse.Namespace) -> None:
     name = read_namespace(options, options.name)
-    with connect(options) as client:
-        quotas = list(client.quotas.list(name))
+    with connect(options, needs_leader=options.linearizable) as client:
+        quotas = list(client.quotas.list(name, linearizable=options.linearizable))
     if not quotas:
         raise CommandError(f"no quota applies to {name!r}", NOT_FOUND)
     _print(options, quotas)
@@ -115,9 +119,12 @@ def _set(options: argparse.Namespace) -> None:
 
 
 def _delete(options: argparse.Namespace) -> None:
+    from z4sql.client.compatibility import read_latest
+
     name = read_namespace(options, options.name)
     with connect(options, needs_leader=True) as client:
-        if not any(quota.namespace == name for quota in client.quotas.list(name)):
+        quotas = read_latest(lambda on: list(client.quotas.list(name, linearizable=on)))
+        if not any(quota.namespace == name for quota in quotas):
             raise CommandError(f"quota not found: {name!r}", NOT_FOUND)
         client.quotas.delete(name)
 

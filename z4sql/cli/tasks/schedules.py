@@ -15,6 +15,7 @@ from z4sql.cli.base.output import bytes_json, print_json, print_pairs, print_tab
 from z4sql.cli.base.parser import (
     Commands,
     add_command,
+    add_linearizable_flag,
     parse_duration_argument,
     read_field_flags,
     read_namespace,
@@ -113,11 +114,18 @@ def add(commands: Commands) -> None:
     list_parser = add_command(
         subcommands, "list", _list, "list schedules", example="z4t schedule list reports"
     )
+    add_linearizable_flag(list_parser)
     list_parser.add_argument(
         "name", nargs="?", metavar="NAMESPACE", help="name of the namespace (default: all namespaces)"
     )
-    _add_schedule_command(
-        subcommands, "get", _get, "show a schedule and its next run times", example="z4t schedule get reports"
+    add_linearizable_flag(
+        _add_schedule_command(
+            subcommands,
+            "get",
+            _get,
+            "show a schedule and its next run times",
+            example="z4t schedule get reports",
+        )
     )
     _add_schedule_command(
         subcommands,
@@ -190,8 +198,8 @@ def _create(options: argparse.Namespace) -> None:
 
 def _list(options: argparse.Namespace) -> None:
     namespace = options.name or options.namespace or options.queue or ""
-    with connect(options) as client:
-        found = client.schedules.list(namespace)
+    with connect(options, needs_leader=options.linearizable) as client:
+        found = client.schedules.list(namespace, linearizable=options.linearizable)
         if options.output == "json":
             for schedule in found:
                 print_json(_schedule_json(schedule), lines=True)
@@ -201,7 +209,7 @@ def _list(options: argparse.Namespace) -> None:
 
 def _get(options: argparse.Namespace) -> None:
     with connect(options, needs_leader=True) as client:
-        _print(options, client.schedules.get(*_read_reference(options)))
+        _print(options, client.schedules.get(*_read_reference(options), linearizable=options.linearizable))
 
 
 def _pause(options: argparse.Namespace) -> None:

@@ -36,6 +36,7 @@ from z4sql.cli.base.parser import (
     Commands,
     add_command,
     add_field_flag,
+    add_linearizable_flag,
     add_range_flags,
     parse_count_argument,
     parse_duration_argument,
@@ -229,6 +230,7 @@ def _add_dead_commands(commands: Commands) -> None:
     )
     groups.add_argument("name", nargs="?", metavar="NAMESPACE", help="name of the namespace (default: -ns)")
     add_range_flags(groups, states=False)
+    add_linearizable_flag(groups)
     redrive = add_command(
         commands,
         "redrive",
@@ -260,6 +262,7 @@ def _add_list_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--payload", action="store_true", dest="with_payload", help="include the payloads in JSON output"
     )
+    add_linearizable_flag(parser)
 
 
 def _add_reference(parser: argparse.ArgumentParser) -> None:
@@ -422,9 +425,10 @@ def _dead_list(options: argparse.Namespace) -> None:
 
 def _dead_groups(options: argparse.Namespace) -> None:
     namespace, counts, examples = read_namespace(options, options.name), Counter[str](), dict[str, str]()
-    with connect(options) as client:
+    with connect(options, needs_leader=options.linearizable) as client:
         client.namespaces.get(namespace)
-        for task in client.list(namespace, states=["dead"], **read_range_flags(options)):
+        selection = read_range_flags(options)
+        for task in client.list(namespace, states=["dead"], linearizable=options.linearizable, **selection):
             counts[task.error_fingerprint] += 1
             examples.setdefault(task.error_fingerprint, task.last_error)
     if options.output == "json":
@@ -444,13 +448,14 @@ def _dead_groups(options: argparse.Namespace) -> None:
 def _print_list(options: argparse.Namespace, states: tuple[str, ...]) -> None:
     namespace = read_namespace(options, options.name)
     limit = None if options.all else options.limit
-    with connect(options) as client:
+    with connect(options, needs_leader=options.linearizable) as client:
         tasks = client.list(
             namespace,
             **read_range_flags(options),
             states=states or "all",
             with_payload=options.with_payload,
             page_size=min(500, limit + 1) if limit else 500,
+            linearizable=options.linearizable,
         )
         selected = tasks if limit is None else islice(tasks, limit)
         if options.output == "json":

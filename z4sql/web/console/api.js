@@ -110,8 +110,17 @@ export const fetchHistory = (brief = false) => sendRequest(`v1/cluster/history${
 export const fetchExplanation = (namespace, id) =>
   sendRequest(`v1/explain?${new URLSearchParams({ namespace, task_id: id })}`, undefined, { cancelWithView: true });
 // Call an RPC. The `reason` of a change is sent as a header, because every method accepts one.
-export const call = (method, { reason, ...request } = {}, requestTimeout_ms) =>
-  sendRequest(`z4.${method}`, request, { reason, requestTimeout_ms });
+export async function call(method, { reason, ...request } = {}, requestTimeout_ms) {
+  const response = await sendRequest(`z4.${method}`, request, { reason, requestTimeout_ms });
+  // A follower may not have applied the change yet. A linearizable read makes it catch up before the view reloads.
+  if (!/\/(Get|List)/.test(method))
+    await sendRequest(
+      "z4.Schedules/ListSchedules",
+      { pageSize: 1, linearizable: true },
+      { requestTimeout_ms: 2000 },
+    ).catch(() => {});
+  return response;
+}
 // SQL runs in a separate process, which can hang while the peer itself still responds.
 export const runQuery = (query, params = [], { cancelWithView = true, timeout_ms = 2000, ...options } = {}) =>
   sendRequest(

@@ -21,7 +21,9 @@ import z4sql.grpc_defaults  # noqa: F401 - Test modules import gRPC before any e
 from raftcore.core.errors import StorageError
 from raftcore.storage.kv import Store
 from tests.documents.named_tests import read_module_markers
+from tests.follower_lag import sitecustomize
 from tests.waiting import HANG_TIMEOUT_S
+from z4sql.cli.dev.local_cluster import LocalCluster
 from z4sql.client.worker_log import log as worker_log
 from z4sql.testing import TestCluster
 
@@ -38,6 +40,7 @@ settings.register_profile(
 )
 settings.load_profile("any machine")
 
+RAFT_TESTS = Path(__file__).with_name("raftcore")
 PROCESS_EVENTS = frozenset({"os.fork", "os.forkpty", "os.posix_spawn", "os.system", "subprocess.Popen"})
 
 
@@ -70,6 +73,30 @@ def caplog(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
     """Extend pytest's fixture to exclude records that earlier tests left in the queue of the worker's log."""
     worker_log.flush()
     return caplog
+
+
+@pytest.fixture(scope="module", autouse=True)
+def lagging_followers(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Make the followers of every cluster lag, unless the module is marked ``real_follower_delay``.
+
+    The tests of the Raft library are exempt, because they examine the timing of replicas themselves.
+    """
+    if request.node.get_closest_marker("real_follower_delay") or request.path.is_relative_to(RAFT_TESTS):
+        yield
+        return
+
+    def enter(cluster: LocalCluster) -> LocalCluster:
+        paths = filter(None, [str(Path(sitecustomize.__file__).parent), os.environ.get("PYTHONPATH")])
+        if len(cluster.peers) > 1:
+            lagging = {"PYTHONPATH": os.pathsep.join(paths)}
+            for peer in cluster.peers:
+                peer.environment = lagging | peer.environment
+        return cluster
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(LocalCluster, "__enter__", enter)
+        patch.setattr("raftcore.host.replicas.Replica", sitecustomize.LaggingReplica)
+        yield
 
 
 @pytest.fixture(scope="session")

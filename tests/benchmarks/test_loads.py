@@ -16,7 +16,7 @@ from benchmarks.workload import UNIQUE_ID, build_tasks, repeat_with_fresh_ids
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay]
 
 SIZES = Sizes(tasks=20, seconds=0.1, producers=2)
 

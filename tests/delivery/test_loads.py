@@ -20,7 +20,7 @@ from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask
 from z4sql.proto import z4_pb2 as pb
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay]
 
 ELECTION_TIMEOUT_S = CoreConfig().election_timeout_us / 1e6
 

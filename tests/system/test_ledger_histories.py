@@ -25,6 +25,8 @@ from tests.system.ledger_planted import PLANTED
 from tests.system.ledger_run import FAULTS, LIMITS, PARTITIONS, judge, observe
 from tests.system.peers import FaultyCluster, needs_root
 
+pytestmark = pytest.mark.real_follower_delay
+
 ROOT = Path(__file__).resolve().parents[2]
 HERE = "tests/system/test_ledger_histories.py"
 LONG_SEEDS = range(first_seed(), first_seed() + 4)

@@ -131,7 +131,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
     with LocalCluster(directory, free_ports(3)) as cluster:
         secured = Secured(cluster, certificates, access)
         for peer in cluster.peers:
-            peer.environment = {
+            peer.environment |= {
                 "Z4_ACCESS_FILE": str(access),
                 "Z4_TLS_CERT_FILE": str(certificates / f"{peer.name}.crt"),
                 "Z4_TLS_KEY_FILE": str(certificates / f"{peer.name}.key"),

@@ -81,9 +81,9 @@ def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, 
             worker.stop()
             thread.join(HANG_TIMEOUT_S)
         assert not thread.is_alive(), "the worker did not stop"
-        assert {task.state for task in client.list(namespace)} == {"done"}
+        assert {task.state for task in client.list(namespace, linearizable=True)} == {"done"}
         wait_for(lambda: len(list(client.list(ticks.namespace))) >= 2, "two tasks of the schedule")
-        times = [task.deliver_at for task in client.list(ticks.namespace)]
+        times = [task.deliver_at for task in client.list(ticks.namespace, linearizable=True)]
         assert times == [ticks.next_times[0] + timedelta(seconds=at) for at in range(len(times))]
         client.schedules.delete(ticks.namespace)
     assert calls == Counter(ids), "each task must be handled exactly once"

@@ -296,12 +296,14 @@ def test_clean_leader_stop_releases_unsent_leases(cluster: LocalCluster, namespa
     """
     number, payload = 60, b"x" * 200_000
     for _ in range(number):
-        created = create(cluster.peers[0], namespace, payload=payload)
+        create(cluster.peers[0], namespace, payload=payload)
     first = leader(cluster)
     others = [peer for peer in cluster.peers if peer is not first]
 
     def leased(peer: PeerProcess) -> set[str]:
-        listing = pb.ListTasksRequest(namespace=namespace, states=["leased"], page_size=1_000)
+        listing = pb.ListTasksRequest(
+            namespace=namespace, states=["leased"], page_size=1_000, linearizable=True
+        )
         response = again(lambda: call(peer, "Collection/ListTasks", listing))
         return {task.id for task in pb.ListTasksResponse.FromString(response).tasks}
 
@@ -311,7 +313,6 @@ def test_clean_leader_stop_releases_unsent_leases(cluster: LocalCluster, namespa
             wait_for(lambda: len(leased(first)) == number, "all are leased")
             assert first.stop() == 0
             second = leader(cluster, others)
-            state_of(second, created)  # Wait until the new leader has applied the releases.
             retained = leased(second)
             stuck.cancel()
         # Tasks already in flight stay leased to the consumer. Flow control limits their number.

@@ -159,7 +159,7 @@ def create_on_stream(
 
 
 def count_stored(channel: grpc.Channel, namespace: str) -> int:
-    request = pb.ListTasksRequest(namespace=namespace, page_size=1000)
+    request = pb.ListTasksRequest(namespace=namespace, page_size=1000, linearizable=True)
     return len(pb.ListTasksResponse.FromString(call(channel, "Collection/ListTasks", request)).tasks)
 
 

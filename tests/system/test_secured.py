@@ -114,14 +114,6 @@ passwords = ["{format_password_hashes(password_hashes("all"))}"]
     os.replace(fresh, path)
 
 
-def _healthy(secured: Secured, peer: int) -> bool:
-    try:
-        secured.call(peer, "/z4.Admin/CheckHealth", b"", None)
-    except grpc.RpcError:
-        return False
-    return True
-
-
 @pytest.fixture(scope="module")
 def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
     directory = tmp_path_factory.mktemp("secured")
@@ -140,8 +132,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
             }
         cluster.start_joining()
         cluster.wait_ready()
-        for number, peer in enumerate(cluster.peers):
-            wait_for(lambda number=number: _healthy(secured, number), description=f"healthy: see {peer.log}")  # type: ignore[misc]
+        for peer in cluster.peers:
             cluster.wait_sql(peer)
         yield secured
 
@@ -333,14 +324,13 @@ def test_batches_accepted_before_a_denied_batch_receive_responses(secured: Secur
 def test_namespace_list_contains_only_readable_namespaces(secured: Secured) -> None:
     for namespace in ("mail_out", "other", "mail_a", "zz"):
         secured.call(0, "/z4.Collection/CreateTask", _create(namespace), ADMIN)
-    newest = pb.GetNamespaceRequest(namespace="zz").SerializeToString()
     for peer in range(3):
-        # Listing is a local read, whereas GetNamespace makes a follower that lacks the namespace catch up.
-        secured.call(peer, "/z4.Admin/GetNamespace", newest, ADMIN)
         for token in (ADMIN, VIEWER):
             names, page = [], ""
             while True:
-                request = pb.ListNamespacesRequest(page_size=1, page_token=page).SerializeToString()
+                request = pb.ListNamespacesRequest(
+                    page_size=1, page_token=page, linearizable=True
+                ).SerializeToString()
                 response = pb.ListNamespacesResponse.FromString(
                     secured.call(peer, "/z4.Admin/ListNamespaces", request, token)
                 )

@@ -153,7 +153,7 @@ def test_delay_survives_an_election_and_fails_without_a_quorum(tmp_path: Path) -
             leader.send_signal(signal.SIGSTOP)
             add.delay(3, 4)
             with Client(addresses) as client:
-                assert len(list(client.list("celery"))) == 2
+                assert len(list(client.list("celery", linearizable=True))) == 2
             for peer in (*others, leader):
                 peer.kill()
                 started_s = time.monotonic()

@@ -32,6 +32,7 @@ from playwright.sync_api import (
     ConsoleMessage,
     Locator,
     Page,
+    Response,
     Route,
     expect,
     sync_playwright,
@@ -1149,6 +1150,27 @@ def test_schedules_can_be_run_and_paused_from_namespace_view(
 
 
 @pytest.mark.long
+def test_view_on_a_follower_reloads_with_the_change(env: ConsoleCluster, console: ConsoleBrowser) -> None:
+    env.client.schedule("yearly", cron="0 9 1 1 *")
+    leader = env.addresses.index(env.client.cluster_info().leader_service_address)
+    page = console.open("#/namespaces/yearly", peer=leader - 1)
+    row = page.locator("section", has_text="Schedules").get_by_role("row", name="0 9 1 1 *")
+    calls: list[Response] = []
+    page.on("response", lambda response: calls.append(response))
+    row.get_by_role("button", name="Pause").click()
+    expect(row).to_contain_text("paused")
+    change = next(call for call in calls if call.url.endswith("ChangeSchedule"))
+    changed_ms = change.request.timing["startTime"] + change.request.timing["responseStart"]
+    reloads = [
+        call.json()["schedules"]
+        for call in calls
+        if call.url.endswith("ListSchedules")
+        and call.request.timing["startTime"] > changed_ms
+        and call.request.post_data_json == {"namespace": "yearly"}
+    ]
+    assert reloads and all(schedule.get("paused") for (schedule,) in reloads)
+
+
 def test_skipped_runs_appear_in_the_schedules_view_the_overview_and_sql(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:

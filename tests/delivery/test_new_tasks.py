@@ -14,7 +14,6 @@ from z4sql.delivery.consumer import NO_SESSION, Consumer, SessionClaim
 from z4sql.delivery.sessions import FAILOVER_RECONNECT_TIMEOUT_S
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.namespaces import SettingsChange
-from z4sql.versions import NEWEST
 
 pytestmark = pytest.mark.fast
 
@@ -71,15 +70,12 @@ def test_create_leases_the_tasks_that_may_start(
     run(play())
 
 
-@pytest.mark.parametrize("version", [4, NEWEST])
-def test_consecutive_creates_are_leased_in_their_entries_since_version_5(
-    tmp_path: Path, version: int
-) -> None:
+def test_consecutive_creates_are_leased_in_their_entries(tmp_path: Path) -> None:
     async def play() -> None:
-        world = World(tmp_path / "state", 1, version)
+        world = World(tmp_path / "state", 1)
         consumer = await connect(world, claim=SessionClaim(is_unary=True))
         ids = [task_id for _ in range(5) for task_id in await world.create([TASK])]
-        assert world.leased_in_create == (5 if version >= 5 else 0)
+        assert world.leased_in_create == 5
         assert await receive(consumer) == ids
 
     run(play())

@@ -99,13 +99,10 @@ class Simulation:
             case 0 | 1:
                 await self.lease(f"n{number}")
             case 2:
-                world.depose(from_snapshot=random.random() < 0.5)
+                world.depose(from_snapshot=random.random() < 0.5 and world.cluster_version() == NEWEST)
                 self.elected_s = world.loop.time()
-                if world.cluster_version() < NEWEST:
-                    self.acked.clear()
             case 3 if world.cluster_version() < NEWEST and random.random() < 0.3:
                 await world.execute_command(world.builder.raise_cluster_version(NEWEST))
-                self.acked.clear()
             case 4 | 5 if self.attempts:
                 await self.settle(random.choice(self.attempts))
             case 6 if self.acked:
@@ -148,7 +145,7 @@ class Simulation:
             assert read(world, delivery).last_error.startswith("the attempt timed out")
         elif kind is not SettleKind.EXTEND:
             self.attempts.remove(attempt)
-            self.acked += [delivery] * (kind is SettleKind.ACK)
+            self.acked += [delivery] * (kind is SettleKind.ACK and world.cluster_version() == NEWEST)
 
     def check_timeouts(self) -> None:
         now_s = self.world.loop.time()
@@ -183,23 +180,21 @@ def test_no_valid_settlement_is_rejected_and_no_timeout_is_missed(
     assert not [event for event in events if event["log_level"] == "error"]
 
 
-@pytest.mark.parametrize("is_upgraded", [False, True])
-def test_lease_without_a_grant_is_found_behind_other_tasks(tmp_path: Path, is_upgraded: bool) -> None:
+def test_lease_without_a_grant_is_found_behind_other_tasks(tmp_path: Path) -> None:
     """The settlements arrive before the scan has reached their leases, so they must wait for it."""
 
     async def play() -> None:
         world = World(tmp_path / "state", 1, 4)
         _, deliveries = await lease(world, 3, lease_ms=MAX_LEASE_MS, is_unary=True)
         await world.create([NewTask("n", tts_seconds=60)] * 2 * takeover.LEASES_PER_STEP)
-        if is_upgraded:
-            await world.execute_command(world.builder.raise_cluster_version(NEWEST))
+        await world.execute_command(world.builder.raise_cluster_version(NEWEST))
         world.depose(from_snapshot=True)
         tokens = [1 << SEQUENCE_BITS, *(delivery.token for delivery in deliveries)]
         kinds = [SettleKind.ACK, SettleKind.ACK, SettleKind.NACK, SettleKind.EXTEND]
         outcomes = await asyncio.gather(*map(settle, [world] * 4, tokens, kinds))
         assert outcomes == [SettleOutcome.STALE] + [SettleOutcome.DONE] * 3
         assert (read(world, deliveries[2]).lease_until_us or 0) > world.clock_us() + MAX_LEASE_MS * 999
-        world.depose(from_snapshot=is_upgraded)
+        world.depose(from_snapshot=True)
         assert await settle(world, tokens[1], SettleKind.ACK) is SettleOutcome.REPEATED
 
     run(play())
@@ -209,6 +204,7 @@ def test_session_resumes_held_leases_that_have_no_grant(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 1, 4)
         _, deliveries = await lease(world, 2, session=SESSION, stream=1)
+        await world.execute_command(world.builder.raise_cluster_version(NEWEST))
         world.depose(from_snapshot=True)
         held = frozenset(delivery.token for delivery in deliveries)
         assert not (await connect(world, "other", session=b"o" * 16, stream=1, held=held)).held

@@ -23,6 +23,7 @@ from raftcore.core.codec import encode_group
 from raftcore.core.errors import Busy, NotLeader, OutcomeUnknown, PayloadTooLarge, RaftError
 from raftcore.core.types import Entry, EntryKind, Index, Term
 from raftcore.replica import ReplicaLimits
+from tests.tasks.task_log import strip_newer_fields
 from z4sql.delivery.consumer import CloseReason, Consumer, Delivery, SessionClaim
 from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.delivery.leases import SettleResult, TaskLease
@@ -40,7 +41,7 @@ from z4sql.tasks.model import NewTask, Task, id_key
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FLAG_BY_CLOCK, Interruptions, read_header
-from z4sql.versions import NEWEST
+from z4sql.versions import NEWEST, OLDEST
 
 T = TypeVar("T")
 
@@ -241,6 +242,8 @@ class World:
             raise PayloadTooLarge
         if self.random.random() < self.busy_share:
             raise Busy
+        if self.cluster_version() < OLDEST:
+            command = strip_newer_fields(command)
         self._pending.append((command, done))
         self._schedule()
 

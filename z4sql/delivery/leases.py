@@ -372,7 +372,7 @@ class LeaseTable:
 
     def save_start(self, lease: TaskLease) -> None:
         """Replicate the start of a running attempt, if that has not been done."""
-        if lease.has_unsaved_start and self._context.builder.cluster_version() >= 5:
+        if lease.has_unsaved_start:
             self._submit(lease, Settlement(lease.task_key, lease.token, SettleKind.START), lambda *_: None)
 
     def _submit(self, lease: TaskLease, item: Settlement, done: SettleCallback) -> None:

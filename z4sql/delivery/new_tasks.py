@@ -62,12 +62,10 @@ class NewTaskLeases:
 
     def _lease(self, data: bytes) -> Collection[bytes]:
         """Lease the tasks of a create command, and return the namespaces in which some tasks may remain."""
-        command = pb.Command.FromString(data)
-        create = command.create_tasks
+        create = pb.Command.FromString(data).create_tasks
         task_keys = create.task_keys[:]
         if (
-            command.version < 5
-            or len(task_keys) > MAX_TASKS_PER_ROUND
+            len(task_keys) > MAX_TASKS_PER_ROUND
             or len(data) > _MAX_COMMAND_BYTES
             or _ANY_NAMESPACE in self._unleased
         ):

@@ -65,7 +65,7 @@ class HistoryKeeper:
         led_at_us, is_restart = 0, True
         while True:
             try:
-                if self._can_record():
+                if context.forwarding.is_ready_leader:
                     if is_restart:
                         # It is only known that the cluster still worked at its last write. After a crash,
                         # the state does not have that write until the log has been applied again.
@@ -77,9 +77,7 @@ class HistoryKeeper:
                         await self._lead()
                     finally:
                         led_at_us, is_restart = context.builder.monotonic_us(), False
-                elif context.forwarding.is_ready_leader or (
-                    context.host.leader() and not context.leadership.is_elected
-                ):
+                elif context.host.leader() and not context.leadership.is_elected:
                     gap_us = context.host.contact_gap_us() or 0
                     led_at_us, is_restart = context.builder.monotonic_us() - gap_us, False
             except Exception as error:
@@ -87,14 +85,11 @@ class HistoryKeeper:
                 _log.debug("history_not_recorded", reason=f"{type(error).__name__}: {error}")
             await asyncio.sleep(_POLL_S)
 
-    def _can_record(self) -> bool:
-        return self._context.forwarding.is_ready_leader and self._context.state.cluster_version() >= 5
-
     async def _lead(self) -> None:
         """Keep the history up to date until this peer is no longer the leader."""
         reader, check_at_s, expire_at_us = require_open(self._context.state.reader()), 0.0, 0
         recorded, self._delays = await asyncio.to_thread(_read_open_periods, reader), {}
-        while self._can_record():
+        while self._context.forwarding.is_ready_leader:
             if (started_s := time.monotonic()) >= check_at_s:
                 rows = await self._check(reader, recorded)
                 check_at_s = started_s + max(_CHECK_S, (time.monotonic() - started_s) * _IDLE_RATIO)

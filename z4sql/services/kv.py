@@ -231,8 +231,7 @@ class KeyValue:
         command.scope_request_id = command.bound_reads = True
 
         async def write(store: KvShard, left_s: float) -> R:
-            replicate_limit = self._builder.cluster_version() >= 5
-            return build_response(await store.write(command, left_s, replicate_limit=replicate_limit))
+            return build_response(await store.write(command, left_s, replicate_limit=True))
 
         sets = any(item.HasField("set") for item in (command, *command.batch.operations))
         return await self._serve_or_forward(rpc, request, context, write, sets=sets)

@@ -111,7 +111,7 @@ class LiveTables:
                 case _ if not patterns:
                     return LiveRows([])
                 case _:
-                    # A leader that runs 0.3.0 ignores the patterns, and so does any if there are too many.
+                    # The rows are also filtered here, because a request holds a limited number of patterns.
                     sent = patterns if len(patterns) <= MAX_ROW_PATTERNS else ()
                     rows, is_truncated = await self._fetch_from_leader(table, sent)
                     return LiveRows([row for row in rows if matches(row["namespace"])], is_truncated)
@@ -125,10 +125,7 @@ class LiveTables:
         request = pb.GetRowsRequest(table=table, allow_large=True, namespaces=patterns)
         call = LocalCall((), _TIMEOUT_S)
         response = await self._forwarding.run_on_leader(Rpc.GET_ROWS, self.get_rows, request, call)
-        rows = json.loads(response.rows)
-        # A leader that runs 0.3.0 does not report that it has reached a row limit.
-        may_be_cut = self._state.cluster_version() < 5 and len(rows) in (_MAX_LEASES, MAX_CONSUMER_ROWS)
-        return LiveRows(rows, response.is_truncated or may_be_cut)
+        return LiveRows(json.loads(response.rows), response.is_truncated)
 
     async def _backlog_rows(self, is_wanted: Callable[[str], bool]) -> list[Row]:
         rows: list[Row] = []

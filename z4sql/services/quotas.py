@@ -113,7 +113,7 @@ class Quotas:
         before = {field.name: n for field, n in self.read_all().get(name, pb.Quota()).ListFields()}
         is_measured = await execute(**limits)
         changed = compare(before, {field: None if n == NO_LIMIT else n for field, n in limits.items()})
-        if changed and self._builder.cluster_version() >= 5:
+        if changed:
             # These limits are in another shard than the history, so the two writes cannot be atomic.
             rows = [(name, "quota_changed", changed)]
             with suppress(CallError):

@@ -461,7 +461,7 @@ class CommandBuilder:
             occurrence: The schedule occurrence that the tasks belong to. If it is given, ``tasks`` may be
                 empty.
             batch_ids: For each task, the valid request ID of the batch that had only this task, or an empty
-                string. This requires cluster version 5, and cannot be combined with ``request_id``.
+                string. It cannot be combined with ``request_id``.
         """
         try:
             validate_request_id(request_id)
@@ -475,7 +475,7 @@ class CommandBuilder:
         task_keys: list[bytes] = []
         records: list[bytes] = []
         requested: list[bytes] = []
-        """The records without the origins of their tasks, which is how a 0.3.0 leader would build them."""
+        """The records without the origins of their tasks, because a retry may have a different origin."""
         delays: dict[int, bytes] = {}
         """The encoded delay of each task that has no explicit delivery time, by position.
 
@@ -549,7 +549,7 @@ class CommandBuilder:
         _add_tasks(command, task_keys, records, occurrence, has_lanes=any_lanes)
         if request_id:
             envelope.fingerprint = _batch_fingerprint(command, task_keys, requested, delays)
-            envelope.request_scope = _request_scope(envelope.version, prefixes.values())
+            envelope.request_scope = _request_scope(prefixes.values())
         if batch_ids:
             timings = [*map(delays.get, range(len(task_keys)), task_keys)]
             _add_batches(envelope, [batch_ids[at] for at in accepted], task_keys, timings, requested)
@@ -594,7 +594,7 @@ class CommandBuilder:
         prefixes = [task_key[:-TIME_BYTES] for task_key in task_keys]
         if request_id:
             envelope.fingerprint = _batch_fingerprint(command, timings, records, {})
-            envelope.request_scope = _request_scope(envelope.version, set(prefixes))
+            envelope.request_scope = _request_scope(set(prefixes))
         if batch_ids:
             _add_batches(envelope, batch_ids, task_keys, timings, records)
         etags = [etag(record).hex() for record in records] if with_etags else ()
@@ -620,7 +620,7 @@ class CommandBuilder:
         validate_request_id(request_id)
         validate_new_namespace(namespace, may_be_pattern=True)
         check_change(change)
-        scope = _request_scope(self.cluster_version(), [namespace_prefix(namespace.encode())])
+        scope = _request_scope([namespace_prefix(namespace.encode())])
         command = pb.SetNamespace(namespace=namespace, **change)  # type: ignore[arg-type]  # by name
         requested = command.SerializeToString(deterministic=True) if request_id else b""
         command.targets.extend(targets)
@@ -715,14 +715,12 @@ class CommandBuilder:
             max_tasks: The maximum number of tasks. `NO_LIMIT` removes the limit, and None leaves it
                 unchanged.
             max_bytes: The maximum total size of the tasks, with the same special values.
-            max_records: The maximum number of records, with the same special values. It requires cluster
-                version 5.
+            max_records: The maximum number of records, with the same special values.
 
         Raises:
             InvalidTask: If the name is invalid.
         """
         validate_new_namespace(namespace, may_be_pattern=True)
-        require(max_records is None or self.cluster_version() >= 5, "max_records requires cluster version 5")
         quota = pb.SetQuota(
             namespace=namespace, max_tasks=max_tasks, max_bytes=max_bytes, max_records=max_records
         )
@@ -737,7 +735,6 @@ class CommandBuilder:
 
         Each of ``rows`` consists of a namespace (empty for the whole cluster), a kind and the details.
         """
-        require(self.cluster_version() >= 5, "the history requires cluster version 5")
         command = pb.RecordChanges(expired=expired)
         for name, kind, detail in rows:
             command.entries.add(
@@ -816,7 +813,7 @@ def _add_batches(
 
     ``timings`` holds the key or the delay of each task, as in `_batch_fingerprint`.
     """
-    require(envelope.version >= 5 and not envelope.request_id, "these batches cannot be merged")
+    require(not envelope.request_id, "these batches cannot be merged")
     command = envelope.create_tasks
     contents = [record[REQUEST_FIELDS_OFFSET:] for record in records]
     for position, payload in command.payloads.items():
@@ -899,14 +896,13 @@ def digest(data: bytes) -> bytes:
     return blake2b(data, digest_size=FINGERPRINT_BYTES).digest()
 
 
-def _request_scope(cluster_version: int, parts: Iterable[bytes]) -> bytes:
+def _request_scope(parts: Iterable[bytes]) -> bytes:
     """Return a hash of the namespaces in a request. Request IDs are unique only within this scope.
 
     ``parts`` holds the key prefixes of the namespaces. The scope prevents one tenant's request IDs from
-    affecting another tenant's requests. Below cluster version 4, request IDs are global and the result is
-    empty.
+    affecting another tenant's requests.
     """
-    return digest(b"".join(sorted(parts))) if cluster_version >= 4 else b""
+    return digest(b"".join(sorted(parts)))
 
 
 def _merge_origin(task: NewTask, metadata_text: bytes) -> bytes:
@@ -922,7 +918,7 @@ def _merge_origin(task: NewTask, metadata_text: bytes) -> bytes:
 @lru_cache(_MAX_CACHED_SCOPES)
 def _namespace_scope(ns_prefix: bytes) -> bytes:
     """Return the `_request_scope` of a request for one namespace."""
-    return _request_scope(4, (ns_prefix,))
+    return _request_scope((ns_prefix,))
 
 
 def _delay(task: NewTask) -> bytes:
@@ -1001,7 +997,7 @@ class LifecycleCommands:
             owner=truncate_utf8(owner.encode(errors="replace"), MAX_LEASE_OWNER_BYTES),
             is_unary=is_unary,
             timeout_ms=timeout_ms,
-            report_start=report_start and self.cluster_version() >= 5,
+            report_start=report_start,
             has_new_tasks=has_new_tasks,
         )
         if session:
@@ -1031,9 +1027,9 @@ class LifecycleCommands:
             for position, step in enumerate(steps):
                 if step is not None:
                     command.steps[position].CopyFrom(step)
-        if any(starts) and self.cluster_version() >= 5:
+        if any(starts):
             command.started_us.extend(starts)
-        if not FAILING_KINDS.isdisjoint(kinds) and self.cluster_version() >= 5:
+        if not FAILING_KINDS.isdisjoint(kinds):
             for position, item in enumerate(items):
                 if item.kind in FAILING_KINDS:
                     report, failure = complete_report(item.error, item.report), command.failures[position]
@@ -1063,7 +1059,7 @@ class LifecycleCommands:
         if change.kind is ChangeKind.UPDATE:
             _fill_update(command, change)
         requested = command.SerializeToString(deterministic=True) if request_id else b""
-        scope = _request_scope(self.cluster_version(), [change.id_key[:-SUFFIX_BYTES]])
+        scope = _request_scope([change.id_key[:-SUFFIX_BYTES]])
         return self._command(
             request_id=request_id,
             fingerprint=digest(b"change" + requested) if request_id else b"",

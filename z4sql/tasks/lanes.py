@@ -19,9 +19,9 @@ group or batch has several lanes of the same name. Its *home* is stored under th
 namespace. It holds no tasks, but has the batch's counters and lists the *gates*. A gate is the lane that
 holds the tasks of one namespace. After each command, the home opens or closes a bounded number of gates.
 
-Clients of release 0.3.0 create groups without a scope. To preserve their order while an application is
-upgraded, such a group in ``shop.charge`` and that namespace's gate of ``shop.*`` with the same name are
-*twins*: they run one task at a time between them, in order.
+A typed task's group has no scope if its caller opts out, lacks access to the scope, or used release 0.3.0.
+Such a group in ``shop.charge`` and that namespace's gate of ``shop.*`` with the same name are *twins*: they
+run one task at a time between them, in order.
 
 The due-time index is divided into sections called *levels* (`z4sql.tasks.keys.level_prefix`). Heads are at
 level ``2 * priority + 1``, and tasks that have a priority but no lane are at level ``2 * priority``. All

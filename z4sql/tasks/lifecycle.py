@@ -107,7 +107,7 @@ class SettleKind(IntEnum):
     SNOOZE = 7
     """The task is postponed until ``at_us``. The attempt does not count."""
     START = 8
-    """The lease continues, and only `Settlement.started_us` is recorded. This requires cluster version 5."""
+    """The lease continues, and only `Settlement.started_us` is recorded."""
 
 
 FAILING_KINDS: Final = frozenset(
@@ -128,16 +128,13 @@ class Settlement(NamedTuple):
     progress: bytes | None = None
     """The progress to store in the task when its lease is extended, or None to leave it unchanged."""
     end: pb.AttemptEnd | None = None
-    """Additional changes to record for an unsuccessful attempt, such as a traceback.
-
-    This field requires cluster version 4.
-    """
+    """Additional changes to record for an unsuccessful attempt, such as a traceback."""
     started_us: int = 0
-    """The time at which the attempt started, or 0 to leave it unchanged. This requires cluster version 5."""
+    """The time at which the attempt started, or 0 to leave it unchanged."""
     report: FailureReport = NO_REPORT
-    """The details of a failed attempt, which are stored from cluster version 5 on."""
+    """The details of a failed attempt."""
     step: pb.Step | None = None
-    """The step to store with an extension or a snooze. This requires cluster version 5."""
+    """The step to store with an extension or a snooze."""
 
 
 class SettleOutcome(IntEnum):
@@ -240,7 +237,7 @@ class TaskChange:
         payload: The new payload for UPDATE, or None to leave it unchanged.
         unique_key: If given, the change applies to the task that most recently acquired this unique key, and
             ``id_key`` supplies only the namespace.
-        discard_steps: Whether REDRIVE deletes the task's steps. This requires cluster version 5.
+        discard_steps: Whether REDRIVE deletes the task's steps.
     """
 
     id_key: bytes
@@ -267,7 +264,7 @@ class RangeChange:
     states: frozenset[State] = frozenset()
     limit: int = MAX_RANGE_LIMIT
     suffixes: Sequence[bytes] = ()
-    """If not empty, only the tasks whose keys end in one of these are changed. This requires version 5."""
+    """If not empty, only the tasks whose keys end in one of these are changed."""
     discard_steps: bool = False
 
 

@@ -23,6 +23,7 @@ from z4sql.services.creation.creator import MAX_GATHERED_TASKS, Creator
 from z4sql.services.creation.forwarder import CreateResult
 from z4sql.services.creation.responses import BatchResponse
 from z4sql.tasks import accelerator
+from z4sql.tasks._pb.command_pb2 import Command
 from z4sql.tasks.keys import parse_id
 from z4sql.tasks.record import State
 from z4sql.tasks.requests import WINDOW_US
@@ -66,7 +67,7 @@ class Leader:
     """A real `Creator` and state machine, joined by a log that commits when the test says so."""
 
     def __init__(self, path: Path) -> None:
-        self.log, self.machine = TaskLog(cluster_version=4), opened(path)
+        self.log, self.machine = TaskLog(), opened(path)
         self.log.execute_command(self.machine, self.log.builder.set_quota("full", max_tasks=2))
         self.commands = 0
         self._proposed: list[tuple[bytes, Callable[[bytes], None]]] = []
@@ -124,12 +125,11 @@ class Leader:
         return self._numbers.setdefault(task_id, len(self._numbers)), parse_id(task_id)[0] if task_id else 0
 
 
-async def compare(rounds: Sequence[Round], upgrade_at: int) -> None:
+async def compare(rounds: Sequence[Round]) -> None:
     with tempfile.TemporaryDirectory() as directory:
         merging, separate = Leader(Path(directory, "merging")), Leader(Path(directory, "separate"))
         try:
-            for number, (calls, after_us, is_accelerated) in enumerate(rounds):
-                merging.log.cluster_version = 5 if number >= upgrade_at else 4
+            for calls, after_us, is_accelerated in rounds:
                 merging.log.now_us = separate.log.now_us = separate.log.now_us + after_us
                 expected = [outcome for call in calls for outcome in await separate.run([call])]
                 with patch.object(accelerator, "loops", accelerator.loops if is_accelerated else None):
@@ -156,25 +156,19 @@ def draw_rounds(draw: st.DrawFn) -> list[Round]:
 EVERY_TASK = [Call((number,), f"id {number}") for number in range(len(TASKS))]
 
 
-@given(draw_rounds(), st.integers(0, 2))
-@example([Round(EVERY_TASK), Round(EVERY_TASK), Round(EVERY_TASK[:4])], 1)
-@example([Round(EVERY_TASK * 2), *(Round([call]) for call in EVERY_TASK)], 0)
-@example([Round(EVERY_TASK[:4] * 2), Round(EVERY_TASK, is_accelerated=False)], 0)
-def test_concurrent_calls_have_the_outcomes_of_separate_version_4_commands(
-    rounds: list[Round], upgrade_at: int
-) -> None:
-    """Version 4 has one command per batch, as release 0.3.0 does, so it is the reference for every retry."""
-    asyncio.run(compare(rounds, upgrade_at))
+@given(draw_rounds())
+@example([Round(EVERY_TASK), Round(EVERY_TASK), Round(EVERY_TASK[:4])])
+@example([Round(EVERY_TASK * 2), *(Round([call]) for call in EVERY_TASK)])
+@example([Round(EVERY_TASK[:4] * 2), Round(EVERY_TASK, is_accelerated=False)])
+def test_concurrent_calls_have_the_outcomes_of_separate_commands(rounds: list[Round]) -> None:
+    """A call that runs alone has a command without merged batches, which is the reference for every retry."""
+    asyncio.run(compare(rounds))
 
 
-@pytest.mark.parametrize(("cluster_version", "commands"), [(4, 41), (5, 2)])
-async def test_batches_of_one_task_share_a_command_from_version_5(
-    tmp_path: Path, cluster_version: int, commands: int
-) -> None:
+async def test_batches_of_one_task_share_a_command(tmp_path: Path) -> None:
     leader = Leader(tmp_path)
-    leader.log.cluster_version = cluster_version
     outcomes = await leader.run([Call((1,), "first"), *[Call((0,), f"id {at // 2}") for at in range(40)]])
-    assert leader.commands == commands
+    assert leader.commands == 2
     assert outcomes[1::2] == outcomes[2::2]
     assert leader.machine.counts("a")[State.SCHEDULED] == 20
     leader.machine.close()
@@ -185,9 +179,13 @@ async def test_batches_of_one_task_share_a_command_from_version_5(
 async def test_buffer_is_limited_by_its_tasks_instead_of_its_requests(task: Task, size: int) -> None:
     """The buffered tasks are converted in one step of the event loop, which no client is charged for."""
     handled: list[object] = []
-    log, forwarding = TaskLog(cluster_version=4), SimpleNamespace(is_ready_leader=True)
+    log, forwarding = TaskLog(), SimpleNamespace(is_ready_leader=True)
     host = SimpleNamespace(on_apply=lambda _: None)
-    dispatcher: Any = SimpleNamespace(propose_create=lambda *item: handled.append(item))
+
+    def propose(data: bytes, _: object) -> None:
+        handled.extend([data] * (len(Command.FromString(data).create_tasks.records) // size))
+
+    dispatcher: Any = SimpleNamespace(propose_create=propose)
     creator = Creator(build_context(host=host, builder=log.builder, forwarding=forwarding), dispatcher)
     creator.create(TASKS[0].SerializeToString(), TASKS[0], handled.append)
     handled.clear()

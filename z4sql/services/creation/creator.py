@@ -204,7 +204,6 @@ class Creator:
             len(tasks) == 1
             and len(data) <= _MAX_TASK_BYTES
             and len(batch_id.encode()) <= MAX_REQUEST_ID_BYTES
-            and self._builder.cluster_version() >= 5
         )
         deadline_s = None if forward_s is None else time.monotonic() + forward_s
         batch = _PendingBatch(data, tasks, done, batch_id, request.with_etags, is_single, deadline_s)

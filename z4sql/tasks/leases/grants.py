@@ -9,13 +9,13 @@ A lease is open until it is settled or expires. A revoked lease (`z4sql.tasks.le
 open. After its last lease has ended, a grant is retained for as long as a request ID, so that a repeated ack
 can be recognized.
 
-Grants are stored since cluster version 5. At version 4, a replica has only the grants that it has applied
-since it started, and only in memory.
+Grants are stored since cluster version 5. A lease that an earlier version granted can still be open, and has
+no grant.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from itertools import repeat
@@ -28,8 +28,6 @@ from z4sql.tasks.requests import RequestTable, decode_result
 
 _MASK: Final = b"m"
 """The suffix that turns the key of a grant into the key of its bit mask."""
-_MAX_UNSTORED_ENDS: Final = 50_000
-"""The number of ended leases that a replica remembers at cluster version 4, to recognize repeated acks."""
 
 
 class Grant:
@@ -40,19 +38,17 @@ class Grant:
         first_token: The token of the first task. The other tokens follow consecutively.
         key: The storage key without its kind. It is the last token, so that a forward scan finds any token.
         full_mask: The value of ``open_mask`` if every lease is open.
-        open_mask: Bit N is set if the lease of task N is open. Only a stored grant maintains it.
-        is_stored: False if the grant exists only in this replica's memory.
+        open_mask: Bit N is set if the lease of task N is open.
     """
 
-    __slots__ = ("first_token", "full_mask", "is_stored", "key", "message", "open_mask")
+    __slots__ = ("first_token", "full_mask", "key", "message", "open_mask")
 
-    def __init__(self, message: pb.Grant, *, is_stored: bool = True) -> None:
+    def __init__(self, message: pb.Grant) -> None:
         count = len(message.suffixes) // SUFFIX_BYTES
         self.message = message
         self.first_token = message.first_token
         self.key = (self.first_token + count - 1).to_bytes(8)
         self.open_mask = self.full_mask = (1 << count) - 1
-        self.is_stored = is_stored
 
     @property
     def terms(self) -> pb.LeaseTerms:
@@ -86,16 +82,14 @@ class GrantTable:
     """The state machine's table of open leases, including changes that are not written yet.
 
     Attributes:
-        by_token: The grant of each open lease. It may lack leases that were granted at cluster version 4.
-        is_stored: True if the cluster version allows grants to be stored.
+        by_token: The grant of each open lease. It lacks leases that were granted at cluster version 4.
+        is_stored: False while log entries of a cluster version without grants are applied.
     """
 
     def __init__(self, requests: RequestTable) -> None:
         self.by_token: dict[int, Grant] = {}
         self.is_stored = False
         self._requests = requests
-        self._unstored_ends: OrderedDict[int, bytes] = OrderedDict()
-        """The task keys of the leases that ended most recently at cluster version 4, by token."""
         self._store: Store
         self._batch: Batch
 
@@ -116,7 +110,7 @@ class GrantTable:
             task_keys: The keys of the tasks.
             tokens: The token of each task, or 0 if it was not leased. Tokens increase by one per position.
         """
-        if not any(tokens):
+        if not (self.is_stored and any(tokens)):
             return
         ns_prefix = min(task_keys)[:-SUFFIX_BYTES]
         if not max(task_keys).startswith(ns_prefix):
@@ -129,14 +123,12 @@ class GrantTable:
             ns_prefix=ns_prefix,
             suffixes=b"".join([task_key[-SUFFIX_BYTES:] for task_key in task_keys]),
         )
-        grant = Grant(message, is_stored=self.is_stored)
+        grant = Grant(message)
         self.by_token.update(zip(tokens, repeat(grant)))
         if self.by_token.pop(0, None):
             grant.open_mask = sum(1 << position for position, token in enumerate(tokens) if token)
-        if grant.is_stored:
-            self._batch.put(GRANT + grant.key, message.SerializeToString())
-            if grant.open_mask != grant.full_mask:
-                self._put_mask(grant)
+            self._put_mask(grant)
+        self._batch.put(GRANT + grant.key, message.SerializeToString())
 
     def end(self, leases: Mapping[int, bytes], now_us: int) -> None:
         """Record that leases have ended. ``leases`` maps the token of each to the key of its task."""
@@ -144,9 +136,11 @@ class GrantTable:
         for token in leases:
             ended[self.by_token.pop(token, None)].append(token)
         for grant, tokens in ended.items():
-            if grant is None or not grant.is_stored:
-                for token in tokens:
-                    self._end_unstored(token, leases[token], now_us)
+            if grant is None:
+                for token in tokens if self.is_stored else ():
+                    ns_prefix, suffix = leases[token][:-SUFFIX_BYTES], leases[token][-SUFFIX_BYTES:]
+                    message = pb.Grant(first_token=token, ns_prefix=ns_prefix, suffixes=suffix)
+                    self._retain(Grant(message), now_us)
                 continue
             has_mask = grant.open_mask != grant.full_mask
             if len(tokens) < grant.open_mask.bit_count():
@@ -163,8 +157,6 @@ class GrantTable:
 
         This method is for leases that have ended. It reads only changes that have been written.
         """
-        if token in self._unstored_ends:
-            return self._unstored_ends[token]
         # A grant does not span log entries.
         lo, hi = token.to_bytes(8), (token | (1 << SEQUENCE_BITS) - 1).to_bytes(8) + b"\0"
         for kind in (ENDED_GRANT, GRANT):
@@ -184,16 +176,3 @@ class GrantTable:
         """Store a grant whose leases have all ended, until the window of request IDs is over."""
         data = grant.message.SerializeToString()
         self._requests.remember(self._batch, ENDED_GRANT + grant.key, now_us, b"", data)
-
-    def _end_unstored(self, token: int, task_key: bytes, now_us: int) -> None:
-        """Remember the task of a lease that was granted at cluster version 4.
-
-        Only some replicas know the grant of such a lease, so the writes must not depend on the grant.
-        """
-        if self.is_stored:
-            ns_prefix, suffix = task_key[:-SUFFIX_BYTES], task_key[-SUFFIX_BYTES:]
-            self._retain(Grant(pb.Grant(first_token=token, ns_prefix=ns_prefix, suffixes=suffix)), now_us)
-            return
-        self._unstored_ends[token] = task_key
-        if len(self._unstored_ends) > _MAX_UNSTORED_ENDS:
-            self._unstored_ends.popitem(last=False)

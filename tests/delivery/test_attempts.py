@@ -12,7 +12,7 @@ import pytest
 from tests.delivery.world import Listener, World, run
 from tests.tasks.audit import audit
 from z4sql.delivery.consumer import Delivery, SessionClaim
-from z4sql.delivery.leases import MAX_FREE_LOSSES, SUSPECT_LOSSES
+from z4sql.delivery.leases import MAX_FREE_LOSSES, SUSPECT_LOSSES, SettleRequest
 from z4sql.proto.failures import FailureReport
 from z4sql.tasks.lifecycle import ChangeKind, RangeChange, RangeKind, SettleKind, SettleOutcome
 from z4sql.tasks.model import MAX_DELIVER_AT_US, NewTask, Task, task_key_range
@@ -44,7 +44,7 @@ class Stream:
 
     async def settle(self, delivery: Delivery, kind: SettleKind, **options: Any) -> SettleOutcome:
         result = self._loop.create_future()
-        self.consumer.settle(delivery.token, kind, result.set_result, **options)
+        self.consumer.settle(SettleRequest(delivery.token, kind, **options), result.set_result)
         return (await result).outcome
 
 

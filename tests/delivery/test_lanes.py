@@ -12,6 +12,7 @@ import pytest
 from tests.delivery.world import Listener, World, run
 from tests.tasks.audit import audit
 from z4sql.delivery.consumer import Consumer, Delivery
+from z4sql.delivery.leases import SettleRequest
 from z4sql.proto.fields import Extra
 from z4sql.tasks.lanes import MAX_SWITCHED_GATES, all_lanes
 from z4sql.tasks.lifecycle import ChangeKind, SettleKind
@@ -72,7 +73,7 @@ class RecordingWorker:
         for name in (lane, "all"):
             self.running[name] -= 1
         kind = SettleKind.NACK if failed else SettleKind.ACK
-        self._consumer.settle(delivery.token, kind, done, delay_ms=500)
+        self._consumer.settle(SettleRequest(delivery.token, kind, delay_ms=500), done)
 
 
 def number(record: Record) -> int:

@@ -12,7 +12,7 @@ from tests.delivery.world import Listener, World, run
 from tests.tasks.audit import audit
 from tests.waiting import until
 from z4sql.delivery.consumer import Consumer, Delivery
-from z4sql.delivery.leases import SettleResult, TaskLease
+from z4sql.delivery.leases import SettleRequest, SettleResult, TaskLease
 from z4sql.tasks.due import DueReader
 from z4sql.tasks.events import EventKind
 from z4sql.tasks.lifecycle import SettleKind, Settlement, SettleOutcome, lease_outcome, settle_outcome
@@ -58,7 +58,7 @@ class ManualConsumer:
 
     async def settle(self, token: int, kind: SettleKind) -> SettleOutcome:
         settled: asyncio.Future[SettleResult] = self._world.loop.create_future()
-        self.consumer.settle(token, kind, settled.set_result)
+        self.consumer.settle(SettleRequest(token, kind), settled.set_result)
         return (await settled).outcome
 
 

@@ -21,7 +21,7 @@ import z4sql
 from tests.delivery.world import Listener, World, run
 from z4sql.delivery import due_queue, retention
 from z4sql.delivery.consumer import MAX_AUTO_RENEWAL_S, Delivery, SessionClaim
-from z4sql.delivery.leases import SUSPECT_LOSSES
+from z4sql.delivery.leases import SUSPECT_LOSSES, SettleRequest
 from z4sql.tasks.lifecycle import ChangeKind, RangeChange, RangeKind, SettleKind
 from z4sql.tasks.model import MAX_DELIVER_AT_US, NewTask, task_key_range
 from z4sql.tasks.namespaces import SettingsChange
@@ -209,7 +209,7 @@ async def extensions_of_a_busy_stream(world: World, size: int) -> AsyncIterator[
     await asyncio.sleep(0.5)
     yield
     for _ in range(ROUNDS):
-        client.consumer.settle(tokens[0], SettleKind.EXTEND, lambda _: None, lease_ms=2_000)
+        client.consumer.settle(SettleRequest(tokens[0], SettleKind.EXTEND, lease_ms=2_000), lambda _: None)
         client.consumer.begin(tokens[:1])
         await asyncio.sleep(0.5)
 

@@ -16,7 +16,7 @@ from tests.samples import more_seeds
 from tests.tasks.audit import audit
 from z4sql.delivery import attempts, revocations, takeover
 from z4sql.delivery.consumer import MAX_LEASE_MS, Consumer, Delivery, SessionClaim
-from z4sql.delivery.leases import TaskLease
+from z4sql.delivery.leases import SettleRequest, TaskLease
 from z4sql.delivery.sessions import FAILOVER_RECONNECT_TIMEOUT_S, RECONNECT_TIMEOUT_S
 from z4sql.tasks.keys import ENDED_GRANT, SEQUENCE_BITS
 from z4sql.tasks.lifecycle import ChangeKind, RangeChange, RangeKind, SettleKind, SettleOutcome
@@ -60,7 +60,7 @@ async def settle(
 ) -> SettleOutcome:
     """Settle a lease as the Settle call does, with only its token."""
     consumer, result = world.dispatcher.register(namespaces, "", Listener()), world.loop.create_future()
-    consumer.settle(token, kind, result.set_result, **options)
+    consumer.settle(SettleRequest(token, kind, **options), result.set_result)
     outcome: SettleOutcome = (await result).outcome
     consumer.leave()
     return outcome

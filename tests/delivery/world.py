@@ -26,7 +26,7 @@ from raftcore.replica import ReplicaLimits
 from tests.tasks.task_log import strip_newer_fields
 from z4sql.delivery.consumer import CloseReason, Consumer, Delivery, SessionClaim
 from z4sql.delivery.dispatcher import Dispatcher
-from z4sql.delivery.leases import SettleResult, TaskLease
+from z4sql.delivery.leases import SettleRequest, SettleResult, TaskLease
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.messages import encode_task, task_message
 from z4sql.tasks._pb import command_pb2
@@ -507,7 +507,7 @@ class Worker:
         if kind is SettleKind.ACK and world.random.random() < 0.8:
             consumer.acknowledge([delivery.token], lambda token, outcome: done(SettleResult(token, outcome)))
         else:
-            consumer.settle(delivery.token, kind, done, delay_ms=delay_ms, error="refused", lease_ms=0)
+            consumer.settle(SettleRequest(delivery.token, kind, delay_ms=delay_ms, error="refused"), done)
 
 
 class Caller(Worker):

@@ -17,14 +17,13 @@ from typing import Final, NamedTuple, Protocol
 from z4sql.delivery.context import DeliveryContext, decode_namespace
 from z4sql.delivery.leases import (
     LeaseTable,
+    SettleRequest,
     SettleResult,
     TaskLease,
     choose_timeout_ms,
 )
 from z4sql.delivery.processes import WorkerProcess
-from z4sql.proto.failures import NO_REPORT, FailureReport
 from z4sql.proto.fields import INCOMPATIBLE_PREFIX
-from z4sql.tasks._pb.command_pb2 import Step
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
 from z4sql.tasks.namespaces import ANY
@@ -481,58 +480,18 @@ class Consumer:
         self._listener.on_ready()
         return token in self.held
 
-    def settle(
-        self,
-        token: int,
-        kind: SettleKind,
-        done: Callable[[SettleResult], None],
-        *,
-        delay_ms: int | None = None,
-        lease_ms: int = 0,
-        error: str = "",
-        report: FailureReport = NO_REPORT,
-        result: bytes = b"",
-        progress: bytes | None = None,
-        step: Step | None = None,
-        running_ms: int = 0,
-    ) -> None:
-        """Settle the lease ``token``, or extend it if ``kind`` is EXTEND.
+    def settle(self, request: SettleRequest, done: Callable[[SettleResult], None]) -> None:
+        """Settle or extend a lease, and call ``done`` when the change is durable or has been rejected.
 
         The token is sufficient proof of ownership. A consumer can therefore also settle leases that were
         granted to other consumers or by earlier leaders, as long as they are in its namespaces.
-
-        Args:
-            token: The lease token.
-            kind: The operation to apply.
-            done: Called when the change is durable, or when it is rejected because the lease has ended.
-            delay_ms: The delay before the next attempt. If it is None, the namespace's backoff applies.
-            lease_ms: The new lease duration for EXTEND. If it is 0, the original duration applies.
-            error: The error message to record.
-            report: The details of the failure, which must be truncated.
-            result: The result to store for an ACK.
-            progress: The progress to store for EXTEND, or None to leave it unchanged.
-            step: The step to store for EXTEND or SNOOZE.
-            running_ms: The time since the task started, or 0 if the consumer does not report it.
         """
         self._record_contact()
-        if kind is SettleKind.EXTEND and (lease := self.held.get(token)) is not None:
+        if request.kind is SettleKind.EXTEND and (lease := self.held.get(request.token)) is not None:
             lease.last_contact_s = self._last_contact_s
-        elif kind is SettleKind.SNOOZE and error.startswith(INCOMPATIBLE_PREFIX):
-            self._record_incompatibility(token, error)
-        self._leases.settle(
-            self.namespaces,
-            token,
-            kind,
-            done,
-            delay_ms=delay_ms,
-            lease_ms=lease_ms,
-            error=error,
-            report=report,
-            result=result,
-            progress=progress,
-            step=step,
-            running_ms=running_ms,
-        )
+        elif request.kind is SettleKind.SNOOZE and request.error.startswith(INCOMPATIBLE_PREFIX):
+            self._record_incompatibility(request.token, request.error)
+        self._leases.settle(self.namespaces, request, done)
 
     def acknowledge(self, tokens: Sequence[int], done: Callable[[int, SettleOutcome], None]) -> None:
         """Acknowledge several leases, and call ``done`` with the token and outcome of each.
@@ -575,9 +534,8 @@ class Consumer:
         self._schedule_renewal(half_us)
 
     def _extend(self, lease: TaskLease, lease_ms: int = 0) -> None:
-        self._leases.settle(
-            self.namespaces, lease.token, SettleKind.EXTEND, _ignore_result, lease_ms=lease_ms
-        )
+        request = SettleRequest(lease.token, SettleKind.EXTEND, lease_ms=lease_ms)
+        self._leases.settle(self.namespaces, request, _ignore_result)
 
     def _record_contact(self) -> None:
         self.is_stalled, self._last_contact_s = False, self._loop.time()

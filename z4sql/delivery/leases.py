@@ -214,6 +214,34 @@ def choose_timeout_ms(first_ms: int, second_ms: int) -> int:
     return min(first_ms or second_ms, second_ms or first_ms)
 
 
+class SettleRequest(NamedTuple):
+    """A consumer's ack, nack or extension of a lease.
+
+    Attributes:
+        token: The lease token.
+        kind: The operation to apply.
+        delay_ms: The delay before the next attempt. If it is None, the namespace's backoff applies.
+        lease_ms: The new lease duration for EXTEND. If it is 0, the original duration applies.
+        error: The error message to record.
+        report: The details of the failure, which must be truncated.
+        result: The result to store for an ACK.
+        progress: The progress to store for EXTEND, or None to leave it unchanged.
+        step: The step to store for EXTEND or SNOOZE.
+        running_ms: The time since the task started, or 0 if the consumer does not report it.
+    """
+
+    token: int
+    kind: SettleKind
+    delay_ms: int | None = None
+    lease_ms: int = 0
+    error: str = ""
+    report: FailureReport = NO_REPORT
+    result: bytes = b""
+    progress: bytes | None = None
+    step: pb.Step | None = None
+    running_ms: int = 0
+
+
 class SettleResult(NamedTuple):
     """The result of an ack, a nack or a lease extension.
 
@@ -430,11 +458,9 @@ class LeaseTable:
             lease = self._leases.get(token)
             if lease is None or lease.consumer is not consumer:
                 # The lease is another consumer's, an earlier leader's, or unknown.
+                request = SettleRequest(token, _ACK)
                 self.settle(
-                    consumer.namespaces,
-                    token,
-                    SettleKind.ACK,
-                    lambda settled: done(settled.token, settled.outcome),
+                    consumer.namespaces, request, lambda settled: done(settled.token, settled.outcome)
                 )
                 continue
             lease.settling = True
@@ -447,55 +473,32 @@ class LeaseTable:
             self._settlements.add(item, ended)
 
     def settle(
-        self,
-        namespaces: Container[str],
-        token: int,
-        kind: SettleKind,
-        done: Callable[[SettleResult], None],
-        *,
-        delay_ms: int | None = None,
-        lease_ms: int = 0,
-        error: str = "",
-        report: FailureReport = NO_REPORT,
-        result: bytes = b"",
-        progress: bytes | None = None,
-        step: pb.Step | None = None,
-        running_ms: int = 0,
+        self, namespaces: Container[str], request: SettleRequest, done: Callable[[SettleResult], None]
     ) -> None:
-        """Apply the operation ``kind``, such as an ack, a nack or an extension, to the lease ``token``.
+        """Apply ``request`` to its lease, and call ``done`` with the result.
 
         ``namespaces`` are the namespaces that the caller may access. Tokens are easy to guess, so a token
         alone does not authorize the operation. If the lease belongs to any other namespace, the outcome is
         ``STALE``, as it is for a lease that has ended.
-
-        See `z4sql.delivery.consumer.Consumer.settle` for the other arguments.
         """
         if self._context.ended:
             return
+        token, kind = request.token, request.kind
         lease = self._leases.get(token) or self._find(token)
         if lease is None or decode_namespace(lease.task_key) not in namespaces:
-            retry = partial(
-                self.settle,
-                *(namespaces, token, kind, done),
-                delay_ms=delay_ms,
-                lease_ms=lease_ms,
-                error=error,
-                report=report,
-                result=result,
-                progress=progress,
-                step=step,
-            )
-            self._settle_unknown(namespaces, token, kind, done, retry)
+            self._settle_unknown(namespaces, request, done)
             return
-        if running_ms:
-            self.record_start(lease, self._context.builder.stamp_us() - running_ms * 1000)
-        item = Settlement(lease.task_key, token, kind, 0, error, result, progress, step=step)
+        if request.running_ms:
+            self.record_start(lease, self._context.builder.stamp_us() - request.running_ms * 1000)
+        item = Settlement(
+            lease.task_key, token, kind, 0, request.error, request.result, request.progress, step=request.step
+        )
         if kind is SettleKind.EXTEND:
-            at_us = self._context.builder.stamp_us() + (lease_ms * 1000 or lease.length_us)
+            at_us = self._context.builder.stamp_us() + (request.lease_ms * 1000 or lease.length_us)
             item = item._replace(at_us=at_us)
             lease.sent_s = lease.sent_s or self._loop.time()
         elif kind is not SettleKind.ACK:
-            item = self._plan_retry(lease, item._replace(report=report), delay_ms)
+            item = self._plan_retry(lease, item._replace(report=request.report), request.delay_ms)
 
         def ended(_: Settlement, outcome: SettleOutcome) -> None:
             if outcome is SettleOutcome.REJECTED:
@@ -526,19 +529,14 @@ class LeaseTable:
         return next(iter(self.inherit({token: task_key})), None)
 
     def _settle_unknown(
-        self,
-        namespaces: Container[str],
-        token: int,
-        kind: SettleKind,
-        done: Callable[[SettleResult], None],
-        retry: Callable[[], None],
+        self, namespaces: Container[str], request: SettleRequest, done: Callable[[SettleResult], None]
     ) -> None:
         """Respond to a settlement whose token is not that of a known, open lease in ``namespaces``.
 
         A rejection is final for the consumer, so it is delayed until the lease is certain to have ended. If
-        the takeover may still find the lease, ``retry`` is called later instead.
+        the takeover may still find the lease, the request is retried later instead.
         """
-        context = self._context
+        context, token, kind = self._context, request.token, request.kind
 
         def respond(outcome: SettleOutcome) -> None:
             context.observer.record_settled(kind.name.lower(), outcome, "", 1)
@@ -550,7 +548,7 @@ class LeaseTable:
             return
         task_key = context.state.grants().find_task_key(token)
         if task_key is None and self._undecided is not None and token not in self._leases:
-            self._undecided.setdefault(token, []).append(retry)
+            self._undecided.setdefault(token, []).append(partial(self.settle, namespaces, request, done))
             return
         outcome = SettleOutcome.STALE
         if kind is SettleKind.ACK and task_key is not None and decode_namespace(task_key) in namespaces:

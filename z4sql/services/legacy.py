@@ -25,7 +25,7 @@ from z4sql.delivery.consumer import (
     Delivery,
 )
 from z4sql.delivery.dispatcher import DeliveryNotRunning, Dispatcher
-from z4sql.delivery.leases import SettleResult, TaskLease
+from z4sql.delivery.leases import SettleRequest, SettleResult, TaskLease
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.auth import NAMESPACE_KEYS
@@ -304,7 +304,7 @@ class TaskStream:
             self._open[delivery.task_id] = delivery.token
         await self._context.write(encode_task(delivery))
         if self._next_ack is None and not consumer.closed:
-            consumer.settle(delivery.token, SettleKind.ACK, self._on_settled)
+            consumer.settle(SettleRequest(delivery.token, SettleKind.ACK), self._on_settled)
 
     async def _read(self, consumer: Consumer, next_ack: NextAck) -> None:
         while (ack := await next_ack()) is not None:
@@ -313,7 +313,7 @@ class TaskStream:
             if token is None:
                 _log.debug("unknown_task_acknowledged", namespace=namespace, task=task_id)
             elif not consumer.closed:
-                consumer.settle(token, SettleKind.ACK, self._on_settled)
+                consumer.settle(SettleRequest(token, SettleKind.ACK), self._on_settled)
 
     def _on_settled(self, _: SettleResult) -> None:
         self._consumer.add_credit(1)

@@ -16,9 +16,9 @@ from z4sql.delivery.consumer import (
     Consumer,
 )
 from z4sql.delivery.dispatcher import SLICE_S
-from z4sql.delivery.leases import SettleResult
+from z4sql.delivery.leases import SettleRequest, SettleResult
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.failures import NO_REPORT, FailureReport
+from z4sql.proto.failures import FailureReport
 from z4sql.proto.fields import (
     MAX_PROGRESS_BYTES,
     MAX_RESULT_BYTES,
@@ -152,7 +152,9 @@ class Settler:
             problem = f"has {len(ack.result)} bytes; the limit is {MAX_RESULT_BYTES}"
             self._reject(ack.lease_token, invalid("result", problem))
         elif ack.result or ack.running_ms:
-            self._settle(ack.lease_token, SettleKind.ACK, result=ack.result, running_ms=ack.running_ms)
+            self._settle(
+                SettleRequest(ack.lease_token, SettleKind.ACK, result=ack.result, running_ms=ack.running_ms)
+            )
         else:
             self._on_submitted(1)
             self._consumer.acknowledge((ack.lease_token,), self._on_acknowledged)
@@ -171,7 +173,7 @@ class Settler:
         ):
             self._reject(extension.lease_token, error)
         else:
-            self._settle(
+            request = SettleRequest(
                 extension.lease_token,
                 SettleKind.EXTEND,
                 lease_ms=lease_ms,
@@ -179,6 +181,7 @@ class Settler:
                 step=Step(name=extension.step, value=extension.step_value) if extension.step else None,
                 running_ms=extension.running_ms,
             )
+            self._settle(request)
 
     def _check_step(self, name: str, value: str) -> CallError | None:
         """Return the error for a step that no task could store, or None."""
@@ -204,32 +207,20 @@ class Settler:
         ):
             self._reject(nack.lease_token, rejection)
             return
-        error = nack.error[:MAX_LAST_ERROR_BYTES]
-        self._settle(
+        request = SettleRequest(
             nack.lease_token,
             kind,
             delay_ms=delay_ms,
-            error=error,
+            error=nack.error[:MAX_LAST_ERROR_BYTES],
             report=FailureReport(nack.traceback, nack.log, nack.error_type, nack.fingerprint).truncate(),
             step=Step(name=nack.step) if nack.step else None,
             running_ms=nack.running_ms,
         )
+        self._settle(request)
 
-    def _settle(
-        self,
-        token: int,
-        kind: SettleKind,
-        *,
-        delay_ms: int | None = None,
-        lease_ms: int = 0,
-        error: str = "",
-        report: FailureReport = NO_REPORT,
-        result: bytes = b"",
-        progress: bytes | None = None,
-        step: Step | None = None,
-        running_ms: int = 0,
-    ) -> None:
-        size_bytes = len(result) if step is None else step.ByteSize()
+    def _settle(self, request: SettleRequest) -> None:
+        step = request.step
+        size_bytes = len(request.result) if step is None else step.ByteSize()
 
         def on_settled(settled: SettleResult) -> None:
             self._pending_result_bytes -= size_bytes
@@ -237,19 +228,7 @@ class Settler:
 
         self._pending_result_bytes += size_bytes
         self._on_submitted(1)
-        self._consumer.settle(
-            token,
-            kind,
-            on_settled,
-            delay_ms=delay_ms,
-            lease_ms=lease_ms,
-            error=error,
-            report=report,
-            result=result,
-            progress=progress,
-            step=step,
-            running_ms=running_ms,
-        )
+        self._consumer.settle(request, on_settled)
 
     def _on_submitted(self, count: int) -> None:
         self.pending += count

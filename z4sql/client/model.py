@@ -29,12 +29,12 @@ from z4sql.proto.fields import (
     MAX_PAYLOAD_BYTES,
     MAX_REQUEST_ID_BYTES,
     MAX_RESULT_BYTES,
-    MAX_UNIQUE_FOR_MS,
     SETTINGS,
     TASK_FIELDS,
     TASK_OPTIONS,
     Field,
     FieldType,
+    find_option_problem,
 )
 
 MAX_UINT32 = (1 << 32) - 1
@@ -167,30 +167,12 @@ class NewTask:
         for name in ("namespace", *(row.attribute for row in TASK_OPTIONS if row.type is FieldType.NAME)):
             if re.search("[\x00-\x1f\x7f-\x9f]", getattr(self, name) or ""):
                 raise invalid(name, "must not contain control characters")
+        if violation := find_option_problem(request):
+            raise invalid(violation[0].removesuffix("_ms"), violation[1])
         due_at, expire_at = self.deliver_at, self.expire_at
         rules = (
             ("namespace", not self.namespace or self.namespace.endswith("*"), "must be a single namespace"),
             ("metadata", len(self.metadata) > MAX_METADATA_PAIRS, f"exceeds {MAX_METADATA_PAIRS} pairs"),
-            ("limit_key", self.limit_key and self.group, "cannot be combined with group"),
-            ("after_batch", self.batch and self.after_batch == self.batch, "must differ from batch"),
-            (
-                "scope",
-                self.scope and not (self.group or self.batch or self.after_batch),
-                "requires group, batch or after_batch",
-            ),
-            (
-                "scope",
-                self.scope and not (self.scope.endswith("*") and self.namespace.startswith(self.scope[:-1])),
-                f"must be a pattern that ends in * and matches {self.namespace!r}",
-            ),
-            ("unique_for", self.unique_for and not self.unique_key, "requires unique_key"),
-            ("unique_for", request.unique_for_ms > MAX_UNIQUE_FOR_MS, "must not exceed 10 years"),
-            ("on_existing", request.on_existing and not self.unique_key, "requires unique_key"),
-            (
-                "on_existing",
-                request.on_existing not in ("", "replace", "refuse"),
-                "must be one of skip, replace, refuse",
-            ),
             ("deliver_at", due_at and due_at < _EPOCH, "must not be before 1970"),
             ("expire_at", expire_at and expire_at < _EPOCH, "must not be before 1970"),
             ("expire_at", expire_at and due_at and expire_at <= due_at, "must be later than deliver_at"),

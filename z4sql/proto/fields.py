@@ -185,6 +185,30 @@ TASK_OPTIONS: Final = tuple(row for row in TASK_FIELDS if row.is_option)
 SCHEDULE_OPTIONS: Final = tuple(row for row in TASK_OPTIONS if row.is_in_schedules)
 
 
+def find_option_problem(task: Any) -> tuple[str, str] | None:
+    """Return the field and the problem of the first rule between options that `task` violates, or None.
+
+    `task` is a CreateTaskRequest, or the server's `NewTask`, which has the same names.
+    """
+    if task.group and task.limit_key:
+        return "limit_key", "cannot be combined with group; use only one, or set a limit on the namespace"
+    if task.after_batch and task.after_batch == task.batch:
+        return "after_batch", "must differ from batch, because a task cannot wait for itself"
+    if scope := task.scope:
+        if not (task.group or task.batch or task.after_batch):
+            return "scope", "requires group, batch or after_batch"
+        if not (scope.endswith("*") and task.namespace.startswith(scope[:-1])):
+            return "scope", f"must be a pattern that ends in * and matches {task.namespace!r}"
+    if task.unique_for_ms or task.on_existing:
+        if not task.unique_key:
+            return "unique_for_ms" if task.unique_for_ms else "on_existing", "requires unique_key"
+        if not 0 <= task.unique_for_ms <= MAX_UNIQUE_FOR_MS:
+            return "unique_for_ms", f"must be between 0 and 10 years, got {task.unique_for_ms} ms"
+        if task.on_existing not in ("", "skip", "replace", "refuse"):
+            return "on_existing", f"must be one of skip, replace, refuse, got {task.on_existing!r:.100}"
+    return None
+
+
 def format_json_object(members: Mapping[str, object]) -> str:
     """Format a flat object as MySQL does, with its keys sorted by length and then by their bytes."""
     keys = sorted(members, key=lambda key: (len(key.encode()), key))

@@ -30,7 +30,6 @@ from z4sql.proto.fields import (
     MAX_METADATA_PAIRS,
     MAX_PAYLOAD_BYTES,
     MAX_REQUEST_ID_BYTES,
-    MAX_UNIQUE_FOR_MS,
 )
 from z4sql.tasks import accelerator
 from z4sql.tasks._pb import command_pb2 as pb
@@ -99,10 +98,8 @@ from z4sql.tasks.record import (
     metadata_json,
     new_record,
 )
-from z4sql.tasks.unique_keys import OnExisting
 
 FINGERPRINT_BYTES = 16
-_ON_EXISTING = {kind.name.lower(): kind for kind in OnExisting}
 _DELAY = struct.Struct(">Q")
 _ONE_TASK = (1).to_bytes(4, "big")
 """The task count at the start of a batch's fingerprint input."""
@@ -497,13 +494,10 @@ class CommandBuilder:
                 text = check_sizes(task)
                 task_request_id = validate_request_id(task.request_id) if task.request_id else b""
                 extras, flags, in_lane = b"", 0, False
-                if (options := read_options(task)) != NO_OPTIONS:
+                if (options := read_options(task)) != NO_OPTIONS or task.unique_for_ms or task.on_existing:
                     extras = encode_extras(validate_extras(task, options, envelope.version))
                     flags = bool(task.batch) * FLAG_IN_BATCH | bool(task.after_batch) * FLAG_AWAITS_BATCH
                     in_lane = bool(task.priority or task.group or task.limit_key or flags)
-                unique = None
-                if task.unique_key or task.unique_for_ms or task.on_existing:
-                    unique = _unique_task(task)
             except InvalidTask as problem:
                 # The traceback would form a reference cycle with this frame. Collecting thousands of such
                 # cycles blocks the event loop.
@@ -529,7 +523,9 @@ class CommandBuilder:
             record = build_record(metadata_text=_merge_origin(task, text)) if task.origin else record
             any_by_clock |= by_clock
             any_lanes = any_lanes or in_lane
-            if unique is not None:
+            if task.unique_key:
+                on_existing = task.on_existing.upper() or "SKIP"
+                unique = pb.UniqueTask(on_existing=on_existing, period_us=task.unique_for_ms * 1_000)
                 command.unique_tasks[len(records)].CopyFrom(unique)
             if (request_id or batch_ids) and not by_clock:
                 delays[len(records)] = prefix + _delay(task)
@@ -827,29 +823,6 @@ def _add_batches(
     command.batches.request_ids.extend(request_ids)
     command.batches.scopes.extend(scopes)
     command.batches.fingerprints.extend(fingerprints)
-
-
-def _unique_task(task: NewTask) -> pb.UniqueTask:
-    """Validate and encode the unique key options of a task.
-
-    Raises:
-        InvalidTask: If an option is invalid, or is given without a unique key.
-    """
-    for name in ("unique_for_ms", "on_existing"):
-        if getattr(task, name) and not task.unique_key:
-            raise InvalidTask(name, "requires unique_key")
-    if not 0 <= task.unique_for_ms <= MAX_UNIQUE_FOR_MS:
-        raise InvalidTask(
-            "unique_for_ms", f"must be between 0 and {MAX_UNIQUE_FOR_MS} (10 years), got {task.unique_for_ms}"
-        )
-    if (on_existing := _ON_EXISTING.get(task.on_existing or "skip")) is None:
-        validate_name("on_existing", task.on_existing)
-        raise InvalidTask(
-            "on_existing", f"must be one of {', '.join(_ON_EXISTING)}, got {task.on_existing!r}"
-        )
-    return pb.UniqueTask(
-        on_existing=pb.UniqueTask.OnExisting.Name(on_existing), period_us=task.unique_for_ms * 1_000
-    )
 
 
 _CONFLICT = 2

@@ -21,6 +21,7 @@ from z4sql.proto.fields import (
     TASK_FIELDS,
     TASK_OPTIONS,
     FieldType,
+    find_option_problem,
 )
 from z4sql.tasks.attempts.failures import Failure, read_failures, read_fingerprint
 from z4sql.tasks.attempts.steps import Step, read_steps
@@ -211,22 +212,13 @@ def validate_extras(task: NewTask, options: Sequence[object], cluster_version: i
         InvalidTask: If one of them is invalid, or if two of them cannot be combined.
         UpgradeRequired: If one of them needs a newer cluster version.
     """
-    if task.group and task.limit_key:
-        raise InvalidTask(
-            "limit_key",
-            "cannot be combined with group; use only one of them, or set a limit on the namespace",
-        )
     extras: dict[int, bytes] = {}
     for name, extra, since, encode, limit in compress(_OPTIONS, options):
         if since > cluster_version:
             raise UpgradeRequired(name)
         extras[extra] = encode(name, getattr(task, name), limit)
-    if task.after_batch and task.after_batch == task.batch:
-        raise InvalidTask("after_batch", "must differ from batch, because a task cannot wait for itself")
-    if task.scope and not (task.group or task.batch or task.after_batch):
-        raise InvalidTask("scope", "requires group, batch or after_batch")
-    if task.scope and not (task.scope.endswith("*") and task.namespace.startswith(task.scope[:-1])):
-        raise InvalidTask("scope", f"must be a pattern that ends in * and matches {task.namespace!r}")
+    if violation := find_option_problem(task):
+        raise InvalidTask(*violation)
     return extras
 
 

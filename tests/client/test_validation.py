@@ -1,0 +1,46 @@
+"""Tests that the client's validation of a new task agrees with the server's."""
+
+from __future__ import annotations
+
+from itertools import product
+
+import pytest
+
+from tests.tasks.task_log import TaskLog
+from z4sql.client import InvalidArgument, NewTask
+from z4sql.proto import z4_pb2 as pb
+from z4sql.services.creation.creator import build_command
+from z4sql.services.creation.responses import rejection_error
+
+pytestmark = pytest.mark.fast
+
+CHOICES = {
+    "group": ("", "g"),
+    "limit_key": ("", "k"),
+    "batch": ("", "b"),
+    "after_batch": ("", "b", "c"),
+    "scope": ("", "a.*", "b.*", "a.n"),
+    "unique_key": ("", "u"),
+    "unique_for": (None, 1, 11 * 366 * 86_400),
+    "on_existing": ("skip", "refuse", "unknown"),
+}
+
+
+def test_client_and_server_reject_the_same_combinations_of_options() -> None:
+    builder, rejected_fields = TaskLog().builder, set()
+    for values in product(*CHOICES.values()):
+        task = NewTask("a.n", **dict(zip(CHOICES, values, strict=True)))
+        batch = pb.CreateTasksRequest(tasks=[task.to_request()])
+        command = build_command(builder, batch.SerializeToString(), batch.tasks, with_etags=False)
+        if not command.invalid:
+            task.validate()
+            continue
+        expected = rejection_error(command.invalid[0])
+        with pytest.raises(InvalidArgument) as raised:
+            task.validate()
+        assert (raised.value.reason, raised.value.field) == (
+            expected.reason,
+            expected.field.removesuffix("_ms"),
+        )
+        rejected_fields.add(expected.field)
+    assert rejected_fields == {"limit_key", "after_batch", "scope", "unique_for_ms", "on_existing"}

@@ -15,7 +15,7 @@ from google.protobuf.empty_pb2 import Empty
 
 from tests.cli.runner import run_cli
 from tests.client.breaking_proxy import BreakingProxy
-from tests.system.releases import run_source, source_of
+from tests.system.releases import LAST, run_source, source_of
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.base.errors import USAGE
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
@@ -49,7 +49,7 @@ def two_clusters(directory: Path, release: str = "") -> Iterator[list[PeerProces
         yield local.peers
 
 
-@pytest.fixture(scope="module", params=["", pytest.param("0.3.0", marks=pytest.mark.long)])
+@pytest.fixture(scope="module", params=["", pytest.param(LAST, marks=pytest.mark.long)])
 def peers(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[list[PeerProcess]]:

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.client.breaking_proxy import BreakingProxy
-from tests.system.releases import run_source, source_of
+from tests.system.releases import LAST, run_source, source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask, TaskFailed
@@ -122,7 +122,7 @@ def test_typescript_worker_behaves_like_the_python_worker(cluster: TestCluster, 
 @pytest.mark.long
 def test_typescript_worker_runs_tasks_on_the_previous_release(package: Path, tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(1), sql=False) as previous:
-        run_source(previous.peers[0], source_of("0.3.0", tmp_path))
+        run_source(previous.peers[0], source_of(LAST, tmp_path))
         previous.form()
         address = previous.peers[0].service_address
         argv = ["node", "typescript_worker.mjs", address]

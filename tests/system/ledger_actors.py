@@ -421,7 +421,6 @@ class _UnaryDelivery(Delivery):
         settlement = await self._call(extensions=[extension])
         if settlement.status == StatusCode.FAILED_PRECONDITION.value[0]:
             return Told.STALE
-        # A leader of release 0.3.0 extends the lease and ignores the step.
         return Told.DONE if settlement.step == name else Told.UNKNOWN
 
     async def _extend(self, lease_ms: int, progress: str | None = None) -> Told:

@@ -20,6 +20,7 @@ from z4sql.cli import z4
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask
 from z4sql.proto import z4_pb2 as pb
+from z4sql.versions import RELEASES
 
 pytestmark = pytest.mark.system
 
@@ -157,11 +158,13 @@ def test_archiver_ignores_forged_records_that_0_2_0_stored(tmp_path: Path) -> No
             set_archive(peer, namespace, f"file://{root}", foreign_names(namespace, outside)[number])
         assert set_archive(peer, "secret", SECRET_URL).location == SECRET_URL
         peer.stop()
-        run_source(peer, source_of("0.3.0", tmp_path))
-        cluster.form()
-        with Client([peer.service_address]) as client:
-            wait_for(lambda: client.cluster_info().cluster_version == 4, "cluster version 4")
-        peer.stop()
+        for release in RELEASES[2:-1]:
+            run_source(peer, source_of(release.name, tmp_path))
+            cluster.form()
+            with Client([peer.service_address]) as client:
+                wanted = release.cluster_version
+                wait_for(lambda wanted=wanted: client.cluster_info().cluster_version == wanted, "the upgrade")
+            peer.stop()
         run_source(peer, ROOT)
         cluster.form()
         assert run_archiver(peer, root, "--once", *tenants) == 0

@@ -14,7 +14,7 @@ from tests.metrics import sample_metrics
 from tests.system.acknowledged import tasks_of
 from tests.system.disks import flip_byte, newest_wal
 from tests.system.peers import FaultyCluster, FaultyPeer, info_of, readiness
-from tests.system.releases import ROOT, run_source, source_of
+from tests.system.releases import LAST, ROOT, run_source, source_of
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
 from z4sql.cli import z4t
 from z4sql.client import Client, OutcomeUnknown, Unavailable
@@ -192,7 +192,7 @@ def test_single_peer_refuses_a_damaged_log_and_continues_after_recover(
 
 @pytest.mark.long
 def test_log_is_shared_with_the_previous_release_across_upgrade_and_rollback(tmp_path: Path) -> None:
-    previous = source_of("0.3.0", tmp_path)
+    previous = source_of(LAST, tmp_path)
     with FaultyCluster(tmp_path / "cluster") as cluster:
         for peer in cluster.members:
             run_source(peer, previous)

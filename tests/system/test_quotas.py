@@ -1,4 +1,4 @@
-"""Tests quotas, request IDs and overdue schedules that release 0.2.0 stored, after two upgrades."""
+"""Tests quotas, request IDs and overdue schedules that release 0.2.0 stored, after each later upgrade."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.cluster.members import EQUAL, check
 from z4sql.client import Client, Quota, QuotaExceeded
 from z4sql.proto import z4_pb2 as pb
-from z4sql.versions import NEWEST
+from z4sql.versions import RELEASES
 
 pytestmark = pytest.mark.system
 
@@ -57,10 +57,12 @@ def test_tenants_are_isolated_with_data_from_release_0_2_0(tmp_path: Path) -> No
         version = int(subprocess.check_output([sys.executable, "-c", WRITER, *endpoints], env=environment))
         first = create_batch(cluster.leader(), "a_jobs").task_id
         with Client(endpoints, timeout_s=HANG_TIMEOUT_S) as client:
-            for source, expected_version in ((source_of("0.3.0", tmp_path), 4), (ROOT, NEWEST)):
+            for release in RELEASES[2:]:
+                source = ROOT if release is RELEASES[-1] else source_of(release.name, tmp_path)
                 for peer in cluster.members:
                     restart_with(cluster, peer.name, source)
-                wait_for(lambda wanted=expected_version: versions_of(cluster) == {wanted}, "the new version")
+                wanted = {release.cluster_version}
+                wait_for(lambda wanted=wanted: versions_of(cluster) == wanted, "the new version")
 
             client.quotas.set("a_*", max_tasks=5_001)
             leader = cluster.leader()

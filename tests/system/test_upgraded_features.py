@@ -90,6 +90,7 @@ class Load:
             with Client(self._addresses, timeout_s=HANG_TIMEOUT_S) as client:
                 results = {key: client.wait("load", key, timeout_s=HANG_TIMEOUT_S) for key in self._created}
                 assert results == self._created
+                assert all(client.get("load", key).last_step == "decode" for key in results)
                 assert {task.id for task in client.list("load")} == results.keys()
 
     def wait_for_progress(self) -> None:
@@ -106,7 +107,7 @@ class Load:
     def _handle(self, task: Task) -> bytes:
         current_attempt().report_progress("started")
         self._handled.append(task.payload)
-        return task.payload
+        return current_attempt().step("decode", task.payload.decode).encode()
 
     def _produce(self) -> None:
         with Client(self._addresses, timeout_s=HANG_TIMEOUT_S) as client:
@@ -122,12 +123,14 @@ class Load:
                 await asyncio.sleep(0.1)
 
 
-def check_new_options_are_rejected(cluster: FaultyCluster) -> None:
-    """Check that no peer of either release ignores an option that needs the newest cluster version."""
-    for address in addresses_of(cluster):
-        with Client(address, timeout_s=HANG_TIMEOUT_S) as client, pytest.raises(PreconditionFailed) as raised:
-            client.quotas.set("rejected*", max_tasks=1, max_keys=1)
-        assert (raised.value.reason, raised.value.field) == ("UPGRADE_INCOMPLETE", "max_keys")
+def check_options(cluster: FaultyCluster) -> None:
+    """Check that the peers of both releases accept the previous release's options, and reject newer ones."""
+    for count, address in enumerate(addresses_of(cluster), start=1):
+        with Client(address, timeout_s=HANG_TIMEOUT_S) as client:
+            assert client.quotas.set("accepted*", max_keys=count).max_keys == count
+            with pytest.raises(PreconditionFailed) as raised:
+                list(client.list("load", linearizable=True))
+        assert (raised.value.reason, raised.value.field) == ("UPGRADE_INCOMPLETE", "linearizable")
 
 
 @contextmanager
@@ -188,10 +191,11 @@ def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
                 restart_with(cluster, peer.name, ROOT)
                 load.wait_for_progress()
                 assert versions_of(cluster) <= {0, OLDEST}
-            check_new_options_are_rejected(cluster)
+            check_options(cluster)
             lease(cluster, "hung")
             restart_with(cluster, leader.name, ROOT)
             wait_for(lambda: versions_of(cluster) == {NEWEST}, "the newest cluster version")
+            assert list(client.list("load", linearizable=True))
             settle(cluster, "extensions", token)
             # The next leader can learn of the old leases only from the state.
             restart_with(cluster, cluster.leader().name, ROOT)
@@ -202,7 +206,6 @@ def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
             for namespace in ("python", "old", "json"):
                 assert wait_for_task(client, namespace, "done").attempts == 1
             assert "timed out" in wait_for_task(client, "hung", "dead").last_error
-            assert client.quotas.set("accepted*", max_keys=1).max_keys == 1
         assert [path.read_text() for path in starts] == ["started\n"] * 2
         assert check(cluster.leader().service_address, HANG_TIMEOUT_S) == EQUAL
 
@@ -293,18 +296,13 @@ def use_limits_and_schedules(client: Client, leader: FaultyPeer) -> None:
     assert client.schedules.pause("skipping").skipped["waiting"] > 0
 
 
-def read_state(cluster: FaultyCluster, **masked: object) -> dict[str, object]:
-    """Return the tasks, settings and schedule history of `NAMESPACES`, once all replicas are equal.
-
-    `masked` replaces fields of the tasks.
-    """
+def read_state(cluster: FaultyCluster) -> dict[str, object]:
+    """Return the tasks, settings and schedule history of `NAMESPACES`, once all replicas are equal."""
     assert check(cluster.leader().service_address, HANG_TIMEOUT_S) == EQUAL
     state: dict[str, object] = {}
     with Client(addresses_of(cluster), timeout_s=HANG_TIMEOUT_S) as client:
         for name in NAMESPACES:
-            state[f"tasks of {name}"] = [
-                replace(client.get(name, task.id), **masked) for task in client.list(name)
-            ]
+            state[f"tasks of {name}"] = [client.get(name, task.id) for task in client.list(name)]
             # Each peer refreshes the number of due tasks in the background.
             state[f"settings of {name}"] = replace(client.namespaces.get(name), due_tasks=0)
         state["limit"] = client.namespaces.limit("limited", "key")
@@ -349,9 +347,7 @@ def test_stored_features_survive_an_upgrade_a_failover_and_a_restore(tmp_path: P
         for peer in cluster.members:
             restart_with(cluster, peer.name, ROOT)
         wait_for(lambda: versions_of(cluster) == {NEWEST}, "the newest cluster version")
-        # The new release derives these fields from the last error.
-        assert read_state(cluster, error_fingerprint="", failures=()) == state
-        state = read_state(cluster)
+        assert read_state(cluster) == state
 
         leader = cluster.leader()
         leader.kill()

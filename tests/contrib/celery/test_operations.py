@@ -20,8 +20,8 @@ from celery.exceptions import TimeLimitExceeded
 from celery.result import AsyncResult
 
 from tests.contrib.celery import application as tasks
-from tests.contrib.celery.application import ROOT, Shop, add, echo, flaky, read_lines, run_worker, total
-from tests.system.releases import source_of
+from tests.contrib.celery.application import Shop, add, echo, flaky, read_lines, run_worker, total
+from tests.system.releases import LAST, source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.arguments import format_arguments
 from z4sql.client import change_reason
@@ -375,11 +375,8 @@ def test_callback_is_sent_after_its_worker_was_lost(idle_shop: Shop, monkeypatch
 
 def test_releases_continue_each_others_chords_and_retries(idle_shop: Shop, tmp_path: Path) -> None:
     """The old worker consumes the default queue. The new one consumes it at first, and then another queue."""
-    shop, source = idle_shop, source_of("0.3.0", tmp_path)
+    shop, source = idle_shop, source_of(LAST, tmp_path)
     shutil.rmtree(source / "tests")
-    shutil.copy(
-        ROOT / "z4sql/contrib/kombu_scheme.py", source / "z4sql/contrib"
-    )  # The installed entry point.
     with run_worker(shop.url, tmp_path / "new", "--pool=threads", "--hostname=new"):
         retried = flaky.delay(1, path=str(tmp_path / "records"))
         wait_for(lambda: read_lines(tmp_path / "records"))
@@ -388,16 +385,14 @@ def test_releases_continue_each_others_chords_and_retries(idle_shop: Shop, tmp_p
         with run_worker(shop.url, tmp_path / "old", "--pool=solo", "--queues=celery", source=source):
             mixed = chord([echo.s(1), echo.s(2).set(queue="other"), echo.s(3)])(echo.s())
             failed = chord([tasks.fail.s("ana"), echo.s(2).set(queue="other")])(echo.s())
-            # The old worker starts this chord, and polls it.
-            polled = (echo.s(1) | chord([add.s(1).set(queue="other"), add.s(2)], total.s())).delay()
+            # The old worker starts this chord.
+            nested = (echo.s(1) | chord([add.s(1).set(queue="other"), add.s(2)], total.s())).delay()
             assert mixed.get(HANG_TIMEOUT_S) == [1, 2, 3]
             assert "no user ana" in str(wait_for_result(failed, "FAILURE"))
-            assert polled.get(HANG_TIMEOUT_S) == 5
+            assert nested.get(HANG_TIMEOUT_S) == 5
             assert retried.get(HANG_TIMEOUT_S)[0] == 1
             assert len(shop.find_tasks(retried)) == 1
             assert tasks.measure.delay(["a" * 2_000_000]).get(HANG_TIMEOUT_S) == 2_000_000
-            too_large = echo.delay(os.urandom(1_300_000).hex())
-            assert "not a kombu message" in shop.wait_for_states(too_large, "dead").last_error
     names = [task.metadata["task"] for task in shop.client.list(shop.namespace)]
     assert names.count("total") == 1
-    assert "celery.chord_unlock" in names
+    assert "celery.chord_unlock" not in names

@@ -52,7 +52,7 @@ LAYERS = {
     "tasks": "raftcore versions times urls proto",
     "changefeed": "h2rpc raftcore tasks",
     "runtime": "raftcore versions tasks",
-    "client": "urls proto",
+    "client": "versions urls proto",
     "contrib": "",
     "contrib.celery": "versions proto client contrib",
     "contrib.django": "client",

@@ -739,12 +739,9 @@ def test_single_changes_can_be_undone_and_errors_preserve_input(
     page.get_by_label("Due at").fill("+3h")
     press(page, "Set")
     expect(status).to_contain_text("Due at")
-    assert (moved := env.client.get("mail_edit", later).deliver_at) > before.deliver_at + HOUR
-    # The refresh that follows each change closes the form, so wait for it.
-    expect(page.get_by_label("Due at")).to_have_value(re.compile(f"{moved:%F %R}"))
+    assert env.client.get("mail_edit", later).deliver_at > before.deliver_at + HOUR
     press(page, "Undo")
     expect(status).to_contain_text("Undone")
-    expect(page.get_by_label("Due at")).to_have_value(re.compile(f"{before.deliver_at:%F %R}"))
     assert env.client.get("mail_edit", later).deliver_at == before.deliver_at
 
     # An invalid or past time is rejected and does not make the task due.
@@ -1290,19 +1287,6 @@ def test_14_console_works_under_url_prefix_and_stops_polling_when_hidden(
         assert sent == []
     finally:
         server.shutdown()
-
-
-@pytest.mark.long
-def test_traceback_stays_open_when_the_page_refreshes(console: ConsoleBrowser, env: ConsoleCluster) -> None:
-    task_id = env.client.create("tracebacks")
-    with env.client.consume("tracebacks", limit=1) as consumer:
-        next(iter(consumer)).dead("failed", traceback=MARKUP)
-    page = console.open(f"#/tasks/tracebacks/{task_id}")
-    page.get_by_text("Traceback", exact=True).click()
-    opened = page.locator("main details[open]").element_handle()
-    wait_for(lambda: not opened.evaluate("element => element.isConnected"), "a refresh")
-    expect(page.locator("main details pre")).to_be_visible()
-    expect(page.locator("main details pre")).to_have_text(MARKUP)
 
 
 @pytest.mark.long

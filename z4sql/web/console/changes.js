@@ -58,7 +58,11 @@ export const changesPanel = (title, where, params, emptyText) =>
         [title, sqlLink(rows.sql, "quiet")],
         describeShown(rows, "the latest of each kind"),
         rows.length
-          ? table(["Time", ["Change", "truncated"], ["User and reason", "truncated"]], rows.map(cells))
+          ? table(
+              ["Time", ["Change", "truncated"], ["User and reason", "truncated"]],
+              rows.map(cells),
+              rows.map(({ at, kind }) => `${at} ${kind}`),
+            )
           : placeholder(emptyText),
       ),
     renderError: unavailablePanel(title),

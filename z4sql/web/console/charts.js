@@ -1,6 +1,7 @@
 // SVG charts. Delivered tasks are drawn as solid bars, and tasks that are still due as outlined bars.
 
 import { svgElement, h } from "./dom.js";
+import { displayed } from "./patch.js";
 import { formatTime, formatCount, formatDay, formatHour, formatDuration } from "./times.js";
 
 const MIN_DRAG_PX = 4,
@@ -95,9 +96,23 @@ export function taskHistogram({ bars, from, to }, { widthRatio: fraction = 1, he
     y = (n) => base - (n / top) * (base - 20);
   const sum = (kind) => bars.reduce((all, bar) => all + bar[kind], 0);
   const description = `${formatCount(sum("done"))} tasks done, ${formatCount(sum("due"))} due, ${formatCount(sum("failing"))} failing, ${formatCount(sum("dead"))} dead`;
+  const step = (to - from) / bars.length,
+    selection = svgElement("rect", { y: 18, height: base - 18, width: 0, class: "selection" });
+  const selectable =
+    onSelect &&
+    rangeSelectionAttributes(
+      selection,
+      (at) => Math.min(to, Math.max(from, from + ((at * width - left) / (width - left - 6)) * (to - from))),
+      x,
+      (a, b) => {
+        if (x(b) - x(a) > MIN_DRAG_PX) return onSelect(a, b);
+        const barStart = from + Math.floor((a - from) / step) * step;
+        onSelect(barStart, barStart + step);
+      },
+    );
   const svg = svgElement(
     "svg",
-    { height, viewBox: `0 0 ${width} ${height}`, role: "img", "aria-label": description },
+    { height, viewBox: `0 0 ${width} ${height}`, role: "img", "aria-label": description, ...selectable },
     hatchPattern(),
   );
   for (let n = 0; n <= top; n += line)
@@ -105,8 +120,7 @@ export function taskHistogram({ bars, from, to }, { widthRatio: fraction = 1, he
       svgElement("line", { x1: left, x2: width - 6, y1: y(n), y2: y(n), class: "grid" }),
       n ? label(left - 7, y(n) + 4, abbreviate(n), "end") : "",
     );
-  const step = (to - from) / bars.length,
-    barWidth = Math.max(1.5, x(from + step) - left - 1.5);
+  const barWidth = Math.max(1.5, x(from + step) - left - 1.5);
   bars.forEach((bar, at) => {
     let barTop = base;
     for (const [kind, variant] of BAR_STYLES) {
@@ -149,18 +163,7 @@ export function taskHistogram({ bars, from, to }, { widthRatio: fraction = 1, he
       svgElement("line", { x1: x(now), x2: x(now), y1: 12, y2: base, class: "now" }),
       label(x(now), 8, "now", "middle", "strong"),
     );
-  if (onSelect)
-    enableRangeSelection(
-      svg,
-      (at) => Math.min(to, Math.max(from, from + ((at * width - left) / (width - left - 6)) * (to - from))),
-      x,
-      base,
-      (a, b) => {
-        if (x(b) - x(a) > MIN_DRAG_PX) return onSelect(a, b);
-        const barStart = from + Math.floor((a - from) / step) * step;
-        onSelect(barStart, barStart + step);
-      },
-    );
+  svg.append(selection);
   const steps = [6e4, 3e5, 6e5, 18e5, 36e5, 72e5, 216e5, 432e5, 864e5, 1728e5, 6048e5];
   const tick = steps.find((item) => (to - from) / item <= Math.min(8, width / 70)) ?? (to - from) / 4;
   for (let at = Math.ceil((from + tick / 3) / tick) * tick; at < to - tick / 4; at += tick)
@@ -216,30 +219,29 @@ export function timeline(marks, from, to) {
   return h("figure", { class: "chart" }, svg);
 }
 
-function enableRangeSelection(svg, timeAt, x, base, onSelect) {
-  const selection = svgElement("rect", { y: 18, height: base - 18, width: 0, class: "selection" });
+// The time at which the current drag started. A refresh during the drag replaces the event handlers.
+let dragStart = null;
+// Return the attributes of a chart on which the user can drag over a time range, which `selection` then highlights.
+function rangeSelectionAttributes(selection, timeAt, x, onSelect) {
   const at = (event) => {
-    const { left, width } = svg.getBoundingClientRect();
+    const { left, width } = event.currentTarget.getBoundingClientRect();
     return timeAt((event.clientX - left) / width);
   };
-  let dragStart = null;
-  svg.append(selection);
-  svg.classList.add("selectable");
-  svg.addEventListener("pointerdown", (event) => {
-    dragStart = at(event);
-    svg.setPointerCapture(event.pointerId);
-  });
-  svg.addEventListener("pointermove", (event) => {
-    if (dragStart === null) return;
-    const [a, b] = [dragStart, at(event)].sort((one, other) => one - other);
-    selection.setAttribute("x", x(a));
-    selection.setAttribute("width", x(b) - x(a));
-  });
-  svg.addEventListener("pointerup", (event) => {
-    const [a, b] = [dragStart, at(event)].sort((one, other) => one - other);
-    dragStart = null;
-    onSelect(a, b);
-  });
+  const range = (event) => [dragStart, at(event)].sort((one, other) => one - other);
+  return {
+    class: "selectable",
+    onpointerdown: (event) => {
+      dragStart = at(event);
+      event.currentTarget.setPointerCapture(event.pointerId);
+    },
+    onpointermove: (event) => {
+      if (!event.currentTarget.hasPointerCapture(event.pointerId)) return;
+      const [a, b] = range(event);
+      displayed(selection).setAttribute("x", x(a));
+      displayed(selection).setAttribute("width", x(b) - x(a));
+    },
+    onpointerup: (event) => event.currentTarget.hasPointerCapture(event.pointerId) && onSelect(...range(event)),
+  };
 }
 
 export function sparkline({ bars, from, to }) {

@@ -22,7 +22,7 @@ export async function fetchClusterStatus(brief = false) {
 }
 
 const meter = (ratio) => {
-  const filled = h("i", {});
+  const filled = h("i", { "data-key": ratio });
   filled.style.setProperty("--part", `${Math.round(ratio * 100)}%`);
   return h(
     "span",
@@ -238,6 +238,7 @@ export async function clusterView(_route, { session, hasRole, runAction }) {
                   : []),
               ];
             }),
+            peers.map(({ id }) => id),
           ),
         ),
       ),
@@ -256,7 +257,12 @@ export async function clusterView(_route, { session, hasRole, runAction }) {
                 history.events
                   .slice(0, 8)
                   .map(({ at, text }) =>
-                    h("li", {}, h("span", {}, text), h("span", {}, formatTime(parseTimestamp(at)))),
+                    h(
+                      "li",
+                      { "data-key": `${at} ${text}` },
+                      h("span", {}, text),
+                      h("span", {}, formatTime(parseTimestamp(at))),
+                    ),
                   ),
               )
             : emptyState("No events", "Nothing has changed since this peer started."),

@@ -1,7 +1,7 @@
 // The console's entry point. It renders the sidebar, handles sign-in and routing, and refreshes the visible view.
 
 import { clusterView, fetchClusterStatus } from "./cluster.js";
-import { resetDeferred } from "./deferred.js";
+import { expireDeferred, resetDeferred } from "./deferred.js";
 import { h, disableActions, icon, logo, stateIcon } from "./dom.js";
 import { errorListView, errorView } from "./errors.js";
 import { installShortcuts } from "./keyboard.js";
@@ -33,6 +33,7 @@ import {
   abortViewRequests,
   truncationNotes,
 } from "./api.js";
+import { findSelectedElement, patchChildren } from "./patch.js";
 import { isPinned, pin, pinList, unpin } from "./pins.js";
 import { schedulesView } from "./schedules.js";
 import { isId, findTaskById } from "./search.js";
@@ -122,9 +123,12 @@ let session = null,
   namespacesTotal = 0,
   leader = null,
   isDisconnected = false,
-  renderedHash = "",
-  // True if the view has never loaded and only an error message is displayed.
-  isShowingError = false,
+  // The page that is displayed for the current URL, or null until one has been rendered.
+  displayedPage = null,
+  // The elements that the sign-in form has replaced, and the user who may return to them.
+  suspended = null,
+  // The state that the current view preserves across refreshes.
+  viewState = {},
   otherPeers = [];
 const main = h("main", { id: "main", tabindex: -1 }),
   toasts = h("div", { class: "toasts", role: "status" }),
@@ -174,7 +178,6 @@ const copy = async (text) => {
 // Run `change`, report the outcome in a toast and refresh the view. `change` resolves to null if the user dismissed its
 // dialog. Its result is passed to `undo`, and to `done` if that is a function.
 async function runAction(change, done, undo) {
-  const startedAt = location.hash;
   try {
     const result = await change();
     if (result === null) return;
@@ -183,40 +186,28 @@ async function runAction(change, done, undo) {
     showToast(error.message);
     return refresh();
   }
-  // Do not force a refresh if the user has navigated away, because they may be typing in the new view.
-  refresh({ force: location.hash === startedAt });
+  refresh({ force: true });
 }
 
-const isUserInteracting = () => {
-  const selected = getSelection();
-  return (
-    document.hidden ||
-    document.querySelector("dialog[open]") ||
-    main.querySelector("form.reschedule:not([hidden]), .bulk-actions:not([hidden])") ||
-    (main.contains(document.activeElement) && document.activeElement.matches("input, textarea")) ||
-    [...main.querySelectorAll("input:not([type=checkbox]), textarea")].some(
-      (field) => field.value !== field.defaultValue,
-    ) ||
-    (!selected.isCollapsed && main.contains(selected.anchorNode))
-  );
-};
 // Update the "Live" indicator, which shows the timestamp of the displayed data.
-const updateLiveIndicator = (isPaused) => {
+const updateLiveIndicator = () => {
+  const selected = findSelectedElement();
   const [variant, label] = isDisconnected
     ? ["disconnected", "Disconnected, last updated"]
-    : isPaused
-      ? ["paused", "Refresh paused, last updated"]
+    : selected && (main.contains(selected) || selected.contains(main))
+      ? ["paused", "Live except for the selected text,"]
       : ["", "Live,"];
   for (const live of main.querySelectorAll(".live")) {
     live.className = `live ${variant}`;
-    live.replaceChildren(`${label} ${formatTime(dataTimestamp)}${isLocal() ? "" : " UTC"}`);
+    patchChildren(live, `${label} ${formatTime(dataTimestamp)}${isLocal() ? "" : " UTC"}`);
   }
 };
 
 // Render the navigation links, with the current view highlighted and the alert and namespace counts.
 const renderNav = (view) =>
-  nav.replaceChildren(
-    ...Object.entries(VIEWS).map(([name, { title, href, iconPath }]) =>
+  patchChildren(
+    nav,
+    Object.entries(VIEWS).map(([name, { title, href, iconPath }]) =>
       h(
         "a",
         { href, "aria-current": name === view && "page" },
@@ -228,43 +219,26 @@ const renderNav = (view) =>
     ),
   );
 
-function renderView({ title, nodes, alerts: alertCount, namespaces: total, share, at: dataAt }, currentRoute, force) {
-  const focused =
-    main.contains(document.activeElement) &&
-    (document.activeElement.getAttribute("href") ?? document.activeElement.textContent);
-  // A refresh replaces all elements, so restore which sections, such as a traceback, are expanded.
-  const wasOpen = renderedHash === location.hash ? [...main.querySelectorAll("details")].map((item) => item.open) : [];
-  main.replaceChildren(...nodes.flat().filter(Boolean));
-  main.querySelectorAll("details").forEach((item, position) => (item.open = wasOpen[position] ?? item.open));
-  main.removeAttribute("aria-busy");
-  renderedHash = location.hash;
-  isShowingError = false;
-  dataTimestamp = dataAt ?? Date.now();
-  updateLiveIndicator(false);
-  const top = main.querySelector(".top"),
-    currentHash = location.hash || "#/";
-  const pinButton = () =>
-    h(
-      "button",
-      {
-        type: "button",
-        class: "button optional",
-        "aria-pressed": String(isPinned(currentHash)),
-        onclick: (event) => {
-          isPinned(currentHash) ? unpin(currentHash) : pin(currentHash, title);
-          pins.replaceChildren(pinList(onPinsChanged));
-          event.target.replaceWith(pinButton());
-        },
-      },
-      isPinned(currentHash) ? "Unpin" : "Pin",
-    );
-  const onPinsChanged = () => {
-    pins.replaceChildren(pinList(onPinsChanged));
-    top?.querySelector("[aria-pressed]")?.replaceWith(pinButton());
+// Render the pinned views, and the button that pins the current one.
+function renderPins() {
+  patchChildren(pins, pinList(renderPins));
+  const button = main.querySelector(".pin"),
+    isOn = isPinned(location.hash);
+  button?.setAttribute("aria-pressed", String(isOn));
+  button?.replaceChildren(isOn ? "Unpin" : "Pin");
+}
+
+function renderView(page, currentRoute) {
+  const { title, nodes, alerts: alertCount, namespaces: total, share, at: dataAt } = page,
+    content = h("div", {}, nodes.flat().filter(Boolean));
+  const togglePin = () => {
+    isPinned(location.hash) ? unpin(location.hash) : pin(location.hash, title);
+    renderPins();
   };
-  pins.replaceChildren(pinList(onPinsChanged));
-  top?.append(
-    (currentRoute.view !== "overview" && pinButton()) || "",
+  content.querySelector(".top")?.append(
+    currentRoute.view === "overview"
+      ? ""
+      : h("button", { type: "button", class: "button optional pin", "data-key": "pin", onclick: togglePin }),
     h(
       "button",
       {
@@ -275,16 +249,36 @@ function renderView({ title, nodes, alerts: alertCount, namespaces: total, share
       "Copy link",
     ),
   );
+  if (!displayedPage) main.replaceChildren();
+  patchChildren(main, [...content.childNodes]);
+  main.removeAttribute("aria-busy");
+  displayedPage = page;
+  dataTimestamp = dataAt ?? Date.now();
+  updateLiveIndicator();
+  renderPins();
   if (alertCount !== undefined) alerts = alertCount;
   if (total !== undefined) namespacesTotal = total;
   document.title = `${alerts ? `(${alerts}) ` : ""}${title} - ${session.cluster || "z4"}`;
   renderNav(currentRoute.view);
-  if (focused && !force)
-    [...main.querySelectorAll("a, button")]
-      .find((item) => (item.getAttribute("href") ?? item.textContent) === focused)
-      ?.focus({ preventScroll: true });
 }
 
+// Forget the displayed view, so that the next one starts without its input and selection.
+function resetView() {
+  displayedPage = suspended = null;
+  viewState = {};
+  resetDeferred();
+  stale.replaceChildren();
+}
+
+// Display the view that the sign-in form has replaced, with its input.
+function resumeView() {
+  main.replaceChildren(...suspended.nodes);
+  displayedPage = suspended.page;
+  suspended = null;
+}
+
+// Load the current view and update it in place. `force` marks a refresh that the user has caused, which reloads every
+// section and may take longer.
 async function refresh({ force = false } = {}) {
   clearTimeout(timer);
   const renderId = ++latestRenderId,
@@ -293,54 +287,55 @@ async function refresh({ force = false } = {}) {
   if (!VIEWS[currentRoute.view]) return location.replace("#/");
   let refreshInterval_s = DEFAULT_REFRESH_S,
     backoffFactor = REFRESH_BACKOFF_FACTOR;
-  if (force || !isUserInteracting()) {
+  if (displayedPage?.isStatic) refreshInterval_s = 0;
+  else if (force || !document.hidden) {
     // If the new view is slow to load, replace the previous one with a progress message.
     const progress = h("span", { role: "status" }, "Loading...");
-    const loadingTimer =
-      (location.hash !== renderedHash || !main.firstChild) &&
-      setTimeout(() => {
-        if (renderId !== latestRenderId) return;
-        renderNav(currentRoute.view);
-        main.replaceChildren(
-          h(
-            "p",
-            { class: "empty" },
-            progress,
-            " ",
-            h("button", { type: "button", class: "button", onclick: abortViewRequests }, "Stop"),
-          ),
-        );
-      }, LOADING_DELAY_MS);
+    const loadingTimer = setTimeout(() => {
+      if (renderId !== latestRenderId || displayedPage || isSigningIn()) return;
+      renderNav(currentRoute.view);
+      main.replaceChildren(
+        h(
+          "p",
+          { class: "empty" },
+          progress,
+          " ",
+          h("button", { type: "button", class: "button", onclick: abortViewRequests }, "Stop"),
+        ),
+      );
+    }, LOADING_DELAY_MS);
     const context = {
       session,
       hasRole,
       runAction,
       copy,
       force,
+      viewState,
       reload: () => refresh({ force: true }),
       reportProgress: (text) => progress.replaceChildren(text),
     };
     try {
       truncationNotes.clear();
-      if (force) resetDeferred();
+      if (force) expireDeferred();
       const page = await VIEWS[currentRoute.view].load(currentRoute, context);
       if (renderId !== latestRenderId) return;
       page.nodes?.push(...[...truncationNotes].map((note) => h("p", { class: "notice" }, note)));
       failures = 0;
       refreshInterval_s = page.refreshInterval_s ?? DEFAULT_REFRESH_S;
       backoffFactor = page.waitedForCharts ? 1 : REFRESH_BACKOFF_FACTOR;
-      if (force || !isUserInteracting()) renderView(page, currentRoute, force);
+      if (suspended) resumeView();
+      renderView(page, currentRoute);
       stale.replaceChildren();
     } catch (error) {
       if (renderId !== latestRenderId) return;
       if (error.status === 401) return showSignIn(error.message);
       if (error instanceof AbortedError) return showStopped(currentRoute);
       failures += 1;
-      showError(error, currentRoute, force);
+      showError(error, currentRoute);
     } finally {
       clearTimeout(loadingTimer);
     }
-  } else updateLiveIndicator(!document.hidden);
+  }
   if (!document.hidden) updateFooter();
   const elapsed_s = (performance.now() - startedAt) / 1000;
   const wait_s = failures
@@ -351,6 +346,7 @@ async function refresh({ force = false } = {}) {
 
 const messageView = (title, ...content) => ({
   title,
+  isMessage: true,
   nodes: [h("section", { class: "panel" }, h("div", { class: "empty" }, h("h1", {}, title), content))],
 });
 const showStopped = (currentRoute) =>
@@ -361,12 +357,11 @@ const showStopped = (currentRoute) =>
       h("button", { type: "button", class: "button", onclick: () => refresh({ force: true }) }, "Reload"),
     ),
     currentRoute,
-    true,
   );
-function showError(error, currentRoute, force) {
+function showError(error, currentRoute) {
   if (!(error instanceof ApiError || error instanceof UnreachableError)) console.error(error);
   const message = /[.!?]$/.test(error.message) ? error.message : `${error.message}.`;
-  if (force || isShowingError) {
+  if (!isSigningIn() && (!displayedPage || displayedPage.isMessage))
     renderView(
       messageView(
         error.status === 404 ? "Not found" : error.status === 403 ? "Permission denied" : "Cannot load this view",
@@ -374,17 +369,17 @@ function showError(error, currentRoute, force) {
         h("p", {}, "Retrying automatically."),
       ),
       currentRoute,
-      force,
     );
-    isShowingError = true;
-  } else if (!(error instanceof UnreachableError))
-    stale.replaceChildren(
-      h(
-        "div",
-        { class: "notice bad-notice" },
-        stateIcon("dead"),
-        `${message} The data shown may be stale. Retrying automatically.`,
-      ),
+  else
+    patchChildren(
+      stale,
+      !isDisconnected &&
+        h(
+          "div",
+          { class: "notice bad-notice" },
+          stateIcon("dead"),
+          `${message} The data shown may be stale. Retrying automatically.`,
+        ),
     );
 }
 
@@ -436,7 +431,7 @@ async function pollHealth() {
       problem && (isDisconnected ? "This peer is not responding" : "Changes are disabled while there is no leader"),
     );
   }
-  if (wasDisconnected !== isDisconnected) updateLiveIndicator(false);
+  if (wasDisconnected !== isDisconnected) updateLiveIndicator();
   if (previous !== null && changed) refresh();
   setTimeout(pollHealth, HEALTH_POLL_MS);
 }
@@ -457,7 +452,8 @@ const userInfo = () =>
 async function updateFooter() {
   try {
     const { info, peers, unreachable } = await fetchClusterStatus(true);
-    footer.replaceChildren(
+    patchChildren(
+      footer,
       h(
         "div",
         {},
@@ -468,7 +464,8 @@ async function updateFooter() {
       userInfo(),
     );
   } catch (error) {
-    footer.replaceChildren(
+    patchChildren(
+      footer,
       error instanceof ApiError
         ? h("div", {}, `Served by ${session.peer}, z4 ${session.version}`)
         : h("div", { class: "bad" }, "This peer is not responding"),
@@ -477,7 +474,12 @@ async function updateFooter() {
   }
 }
 
+const isSigningIn = () => main.querySelector(".sign-in") !== null;
 function showSignIn(problem) {
+  if (isSigningIn()) return;
+  if (displayedPage && !displayedPage.isMessage)
+    suspended = { page: displayedPage, nodes: [...main.childNodes], user: session.user };
+  displayedPage = null;
   const errorMessage = h("p", { class: "bad", role: "alert" }, problem);
   const field = (title, attributes) => h("label", {}, title, h("input", attributes));
   const methods = {
@@ -541,6 +543,7 @@ function onSignOut() {
   clearTimeout(timer);
   latestRenderId += 1;
   footer.replaceChildren();
+  resetView();
   showSignIn();
 }
 
@@ -657,6 +660,8 @@ addEventListener("hashchange", () => {
   abortViewRequests();
   scrollTo(0, 0);
   document.activeElement.blur();
+  getSelection()?.removeAllRanges();
+  resetView();
   if (!session) return;
   main.setAttribute("aria-busy", "true");
   refresh({ force: true });
@@ -678,6 +683,11 @@ async function start() {
 }
 function onSignedIn() {
   if (session.cluster) clusterName.replaceChildren(session.cluster);
+  if (suspended?.user === session.user) resumeView();
+  else {
+    resetView();
+    main.replaceChildren();
+  }
   refresh({ force: true });
   leader === null && pollHealth();
 }

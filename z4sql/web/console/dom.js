@@ -1,19 +1,14 @@
 // Helpers that build elements, icons and dialogs. Data from the server is always inserted as text, never as markup.
 
 import { toSql } from "./links.js";
+import { isPresent, renderAttributes } from "./patch.js";
 import { formatCount, formatRelative, formatTime, formatUtcAndLocal, parseTimestamp } from "./times.js";
 
 const SVG_NAMESPACE = "http://www.w3.org/2000/svg";
 
 const populate = (element, attributes, children) => {
-  for (const [name, value] of Object.entries(attributes ?? {})) {
-    if (value === undefined || value === null || value === false) continue;
-    if (name.startsWith("on")) element.addEventListener(name.slice(2), value);
-    else element.setAttribute(name, value === true ? "" : value);
-  }
-  element.append(
-    ...children.flat(Infinity).filter((child) => child !== undefined && child !== null && child !== false),
-  );
+  renderAttributes(element, attributes);
+  element.append(...children.flat(Infinity).filter(isPresent));
   return element;
 };
 export const h = (tag, attributes, ...children) => populate(document.createElement(tag), attributes, children);
@@ -79,11 +74,19 @@ export const disableActions = (reason) => {
   disabledReason = reason || "";
   document.querySelectorAll("[data-action]").forEach(updateDisabled);
 };
-export const actionButton = (text, onclick, kind = "") => {
-  const button = h("button", { type: "button", class: `button ${kind}`, "data-action": true, onclick }, text);
-  updateDisabled(button);
-  return button;
-};
+export const actionButton = (text, onclick, kind = "") =>
+  h(
+    "button",
+    {
+      type: "button",
+      class: `button ${kind}`,
+      "data-action": true,
+      disabled: Boolean(disabledReason),
+      title: disabledReason,
+      onclick,
+    },
+    text,
+  );
 
 // Render the first line of a view.
 export const viewHeader = (title, ...buttons) =>
@@ -94,7 +97,7 @@ export const panel = (heading, note, ...children) => {
   const [title, ...controls] = [heading].flat();
   return h(
     "section",
-    { class: "panel" },
+    { class: "panel", "data-key": title },
     h(
       "header",
       {},
@@ -119,9 +122,18 @@ export const timeCell = (text) => {
   return h("time", { title: formatUtcAndLocal(at) }, formatTime(at), h("div", { class: "muted" }, formatRelative(at)));
 };
 
+// Identify a row by the link in its first cell, or else by the text of that cell.
+const identifyRow = (cell) => cell.querySelector("a")?.getAttribute("href") ?? cell.textContent;
 // Render a table. Each column is a heading or a [heading, CSS class] pair. Each row is a list of cells or a `tr`.
-export const table = (columns, rows) => {
+// `keys` identifies the rows across refreshes, and is needed if their first cells do not.
+export const table = (columns, rows, keys) => {
   const classes = columns.map((column) => (Array.isArray(column) ? column[1] : undefined));
+  const renderRow = (row, at) => {
+    const cells = row.map((cell, index) =>
+      h("td", { class: classes[index], title: typeof cell === "string" && cell.length > 20 && cell }, cell),
+    );
+    return h("tr", { "data-key": keys?.[at] ?? identifyRow(cells[0]) }, cells);
+  };
   return h(
     "div",
     { class: "scroll", tabindex: 0 },
@@ -142,17 +154,7 @@ export const table = (columns, rows) => {
       h(
         "tbody",
         {},
-        rows.map((row) =>
-          row instanceof Element
-            ? row
-            : h(
-                "tr",
-                {},
-                row.map((cell, index) =>
-                  h("td", { class: classes[index], title: typeof cell === "string" && cell.length > 20 && cell }, cell),
-                ),
-              ),
-        ),
+        rows.map((row, at) => (row instanceof Element ? row : renderRow(row, at))),
       ),
     ),
   );

@@ -267,7 +267,9 @@ export const failureOutput = ({ traceback, log }, isOpen) =>
     ["Traceback", traceback],
     ["Log", log],
   ].map(
-    ([title, text]) => text && h("details", { open: isOpen }, h("summary", {}, title), h("pre", { tabindex: 0 }, text)),
+    ([title, text]) =>
+      text &&
+      h("details", { "data-key": title, open: isOpen }, h("summary", {}, title), h("pre", { tabindex: 0 }, text)),
   );
 
 export async function errorView({ names: [fingerprint], query }, context) {

@@ -102,7 +102,7 @@ export async function keysView({ query }, context) {
     const { payload } = formatPayload({ payload: item.value });
     return h(
       "tr",
-      { "aria-selected": item.key === selected && "true" },
+      { "data-key": item.key, "aria-selected": item.key === selected && "true" },
       h("td", { class: "mono" }, h("a", { href: toKeys({ prefix, after, key: item.key }) }, item.key)),
       h("td", { class: "truncated mono" }, payload.slice(0, PREVIEW_CHARS).replace(/\s+/g, " ")),
       h("td", { class: "num optional" }, formatCount(item.version)),

@@ -418,7 +418,7 @@ export async function namespaceView({ names: [name] }, context) {
   const statistic = (title, n, state) =>
     h(
       "div",
-      { class: state === "dead" && Number(n) > 0 && "alarm" },
+      { "data-key": title, class: state === "dead" && Number(n) > 0 && "alarm" },
       h("dt", {}, title),
       h(
         "dd",

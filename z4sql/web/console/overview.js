@@ -20,7 +20,6 @@ const OVERDUE_MS = 60_000,
   MAX_ALERTS = 5,
   MAX_ERRORS = 8,
   SPARK_STEPS = 3;
-const unknown = h("span", { class: "muted" }, "unknown");
 const ALERT_ICONS = { peer: "late" };
 
 // Link to the tasks of an alert or an error. If they share a cause, link to the view of that error.
@@ -82,7 +81,7 @@ export async function overviewView(_at, { session, hasRole, runAction }) {
   const statistic = (name, value, note, search, alarm) =>
     h(
       "div",
-      { class: alarm && "alarm" },
+      { "data-key": name, class: alarm && "alarm" },
       h("dt", {}, name),
       h("dd", {}, search ? h("a", { href: toTasks(search) }, value) : value),
       h("dd", { class: "note" }, note),
@@ -91,7 +90,7 @@ export async function overviewView(_at, { session, hasRole, runAction }) {
   const alertItem = ({ kind, about, text, error, namespaces, search }) =>
     h(
       "li",
-      {},
+      { "data-key": `${kind} ${about}` },
       stateIcon(ALERT_ICONS[kind] ?? kind),
       h(
         "span",
@@ -287,7 +286,7 @@ export async function overviewView(_at, { session, hasRole, runAction }) {
                 countCell(item.leased),
                 countCell(item.dead),
                 late ? h("span", { class: late > OVERDUE_MS && "bad" }, formatDuration(late)) : "–",
-                item.consumers === null ? unknown.cloneNode(true) : countCell(item.consumers),
+                item.consumers === null ? h("span", { class: "muted" }, "unknown") : countCell(item.consumers),
               ];
             }),
           ),
@@ -304,7 +303,7 @@ export async function overviewView(_at, { session, hasRole, runAction }) {
                   .map(({ example, namespaces: names, tasks, since, last, search }) =>
                     h(
                       "li",
-                      {},
+                      { "data-key": search.fingerprint ?? example },
                       h("a", { href: toAffected(search), title: example }, example),
                       h("b", {}, formatCount(tasks)),
                       h(

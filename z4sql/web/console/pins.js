@@ -27,13 +27,12 @@ export const pin = (href, name) => savePins([...loadPins().filter((item) => item
 export const unpin = (href) => savePins(loadPins().filter((item) => item.href !== href));
 
 // Update a pin's task count at most once a minute, and only if a single query suffices.
-async function updateCount(href, badge) {
+async function updateCount(href, onChange) {
   const { view, names, query } = parseRoute(href),
     last = counts.get(href);
   if (view !== "tasks" || names.length) return;
-  badge.textContent = last?.text ?? "";
   if (last && Date.now() - last.at < COUNT_TTL_MS) return;
-  counts.set(href, { at: Date.now(), text: badge.textContent });
+  counts.set(href, { ...last, at: Date.now() });
   try {
     const { parts } = await planSearch(query);
     if (parts.length !== 1) return;
@@ -42,8 +41,8 @@ async function updateCount(href, badge) {
       parts[0].params,
       { cancelWithView: false },
     );
-    badge.textContent = formatCount(n);
-    counts.set(href, { at: Date.now(), text: badge.textContent });
+    counts.set(href, { at: Date.now(), text: formatCount(n) });
+    onChange();
   } catch {
     // The link still works without a count.
   }
@@ -57,13 +56,12 @@ export const pinList = (onChange) => {
         { class: "pins", "aria-label": "Pinned" },
         h("h2", {}, "Pinned"),
         pins.map(({ href, name }) => {
-          const badge = h("span", { class: "muted" });
-          updateCount(href, badge);
+          updateCount(href, onChange);
           return h(
             "div",
-            {},
+            { "data-key": href },
             h("a", { href, "aria-current": location.hash === href && "page", title: name }, name),
-            badge,
+            h("span", { class: "muted" }, counts.get(href)?.text),
             h(
               "button",
               {

@@ -78,6 +78,7 @@ export function schedulesPanel({ schedules, nextPageToken }, { hasRole, runActio
         skippedCount(item),
         ...(canChange ? [actions(item, runAction)] : []),
       ]),
+      schedules.map(({ namespace, name }) => JSON.stringify([namespace, name])),
     ),
   );
 }

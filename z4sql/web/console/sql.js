@@ -165,6 +165,7 @@ export async function sqlView({ query: params }, { session, copy }) {
   return {
     title: "SQL",
     refreshInterval_s: 0,
+    isStatic: true,
     nodes: [
       h(
         "div",

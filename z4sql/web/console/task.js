@@ -20,6 +20,7 @@ import { failureOutput } from "./errors.js";
 import { encodeListItem, toError, toNamespace, toTask, toTasks } from "./links.js";
 import { encodeBase64, decodeBytes, call, fetchExplanation, inlineParams, queryRows, decodeText } from "./api.js";
 import { missingTaskView } from "./missing.js";
+import { displayed } from "./patch.js";
 import { relatedPanel } from "./related.js";
 import { LATEST, exactTerm, isId } from "./search.js";
 import {
@@ -158,7 +159,7 @@ function renderHistory(task) {
         newer = reason || newer;
         return h(
           "li",
-          { class: isUpcoming && "upcoming" },
+          { "data-key": isUpcoming ? "upcoming" : at, class: isUpcoming && "upcoming" },
           h(
             "time",
             { title: at && formatUtcAndLocal(at) },
@@ -192,7 +193,7 @@ function failuresPanel({ namespace, deliverAt, failures }) {
       where = (at, name) => `at ${formatTime(parseTimestamp(at))}${name ? ` on ${name}` : ""}`;
     return h(
       "div",
-      { class: "failure" },
+      { class: "failure", "data-key": fingerprint },
       h("code", {}, error || "no error message"),
       h(
         "p",
@@ -494,18 +495,30 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
     {
       class: "reschedule",
       hidden: true,
+      onreset: ({ target }) => {
+        target.hidden = true;
+      },
       onsubmit: (event) => {
         event.preventDefault();
-        const { at: input, reason } = Object.fromEntries(new FormData(event.target)),
+        const form = event.target,
+          { at: input, reason } = Object.fromEntries(new FormData(form)),
           at = parseTimeInput(input);
         runAction(
-          () => {
+          async () => {
             if (at === null)
               throw new Error(`Invalid time ${input} (examples: +2h, ${formatDateTime(now).slice(0, 16)})`);
             if (at < Date.now())
               throw new Error(`${formatDateTime(at)} is in the past. Use Run now to deliver the task immediately.`);
-            rescheduleForm.hidden = true;
-            return sendChange({ reschedule: new Date(at).toISOString(), reason });
+            form.hidden = true;
+            try {
+              // The form can be submitted again before the next refresh, which would repeat the request ID.
+              const response = await sendChange({ reschedule: new Date(at).toISOString(), reason, requestId: "" });
+              if (form.hidden) form.reset();
+              return response;
+            } catch (error) {
+              form.hidden = false;
+              throw error;
+            }
           },
           `Due at ${formatDateTime(at ?? now)}`,
           // For a task that has failed, undo must restore its next attempt time, not its original due time.
@@ -527,6 +540,7 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
       h("input", { name: "reason", maxlength: MAX_REASON_CHARS, placeholder: "optional", autocomplete: "off" }),
     ),
     h("button", { class: "button" }, "Set"),
+    h("button", { type: "reset", class: "button quiet" }, "Discard"),
   );
   const fact = (name, at) =>
     at && [
@@ -598,8 +612,9 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
               task.state === "scheduled" && [
                 actionButton("Run now", runNow, "main"),
                 actionButton("Reschedule", () => {
-                  rescheduleForm.hidden = !rescheduleForm.hidden;
-                  rescheduleForm.hidden || rescheduleForm.elements.at.focus();
+                  const form = displayed(rescheduleForm);
+                  form.hidden = !form.hidden;
+                  form.hidden || form.elements.at.focus();
                 }),
                 actionButton("Edit", edit),
               ],

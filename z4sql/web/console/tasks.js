@@ -22,6 +22,7 @@ import { toCsv, download } from "./download.js";
 import { filterForm, readFilters, toUrlRange } from "./filters.js";
 import { decodeList, encodeListItem, toNamespaces, toTask, toTasks, toTasksBetween } from "./links.js";
 import { missingTaskPanel } from "./missing.js";
+import { patchChildren } from "./patch.js";
 import { AbortedError, QUERY_TIMEOUT, queryRows } from "./api.js";
 import {
   EARLIEST,
@@ -67,6 +68,7 @@ export const displayState = ({ state: name, attempts }) => (name === "scheduled"
 export function describeLastEvent(task) {
   const now = Date.now(),
     next = parseTimestamp(task.next_attempt_at);
+  if (task.isUnlisted) return "no longer in this list";
   switch (displayState(task)) {
     case "failing":
       return `${task.last_error || "the consumer did not respond"}; next retry ${next > now ? formatRelative(next) : "now"}`;
@@ -83,7 +85,8 @@ export function describeLastEvent(task) {
       return `ran for ${formatDuration(task.duration_ms ?? 0)}, ${task.attempts > 1 ? `in attempt ${task.attempts}` : `started ${formatDuration(task.lateness_ms ?? 0)} after it was due`}`;
     default: {
       const late = formatDuration(now - next);
-      if (next > now) return task.last_step ? `resumes ${formatRelative(next)}, after ${task.last_step}` : "not due yet";
+      if (next > now)
+        return task.last_step ? `resumes ${formatRelative(next)}, after ${task.last_step}` : "not due yet";
       // These tasks may be blocked by other tasks instead of lacking a consumer. The task view shows the cause.
       if (task.after_batch) return `due for ${late}, after the batch ${task.after_batch}`;
       if (task.group_name) return `due for ${late}, in the group ${task.group_name}`;
@@ -149,15 +152,11 @@ function callCell({ namespace, id, task_name: name, arguments: text, metadata })
   ];
 }
 
-// Render a task table. `selectable` adds checkboxes. Tasks that have a `relation` get a column for it.
-export function taskTable(tasks, { selectable = false } = {}) {
+// Render a task table. Tasks that have a `relation` get a column for it. `firstColumn` is an optional extra column.
+export function taskTable(tasks, firstColumn) {
   // Each column is [heading, CSS class, function that renders a task's cell].
   const columns = [
-    selectable && [
-      h("input", { type: "checkbox", "aria-label": "Select this page" }),
-      "select-cell",
-      ({ id }, at) => h("input", { type: "checkbox", value: at, "aria-label": `Select ${id}` }),
-    ],
+    firstColumn,
     tasks[0]?.relation && ["Relation", "", ({ relation }) => relation],
     ["State", "", (task) => stateBadge(displayState(task))],
     ["Task", "truncated", callCell],
@@ -172,89 +171,86 @@ export function taskTable(tasks, { selectable = false } = {}) {
   ].filter(Boolean);
   return table(
     columns,
-    tasks.map((task, at) => columns.map(([, , render]) => render(task, at))),
+    tasks.map((task) => columns.map(([, , render]) => render(task))),
+    tasks.map(({ id }) => id),
   );
 }
 
-// Add the bulk action bar to a task table. Refreshing pauses while tasks are selected. `all` fetches every match.
-function withBulkActions(tableNode, results, total, { runAction, all }) {
-  const boxes = [...tableNode.querySelectorAll("tbody input")],
-    selectAll = tableNode.querySelector("thead input"),
-    bar = h("div", { class: "bulk-actions", hidden: true });
-  let isAllSelected = false;
-  const clear = () => {
-    boxes.concat(selectAll).forEach((box) => {
-      box.checked = false;
-    });
-    isAllSelected = false;
-    updateBar();
+// Render a task table with checkboxes and the bulk action bar. `selection` outlives refreshes, and has the checked
+// `tasks` by ID and `isAll`, which selects every match. `all` fetches every match.
+function selectableTaskTable(results, total, selection, { runAction, all }) {
+  const node = h("div", { class: "selectable-tasks" }),
+    listedIds = new Set(results.map(({ id }) => id));
+  const select = (tasks, isAll = false) => {
+    Object.assign(selection, { tasks: new Map(tasks.map((task) => [task.id, task])), isAll });
+    // Selected text would keep its rows from being updated.
+    getSelection()?.removeAllRanges();
+    patchChildren(node, render());
   };
-  const updateBar = () => {
-    const selected = boxes.filter((box) => box.checked).map((box) => results[box.value]);
-    boxes.forEach((box) => box.closest("tr").setAttribute("aria-selected", String(box.checked)));
-    bar.hidden = !selected.length;
-    const states = new Set(selected.map((task) => task.state)),
-      isApplicable = (change) => isAllSelected || change.states.some((item) => states.has(item));
-    bar.replaceChildren(
-      h(
-        "b",
-        {},
-        isAllSelected
-          ? `All ${total === undefined ? "" : `${formatCount(total)} `}matching tasks selected`
-          : `${selected.length} selected`,
-      ),
-      ...Object.entries(BULK_ACTIONS)
-        .filter(([, change]) => isApplicable(change))
+  const render = () => {
+    const { isAll } = selection,
+      isChecked = ({ id }) => isAll || selection.tasks.has(id);
+    // A checked task stays in the table even if it no longer belongs there.
+    const unlisted = [...selection.tasks.values()].filter(({ id }) => !listedIds.has(id)),
+      rows = [...results, ...unlisted.map((task) => ({ ...task, isUnlisted: true }))],
+      selected = rows.filter(isChecked);
+    const checkbox = (label, checked, listSelected) =>
+      h("input", {
+        type: "checkbox",
+        "aria-label": label,
+        checked,
+        onchange: ({ target }) => select(listSelected(target.checked)),
+      });
+    const apply = async (name) => {
+      const message = await runBulkAction(name, isAll ? await all(name) : selected);
+      if (message) select([]);
+      return message;
+    };
+    const count = total === undefined ? "" : `${formatCount(total)} `;
+    const bar = h(
+      "div",
+      { class: "bulk-actions" },
+      h("b", {}, isAll ? `All ${count}matching tasks selected` : `${selected.length} selected`),
+      unlisted.length > 0 && h("span", {}, `${unlisted.length} no longer in this list`),
+      Object.entries(BULK_ACTIONS)
+        .filter(([, { states }]) => isAll || selected.some(({ state }) => states.includes(state)))
         .map(([name, { button, danger }]) =>
           actionButton(
             button,
             () =>
               runAction(
-                async () => {
-                  const message = await runBulkAction(name, isAllSelected ? await all(name) : selected);
-                  message && clear();
-                  return message;
-                },
+                () => apply(name),
                 (message) => message,
               ),
             danger ? "danger" : "",
           ),
         ),
-      h("button", { type: "button", class: "button quiet", onclick: clear }, "Clear"),
+      h("button", { type: "button", class: "button quiet", onclick: () => select([]) }, "Clear"),
       h("span", { class: "grow" }),
-      isAllSelected
-        ? ""
-        : h(
-            "button",
-            {
-              type: "button",
-              class: "button quiet",
-              onclick: () => {
-                isAllSelected = true;
-                boxes.forEach((box) => {
-                  box.checked = true;
-                });
-                updateBar();
-              },
-            },
-            total === undefined ? "Select all matching tasks" : `Select all ${formatCount(total)} matching tasks`,
-          ),
+      !isAll &&
+        h(
+          "button",
+          { type: "button", class: "button quiet", onclick: () => select([], true) },
+          `Select all ${count}matching tasks`,
+        ),
+    );
+    return (
+      rows.length > 0 && [
+        selected.length > 0 && bar,
+        taskTable(rows, [
+          checkbox("Select this page", selected.length === rows.length, (checked) => (checked ? rows : [])),
+          "select-cell",
+          (task) =>
+            checkbox(`Select ${task.id}`, isChecked(task), (checked) =>
+              checked ? [...selected, task] : selected.filter((item) => item !== task),
+            ),
+        ]),
+      ]
     );
   };
-  selectAll.addEventListener("change", () => {
-    boxes.forEach((box) => {
-      box.checked = selectAll.checked;
-    });
-    isAllSelected = false;
-    updateBar();
-  });
-  boxes.forEach((box) =>
-    box.addEventListener("change", () => {
-      isAllSelected = false;
-      updateBar();
-    }),
-  );
-  return [bar, tableNode];
+  for (const task of results) if (selection.tasks.has(task.id)) selection.tasks.set(task.id, task);
+  patchChildren(node, render());
+  return node;
 }
 
 // The first row of the displayed list. A refresh starts from it, so that new tasks do not shift the visible rows.
@@ -305,7 +301,7 @@ function archivedTasksPanel(parts, state, liveTasks) {
   return h("div", { class: "archived spaced" }, section);
 }
 
-export async function taskListView({ query }, { hasRole, runAction, force, reload, reportProgress }) {
+export async function taskListView({ query }, { hasRole, runAction, force, reload, reportProgress, viewState }) {
   const filters = readFilters(query),
     { before: _, ...baseFilters } = filters,
     { from, to, names, parts } = await planSearch(query),
@@ -394,7 +390,7 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
           ? undefined
           : chosen
         : counts.reduce((all, { n }) => all + n, 0);
-  const tableNode = results.length > 0 && taskTable(results, { selectable: canSelect });
+  viewState.selection ??= { tasks: new Map(), isAll: false };
   const save = async () => {
     const { parts: all } = await planSearch(query, { all: true }),
       exported = await fetchTasks(all, EXPORTED_COLUMNS.join(", "), MAX_EXPORTED_TASKS, [stateFilter(filters.state)]);
@@ -470,15 +466,14 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
             { class: "new-rows" },
             h("button", { type: "button", class: "button quiet", onclick: reload }, `${formatCount(newCount)} new`),
           ),
-        tableNode
-          ? canSelect
-            ? withBulkActions(tableNode, results, total, {
-                runAction,
-                all: async (change) =>
-                  findEligibleTasks((await planSearch(query, { all: true })).parts, filters.state, change),
-              })
-            : tableNode
-          : noResults(filters, names, from, to, baseFilters, similar),
+        canSelect
+          ? selectableTaskTable(results, total, viewState.selection, {
+              runAction,
+              all: async (change) =>
+                findEligibleTasks((await planSearch(query, { all: true })).parts, filters.state, change),
+            })
+          : results.length > 0 && taskTable(results),
+        !results.length && noResults(filters, names, from, to, baseFilters, similar),
         results.length > 0 &&
           h(
             "div",

@@ -114,6 +114,35 @@ def test_search_covers_all_namespaces_beyond_one_page(module_dir: Path) -> None:
         assert found == [count, count, "n000006" if count else ""]
 
 
+def test_export_orders_a_chain_of_batches_with_linear_work(module_dir: Path) -> None:
+    """Each task is the callback of the next one. The work is the number of array elements that are visited."""
+    exported = """
+        let work = 0;
+        for (const name of [Symbol.iterator, "filter", "map", "every", "some", "concat"]) {
+          const method = Array.prototype[name];
+          Array.prototype[name] = function (...values) {
+            work += this.length;
+            return method.apply(this, values);
+          };
+        }
+        globalThis.fetch = async (_path, { body }) => {
+          const columns = ["id", "batch", "after_batch", "deliver_at"].map((name) => ({ name })),
+            rows = JSON.parse(body).params.slice(1).map((id) => [id, `${id}`, `${id + 1}`, "2026-01-01"]);
+          return { ok: true, text: async () => JSON.stringify({ columns, rows, warnings: [] }) };
+        };
+        const tasks = Array.from({ length: given }, (_, id) => ({ namespace: "a", state: "dead", id }));
+        return module.formatTasks(tasks).then((text) => ({ work, text }));
+    """
+    work = []
+    for count in (1000, 4000):
+        result = run_script(module_dir, "bulk_actions.js", exported, count)
+        assert isinstance(result, dict)
+        batches = [int(json.loads(line)["batch"]) for line in result["text"].splitlines()]
+        assert batches == list(reversed(range(count)))
+        work.append(result["work"])
+    assert work[1] < 4.2 * work[0]
+
+
 def test_find_searches_all_time_through_the_search_index(module_dir: Path) -> None:
     planned = """
         const plan = (q) => module.planSearch(new URLSearchParams({ ns: "a,b", q }));

@@ -67,14 +67,16 @@ export function findEligibleTasks(searches, state, change) {
   return fetchTasks(searches, "namespace, id, state, deliver_at", MAX_IDS, filter);
 }
 
+// This is `Map.groupBy`, which Node.js 20 lacks. The tests run the export in Node.js.
+function groupBy(items, keyOf) {
+  const groups = new Map(items.map((item) => [keyOf(item), []]));
+  for (const item of items) groups.get(keyOf(item)).push(item);
+  return groups;
+}
+
 // Split tasks into batches by namespace and state, so that the peer can skip tasks whose state has since changed.
 function splitIntoBatches(tasks, limit) {
-  const grouped = new Map();
-  for (const task of tasks) {
-    const name = JSON.stringify([task.namespace, task.state]);
-    grouped.set(name, [...(grouped.get(name) ?? []), task]);
-  }
-  return [...grouped.values()].flatMap((batch) =>
+  return [...groupBy(tasks, ({ namespace, state }) => JSON.stringify([namespace, state])).values()].flatMap((batch) =>
     Array.from({ length: Math.ceil(batch.length / limit) }, (_, index) =>
       batch.slice(index * limit, (index + 1) * limit),
     ),
@@ -110,16 +112,22 @@ function toProduceInput({ deliver_at, expire_at, metadata, payload, group_name, 
 
 // Put each callback after the members of its batch. A callback that is created first would not wait for them.
 function orderCallbacksLast(tasks) {
-  const rounds = [],
-    qualify = ({ scope, namespace }, batch) => `${scope ?? namespace}\0${batch}`;
-  for (let left = tasks; left.length;) {
-    const batches = new Set(left.filter(({ batch }) => batch).map((task) => qualify(task, task.batch))),
-      isWaiting = (task) => batches.has(qualify(task, task.after_batch ?? "")),
-      isCycle = left.every(isWaiting);
-    rounds.push(left.filter((task) => isCycle || !isWaiting(task)));
-    left = isCycle ? [] : left.filter(isWaiting);
+  const qualify = ({ scope, namespace }, batch) => batch && `${scope ?? namespace}\0${batch}`,
+    callbacks = groupBy(tasks, (task) => qualify(task, task.after_batch)),
+    unplaced = groupBy(
+      tasks.filter(({ batch }) => batch),
+      (task) => qualify(task, task.batch),
+    ),
+    ordered = new Set(tasks.filter((task) => !unplaced.has(qualify(task, task.after_batch))));
+  // The loop also visits the callbacks that it adds.
+  for (const task of ordered) {
+    const batch = qualify(task, task.batch),
+      members = unplaced.get(batch);
+    members?.pop();
+    if (members?.length === 0) for (const callback of callbacks.get(batch) ?? []) ordered.add(callback);
   }
-  return rounds.flat();
+  // Batches that wait for each other come last.
+  return [...new Set([...ordered, ...tasks])];
 }
 
 // Read the tasks, and return them as JSON Lines in the input format of `z4t produce`.

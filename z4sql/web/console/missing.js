@@ -45,7 +45,8 @@ async function fetchExplanations(id, selected) {
     );
   const names = selected?.slice(0, MAX_NAMESPACES) ?? (await fetchCandidates()).map(({ name }) => name),
     rows = names.length ? await queryRows(explanationsQuery(names), [...names, id], options) : [];
-  const linesOf = (name) => rows.filter(({ namespace }) => namespace === name).map(({ explanation }) => explanation);
+  const byNamespace = Map.groupBy(rows, ({ namespace }) => namespace),
+    linesOf = (name) => (byNamespace.get(name) ?? []).map(({ explanation }) => explanation);
   // Most namespaces have the same explanation, which is that they have no record of the task.
   const groups = Map.groupBy(names, (name) => JSON.stringify(linesOf(name)));
   return { sql: rows.sql, groups: [...groups].map(([lines, members]) => ({ lines: JSON.parse(lines), members })) };

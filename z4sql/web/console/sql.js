@@ -54,19 +54,18 @@ export async function sqlView({ query: params }, { session, copy }) {
     queryRows("SELECT name FROM namespaces WHERE NOT paused ORDER BY tasks_done DESC LIMIT 1"),
   ]);
   const address = members.find(({ id }) => id === session.peer)?.sqlAddress,
-    tables = new Map();
-  for (const { t, c, d } of columns) tables.set(t, [...(tables.get(t) ?? []), [c, d]]);
+    tables = Map.groupBy(columns, ({ t }) => t);
   const kindOf = new Map(kinds.map(({ t, kind }) => [t, TABLE_ORDER[kind]])),
     ordered = [...tables].sort(([a], [b]) => kindOf.get(a) - kindOf.get(b));
   const name = (first?.name ?? "welcome_emails").replaceAll("'", "''"),
     examples = exampleQueries(name);
   const previewQuery = (table_, tableColumns) =>
-    `SELECT * FROM ${table_}${kindOf.get(table_) && tableColumns.some(([column]) => column === "deliver_at") ? `\nWHERE namespace = '${name}' AND ${TIME_RANGE}` : ""} LIMIT 100`;
+    `SELECT * FROM ${table_}${kindOf.get(table_) && tableColumns.some(({ c }) => c === "deliver_at") ? `\nWHERE namespace = '${name}' AND ${TIME_RANGE}` : ""} LIMIT 100`;
   const field = createEditor(params.get("q") ?? draft ?? examples[3][1], {
     onChange: (text) => {
       draft = text;
     },
-    schema: Object.fromEntries([...tables].map(([name, item]) => [name, item.map(([column]) => column)])),
+    schema: Object.fromEntries([...tables].map(([name, item]) => [name, item.map(({ c }) => c)])),
     run: () => run(field.text),
   });
   const result = h("div", { "aria-live": "polite" }),
@@ -252,7 +251,7 @@ export async function sqlView({ query: params }, { session, copy }) {
                           "Preview rows",
                         ),
                       ),
-                      item.map(([column, type]) =>
+                      item.map(({ c: column, d: type }) =>
                         h("li", {}, h("span", { class: "mono" }, column), h("span", { class: "muted" }, type)),
                       ),
                     ),

@@ -306,7 +306,7 @@ function showEditDialog(task, save, reload) {
     const texts = (name) => [...pairs.querySelectorAll(`[name=${name}]`)].map((item) => item.text()),
       values = texts("value"),
       names = texts("name"),
-      duplicate = names.find((name, at) => names.indexOf(name) !== at);
+      duplicate = names.toSorted().find((name, at, sorted) => name === sorted[at + 1]);
     if (duplicate !== undefined) throw new Error(`Duplicate metadata key: ${duplicate || "(empty)"}.`);
     return Object.fromEntries(names.map((name, at) => [name, values[at]]));
   };

@@ -265,11 +265,12 @@ const countNewerTasks = async ([at, id], ahead, search, state) => {
 
 // Return a page of archived tasks that match a search, except for `liveTasks`, and the query that found them.
 async function searchArchive(parts, state, liveTasks) {
-  const found = { tasks: [], sql: "" };
+  const found = { tasks: [], sql: "" },
+    liveIds = new Set(liveTasks.map(({ id }) => id));
   for (const { where, params } of parts) {
     const text = `SELECT ${TASK_COLUMNS} FROM archived_tasks WHERE ${where}${stateFilter(state)} ORDER BY deliver_at DESC, id DESC LIMIT ${PAGE_SIZE + 1 + liveTasks.length}`,
       rows = await queryRows(text, params, ARCHIVE_QUERY_OPTIONS);
-    found.tasks.push(...rows.filter(({ id }) => !liveTasks.some((task) => task.id === id)));
+    found.tasks.push(...rows.filter(({ id }) => !liveIds.has(id)));
     if (rows.length) found.sql ||= rows.sql;
     if (found.tasks.length > PAGE_SIZE) break;
   }

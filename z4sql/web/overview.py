@@ -87,8 +87,11 @@ _MAX_ERROR_ROWS: Final = 200
 """The LIMIT of the statement `_ERRORS`."""
 _RETRY_MS: Final = 500
 _STEP_S: Final = 600
-"""Width of a chart's time slot, in seconds. The SQL statements below repeat this number."""
-_WINDOW: Final = timedelta(hours=6)
+"""Width of a chart's time slot, in seconds, unless one of `_SHORT_STEPS_S` covers all tasks."""
+_SHORT_STEPS_S: Final = (30, 60)
+_SLOTS: Final = 36
+"""The number of time slots that the charts cover on each side of the current time."""
+_WINDOW: Final = timedelta(seconds=_SLOTS * _STEP_S)
 _HOUR: Final = timedelta(hours=1)
 _EARLIEST: Final = datetime(1000, 1, 1, tzinfo=UTC)
 _RECENT: Final = timedelta(minutes=10)
@@ -120,11 +123,11 @@ The value is longer than a leader election, so that elections cause no alerts.
 """
 
 _CHART: Final = (
-    "SELECT namespace, UNIX_TIMESTAMP(deliver_at) DIV 600 AS slot, state, attempts > 0 AS tried,"
+    "SELECT namespace, UNIX_TIMESTAMP(deliver_at) DIV {step_s} AS slot, state, attempts > 0 AS tried,"
     " COUNT(*) AS n FROM tasks WHERE {where} GROUP BY namespace, slot, state, tried"
 )
 _LATENESS: Final = (
-    "SELECT UNIX_TIMESTAMP(deliver_at) DIV 600 AS slot, FLOOR(2 * LOG2(lateness_ms + 1)) AS size,"
+    "SELECT UNIX_TIMESTAMP(deliver_at) DIV {step_s} AS slot, FLOOR(2 * LOG2(lateness_ms + 1)) AS size,"
     " COUNT(*) AS n FROM tasks WHERE {where} AND attempts = 1 AND lateness_ms IS NOT NULL"
     " AND last_step IS NULL GROUP BY slot, size"
 )
@@ -190,7 +193,7 @@ class _Charts:
 
     at: datetime
     bars: Mapping[str, Mapping[int, Sequence[int]]] = field(default_factory=dict)
-    """The bar chart data, keyed by namespace and then by time slot. A slot is `_STEP_S` seconds wide.
+    """The bar chart data, keyed by namespace and then by time slot. A slot is `step_s` seconds wide.
 
     Each bar holds the numbers of done, due, failing and dead tasks.
     """
@@ -202,8 +205,14 @@ class _Charts:
     """The number of recently attempted tasks, by namespace."""
     held_up: Sequence[BlockedLane] = ()
     has_more_errors: bool = False
+    step_s: int = _STEP_S
     counted: tuple[int, int] = (0, 0)
     """The total number of tasks and the number of finished tasks at the time these charts were computed."""
+
+    @property
+    def window(self) -> timedelta:
+        """The time that the bars cover on each side of `at`."""
+        return timedelta(seconds=_SLOTS * self.step_s)
 
     def is_outdated(self, counted: tuple[int, int]) -> bool:
         """Return True if the number of tasks has grown so much that these charts should be recomputed early.
@@ -410,9 +419,9 @@ class Overview:
             "dead": sum(entry.tasks[State.DEAD] for entry in namespaces),
             "most_dead": with_dead and {"namespace": with_dead.name, "tasks": with_dead.tasks[State.DEAD]},
             "charted_namespaces": len(charted),
-            "step_s": _STEP_S,
-            "from": format_timestamp(charts.at - _WINDOW),
-            "to": format_timestamp(charts.at + _WINDOW),
+            "step_s": charts.step_s,
+            "from": format_timestamp(charts.at - charts.window),
+            "to": format_timestamp(charts.at + charts.window),
             "bars": _sum_bars(charts.bars.values()),
             "lateness": list(charts.lateness),
             "namespaces": [
@@ -499,6 +508,11 @@ class Overview:
             self._select(user, _LAST_HOUR, scope.counted, now - _HOUR, now, before=recent),
             self._select(user, _BLOCKED, with_lanes, begin, now, before=recent, after=recent),
         )
+        if (step_s := _choose_step_s(chart, now)) != _STEP_S:
+            chart, sizes = await asyncio.gather(
+                self._select(user, _CHART, scope.charted, begin, end, step_s=step_s),
+                self._select(user, _LATENESS, scope.charted, begin, now, step_s=step_s),
+            )
         for query in _ERRORS_OF_OLD_TASKS:
             errors += await self._select(
                 user, query, scope.for_errors, _EARLIEST, begin, before=hour_ago, after=_to_sql(begin)
@@ -506,12 +520,13 @@ class Overview:
         return _Charts(
             now,
             _build_bars(chart),
-            _quantiles(sizes),
+            _quantiles(sizes, step_s),
             _group_errors(errors),
             sum(row["done"] or 0 for row in hour),
             {row["namespace"]: row["tried"] or 0 for row in hour},
             [_to_blocked_lane(row) for row in blocked_rows if row["n"] >= MIN_FAILING_TASKS],
             len(errors) >= _MAX_ERROR_ROWS or len({row["error"] for row in errors}) > _MAX_CHARTED,
+            step_s,
         )
 
     async def _select(
@@ -524,19 +539,21 @@ class Overview:
         *,
         before: str = "",
         after: str = "",
+        step_s: int = _STEP_S,
     ) -> list[Row]:
         """Run the SQL `query` as `user`, with a filter on namespace and due time.
 
         The filter replaces ``{where}`` in `query`. It selects tasks in the namespaces `names` with a due time
         in ``[begin, end)``. `before` is the value for an optional ``?`` placeholder that precedes the filter.
-        `after` is the value for one that follows the filter.
+        `after` is the value for one that follows the filter. `step_s` replaces ``{step_s}``.
         """
         if not names:
             return []
         placeholders = ", ".join("?" * len(names))
         where = f"namespace IN ({placeholders}) AND deliver_at >= ? AND deliver_at < ?"
         params = [before, *names, _to_sql(begin), _to_sql(end), after]
-        return await self._queries.rows(user, query.format(where=where), [entry for entry in params if entry])
+        statement = query.format(where=where, step_s=step_s)
+        return await self._queries.rows(user, statement, [entry for entry in params if entry])
 
 
 def _check_long_attempts(consumers: Mapping[str, Sequence[Row]]) -> list[Alert]:
@@ -789,6 +806,13 @@ def _count_tasks(namespaces: Iterable[_Namespace]) -> tuple[int, int]:
     return finished + sum(counts[State.SCHEDULED] + counts[State.LEASED] for counts in tasks), finished
 
 
+def _choose_step_s(rows: Sequence[Row], now: datetime) -> int:
+    """Return the shortest slot width at which the charts cover `rows`, whose slots are `_STEP_S` wide."""
+    edges_s = [(row["slot"] + edge) * _STEP_S for row in rows for edge in (0, 1)]
+    reach_s = max((abs(edge_s - now.timestamp()) for edge_s in edges_s), default=_WINDOW.total_seconds())
+    return next((step_s for step_s in _SHORT_STEPS_S if reach_s <= _SLOTS * step_s), _STEP_S)
+
+
 def _build_bars(rows: Sequence[Row]) -> dict[str, dict[int, list[int]]]:
     bars: dict[str, dict[int, list[int]]] = defaultdict(lambda: defaultdict(lambda: [0, 0, 0, 0]))
     for row in rows:
@@ -815,7 +839,7 @@ def _sum_bars(bars_by_namespace: Iterable[Mapping[int, Sequence[int]]]) -> dict[
     return total
 
 
-def _quantiles(rows: Sequence[Row]) -> list[Row]:
+def _quantiles(rows: Sequence[Row], step_s: int) -> list[Row]:
     """Return the median and 99th percentile of lateness for each time slot, from histogram rows."""
     slots: dict[int, list[tuple[int, int]]] = defaultdict(list)
     for row in rows:
@@ -831,7 +855,7 @@ def _quantiles(rows: Sequence[Row]) -> list[Row]:
 
     return [
         {
-            "at": format_timestamp(datetime.fromtimestamp((slot + 0.5) * _STEP_S, UTC)),
+            "at": format_timestamp(datetime.fromtimestamp((slot + 0.5) * step_s, UTC)),
             "p50_ms": quantile(sorted(sizes), 0.5),
             "p99_ms": quantile(sorted(sizes), 0.99),
         }

@@ -259,3 +259,15 @@ def test_drag_over_a_chart_continues_after_a_refresh(page: Page) -> None:
     page.mouse.up()
     expect(title(page)).to_have_text("Tasks")
     expect(rows(page)).to_have_count(3)
+
+
+def test_charts_adapt_their_bars_to_a_few_minutes_of_data(browser: Browser) -> None:
+    with TestCluster(timeout_s=60) as cluster, open_console(browser, cluster) as page:
+        cluster.client.create_many(NewTask("recent", delay=n * MINUTE) for n in range(5))
+        for address in ("#/", "#/namespaces/recent", "#/tasks", "#/tasks?q=recent"):
+            open_view(page, address)
+            expect(page.locator(".hit-area"), address).to_have_text([re.compile(": 1 due")] * 5)
+        cluster.client.create("recent", delay=300 * MINUTE)
+        for address in ("#/namespaces/recent", "#/"):
+            open_view(page, address)
+            expect(page.locator("main"), address).to_contain_text("tasks per 10 min")

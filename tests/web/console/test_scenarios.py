@@ -365,9 +365,11 @@ def test_new_rows_are_not_inserted_until_requested(env: ConsoleCluster, console:
     expect(rows(page)).to_have_count(5)
     # A chart's bar links to its tasks, even in a view that has no task list.
     open_view(page, "#/namespaces/arrivals")
-    page.locator("main .hit-area").last.click(force=True)
+    bar = page.locator("main .hit-area").last
+    number = int(str(bar.text_content()).split()[-2])
+    bar.click(force=True)
     expect(title(page)).to_have_text("Tasks")
-    expect(rows(page)).to_have_count(5)
+    expect(rows(page)).to_have_count(number)
     assert "from=20" in page.url and "ns=arrivals" in page.url
 
 

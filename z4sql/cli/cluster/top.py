@@ -8,7 +8,7 @@ import re
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final
 
 from z4sql.cli.base.connection import (
@@ -200,8 +200,10 @@ def _render_chart(overview: Overview) -> list[Text]:
             height = sum(bar) * _CHART_ROWS / max(highest, 1)
             line.append(_EIGHTHS[round(8 * min(max(height - row, 0), 1))], _choose_color(bar, row, height))
         rows.append(line)
-    axis = Text("-6 h".ljust(len(bars) // 2) + "now" + "+6 h".rjust(len(bars) - len(bars) // 2 - 3), "dim")
-    legend = Text(f"peak {highest} tasks per {step_s // 60} min: ", "dim")
+    step, middle = timedelta(seconds=step_s), len(bars) // 2
+    window = format_duration(middle * step)
+    axis = Text(f"-{window}".ljust(middle) + "now" + f"+{window}".rjust(len(bars) - middle - 3), "dim")
+    legend = Text(f"peak {highest} tasks per {format_duration(step)}: ", "dim")
     for kind, color in _KINDS:
         legend.append(f"{kind} ", color)
     return [*rows, axis, legend]

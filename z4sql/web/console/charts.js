@@ -150,7 +150,7 @@ export function taskHistogram({ bars, from, to }, { widthRatio: fraction = 1, he
         svgElement(
           "title",
           {},
-          `${formatHour(from + at * step)}: ${BAR_STYLES.filter(([kind]) => bar[kind])
+          `${(step < 6e4 ? formatTime : formatHour)(from + at * step)}: ${BAR_STYLES.filter(([kind]) => bar[kind])
             .map(([kind]) => `${formatCount(bar[kind])} ${kind}`)
             .join(", ")}`,
         ),

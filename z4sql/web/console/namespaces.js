@@ -1,7 +1,7 @@
 // The namespace list, and the detail view with a namespace's tasks, consumers and settings.
 
 import { changesPanel } from "./changes.js";
-import { barsFromRows, taskHistogram, legend } from "./charts.js";
+import { taskHistogram, legend } from "./charts.js";
 import { consumersUnavailable } from "./cluster.js";
 import {
   showDialog,
@@ -22,7 +22,7 @@ import { encodeListItem, toErrors, toNames, toNamespace, toNamespaces, toTasks, 
 import { QUERY_TIMEOUT, call, fetchOverview, isSqlDown, placeholders, queryRows, describeShown } from "./api.js";
 import { schedulesPanel } from "./schedules.js";
 import { escapeLike, exactTerm, selectOldFailedTasks } from "./search.js";
-import { TASK_COLUMNS, taskTable } from "./tasks.js";
+import { TASK_COLUMNS, fetchCounts, taskTable } from "./tasks.js";
 import {
   formatRelative,
   formatTime,
@@ -34,8 +34,7 @@ import {
 } from "./times.js";
 
 const MAX_ROWS = 200,
-  HOUR_MS = 36e5,
-  STEP_S = 600;
+  HOUR_MS = 36e5;
 
 export async function namespaceListView({ query }) {
   const name = query.get("name") ?? "",
@@ -377,16 +376,11 @@ export async function namespaceView({ names: [name] }, context) {
     rangeParams = [name, toSqlTimestamp(from), toSqlTimestamp(to)];
   const where = "namespace = ? AND deliver_at >= ? AND deliver_at < ?",
     [oldTasks, oldParams] = selectOldFailedTasks(TASK_COLUMNS, [name], from);
-  const [settings, { 0: counts }, chartRows, consumers, latest, schedulePage, lanes, batches, quotaPage] =
+  const [settings, { 0: counts }, charted, consumers, latest, schedulePage, lanes, batches, quotaPage] =
     await Promise.all([
       call("Admin/GetNamespace", { namespace: name }),
       orUnavailable(queryRows("SELECT * FROM namespaces WHERE name = ?", [name])),
-      orUnavailable(
-        queryRows(
-          `SELECT UNIX_TIMESTAMP(deliver_at) DIV ${STEP_S} AS slot, state, attempts > 0 AS tried, COUNT(*) AS n FROM tasks WHERE ${where} GROUP BY slot, state, tried`,
-          rangeParams,
-        ),
-      ),
+      orUnavailable(fetchCounts({ where, params: rangeParams, from, to })),
       queryRows(
         "SELECT name, credit, leases, draining, COUNT(*) OVER () AS row_count FROM consumers WHERE namespace = ? ORDER BY leases DESC LIMIT 50",
         [name],
@@ -470,17 +464,17 @@ export async function namespaceView({ names: [name] }, context) {
           "header",
           {},
           h("h2", {}, "Delivered and due"),
-          h("span", { class: "muted" }, "tasks per 10 minutes"),
+          charted.chart && h("span", { class: "muted" }, `tasks per ${formatDuration(charted.step_s * 1000)}`),
           h("span", { class: "grow" }),
           legend(),
         ),
-        Array.isArray(chartRows)
-          ? taskHistogram(barsFromRows(chartRows, from, to, STEP_S), {
+        charted.chart
+          ? taskHistogram(charted.chart, {
               onSelect: (a, b) => {
                 location.hash = toTasksBetween(a, b, { ns: encodeListItem(name) });
               },
             })
-          : unavailable(chartRows),
+          : unavailable(charted),
       ),
       h(
         "div",

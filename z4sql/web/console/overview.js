@@ -19,7 +19,8 @@ const OVERDUE_MS = 60_000,
   HOUR_MS = 36e5,
   MAX_ALERTS = 5,
   MAX_ERRORS = 8,
-  SPARK_STEPS = 3;
+  MIN_PAST_STEPS = 6,
+  SPARK_BARS = 24;
 const ALERT_ICONS = { peer: "late" };
 
 // Link to the tasks of an alert or an error. If they share a cause, link to the view of that error.
@@ -62,7 +63,6 @@ export async function overviewView(_at, { session, hasRole, runAction }) {
   const data = await fetchOverview();
   if (!data.namespaces_total) return emptyOverview({ session, hasRole });
   const at = parseTimestamp(data.at),
-    to = parseTimestamp(data.to),
     { alerts, step_s } = data;
   const oldest = data.oldest_due && at - parseTimestamp(data.oldest_due.at),
     // The newest slot is still in progress, so its midpoint may be in the future.
@@ -73,9 +73,12 @@ export async function overviewView(_at, { session, hasRole, runAction }) {
     }));
   const isCounting = !data.is_complete && !data.chart_error,
     placeholder = isCounting ? "computing..." : "unknown";
-  // Start the charts at the oldest data, but show at least one hour.
-  const first = Math.min(at - HOUR_MS, ...Object.keys(data.bars).map((slot) => slot * step_s * 1000)),
-    from = Math.max(parseTimestamp(data.from), first);
+  // The charts span the data and the current time.
+  const step_ms = step_s * 1000,
+    starts = Object.keys(data.bars).map((slot) => Number(slot) * step_ms),
+    from = Math.max(parseTimestamp(data.from), Math.min(at - MIN_PAST_STEPS * step_ms, ...starts)),
+    to = Math.min(parseTimestamp(data.to), Math.max(at, ...starts) + 2 * step_ms),
+    sparkSteps = Math.ceil((to - from) / step_ms / SPARK_BARS);
   const worstRecent = points.filter((point) => point.at > at - HOUR_MS).sort((a, b) => b.p99 - a.p99)[0];
   // `search` links to the tasks that the statistic counts. Tasks that were run early can have a future due time.
   const statistic = (name, value, note, search, alarm) =>
@@ -214,7 +217,7 @@ export async function overviewView(_at, { session, hasRole, runAction }) {
             h(
               "span",
               { class: "muted" },
-              `tasks per ${step_s / 60} minutes${data.namespaces_total > data.charted_namespaces ? `, ${plural(data.charted_namespaces, "namespace")}` : ""}`,
+              `tasks per ${formatDuration(step_ms)}${data.namespaces_total > data.charted_namespaces ? `, ${plural(data.charted_namespaces, "namespace")}` : ""}`,
             ),
             h("span", { class: "grow" }),
             legend(),
@@ -281,7 +284,7 @@ export async function overviewView(_at, { session, hasRole, runAction }) {
                     ? h("span", { class: "tag paused" }, "paused")
                     : item.alert_kind && alertBadge(item.alert_kind),
                 ),
-                Object.keys(item.bars).length ? sparkline(barsFromSlots(item.bars, from, to, step_s, SPARK_STEPS)) : "",
+                Object.keys(item.bars).length ? sparkline(barsFromSlots(item.bars, from, to, step_s, sparkSteps)) : "",
                 countCell(item.scheduled),
                 countCell(item.leased),
                 countCell(item.dead),

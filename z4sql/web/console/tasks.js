@@ -51,8 +51,10 @@ const PAGE_SIZE = 50,
   MAX_CHARTED_NAMESPACES = 50,
   SEARCH_TIMEOUT_S = 30,
   MAX_EXPORTED_TASKS = 10_000,
-  MAX_BARS = 60,
-  CHART_MARGIN_MS = 1_800_000;
+  MAX_BARS = 72,
+  // A chart zooms in if its bars are longer than a minute, and its tasks span at most this many of them.
+  MAX_ZOOMED_BARS = 3,
+  MIN_CHART_MARGIN_MS = 30_000;
 // The columns that `taskTable` needs.
 export const TASK_COLUMNS =
   "namespace, id, task_name, arguments, state, deliver_at, metadata, attempts, next_attempt_at, lease_owner, lease_until, last_error, lateness_ms, duration_ms, group_name, limit_key, after_batch, progress, last_step";
@@ -116,8 +118,9 @@ async function fetchPage(search, query, limit = PAGE_SIZE, options = {}) {
 
 // The URL for which the user requested the longer count timeout.
 let longTimeoutHash = null;
-// Count the matching tasks by time slot and state. If the time range is open, the chart spans only the matching tasks.
-async function fetchCounts({ where, params, from, to }) {
+// Count the matching tasks by time slot and state. The chart spans only the matching tasks if the time range is open, or
+// if they would fill only a few of its bars.
+export async function fetchCounts({ where, params, from, to }) {
   const options = longTimeoutHash === location.hash ? { timeout_ms: 30_000, max_age_ms: 60_000 } : {};
   if (from === EARLIEST || to === LATEST) {
     const [{ earliest, latest }] = await queryRows(
@@ -126,15 +129,25 @@ async function fetchCounts({ where, params, from, to }) {
       options,
     );
     if (!earliest) return { counts: [] };
-    [from, to] = [parseTimestamp(earliest) - CHART_MARGIN_MS, parseTimestamp(latest) + CHART_MARGIN_MS];
+    const [first, last] = [earliest, latest].map(parseTimestamp),
+      margin_ms = Math.max(MIN_CHART_MARGIN_MS, (last - first) / 20);
+    [from, to] = [first - margin_ms, last + margin_ms];
   }
-  const step_s = chooseStep_s(from, to, MAX_BARS);
-  const counts = await queryRows(
-    `SELECT UNIX_TIMESTAMP(deliver_at) DIV ${step_s} AS slot, state, attempts > 0 AS tried, COUNT(*) AS n FROM tasks WHERE ${where} GROUP BY slot, state, tried`,
-    params,
-    options,
-  );
-  return { counts, chart: barsFromRows(counts, from, to, step_s) };
+  const count = async (start, end) => {
+    const step_s = chooseStep_s(start, end, MAX_BARS);
+    const counts = await queryRows(
+      `SELECT UNIX_TIMESTAMP(deliver_at) DIV ${step_s} AS slot, state, attempts > 0 AS tried, COUNT(*) AS n FROM tasks WHERE ${where} GROUP BY slot, state, tried`,
+      params,
+      options,
+    );
+    return { counts, step_s, chart: barsFromRows(counts, start, end, step_s) };
+  };
+  const whole = await count(from, to),
+    slots = whole.counts.map(({ slot }) => slot),
+    [first, end] = [Math.min(...slots), Math.max(...slots) + 1];
+  return slots.length && whole.step_s > 60 && end - first <= MAX_ZOOMED_BARS
+    ? count(first * whole.step_s * 1000, end * whole.step_s * 1000)
+    : whole;
 }
 
 // Render a task's name with its arguments, followed by the metadata that the application has set.

@@ -271,3 +271,24 @@ def test_charts_adapt_their_bars_to_a_few_minutes_of_data(browser: Browser) -> N
         for address in ("#/namespaces/recent", "#/"):
             open_view(page, address)
             expect(page.locator("main"), address).to_contain_text("tasks per 10 min")
+
+
+BROKEN_WORDS_JS = """() => {
+  const walker = document.createTreeWalker(document.querySelector("main"), NodeFilter.SHOW_TEXT);
+  const broken = [], range = new Range();
+  for (let node; (node = walker.nextNode()); )
+    for (const { 0: word, index } of node.data.matchAll(/[a-z]+/gi)) {
+      range.setStart(node, index);
+      range.setEnd(node, index + word.length);
+      if (new Set([...range.getClientRects()].map(({ top }) => top)).size > 1) broken.push(word);
+    }
+  return broken;
+}"""
+
+
+def test_overview_breaks_no_word_across_lines(page: Page) -> None:
+    open_view(page, "#/")
+    expect(page.locator(".errors")).to_contain_text("no such mailbox")
+    for width in (1120, 1280, 1400):
+        page.set_viewport_size({"width": width, "height": 900})
+        assert page.evaluate(BROKEN_WORDS_JS) == [], width

@@ -249,7 +249,8 @@ def test_concurrent_overview_requests_share_sql_queries(port: int) -> None:
 def test_overview_agrees_with_sql_and_prometheus(port: int) -> None:
     number, dead = 300, 12
     with Client(f"127.0.0.1:{port}", token=CONSUMER, timeout_s=HANG_TIMEOUT_S) as client:
-        client.create_many([NewTask("mail_done")] * number)
+        # One due time puts all tasks into the same slot of the charts.
+        client.create_many([NewTask("mail_done", datetime.now(UTC))] * number)
         with client.consume("mail_done", limit=number) as deliveries:
             for at, delivery in enumerate(deliveries):
                 assert (delivery.dead("no route") if at < dead else delivery.ack()) is Outcome.DONE

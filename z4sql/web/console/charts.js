@@ -164,7 +164,7 @@ export function taskHistogram({ bars, from, to }, { widthRatio: fraction = 1, he
       label(x(now), 8, "now", "middle", "strong"),
     );
   svg.append(selection);
-  const steps = [6e4, 3e5, 6e5, 18e5, 36e5, 72e5, 216e5, 432e5, 864e5, 1728e5, 6048e5];
+  const steps = [6e4, 12e4, 3e5, 6e5, 18e5, 36e5, 72e5, 216e5, 432e5, 864e5, 1728e5, 6048e5];
   const tick = steps.find((item) => (to - from) / item <= Math.min(8, width / 70)) ?? (to - from) / 4;
   for (let at = Math.ceil((from + tick / 3) / tick) * tick; at < to - tick / 4; at += tick)
     svg.append(label(x(at), height - 4, tick >= 864e5 ? formatDay(at) : formatHour(at), "middle"));

@@ -190,11 +190,14 @@ $(VENV)/.atheris-installed: $(STAMP)
 screenshots: $(STAMP)
 	$(BIN)/python -m tests.web.console.screenshots
 
-## Run ruff and mypy.
-lint: $(STAMP)
+## Run ruff and mypy, and type-check the console's JavaScript if Node.js is installed.
+lint: $(STAMP) $(if $(shell command -v npm),$(TYPESCRIPT))
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
+	@if command -v node >/dev/null && [ -x $(TYPESCRIPT)/.bin/tsc ]; then \
+		echo "tsc -p tests/web/console"; $(TYPESCRIPT)/.bin/tsc -p tests/web/console; \
+	else echo "Skipped the type check of the console, because Node.js or TypeScript is not installed."; fi
 
 ## Run the Raft simulator (DURATION=2m).
 sim: $(STAMP)

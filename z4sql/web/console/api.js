@@ -2,6 +2,7 @@
 // with other tabs.
 
 // The value of the `authorization` header, or null if the user is not signed in.
+/** @type {string | null} */
 let authorization = null;
 const tabs = new BroadcastChannel("z4-authorization");
 tabs.addEventListener("message", ({ data }) => {
@@ -22,7 +23,7 @@ export const decodeText = (encoded) => {
   }
 };
 // Sign in and resolve to the session. A password is sent only once, in exchange for a session token.
-export const signIn = async ({ token, user, password }) => {
+export const signIn = async ({ token = "", user = "", password = "" }) => {
   authorization = token ? `Bearer ${token}` : `Basic ${encodeBase64(`${user}:${password}`)}`;
   try {
     const current = await fetchSession();
@@ -48,7 +49,10 @@ export const requestCredentialsFromTabs = async () => {
 export class ApiError extends Error {
   constructor(status, content) {
     super(content.message ?? `the peer responded with HTTP status ${status}`);
-    Object.assign(this, { status, code: content.code, reason: content.reason, corrected: content.corrected });
+    this.status = status;
+    this.code = content.code;
+    this.reason = content.reason;
+    this.corrected = content.corrected;
   }
 }
 // The MySQL error code for a query timeout.
@@ -70,12 +74,13 @@ async function sendRequest(
   path,
   body,
   {
-    reason,
+    reason = "",
     cancelWithView = false,
     requestTimeout_ms = 35_000,
     unreachableMessage = "This peer is not responding.",
   } = {},
 ) {
+  /** @type {Record<string, string>} */
   const headers = authorization ? { authorization: authorization } : {},
     signal = AbortSignal.timeout(requestTimeout_ms),
     viewSignal = cancelWithView ? viewController.signal : null;
@@ -110,7 +115,8 @@ export const fetchHistory = (brief = false) => sendRequest(`v1/cluster/history${
 export const fetchExplanation = (namespace, id) =>
   sendRequest(`v1/explain?${new URLSearchParams({ namespace, task_id: id })}`, undefined, { cancelWithView: true });
 // Call an RPC. The `reason` of a change is sent as a header, because every method accepts one.
-export async function call(method, { reason, ...request } = {}, requestTimeout_ms) {
+export async function call(method, message = {}, requestTimeout_ms) {
+  const { reason, ...request } = message;
   const response = await sendRequest(`z4.${method}`, request, { reason, requestTimeout_ms });
   // A follower may not have applied the change yet. A linearizable read makes it catch up before the view reloads.
   if (!/\/(Get|List)/.test(method))
@@ -122,8 +128,9 @@ export async function call(method, { reason, ...request } = {}, requestTimeout_m
   return response;
 }
 // SQL runs in a separate process, which can hang while the peer itself still responds.
-export const runQuery = (query, params = [], { cancelWithView = true, timeout_ms = 2000, ...options } = {}) =>
-  sendRequest(
+export const runQuery = (query, params = [], settings = {}) => {
+  const { cancelWithView = true, timeout_ms = 2000, ...options } = settings;
+  return sendRequest(
     "v1/sql",
     { query, params, timeout_ms, ...options },
     {
@@ -132,6 +139,7 @@ export const runQuery = (query, params = [], { cancelWithView = true, timeout_ms
       unreachableMessage: "The SQL process on this peer is not responding.",
     },
   );
+};
 const toObjects = ({ columns, rows: results }) =>
   results.map((row) => Object.fromEntries(row.map((cell, index) => [columns[index].name, cell])));
 // Substitute the parameters into a query, so that the user can run it in another client.

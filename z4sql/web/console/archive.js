@@ -29,5 +29,5 @@ export async function fetchArchivedTask(namespace, id) {
     failures: JSON.parse(failures)?.map(toFields),
     steps: JSON.parse(steps)?.map(toFields),
   };
-  return { ...toFields({ ...columns, group: group_name }), ...parsed, isArchived: true };
+  return Object.assign(toFields({ ...columns, group: group_name }), parsed, { isArchived: true });
 }

@@ -63,8 +63,8 @@ async function describeConsumers(names) {
 // Return the tasks that match the searches and whose current state allows the action.
 export function findEligibleTasks(searches, state, change) {
   const { states } = BULK_ACTIONS[change];
-  const filter = [`${stateFilter(state)} AND state IN (${placeholders(states)})`, states];
-  return fetchTasks(searches, "namespace, id, state, deliver_at", MAX_IDS, filter);
+  const filter = `${stateFilter(state)} AND state IN (${placeholders(states)})`;
+  return fetchTasks(searches, "namespace, id, state, deliver_at", MAX_IDS, filter, states);
 }
 
 // This is `Map.groupBy`, which Node.js 20 lacks. The tests run the export in Node.js.

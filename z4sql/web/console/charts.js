@@ -28,10 +28,7 @@ const label = (x, y, text, anchor = "start", kind = "") =>
   svgElement("text", { x, y, "text-anchor": anchor, class: kind }, text);
 const tickStep = (n) => {
   const power = 10 ** Math.floor(Math.log10(Math.max(n, 1)));
-  return Math.max(
-    1,
-    [1, 2, 5, 10].map((fraction) => fraction * power).find((item) => item >= n / 3),
-  );
+  return Math.max(1, [1, 2, 5, 10].map((fraction) => fraction * power).find((item) => item >= n / 3) ?? power);
 };
 // Estimate a chart's width before layout, as the width of the page without the sidebar.
 const pageWidth = () =>
@@ -74,7 +71,7 @@ export const barsFromSlots = (slots, from, to, step_s, slotsPerBar = 1) => {
       dead: 0,
     }));
   for (const [slot, counts] of Object.entries(slots)) {
-    const bar = bars[Math.floor((slot - first) / slotsPerBar)];
+    const bar = bars[Math.floor((Number(slot) - first) / slotsPerBar)];
     if (bar)
       BAR_STYLES.forEach(([kind]) => {
         bar[kind] += counts[SLOT_COUNT_ORDER.indexOf(kind)];
@@ -84,7 +81,8 @@ export const barsFromSlots = (slots, from, to, step_s, slotsPerBar = 1) => {
 };
 
 // Draw task counts over time. `onSelect` receives the time range that the user drags over, or that of a clicked bar.
-export function taskHistogram({ bars, from, to }, { widthRatio: fraction = 1, height = 176, onSelect } = {}) {
+export function taskHistogram({ bars, from, to }, options) {
+  const { widthRatio: fraction = 1, height = 176, onSelect } = options;
   const width = Math.round(pageWidth() * fraction),
     left = 36,
     base = height - 20,

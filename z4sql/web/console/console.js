@@ -2,7 +2,7 @@
 
 import { clusterView, fetchClusterStatus } from "./cluster.js";
 import { expireDeferred, resetDeferred } from "./deferred.js";
-import { h, disableActions, icon, logo, stateIcon } from "./dom.js";
+import { h, disableActions, icon, logo, readField, stateIcon } from "./dom.js";
 import { errorListView, errorView } from "./errors.js";
 import { installShortcuts } from "./keyboard.js";
 import { keysView } from "./keys.js";
@@ -43,6 +43,10 @@ import { taskListView } from "./tasks.js";
 import { formatTime, formatCount, isLocal, setLocal } from "./times.js";
 
 // The views, keyed by the first segment of their URL. Pressing `g` and then a view's `key` opens it.
+/**
+ * @type {Record<string, {load: (route, context) => Promise<Page>, title: string, href: string, key: string,
+ *   iconPath: string}>}
+ */
 const VIEWS = {
   overview: {
     load: overviewView,
@@ -114,19 +118,28 @@ const DEFAULT_REFRESH_S = 5,
   HEALTH_TIMEOUT_MS = 5000,
   LOADING_DELAY_MS = 400;
 
-let session = null,
-  dataTimestamp = 0,
+/**
+ * The result of loading a view. A page that `isStatic` is never loaded again, and `isMessage` replaces a view that
+ * could not be loaded.
+ * @typedef {{title: string, nodes: unknown[], refreshInterval_s?: number, share?: string, at?: number, alerts?: number,
+ *   namespaces?: number, waitedForCharts?: boolean, isStatic?: boolean, isMessage?: boolean}} Page
+ */
+
+/** @type {{peer: string, cluster: string, version: string, user: string | null, roles: string[]}} Set by signing in. */
+let session;
+/** @type {Page | null} The page that is displayed for the current URL, or null until one has been rendered. */
+let displayedPage = null;
+/** @type {{page: Page, nodes: Node[], user: string | null} | null} The view that the sign-in form has replaced. */
+let suspended = null;
+/** @type {string | null} The leader's ID, which is empty if there is none, or null before the first poll. */
+let leader = null;
+let dataTimestamp = 0,
   latestRenderId = 0,
   timer = 0,
   failures = 0,
   alerts = 0,
   namespacesTotal = 0,
-  leader = null,
   isDisconnected = false,
-  // The page that is displayed for the current URL, or null until one has been rendered.
-  displayedPage = null,
-  // The elements that the sign-in form has replaced, and the user who may return to them.
-  suspended = null,
   // The state that the current view preserves across refreshes.
   viewState = {},
   otherPeers = [];
@@ -228,6 +241,7 @@ function renderPins() {
   button?.replaceChildren(isOn ? "Unpin" : "Pin");
 }
 
+/** @param {Page} page */
 function renderView(page, currentRoute) {
   const { title, nodes, alerts: alertCount, namespaces: total, share, at: dataAt } = page,
     content = h("div", {}, nodes.flat().filter(Boolean));
@@ -271,9 +285,9 @@ function resetView() {
 }
 
 // Display the view that the sign-in form has replaced, with its input.
-function resumeView() {
-  main.replaceChildren(...suspended.nodes);
-  displayedPage = suspended.page;
+function resumeView({ nodes, page }) {
+  main.replaceChildren(...nodes);
+  displayedPage = page;
   suspended = null;
 }
 
@@ -323,7 +337,7 @@ async function refresh({ force = false } = {}) {
       failures = 0;
       refreshInterval_s = page.refreshInterval_s ?? DEFAULT_REFRESH_S;
       backoffFactor = page.waitedForCharts ? 1 : REFRESH_BACKOFF_FACTOR;
-      if (suspended) resumeView();
+      if (suspended) resumeView(suspended);
       renderView(page, currentRoute);
       stale.replaceChildren();
     } catch (error) {
@@ -476,6 +490,7 @@ async function updateFooter() {
 
 const isSigningIn = () => main.querySelector(".sign-in") !== null;
 function showSignIn(problem) {
+  main.removeAttribute("aria-busy");
   if (isSigningIn()) return;
   if (displayedPage && !displayedPage.isMessage)
     suspended = { page: displayedPage, nodes: [...main.childNodes], user: session.user };
@@ -499,20 +514,19 @@ function showSignIn(problem) {
         method === "token" ? "Use a password instead" : "Use a token instead",
       ),
     );
-    fields.querySelector("input").focus();
+    fields.querySelector("input")?.focus();
   };
   const onSubmit = async (event) => {
     event.preventDefault();
     const input = Object.fromEntries(new FormData(event.target));
     try {
-      session = await authenticate({ ...input, token: input.token?.trim() });
+      session = await authenticate({ ...input, token: readField(event.target, "token") });
       onSignedIn();
     } catch (error) {
       const unknown = input.token ? "Invalid token." : "Invalid user name or password.";
       errorMessage.replaceChildren(error.status === 401 ? unknown : error.message);
     }
   };
-  main.removeAttribute("aria-busy");
   main.replaceChildren(
     h(
       "section",
@@ -656,10 +670,10 @@ function renderLayout() {
 installShortcuts(main, Object.values(VIEWS));
 addEventListener("hashchange", () => {
   // Open dialogs and in-flight requests belong to the previous view.
-  document.querySelectorAll("dialog[open]").forEach((dialog) => dialog.close());
+  document.querySelectorAll("dialog").forEach((dialog) => dialog.close());
   abortViewRequests();
   scrollTo(0, 0);
-  document.activeElement.blur();
+  if (document.activeElement instanceof HTMLElement) document.activeElement.blur();
   getSelection()?.removeAllRanges();
   resetView();
   if (!session) return;
@@ -683,7 +697,7 @@ async function start() {
 }
 function onSignedIn() {
   if (session.cluster) clusterName.replaceChildren(session.cluster);
-  if (suspended?.user === session.user) resumeView();
+  if (suspended && suspended.user === session.user) resumeView(suspended);
   else {
     resetView();
     main.replaceChildren();

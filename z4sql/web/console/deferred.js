@@ -13,6 +13,12 @@ export const expireDeferred = () => {
 
 // Return an element that shows `render(result)` once `load` resolves, or `renderError(error)` if it fails. A refresh of
 // the view shows the previous outcome, and loads the section again only if that is older than `maxAge_ms`.
+/**
+ * @template T
+ * @param {string} name
+ * @param {{load: () => Promise<T>, loading?: Node, render: (result: T) => unknown,
+ *   renderError?: (error: Error) => unknown, maxAge_ms?: number}} options
+ */
 export function deferred(name, { load, loading, render, renderError = () => null, maxAge_ms = 10_000 }) {
   const section = sections.get(name) ?? { loadedAt: -Infinity },
     node = h("div", { class: "deferred", "data-key": name }, loading);

@@ -11,7 +11,12 @@ const populate = (element, attributes, children) => {
   element.append(...children.flat(Infinity).filter(isPresent));
   return element;
 };
+/**
+ * @type {<Tag extends keyof HTMLElementTagNameMap>(tag: Tag, attributes: object, ...children: unknown[]) =>
+ *   HTMLElementTagNameMap[Tag]}
+ */
 export const h = (tag, attributes, ...children) => populate(document.createElement(tag), attributes, children);
+/** @type {(tag: keyof SVGElementTagNameMap, attributes: object, ...children: unknown[]) => SVGElement} */
 export const svgElement = (tag, attributes, ...children) =>
   populate(document.createElementNS(SVG_NAMESPACE, tag), attributes, children);
 
@@ -164,8 +169,9 @@ export const emptyState = (title, ...text) => h("div", { class: "empty" }, h("h2
 // Show a modal form. On submit, `run` receives the form data and the dialog. If it throws, the error is shown and the
 // input is preserved. Resolves to the result of `run`, or to null if the dialog is dismissed. The dismiss button has
 // the initial focus.
-export const showDialog = ({ title, body, submitLabel, danger = false, run = () => true }) =>
+export const showDialog = ({ title, body, submitLabel, danger = false, run }) =>
   new Promise((resolve) => {
+    /** @type {Promise<unknown> | null} */
     let running = null;
     const errorMessage = h("p", { class: "bad", role: "alert" }),
       submitButton = h("button", { class: `button main ${danger ? "danger" : ""}` }, submitLabel),
@@ -207,6 +213,8 @@ export const showDialog = ({ title, body, submitLabel, danger = false, run = () 
     document.body.append(dialog);
     dialog.showModal();
   });
+// Return the text of a form's field, without the spaces around it.
+export const readField = (form, name) => String(new FormData(form).get(name) ?? "").trim();
 // A recorded reason has at most 500 bytes, and UTF-8 needs up to three for each character that a field counts.
 export const MAX_REASON_CHARS = 166;
 // Render the field for the optional reason of a change, which is recorded with the change.
@@ -227,4 +235,4 @@ export const confirmChange = (title, text, submitLabel, run) =>
     run: (form) => run(form.get("reason")),
   });
 export const confirmAction = (title, text, submitLabel) =>
-  showDialog({ title, body: h("p", {}, text), submitLabel, danger: true });
+  showDialog({ title, body: h("p", {}, text), submitLabel, danger: true, run: () => true });

@@ -42,11 +42,9 @@ const mergeLists = (...lists) =>
 // estimate has only the last failure of each task, but it is read from the column cache, which is much faster.
 class Failures {
   constructor(search, isEstimate) {
-    Object.assign(this, {
-      search,
-      isEstimate,
-      options: isEstimate ? SUMMARY_OPTIONS : { timeout_ms: EXACT_TIMEOUT_MS },
-    });
+    this.search = search;
+    this.isEstimate = isEstimate;
+    this.options = isEstimate ? SUMMARY_OPTIONS : { timeout_ms: EXACT_TIMEOUT_MS };
   }
 
   // Return the clauses and their parameters. `fingerprints` optionally selects some groups.
@@ -74,12 +72,12 @@ class Failures {
 }
 
 // The URL whose exact queries timed out. Its automatic refreshes do not repeat them.
-let estimatedHash = null;
+let estimatedHash = "";
 // Call `load` with the exact failures of `search`, and again with an estimate if that times out.
 async function loadFailures(search, force, load) {
   if (force || estimatedHash !== location.hash)
     try {
-      estimatedHash = null;
+      estimatedHash = "";
       return await load(new Failures(search, false));
     } catch (error) {
       if (error.code !== QUERY_TIMEOUT) throw error;

@@ -1,6 +1,6 @@
 // The form that selects tasks by namespace, time range and search terms. The Tasks, Names and Errors views share it.
 
-import { h } from "./dom.js";
+import { h, readField } from "./dom.js";
 import { encodeListItem } from "./links.js";
 import { EARLIEST, LATEST, fetchNamespaces, planSearch } from "./search.js";
 import { formatCount, formatDateTime, parseTimeInput, plural, toInputBound, toUrlBound } from "./times.js";
@@ -11,6 +11,7 @@ export const SUMMARY_OPTIONS = { timeout_ms: 30_000 },
   SUMMARY_REFRESH_S = 15;
 
 // Return the URL parameters as an object. Invalid time bounds are removed from `query`.
+/** @returns {{q: string[], ns?: string, from?: string, to?: string, state?: string, before?: string, sort?: string}} */
 export function readFilters(query) {
   for (const name of ["from", "to"]) if (parseTimeInput(query.get(name)) === null) query.delete(name);
   return { ...Object.fromEntries(query), q: query.getAll("q").filter((text) => text.trim()) };
@@ -73,13 +74,12 @@ export function filterForm(filters, toView) {
   };
   const onSubmit = (event) => {
     event.preventDefault();
-    const form = new FormData(event.target),
-      time = (name) => form.get(name).trim() && toUrlBound(form.get(name));
+    const read = (name) => readField(event.target, name);
     navigate({
-      ns: form.get("ns").trim(),
-      from: time("from"),
-      to: time("to"),
-      q: [...filters.q, form.get("q").trim()],
+      ns: read("ns"),
+      from: toUrlBound(read("from")),
+      to: toUrlBound(read("to")),
+      q: [...filters.q, read("q")],
     });
   };
   const token = (text, at) =>

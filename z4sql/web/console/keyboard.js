@@ -50,17 +50,17 @@ export function installShortcuts(main, views) {
     all[Math.max(0, Math.min(all.length - 1, index < 0 ? 0 : index + offset))]?.querySelector("a").focus();
   };
   const handlers = {
-    "/": () => document.querySelector(".find input").focus(),
+    "/": () => document.querySelector(".find")?.querySelector("input")?.focus(),
     "?": () => showHelp(views),
     j: () => moveFocus(1),
     k: () => moveFocus(-1),
     g: () => {
       sequenceStartedAt = Date.now();
     },
-    x: () => document.activeElement.closest("tbody tr")?.querySelector("input[type=checkbox]")?.click(),
+    x: () => document.activeElement?.closest("tbody tr")?.querySelector("input")?.click(),
   };
   document.addEventListener("keydown", (event) => {
-    const focused = document.activeElement;
+    const focused = document.activeElement ?? document.body;
     if (
       event.ctrlKey ||
       event.metaKey ||

@@ -3,7 +3,7 @@
 import { showDialog, actionButton, confirmAction, emptyState, h, panel, table } from "./dom.js";
 import { toKeys } from "./links.js";
 import { call } from "./api.js";
-import { textField, formatPayload } from "./task.js";
+import { readText, textField, formatPayload } from "./task.js";
 import { formatCount, plural, formatDuration } from "./times.js";
 
 const PAGE_SIZE = 200,
@@ -26,8 +26,8 @@ const showEditDialog = (entry, run) => {
       editable === null && h("p", {}, "The current value is binary. Saving replaces it with this text."),
     ],
     run: async (form) => {
-      if (editable === null && !value.text()) throw new Error("Enter a new value to replace the binary value.");
-      return run({ key: entry?.key ?? form.get("key"), valueText: value.text() });
+      if (editable === null && !readText(value)) throw new Error("Enter a new value to replace the binary value.");
+      return run({ key: entry?.key ?? form.get("key"), valueText: readText(value) });
     },
   });
 };

@@ -17,6 +17,7 @@ const failureRate = (rate, filters) =>
     : h("span", { class: "zero" }, rate === null ? "–" : "0%");
 
 // The numeric columns by their SQL alias. Each is [heading, CSS class, SQL expression, function that renders a value].
+/** @type {Record<string, [string, string, string, (value, filters) => unknown]>} */
 const COLUMNS = {
   tasks: ["Tasks", "", "COUNT(*)", countCell],
   waiting: ["Waiting", "optional", "SUM(state = 'scheduled' AND attempts = 0)", countLink("scheduled")],
@@ -31,7 +32,7 @@ const COLUMNS = {
 
 export async function namesView({ query }) {
   const { filters, search, note, sharedFilters } = await planSummary(query),
-    { sort: requested, ...selection } = filters,
+    { sort: requested = "", ...selection } = filters,
     sort = Object.hasOwn(COLUMNS, requested) ? requested : "failure_rate",
     columns = Object.entries(COLUMNS);
   const rows = !search
@@ -45,7 +46,7 @@ GROUP BY task_name, namespace ORDER BY ${sort} DESC, tasks DESC, task_name LIMIT
         search.params,
         SUMMARY_OPTIONS,
       );
-  const heading = ([alias, [title, kind]]) => [
+  const heading = (alias, title, kind) => [
     h("a", { href: toNames({ ...filters, sort: alias }), "aria-current": alias === sort && "true" }, title),
     `num ${kind}`,
   ];
@@ -73,7 +74,14 @@ GROUP BY task_name, namespace ORDER BY ${sort} DESC, tasks DESC, task_name LIMIT
         { class: "panel" },
         rows.length
           ? [
-              table([["Name", "wide"], ["Namespace", "optional"], ...columns.map(heading)], rows.map(cells)),
+              table(
+                [
+                  ["Name", "wide"],
+                  ["Namespace", "optional"],
+                  ...columns.map(([alias, [title, kind]]) => heading(alias, title, kind)),
+                ],
+                rows.map(cells),
+              ),
               h(
                 "div",
                 { class: "pager" },

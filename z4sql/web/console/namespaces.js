@@ -10,6 +10,7 @@ import {
   countCell,
   emptyState,
   h,
+  readField,
   reasonField,
   sqlLink,
   stateIcon,
@@ -82,7 +83,7 @@ export async function namespaceListView({ query }) {
           onsubmit: (event) => {
             event.preventDefault();
             location.hash = toNamespaces({
-              name: new FormData(event.target).get("name").trim(),
+              name: readField(event.target, "name"),
               only: query.get("only"),
             });
           },
@@ -353,7 +354,7 @@ const unavailable = ({ code, message }) =>
   emptyState("Unavailable", code === QUERY_TIMEOUT ? "The query timed out. Retrying automatically." : message);
 
 // The epoch means "indefinitely". It must be sent to clear the end time of a previous pause.
-const setPaused = (namespace, paused, { pausedUntil = new Date(0).toISOString(), reason }) =>
+const setPaused = (namespace, paused, { pausedUntil = new Date(0).toISOString(), reason = "" }) =>
   call("Admin/UpdateNamespace", { namespace, paused, reason, ...(paused && { pausedUntil }) });
 export const pauseNamespace = (name, runAction) =>
   runAction(

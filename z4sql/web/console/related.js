@@ -11,8 +11,8 @@ import { formatCount } from "./times.js";
 const TITLE = "Related tasks",
   MAX_ROWS = 20;
 
-async function fetchRelated({ namespace, id, metadata = {} }) {
-  const { parent_id: parent = "", parent_namespace: parentNamespace = namespace, task_id: celeryId } = metadata,
+async function fetchRelated({ namespace, id, metadata }) {
+  const { parent_id: parent = "", parent_namespace: parentNamespace = namespace, task_id: celeryId } = metadata ?? {},
     application = `${namespace.split(".")[0]}.`,
     all = (await fetchNamespaces()).map(({ name }) => name);
   // If one query cannot cover all namespaces, prefer those of the task's application.

@@ -36,9 +36,9 @@ const outcomeLine = (namespace, { at, kind, count, taskId, taskState }) => {
 };
 
 const skippedCount = ({ skipped }) => {
-  const counts = Object.entries(SKIP_CAUSES).map(([cause, text]) => [Number(skipped?.[cause] ?? 0), text]);
-  const title = counts.map(([count, text]) => `${text}: ${formatCount(count)}`).join("\n");
-  return h("span", { title }, formatCount(counts.reduce((sum, [count]) => sum + count, 0)));
+  const counts = Object.entries(SKIP_CAUSES).map(([cause, text]) => ({ count: Number(skipped?.[cause] ?? 0), text }));
+  const title = counts.map(({ count, text }) => `${text}: ${formatCount(count)}`).join("\n");
+  return h("span", { title }, formatCount(counts.reduce((sum, { count }) => sum + count, 0)));
 };
 
 function actions({ namespace, name, paused }, runAction) {

@@ -51,7 +51,7 @@ export const exactTerm = (text, key) =>
 const CASE_INSENSITIVE = " COLLATE utf8mb4_0900_ai_ci";
 // In an unquoted term, a leading or trailing `*` is a wildcard.
 const parseWildcards = (value) => {
-  const [, before, text, after] = /^(\*?)(.*?)(\*?)$/s.exec(value);
+  const [, before, text, after] = /^(\*?)(.*?)(\*?)$/s.exec(value) ?? [];
   return { text, isPartial: Boolean(before || after), pattern: `${before && "%"}${escapeLike(text)}${after && "%"}` };
 };
 const anyOf = (...conditions) => [
@@ -237,8 +237,8 @@ export function selectOldFailedTasks(columns, names, from) {
 }
 
 // Return at most `limit` tasks from `parts`, each ordered by due time. `columns` must include deliver_at and id.
-// `filter` is an additional condition.
-export async function fetchTasks(parts, columns, limit, [filter, values = []]) {
+// `filter` is an additional condition, and `values` are its parameters.
+export async function fetchTasks(parts, columns, limit, filter, values = []) {
   const results = [];
   for (const { where, params } of parts)
     for (let after = []; after && results.length < limit;) {

@@ -263,12 +263,18 @@ export function formatPayload({ payload: encoded = "" }) {
 
 const ICON_BY_STATE = { leased: "leased", done: "done", dead: "dead", expired: "expired", canceled: "canceled" };
 
-// Create a text field. Browsers normalize line breaks, so its `text()` returns the original string if it is unedited.
+// The string with which each text field was created.
+const originalTexts = new WeakMap();
+// Return a text field's value. Browsers normalize line breaks, so an unedited field returns its original string.
+export const readText = (field) => {
+  const text = originalTexts.get(field);
+  return field.value === text.replace(/\r\n?/g, "\n") ? text : field.value;
+};
 export const textField = (text, name, attributes) => {
   const lines = attributes.rows || /[\r\n]/.test(text),
     element = h(lines ? "textarea" : "input", { name, ...attributes });
   element.value = text;
-  element.text = () => (element.value === text.replace(/\r\n?/g, "\n") ? text : element.value);
+  originalTexts.set(element, text);
   return element;
 };
 
@@ -303,7 +309,7 @@ function showEditDialog(task, save, reload) {
     content.replaceChildren(text || h("p", {}, "The payload is binary and cannot be edited here."));
   };
   const readMetadata = () => {
-    const texts = (name) => [...pairs.querySelectorAll(`[name=${name}]`)].map((item) => item.text()),
+    const texts = (name) => [...pairs.querySelectorAll(`[name=${name}]`)].map(readText),
       values = texts("value"),
       names = texts("name"),
       duplicate = names.toSorted().find((name, at, sorted) => name === sorted[at + 1]);
@@ -319,9 +325,9 @@ function showEditDialog(task, save, reload) {
         else delete local[name];
       }
     const [oldPayload, newPayload] = [formatPayload(before).editable, formatPayload(now).editable],
-      touched = text && text.text() !== oldPayload;
+      touched = text && readText(text) !== oldPayload;
     if ((before.payload ?? "") !== (now.payload ?? "")) others.push("the payload");
-    const payload = touched ? text.text() : newPayload;
+    const payload = touched ? readText(text) : newPayload;
     before = now;
     if (others.length) show(local, payload);
     return others;
@@ -330,7 +336,7 @@ function showEditDialog(task, save, reload) {
     const payload = formatPayload(before).editable,
       update = {
         metadata: { pairs: readMetadata() },
-        ...(text && text.text() !== payload && { payload: encodeBase64(text.text()) }),
+        ...(text && readText(text) !== payload && { payload: encodeBase64(readText(text)) }),
       };
     try {
       return await save(update, before, form.get("reason"));
@@ -356,8 +362,10 @@ function showEditDialog(task, save, reload) {
           type: "button",
           class: "button quiet",
           onclick: () => {
-            pairs.append(pair(["", ""]));
-            pairs.lastChild.querySelector("input").focus();
+            pairs
+              .appendChild(pair(["", ""]))
+              .querySelector("input")
+              ?.focus();
           },
         },
         "Add a key",
@@ -543,7 +551,7 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
     h("button", { type: "reset", class: "button quiet" }, "Discard"),
   );
   const fact = (name, at) =>
-    at && [
+    at !== 0 && [
       h("dt", {}, name),
       h("dd", { title: formatUtcAndLocal(at) }, formatDateTime(at), h("span", { class: "muted" }, formatRelative(at))),
     ];
@@ -641,7 +649,7 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
           changesPanel("Other changes during this task's life", OTHER_CHANGES, [
             namespaceName,
             task.id,
-            ...[parseTimestamp(task.createdAt), parseTimestamp(task.finishedAt) ?? LATEST].map(toSqlTimestamp),
+            ...[parseTimestamp(task.createdAt), parseTimestamp(task.finishedAt) || LATEST].map(toSqlTimestamp),
           ]),
         ),
         h(

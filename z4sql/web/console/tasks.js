@@ -110,14 +110,14 @@ async function fetchPage(search, query, limit = PAGE_SIZE, options = {}) {
   };
   // If there are several pages, start with the most recently due task instead of the one furthest in the future.
   const fromNow = !before && !query.get("state") && isDescending && search.to > now;
-  const [all, past] = await Promise.all([page(before), fromNow && page([toSqlTimestamp(now), ""])]);
+  const [all, past] = await Promise.all([page(before), fromNow ? page([toSqlTimestamp(now), ""]) : null]);
   return past?.results?.length && all.results.length > limit && parseTimestamp(all.results[0].deliver_at) > now
     ? { ...past, ahead: true }
     : all;
 }
 
 // The URL for which the user requested the longer count timeout.
-let longTimeoutHash = null;
+let longTimeoutHash = "";
 // Count the matching tasks by time slot and state. The chart spans only the matching tasks if the time range is open, or
 // if they would fill only a few of its bars.
 export async function fetchCounts({ where, params, from, to }) {
@@ -128,7 +128,7 @@ export async function fetchCounts({ where, params, from, to }) {
       params,
       options,
     );
-    if (!earliest) return { counts: [] };
+    if (!earliest) return { counts: [], chart: null };
     const [first, last] = [earliest, latest].map(parseTimestamp),
       margin_ms = Math.max(MIN_CHART_MARGIN_MS, (last - first) / 20);
     [from, to] = [first - margin_ms, last + margin_ms];
@@ -267,6 +267,7 @@ function selectableTaskTable(results, total, selection, { runAction, all }) {
 }
 
 // The first row of the displayed list. A refresh starts from it, so that new tasks do not shift the visible rows.
+/** @type {{address: string, first: [string, string], ahead?: boolean} | null} */
 let anchor = null;
 const countNewerTasks = async ([at, id], ahead, search, state) => {
   const [{ n }] = await queryRows(
@@ -278,8 +279,9 @@ const countNewerTasks = async ([at, id], ahead, search, state) => {
 
 // Return a page of archived tasks that match a search, except for `liveTasks`, and the query that found them.
 async function searchArchive(parts, state, liveTasks) {
-  const found = { tasks: [], sql: "" },
-    liveIds = new Set(liveTasks.map(({ id }) => id));
+  /** @type {{tasks: object[], sql: string}} */
+  const found = { tasks: [], sql: "" };
+  const liveIds = new Set(liveTasks.map(({ id }) => id));
   for (const { where, params } of parts) {
     const text = `SELECT ${TASK_COLUMNS} FROM archived_tasks WHERE ${where}${stateFilter(state)} ORDER BY deliver_at DESC, id DESC LIMIT ${PAGE_SIZE + 1 + liveTasks.length}`,
       rows = await queryRows(text, params, ARCHIVE_QUERY_OPTIONS);
@@ -321,6 +323,7 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
     { from, to, names, parts } = await planSearch(query),
     isExhaustive = parts[0]?.table === "tasks";
   // A search across namespaces stops once it has a full page. The chart is shown only if a single query can count it.
+  /** @type {{results: {id: string, deliver_at: string}[], sql: string, ahead?: boolean, stopped?: boolean}} */
   const list = { results: [], sql: "" };
   const countsPromise =
     isExhaustive &&
@@ -407,7 +410,7 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
   viewState.selection ??= { tasks: new Map(), isAll: false };
   const save = async () => {
     const { parts: all } = await planSearch(query, { all: true }),
-      exported = await fetchTasks(all, EXPORTED_COLUMNS.join(", "), MAX_EXPORTED_TASKS, [stateFilter(filters.state)]);
+      exported = await fetchTasks(all, EXPORTED_COLUMNS.join(", "), MAX_EXPORTED_TASKS, stateFilter(filters.state));
     download(
       "tasks.csv",
       toCsv(
@@ -417,7 +420,7 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
     );
     return `${exported.length === MAX_EXPORTED_TASKS ? "First " : ""}${plural(exported.length, "task")} exported to tasks.csv`;
   };
-  const last = results.at(-1);
+  const last = results[results.length - 1];
   return {
     title: [filters.ns, filters.state, ...filters.q].filter(Boolean).join(", ") || "Tasks",
     refreshInterval_s: 10,
@@ -448,7 +451,7 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
           filters.state === "overdue" && tab("overdue", "overdue"),
           STATES.map((name) => tab(name, name, countInState(name))),
         ),
-        counts?.length
+        chart && counts.length
           ? taskHistogram(chart, {
               height: 120,
               onSelect: (a, b) => {

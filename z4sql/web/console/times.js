@@ -9,8 +9,9 @@ export const setLocal = (requested) => {
 export const zoneName = () => (local ? Intl.DateTimeFormat().resolvedOptions().timeZone : "UTC");
 
 // Parse a SQL ("2026-01-02 03:04:05", UTC) or RFC 3339 timestamp into milliseconds since the epoch.
+// A missing timestamp is 0.
 export const parseTimestamp = (text) =>
-  text ? Date.parse(text.includes("T") ? text : `${text.replace(" ", "T")}Z`) : null;
+  text ? Date.parse(text.includes("T") ? text : `${text.replace(" ", "T")}Z`) : 0;
 export const toSqlTimestamp = (ms) => new Date(ms).toISOString().replace("T", " ").replace("Z", "");
 const toZonedIso = (ms, useLocal = local) =>
   new Date(ms - (useLocal ? new Date(ms).getTimezoneOffset() * 60_000 : 0)).toISOString();
@@ -26,6 +27,7 @@ export const formatUtcAndLocal = (ms) =>
   `${toZonedIso(ms, false).slice(0, 19)}Z, ${toZonedIso(ms, true).slice(0, 19).replace("T", " ")} local time`;
 
 // Durations use at most two units, to match `format_duration` in times.py.
+/** @type {[number, string][]} */
 const DURATION_UNITS = [
   [31_536_000, "y"],
   [86_400, "d"],
@@ -61,7 +63,7 @@ const ABSOLUTE = /^\s*(\d{4}-\d\d-\d\d)?[T ]*(\d?\d:\d\d(?::\d\d(?:\.\d+)?)?)?\s
 const isValidDate = (text) => new Date(Date.parse(`${text}T00:00Z`) || 0).toISOString().startsWith(text);
 export const parseTimeInput = (text, now = Date.now()) => {
   const relative = RELATIVE.exec(text ?? "");
-  if (relative) return now + (relative[1] === "-" ? -1 : 1) * relative[2] * UNIT_MS[relative[3]];
+  if (relative) return now + (relative[1] === "-" ? -1 : 1) * Number(relative[2]) * UNIT_MS[relative[3]];
   const [, day_, time, zone_ = local ? "" : "Z"] = ABSOLUTE.exec(text ?? "") ?? [];
   if (!(day_ || time) || (day_ && !isValidDate(day_))) return null;
   const at = Date.parse(
@@ -70,8 +72,10 @@ export const parseTimeInput = (text, now = Date.now()) => {
   return Number.isNaN(at) ? null : at;
 };
 // Convert a time bound to its form in URLs, and to its form in input fields.
-export const toUrlBound = (text) =>
-  RELATIVE.test(text) ? text.trim() : new Date(parseTimeInput(text)).toISOString().replace(".000Z", "Z");
+export const toUrlBound = (text) => {
+  const at = parseTimeInput(text);
+  return RELATIVE.test(text) || at === null ? text.trim() : new Date(at).toISOString().replace(".000Z", "Z");
+};
 export const toInputBound = (text) =>
   RELATIVE.test(text) || parseTimeInput(text) === null
     ? text

@@ -474,12 +474,16 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
     );
   const edit = () =>
     runAction(
-      () => {
+      async () => {
+        // The displayed task can be stale, because the refresh after a change may still be in flight.
+        const address = location.hash,
+          current = await get();
+        if (location.hash !== address || document.querySelector("dialog[open]")) return null;
         const save = async (update, previous, reason) => ({
           ...(await sendChange({ update, reason }, previous.etag)),
           former: previous,
         });
-        return showEditDialog(task, save, get);
+        return showEditDialog(current, save, get);
       },
       "Saved",
       ({ task: after, former: { metadata = {}, payload: content = "" } }) =>

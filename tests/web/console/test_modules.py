@@ -115,7 +115,7 @@ def test_search_covers_all_namespaces_beyond_one_page(module_dir: Path) -> None:
 
 
 def test_export_orders_a_chain_of_batches_with_linear_work(module_dir: Path) -> None:
-    """Each task is the callback of the next one. The work is the number of array elements that are visited."""
+    """Each task is the callback of the next one. The work is the number of visited array elements."""
     exported = """
         let work = 0;
         for (const name of [Symbol.iterator, "filter", "map", "every", "some", "concat"]) {

@@ -10,9 +10,9 @@ from datetime import timedelta
 import pytest
 from playwright.sync_api import Browser, Page, Route, expect, sync_playwright
 
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from tests.web.console.test_incident import open_console
-from tests.web.console.test_scenarios import CHROMIUM, explanation, open_view, press, rows, title
+from tests.web.console.test_scenarios import CHROMIUM, MARKUP, explanation, open_view, press, rows, title
 from z4sql.client import NewTask
 from z4sql.testing import TestCluster
 
@@ -23,12 +23,12 @@ VIEW_REQUESTS = re.compile(r"/v1/(sql|overview|explain|cluster)|/z4\.\w+/(?!GetC
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[TestCluster]:
-    with TestCluster(timeout_s=60) as cluster:
+    with TestCluster(timeout_s=HANG_TIMEOUT_S) as cluster:
         client = cluster.client
         client.create_many([NewTask("mail", metadata={"to": "ada"}, payload=b"Hello")] * 2)
         with client.consume("mail", limit=2) as consumer:
             for task in consumer:
-                task.dead("no such mailbox", traceback="Traceback: line 1")
+                task.dead("no such mailbox", traceback=MARKUP)
         client.create("mail", delay=3 * MINUTE)
         client.schedule("mail", cron="0 0 1 1 *")
         client.keys.set("greeting", "hello")
@@ -152,6 +152,7 @@ def test_refresh_preserves_input_focus_and_selection_in_every_view(page: Page, c
             expect(page.locator(".bad-notice")).to_have_count(0)
             assert page.evaluate(DESCRIBE_JS) == before, f"recovery in {address}"
             page.unroute_all(behavior="wait")
+    expect(page.locator("details[open] pre")).to_have_text(MARKUP)
 
 
 def test_refresh_preserves_query_and_result_in_sql_view(page: Page) -> None:
@@ -262,7 +263,7 @@ def test_drag_over_a_chart_continues_after_a_refresh(page: Page) -> None:
 
 
 def test_charts_adapt_their_bars_to_a_few_minutes_of_data(browser: Browser) -> None:
-    with TestCluster(timeout_s=60) as cluster, open_console(browser, cluster) as page:
+    with TestCluster(timeout_s=HANG_TIMEOUT_S) as cluster, open_console(browser, cluster) as page:
         cluster.client.create_many(NewTask("recent", delay=n * MINUTE) for n in range(5))
         for address in ("#/", "#/namespaces/recent", "#/tasks", "#/tasks?q=recent"):
             open_view(page, address)

@@ -1057,7 +1057,7 @@ def test_search_has_longer_timeout_than_automatic_queries(
 ) -> None:
     def response(route: Route) -> None:
         request = route.request.post_data_json
-        if request["timeout_ms"] == 2000 and request["query"].startswith("SELECT namespace, id"):
+        if request["timeout_ms"] == 2000 and request["query"].lstrip("(").startswith("SELECT namespace, id"):
             route.fulfill(status=400, json={"code": 3024, "message": "Query execution was interrupted"})
         else:
             route.continue_()

@@ -118,8 +118,8 @@ async function fetchPage(search, query, limit = PAGE_SIZE, options = {}) {
 
 // The URL for which the user requested the longer count timeout.
 let longTimeoutHash = "";
-// Count the matching tasks by time slot and state. The chart spans only the matching tasks if the time range is open, or
-// if they would fill only a few of its bars.
+// Count the matching tasks by time slot and state. The chart spans only the matching tasks if the time range is open,
+// or if they would fill only a few of its bars.
 export async function fetchCounts({ where, params, from, to }) {
   const options = longTimeoutHash === location.hash ? { timeout_ms: 30_000, max_age_ms: 60_000 } : {};
   if (from === EARLIEST || to === LATEST) {

@@ -294,7 +294,8 @@ def test_shard_on_a_subset_of_peers_is_reachable_through_every_peer(
     z4t_output(first, "drain", without.name, "--undo")
     z4t_output(without, *adding)
     wait_for(lambda: read_placement(without)[2] == {without.name}, "a copy to read")
-    assert z4t_output(without, "bus", "query", "sessions", '{"get": {"key": "ada"}}').count("7") == 1
+    local_read = ("bus", "query", "sessions", '{"get": {"key": "ada"}}')
+    wait_for(lambda: z4t_output(without, *local_read).count("7") == 1, "the learner to apply the key")
     assert "Pass --yes" in z4t_output(first, "shard", "delete", "sessions", code=2)
     for _ in range(2):
         assert z4t_output(first, "shard", "delete", "sessions", "--yes") == "deleted shard sessions\n"

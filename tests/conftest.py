@@ -40,6 +40,8 @@ settings.register_profile(
 )
 settings.load_profile("any machine")
 
+pytest_plugins = ["tests.leaks"]
+
 RAFT_TESTS = Path(__file__).with_name("raftcore")
 PROCESS_EVENTS = frozenset({"os.fork", "os.forkpty", "os.posix_spawn", "os.system", "subprocess.Popen"})
 

@@ -389,7 +389,7 @@ async def test_timed_out_ack_is_resent_until_it_is_applied(cluster: TestCluster,
             proxy.rejects_connections = True
             proxy.disconnect_all()
             # Shorten the timeout only now, so that it does not limit connecting.
-            assert deliveries._outbox._timeout_s == 60
+            assert deliveries._outbox._timeout_s == HANG_TIMEOUT_S
             deliveries._outbox._timeout_s = 0.1
             assert await delivery.ack() is Outcome.UNKNOWN
             assert (await client.get("unheard", task_id, linearizable=True)).state == "leased"

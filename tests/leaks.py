@@ -26,7 +26,7 @@ EXIT_TIMEOUT_S = 30
 PROCESS_WIDE = re.compile(
     r"z4 log$|unpacker_|sql-encode_"
     r"|Thread-\d+ \(_poll_wrapper\)"  # The poller of grpc.aio
-    r"|pytest_timeout |.* from multiprocessing\.resource_tracker "
+    r"|pytest_timeout |.* from multiprocessing\.(forkserver|resource_tracker) "
 )
 """Matches the threads and commands that a library shares among all its users in the process."""
 

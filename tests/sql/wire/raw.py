@@ -67,7 +67,7 @@ class Raw:
         return Greeting(low | high << 16, nonce, plugin, struct.unpack_from("<I", rest)[0])
 
     async def closed(self) -> bool:
-        """Discard incoming data and return True if the server closes the connection within 20 seconds."""
+        """Discard incoming data and return True if the server closes the connection in time."""
         try:
             async with asyncio.timeout(HANG_TIMEOUT_S):
                 while await self.reader.read(1 << 16):

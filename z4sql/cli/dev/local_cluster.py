@@ -25,6 +25,7 @@ _READY_TIMEOUT_S = 60.0
 _STOP_TIMEOUT_S = 30.0
 _PROBE_TIMEOUT_S = 5.0
 _DIRECT_OPENER = build_opener(ProxyHandler({}))
+"""A URL opener that ignores proxy environment variables, because a proxy cannot reach loopback."""
 
 
 @dataclass(slots=True, frozen=True)

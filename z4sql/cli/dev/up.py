@@ -43,7 +43,6 @@ _CONTROLLER_PORTS: Final = {"port": "peer_port", "rest": "service_port", "metric
 """Maps each port field of an entry in ``artifact.cluster.controllers`` to the corresponding setting."""
 _CONTROLLER_FIELDS: Final = ("address", *_CONTROLLER_PORTS, "wwwroot")
 _POLL_S: Final = 0.2
-"""A URL opener that ignores proxy environment variables, because a proxy cannot reach loopback."""
 _QUIET_STARTUP_S: Final = 10.0
 """How long the cluster may take to start before ``z4 up`` prints what it is waiting for, in seconds."""
 _RESTART_DELAY_S: Final = 1.0

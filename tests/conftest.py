@@ -170,7 +170,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--tier",
         choices=("main", "system"),
-        help="run only the tests that are not marked `system`, or only those that are (default: both)",
+        help="run only the tests of `make test`, or only those of `make test-system` (default: both)",
     )
     parser.addoption(
         "--outdir",
@@ -188,10 +188,11 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
         return None
     source = collection_path.read_text()
     module_markers = read_module_markers(source)
+    is_all_system = "pytest.mark.system" in module_markers and "pytest.mark.end_to_end" not in source
     tier = config.getoption("--tier")
     return (
         (config.getoption("--fast") and "pytest.mark.fast" not in module_markers)
-        or (tier == "main" and "pytest.mark.system" in module_markers)
+        or (tier == "main" and is_all_system)
         or (tier == "system" and "pytest.mark.system" not in source)
         or None
     )
@@ -204,15 +205,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     This hook runs before the ``-m`` option selects tests.
     """
     cases: Counter[str] = Counter()
+    tiers: dict[pytest.Item, str] = {}
     for item in items:
-        marker = item.get_closest_marker("long_after")
-        if marker is not None and item.get_closest_marker("long") is None:
-            function = item.nodeid.partition("[")[0]
-            cases[function] += 1
-            if cases[function] > marker.args[0]:
-                item.add_marker(pytest.mark.long)
+        function = item.nodeid.partition("[")[0]
+        cases[function] += item.get_closest_marker("long") is None
+        if (marker := item.get_closest_marker("long_after")) and cases[function] > marker.args[0]:
+            item.add_marker(pytest.mark.long)
+        is_end_to_end = cases[function] == 1 and item.get_closest_marker("end_to_end")
+        tiers[item] = "system" if item.get_closest_marker("system") and not is_end_to_end else "main"
     if tier := config.getoption("--tier"):
-        items[:] = [item for item in items if bool(item.get_closest_marker("system")) == (tier == "system")]
+        items[:] = [item for item in items if tiers[item] == tier]
     if hasattr(config, "workerinput"):
         # In this order, modules that start many processes seldom run at the same time.
         items.sort(key=lambda item: crc32(item.nodeid.partition("::")[0].encode()))

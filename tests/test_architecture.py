@@ -261,6 +261,7 @@ def test_nothing_imports_the_executor_that_evaluates_generated_code() -> None:
             assert not name.startswith("sqlglot.executor") or path.name == "packets.py", path
 
 
+@cache
 def defined_in(path: Path) -> set[str]:
     """Return the module's name and the names of all classes, functions and variables defined in it."""
     names: set[str] = {path.stem}

@@ -141,7 +141,7 @@ def test_z4_access_prints_valid_access_file_table(
     assert token not in captured.out
 
 
-@pytest.mark.long
+@pytest.mark.system
 def test_adding_tokens_to_user_preserves_access_file(tmp_path: Path) -> None:
     """The access file stays valid when more tokens are added for a user that already exists.
 

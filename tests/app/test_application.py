@@ -24,6 +24,8 @@ from z4sql.app import App, cluster_store
 from z4sql.client import Client, TaskFailed, WaitTimeout
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 PATIENCE = timedelta(seconds=HANG_TIMEOUT_S)
 
 

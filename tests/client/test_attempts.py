@@ -35,10 +35,10 @@ TIMEOUT = timedelta(seconds=2.5)
     [
         ("async", "cancel"),
         ("thread", "handler_timeout"),
-        pytest.param("thread", "cancel", marks=pytest.mark.long),
-        pytest.param("async", "handler_timeout", marks=pytest.mark.long),
-        pytest.param("async", "namespace_timeout", marks=pytest.mark.long),
-        pytest.param("thread", "namespace_timeout", marks=pytest.mark.long),
+        ("thread", "cancel"),
+        ("async", "handler_timeout"),
+        ("async", "namespace_timeout"),
+        ("thread", "namespace_timeout"),
     ],
 )
 def test_next_task_of_a_group_starts_after_the_handler_has_stopped(
@@ -277,7 +277,6 @@ worker.run()
 """
 
 
-@pytest.mark.long
 def test_only_the_task_that_kills_its_worker_is_dead(cluster: TestCluster) -> None:
     client = cluster.client
     client.namespaces.set("poisoned", max_attempts=1)
@@ -295,7 +294,6 @@ def test_only_the_task_that_kills_its_worker_is_dead(cluster: TestCluster) -> No
     assert [client.get("poisoned", task_id).state for task_id in ids] == ["done", "dead", "done", "done"]
 
 
-@pytest.mark.long
 def test_hung_program_is_reported_and_stopped_by_a_new_timeout(cluster: TestCluster) -> None:
     client = cluster.client
     client.namespaces.set("hung", max_attempts=1)

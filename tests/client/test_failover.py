@@ -121,7 +121,6 @@ async def test_acks_in_flight_are_confirmed_across_a_failover(cluster: LocalClus
     await asyncio.to_thread(cluster.wait_healthy, lost)
 
 
-@pytest.mark.long
 async def test_client_abandons_a_hung_leader_before_the_connection_times_out(cluster: LocalCluster) -> None:
     async with AsyncClient(addresses(cluster), timeout_s=HANG_TIMEOUT_S) as client:
         await client.create_many([NewTask("hung") for _ in range(20)])

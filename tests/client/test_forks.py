@@ -102,7 +102,6 @@ client.close()
     )
 
 
-@pytest.mark.long
 def test_fork_works_while_a_worker_runs_and_after_it_stops(cluster: TestCluster) -> None:
     """A process can fork both while a worker is running and after the worker has stopped.
 

@@ -10,6 +10,8 @@ import pytest
 import z4sql.client
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 PRODUCERS = {
     "client": """
 from z4sql.client import Client, NewTask, Tls, Unavailable

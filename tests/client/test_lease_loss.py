@@ -174,7 +174,6 @@ z4t.main(["-t", sys.argv[1], "consume", sys.argv[2], "--lease", "5s", "--exec", 
 """
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("program", [PROCESS_WORKER, CONSUME], ids=["worker", "z4t-consume"])
 async def test_process_is_stopped_before_a_rival_receives_its_task(
     rival: AsyncClient, proxy: BreakingProxy, tmp_path: Path, program: str
@@ -195,7 +194,6 @@ async def test_process_is_stopped_before_a_rival_receives_its_task(
         await holder.wait()
 
 
-@pytest.mark.long
 async def test_connected_worker_keeps_its_leases_across_a_stall_and_a_reconnect(
     rival: AsyncClient, proxy: BreakingProxy
 ) -> None:

@@ -191,7 +191,6 @@ def test_client_ignores_a_replaced_cluster_but_not_the_original_of_a_restored_on
         Discovery(["a:1", "b:1"], known_id).choose({"a:1": old, "b:1": restored}, ())
 
 
-@pytest.mark.long
 async def test_client_follows_a_restored_cluster_when_an_endpoint_is_down(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(2), sql=False) as local:
         peer, absent = local.peers
@@ -212,7 +211,6 @@ async def test_client_follows_a_restored_cluster_when_an_endpoint_is_down(tmp_pa
             assert (await client.cluster_info()).cluster_id != before
 
 
-@pytest.mark.long
 async def test_client_of_a_follower_moves_to_the_verified_leader(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(2), sql=False) as local:
         await asyncio.to_thread(local.form)

@@ -20,6 +20,8 @@ from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask, TaskFailed
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).resolve().parents[2]
 TYPESCRIPT = ROOT / "clients" / "typescript"
 
@@ -51,6 +53,7 @@ def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
+@pytest.mark.end_to_end
 def test_typescript_worker_behaves_like_the_python_worker(cluster: TestCluster, package: Path) -> None:
     client = cluster.client
     client.namespaces.set(
@@ -119,7 +122,6 @@ def test_typescript_worker_behaves_like_the_python_worker(cluster: TestCluster, 
         worker.communicate()
 
 
-@pytest.mark.long
 def test_typescript_worker_runs_tasks_on_the_previous_release(package: Path, tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(1), sql=False) as previous:
         run_source(previous.peers[0], source_of(LAST, tmp_path))
@@ -148,7 +150,6 @@ def test_typescript_worker_runs_tasks_on_the_previous_release(package: Path, tmp
             worker.communicate()
 
 
-@pytest.mark.long
 def test_idle_typescript_worker_survives_a_crash_of_the_peer(cluster: TestCluster, package: Path) -> None:
     program = """
         import { Worker } from "z4-worker";
@@ -167,7 +168,6 @@ def test_idle_typescript_worker_survives_a_crash_of_the_peer(cluster: TestCluste
         worker.wait()
 
 
-@pytest.mark.system
 def test_typescript_worker_stops_when_its_request_is_rejected(cluster: TestCluster, package: Path) -> None:
     program = f"""
         import {{ Rejected, Worker }} from "z4-worker";
@@ -217,7 +217,6 @@ def test_shell_worker_settles_tasks_by_exit_code(cluster: TestCluster, tmp_path:
         worker.wait()
 
 
-@pytest.mark.system
 async def test_typescript_worker_aborts_a_handler_before_a_rival_receives_its_task(
     cluster: TestCluster, package: Path
 ) -> None:
@@ -250,7 +249,6 @@ async def test_typescript_worker_aborts_a_handler_before_a_rival_receives_its_ta
             await worker.wait()
 
 
-@pytest.mark.long
 def test_typescript_worker_rejects_endpoints_of_two_clusters(cluster: TestCluster, package: Path) -> None:
     program = """
         import { Worker } from "z4-worker";

@@ -22,6 +22,8 @@ from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import AccessDenied, AsyncClient, Client, NewTask, Outcome, Tls, TokenFile, Unavailable
 from z4sql.client.connection import ClusterConnection
 
+pytestmark = pytest.mark.system
+
 TOKENS = {name: new_token() for name in ("root", "producer", "consumer", "renewed", "shop")}
 
 
@@ -101,6 +103,7 @@ async def test_clients_read_the_environment_unless_arguments_override_it(
         client.create("environment")
 
 
+@pytest.mark.end_to_end
 def test_producer_and_consumer_roles_allow_only_their_own_calls(secured: Secured) -> None:
     with create_client(secured, "producer") as producer, create_client(secured, "consumer") as consumer:
         task_id = producer.create("mail")
@@ -189,6 +192,7 @@ def test_token_requires_tls_for_a_remote_endpoint() -> None:
         Client("peer1.example:6355", token="secret")
 
 
+@pytest.mark.end_to_end
 def test_z4t_accepts_a_token_and_ca_from_flags_or_the_environment(
     secured: Secured,
     tmp_path: Path,

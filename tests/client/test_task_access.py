@@ -239,7 +239,6 @@ def test_bulk_change_continues_or_reports_how_far_it_got(cluster: TestCluster, n
     assert client.namespaces.delete(name) <= 6_000 - changed
 
 
-@pytest.mark.long
 def test_responses_fit_the_default_limit_of_a_grpc_client(cluster: TestCluster, name: str) -> None:
     """Paginated responses stay below the 4 MiB that a gRPC client accepts by default.
 

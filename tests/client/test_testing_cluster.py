@@ -96,7 +96,6 @@ def test_clocks_with_the_same_file_share_their_offset(tmp_path: Path) -> None:
     assert time.time_ns() // 1000 + 2 * 86_400_000_000 - 1_000_000 < other_process.now_us()
 
 
-@pytest.mark.long
 def test_peer_exits_when_the_test_process_is_killed() -> None:
     code = (
         "import os, signal\n"

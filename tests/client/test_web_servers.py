@@ -40,7 +40,6 @@ def _get(port: int, path: str = "/") -> list[str]:
         return response.read().decode().split()
 
 
-@pytest.mark.long_after(2)
 @pytest.mark.parametrize("server", _SERVERS)
 def test_every_request_creates_its_own_task(cluster: TestCluster, server: str) -> None:
     namespace = uuid.uuid4().hex

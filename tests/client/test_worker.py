@@ -320,7 +320,6 @@ def test_worker_retries_tasks_when_a_thread_cannot_be_started(
     assert "RuntimeError: can't start new thread" in errors
 
 
-@pytest.mark.long
 def test_worker_survives_misbehaving_handlers_and_reports_their_errors(
     cluster: TestCluster, tmp_path: Path
 ) -> None:

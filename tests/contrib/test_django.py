@@ -15,11 +15,13 @@ import pytest
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 PROJECT = Path(__file__).with_name("django_project")
 PYTHON = os.environ.get("Z4_DJANGO_PYTHON", sys.executable)
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("flags", [(), ("--processes",)], ids=["threads", "processes"])
 def test_project_runs_tasks_with_results_signals_and_transactions(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], flags: tuple[str, ...]
@@ -35,7 +37,6 @@ def test_project_runs_tasks_with_results_signals_and_transactions(
     assert "task_incompatible" in log and "namespace_not_served namespace=django.removed" in log
 
 
-@pytest.mark.long
 def test_reloading_worker_survives_a_syntax_error(tmp_path: Path) -> None:
     shutil.copytree(Path(__file__).parents[2] / "examples/django", tmp_path, dirs_exist_ok=True)
     tasks = tmp_path / "shop/tasks.py"

@@ -90,7 +90,7 @@ def test_django_tasks_store_their_failures(cluster: TestCluster) -> None:  # noq
         check_failures(cluster, "django.default", "django_jobs.job")
 
 
-@pytest.mark.parametrize("pool", ["prefork", "threads", pytest.param("solo", marks=pytest.mark.long)])
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo"])
 def test_celery_tasks_store_their_failures(cluster: TestCluster, pool: str) -> None:  # noqa: F811
     url = f"z4://{cluster.address}/{pool}"
     with Celery(broker=url, set_as_current=False) as app:

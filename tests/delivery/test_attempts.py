@@ -19,6 +19,8 @@ from z4sql.tasks.model import MAX_DELIVER_AT_US, NewTask, Task, task_key_range
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.record import State
 
+pytestmark = pytest.mark.system
+
 LEASE_S = 60
 
 

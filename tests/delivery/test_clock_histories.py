@@ -35,6 +35,8 @@ from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.reader import TaskReader
 
+pytestmark = pytest.mark.system
+
 MS, SECOND = 1_000, 1_000_000
 HOUR, DAY = 3_600 * SECOND, 86_400 * SECOND
 START_US = 1_700_000_000 * SECOND

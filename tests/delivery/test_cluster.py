@@ -245,9 +245,7 @@ def started(channel: grpc.Channel, namespace: str, *, credit: int = 10, lease_ms
     return consumer
 
 
-@pytest.mark.parametrize(
-    "cleanly", [pytest.param(True, marks=pytest.mark.long, id="stopped"), pytest.param(False, id="killed")]
-)
+@pytest.mark.parametrize("cleanly", [pytest.param(True, id="stopped"), pytest.param(False, id="killed")])
 def test_lease_survives_leader_change(cluster: LocalCluster, namespace: str, cleanly: bool) -> None:
     """A lease remains valid when the leader changes.
 

@@ -20,6 +20,8 @@ from z4sql.tasks.model import BatchResult, NewTask
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.record import Record
 
+pytestmark = pytest.mark.system
+
 
 class RecordingWorker:
     """A consumer that acks each task after ``work_s`` seconds, or nacks it if ``fails`` returns True."""
@@ -219,7 +221,6 @@ def test_higher_priority_runs_first_without_starving_lower_ones(tmp_path: Path) 
     [{"max_concurrency_per_key": 1}, {"max_concurrency_per_key": 2}, {"rate_limit_per_key": 10}],
     ids=str,
 )
-@pytest.mark.long_after(1)
 def test_lower_priority_gets_one_in_ten_starts_of_saturated_key(
     tmp_path: Path, limit: dict[str, int]
 ) -> None:

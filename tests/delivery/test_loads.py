@@ -101,7 +101,6 @@ def test_burst_of_due_tasks_is_delivered_without_an_election(cluster: LocalClust
     assert elections(cluster) == before or late_s > ELECTION_TIMEOUT_S, failure_details
 
 
-@pytest.mark.long
 def test_equal_batches_through_a_follower_are_each_created(cluster: LocalCluster) -> None:
     request = pb.CreateTaskRequest(namespace="equal")
     request.deliver_at.FromSeconds(4_000_000_000)
@@ -119,7 +118,6 @@ def test_equal_batches_through_a_follower_are_each_created(cluster: LocalCluster
     assert len({item.task_id for item in results}) == len(results) == 1_500
 
 
-@pytest.mark.long
 def test_stalled_consumer_does_not_block_others(cluster: LocalCluster) -> None:
     namespace, number = "slow", 200
     with (

@@ -27,6 +27,8 @@ from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.schedules import ScheduleCommands, format_next_times, validate_plan
 from z4sql.versions import OLDEST
 
+pytestmark = pytest.mark.system
+
 MINUTE_US = 60_000_000
 IN_TIME_US = 200_000
 
@@ -327,9 +329,7 @@ def test_many_schedules_of_one_namespace_do_not_delay_another_namespace(tmp_path
     run(history())
 
 
-@pytest.mark.parametrize(
-    "change", ["pause", *(pytest.param(change, marks=pytest.mark.long) for change in ("delete", "set"))]
-)
+@pytest.mark.parametrize("change", ["pause", "delete", "set"])
 @pytest.mark.parametrize(
     ("plan", "field"),
     [

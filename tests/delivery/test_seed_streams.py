@@ -21,6 +21,8 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 
+pytestmark = pytest.mark.system
+
 _names = count()
 GET_STREAM = "/z4.Collection/GetTaskStream"
 PULL = "/z4.Queue/Pull"
@@ -78,6 +80,7 @@ def test_f01_empty_namespace_delivers_nothing(channel: grpc.Channel, namespace: 
         assert not stream.tasks()
 
 
+@pytest.mark.end_to_end
 def test_f02_f03_f06_task_is_delivered_on_time_once_and_only_to_its_namespace(
     channel: grpc.Channel, namespace: str
 ) -> None:

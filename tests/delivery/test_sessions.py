@@ -326,7 +326,6 @@ async def started_task_is_redelivered_when_stream_breaks(world: World) -> None:
     ],
     ids=lambda history: history.__name__,
 )
-@pytest.mark.long_after(5)
 def test_sessions(tmp_path: Path, history: Callable[[World], Coroutine[object, object, None]]) -> None:
     async def reported() -> None:
         world = World(tmp_path / "state", seed=1)

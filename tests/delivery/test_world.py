@@ -21,6 +21,8 @@ from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FINISHED, State
 from z4sql.versions import NEWEST, OLDEST
 
+pytestmark = pytest.mark.system
+
 NAMESPACES = ["h", "h#x", "other"]
 LANES = "other"
 """The namespace whose tasks have priorities, groups and limit keys."""

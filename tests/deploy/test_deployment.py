@@ -276,7 +276,6 @@ def run_job(job: Manifest, paths: Mapping[str, Path], **environment: str) -> Man
     return container
 
 
-@pytest.mark.long
 def test_restore_job_restores_the_file_from_the_backup_job(cluster: LocalCluster, tmp_path: Path) -> None:
     backups, data = tmp_path / "backups", tmp_path / "data"
     backups.mkdir()

@@ -109,7 +109,6 @@ def test_client_imports_only_its_own_files_grpcio_and_protobuf() -> None:
 
 
 @pytest.mark.parametrize("package", ["z4sql.cli", "z4sql.server", "z4sql.testing"])
-@pytest.mark.long_after(1)
 def test_entry_points_of_the_server_configure_grpc(package: str) -> None:
     _, variables = json.loads(run(sys.executable, "-c", REPORT_IMPORTS, package, cwd=ROOT))
     assert variables.items() >= {"GRPC_ENABLE_FORK_SUPPORT": "0", "GRPC_VERBOSITY": "ERROR"}.items()

@@ -40,7 +40,7 @@ def normalized(distribution: str) -> str:
     return re.sub(r"[-_.]+", "-", distribution).lower()
 
 
-@pytest.mark.long
+@pytest.mark.system
 def test_every_import_is_provided_by_a_declared_dependency() -> None:
     """Every module that z4 imports comes from a declared dependency.
 

@@ -13,6 +13,8 @@ from tests.documents.quickstart import FIND_FAILURE, FIND_TASK, MODULE, SEND, Qu
 from tests.documents.reference_pages import find_metrics
 from tests.waiting import HANG_TIMEOUT_S
 
+pytestmark = pytest.mark.system
+
 README = (ROOT / "README.md").read_text()
 
 
@@ -22,6 +24,7 @@ def quickstart(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Quickstart]
         yield started
 
 
+@pytest.mark.end_to_end
 def test_quickstart_runs_a_task_and_diagnoses_a_failure(quickstart: Quickstart) -> None:
     quickstart.follow()
 

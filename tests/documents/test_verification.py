@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 
 import pytest
 
@@ -45,8 +46,25 @@ def test_make_test_runs_an_end_to_end_test_of_each_guarantee_and_interface() -> 
     cited = re.findall(r"`([\w/]+\.py)::(\w+)`", section)
     assert len(cited) > 10
     for file, function in cited:
-        for marker in ("system", "long", "client"):
+        assert function in find_marked(TESTS / file, "end_to_end"), f"mark {function} as `end_to_end`"
+        for marker in ("long", "client"):
             assert function not in find_marked(TESTS / file, marker), f"{function} is marked `{marker}`"
+
+
+def test_make_test_runs_tests_of_every_package() -> None:
+    root = TESTS.parent
+    packages = [path.parent for top in ("raftcore", "z4sql") for path in root.glob(f"{top}/*/__init__.py")]
+    folders = [TESTS / package.relative_to(root).as_posix().removeprefix("z4sql/") for package in packages]
+    assert [
+        folder
+        for folder in (TESTS / "h2rpc", *filter(Path.is_dir, folders))
+        if not any(names_of(path) - find_marked(path, "system") for path in folder.rglob("test_*.py"))
+    ] == []
+
+
+def test_every_guarantee_has_a_test_that_ci_runs() -> None:
+    rows = [re.findall(r"`([\w/]+\.(?:py|txt)(?:::\w+)?)`", row) for row in re.findall(r"\n\|.*", TEXT)]
+    assert [tests for tests in rows if tests and not any(map(is_run_every_time, tests))] == []
 
 
 def test_no_other_page_cites_tests() -> None:

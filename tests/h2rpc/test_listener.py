@@ -51,6 +51,8 @@ from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access.certificates import create_certificates
 from z4sql.access.tls import TlsFiles, server_context
 
+pytestmark = pytest.mark.system
+
 ECHO = request(b"/test.Service/Echo")
 IGNORE = request(b"/test.Service/Ignore")
 MAX_MEMORY_BYTES = 64 << 20

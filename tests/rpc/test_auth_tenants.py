@@ -225,7 +225,7 @@ def plant_secrets(peer: PeerProcess, namespace: str) -> Mapping[str, list[Json]]
 
 
 @pytest.mark.parametrize("index", [0, 1])
-@pytest.mark.parametrize("protocol", ["grpc", pytest.param("json", marks=pytest.mark.long)])
+@pytest.mark.parametrize("protocol", ["grpc", "json"])
 def test_responses_reveal_no_stored_data_without_the_read_role(
     peers: list[PeerProcess], index: int, protocol: str
 ) -> None:
@@ -429,7 +429,6 @@ def test_wrong_tokens_and_denials_are_logged(peers: list[PeerProcess]) -> None:
     assert MARKER not in peer.log.read_text()
 
 
-@pytest.mark.long
 def test_user_cannot_take_all_sql_connections(peers: list[PeerProcess]) -> None:
     with ExitStack() as stack:
         with pytest.raises(pymysql.MySQLError) as rejected:
@@ -439,7 +438,6 @@ def test_user_cannot_take_all_sql_connections(peers: list[PeerProcess]) -> None:
         assert log_in_sql(peers[0], "reader", PASSWORD) == 0
 
 
-@pytest.mark.long
 def test_deleted_namespaces_free_their_metric_labels_on_every_peer(peers: list[PeerProcess]) -> None:
     # A single name too many would only displace another one, and nothing would be reported as "other".
     names = [f"many_{number}" for number in range(2 * MAX_LABELS)]

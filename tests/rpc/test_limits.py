@@ -171,7 +171,7 @@ def find_item_error(response: Message) -> str:
     return item.message
 
 
-@pytest.mark.parametrize("protocol", ["grpc", pytest.param("json", marks=pytest.mark.long)])
+@pytest.mark.parametrize("protocol", ["grpc", "json"])
 def test_peer_rejects_each_oversized_field_without_quoting_it(
     address: str, channel: grpc.Channel, protocol: str
 ) -> None:

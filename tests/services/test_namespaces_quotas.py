@@ -143,7 +143,6 @@ def test_every_create_call_reports_the_quota(peer: PeerProcess) -> None:
     assert [run_z4t(peer, "quota", verb, "a_full")[0] for verb in ("delete", "delete", "get")] == [0, 3, 3]
 
 
-@pytest.mark.long
 def test_schedule_at_the_quota_is_reported_and_catches_up(peer: PeerProcess) -> None:
     with connect(peer, "root") as root, connect(peer, "a") as a:
         root.quotas.set("a_ticks", max_tasks=0)

@@ -18,6 +18,8 @@ from z4sql.cli.dev.local_cluster import PeerProcess
 from z4sql.client import NewTask
 from z4sql.proto import z4_pb2 as pb
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module")
 def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:

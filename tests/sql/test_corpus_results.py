@@ -8,6 +8,8 @@ import pytest
 
 from tests.sql.corpus import Corpus
 
+pytestmark = pytest.mark.system
+
 CORPUS = Path(__file__).resolve().parents[1] / "corpus"
 REJECTED = frozenset({"q211"})
 """Queries that z4 may reject. q211 would read all tasks, because the planner cannot yet prove that no ID

@@ -20,6 +20,8 @@ from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask
 
+pytestmark = pytest.mark.system
+
 TASKS = 1_000
 WITHIN_S = 0.5
 ATTEMPTS = 5
@@ -186,7 +188,6 @@ def test_kill_query_interrupts_a_large_result_and_connection_stays_usable(port: 
 
 @pytest.mark.parametrize("stage", ["planning", "aggregating"])
 @pytest.mark.parametrize("kill", ["KILL QUERY", "KILL"])
-@pytest.mark.long
 def test_kill_interrupts_a_query_before_its_first_row(port: int, stage: str, kill: str) -> None:
     def attempt() -> float:
         with sent(port, SLOW[stage]) as running, connected(port) as killer:
@@ -203,7 +204,6 @@ def test_kill_interrupts_a_query_before_its_first_row(port: int, stage: str, kil
 
 
 @pytest.mark.parametrize("stage", ["planning", "aggregating"])
-@pytest.mark.long
 def test_disconnect_cancels_a_query_before_its_first_row(port: int, stage: str) -> None:
     with connected(port) as watcher:
 
@@ -252,7 +252,6 @@ def test_abandoned_queries_release_their_slots(port: int) -> None:
 
 
 @pytest.mark.parametrize("stage", ["planning", "aggregating"])
-@pytest.mark.long
 def test_query_times_out_and_connection_stays_usable(port: int, stage: str) -> None:
     def attempt() -> float:
         with connected(port) as connection:
@@ -285,7 +284,6 @@ HOSTILE = {
 
 
 @pytest.mark.parametrize("sql", HOSTILE.values(), ids=HOSTILE)
-@pytest.mark.long
 def test_expensive_statement_does_not_block_other_connections(port: int, sql: str) -> None:
     with connected(port) as connection, connected(port) as other:
         one(connection, "SET max_execution_time = 3000")

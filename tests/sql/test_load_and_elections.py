@@ -22,7 +22,7 @@ from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask
 
-pytestmark = pytest.mark.real_follower_delay
+pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay]
 
 TASKS = 4_000
 _MANY = "namespace = 'many' AND deliver_at > '2022-01-01'"
@@ -104,6 +104,7 @@ def _flood(port: int, stopping: threading.Event, sent: list[int]) -> None:
         sent.append(port)
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("load_s", "queries_at_once", "query_s"),
     [pytest.param(3.0, 1, 1, id="short"), pytest.param(10.0, 3, 3, id="long", marks=pytest.mark.long)],

@@ -268,7 +268,6 @@ async def test_payloads_may_add_up_to_more_than_memory_limit(tmp_path: Path) -> 
         assert code == 0 and growth_mb <= DEFAULT_LIMIT_MB
 
 
-@pytest.mark.long
 async def test_query_may_stream_more_than_memory_limit(tmp_path: Path) -> None:
     async with serve(tmp_path, SMALL_LIMIT_MB) as (server, _):
         rows = f"(SELECT id FROM {TASKS}) a, (SELECT id FROM {TASKS} LIMIT 64) b"

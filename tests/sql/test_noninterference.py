@@ -27,6 +27,8 @@ from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 
+pytestmark = pytest.mark.system
+
 SECOND = 1_000_000
 DAY_US = NOW_US - 86_400 * SECOND
 ANN = User("ann", frozenset({UserRole.READ}), Grant(("mail_*",)))
@@ -230,7 +232,6 @@ async def test_hidden_data_does_not_affect_results(servers: tuple[Server, Server
     await _assert_same_results(servers, _statements())
 
 
-@pytest.mark.long
 async def test_hidden_data_does_not_affect_tool_statements(servers: tuple[Server, Server]) -> None:
     await _assert_same_results(servers, OF_TOOLS)
 

@@ -139,7 +139,6 @@ def test_location_is_stored_and_audited_without_credentials(tmp_path: Path) -> N
     assert json.loads(event)["location"] == "s3://bucket/x?region=eu"
 
 
-@pytest.mark.long
 def test_archiver_ignores_forged_records_that_0_2_0_stored(tmp_path: Path) -> None:
     root, outside = tmp_path / "root", tmp_path / "outside"
     planted = plant(outside, root / "namespace=victim")

@@ -77,7 +77,7 @@ def check_archived_tasks(peer: PeerProcess, location: str, kind: str) -> None:
     assert query(peer, f"SELECT * FROM archived_tasks WHERE {BOUNDS} ORDER BY id") == live
 
 
-@pytest.mark.parametrize("kind", ["delta", pytest.param("parquet", marks=pytest.mark.long)])
+@pytest.mark.parametrize("kind", ["delta", "parquet"])
 def test_archived_rows_equal_live_rows_and_files_stay_unreachable(kind: str, tmp_path: Path) -> None:
     location = str(tmp_path / "archive")
     with start_peer(tmp_path, location) as peer:

@@ -307,7 +307,6 @@ def test_archiver_starts_a_new_file_at_the_size_limit(
     assert sorted(select(tmp_path, "id")) == sorted((task_id,) for task_id in ids)
 
 
-@pytest.mark.long
 def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -> None:
     def run(module: str, *words: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
@@ -404,7 +403,6 @@ def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("kind", FORMATS)
-@pytest.mark.long_after(1)
 def test_restored_cluster_resumes_its_archive(tmp_path: Path, kind: str) -> None:
     """After a cluster is restored from a backup, archiving continues where the archive ends.
 

@@ -140,7 +140,6 @@ def test_restore_creates_a_new_cluster_with_identical_tasks(cluster: LocalCluste
             assert provided.isdisjoint(client.create("bills", deliver_at=now + DAY) for _ in range(20))
 
 
-@pytest.mark.long
 def test_paused_restore_pauses_all_namespaces_and_releases_leases(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
@@ -393,7 +392,6 @@ async def test_recover_without_certificates_does_not_treat_a_tls_peer_as_dead(tm
             await find_live_members(found, (), None)
 
 
-@pytest.mark.long
 def test_peer_removal_is_rejected_when_it_would_lose_quorum(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(3), sql=False) as cluster:
         cluster.form()

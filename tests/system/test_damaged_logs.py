@@ -158,7 +158,6 @@ def test_running_leader_repairs_a_log_that_is_behind_its_state(tmp_path: Path, f
         verify_repaired(cluster)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("is_state_ahead", [False, True])
 def test_single_peer_refuses_a_damaged_log_and_continues_after_recover(
     tmp_path: Path, is_state_ahead: bool

@@ -167,7 +167,6 @@ def test_readiness_health_and_status_agree_on_a_draining_peer(cluster: Running) 
     wait_for(lambda: cluster.states(emptied) == ("ok", True, "ready"), "it is ready again")
 
 
-@pytest.mark.long
 def test_isolated_leader_is_replaced_and_recovers_when_the_fault_is_cleared(
     cluster: Running,
 ) -> None:
@@ -256,7 +255,6 @@ def test_invalid_fault_is_rejected_with_the_field_name(cluster: Running, command
     assert problem in cluster.z4t("fault", *command.split())
 
 
-@pytest.mark.long
 def test_peers_exit_when_z4_up_is_killed(tmp_path: Path) -> None:
     (ports,) = free_ports(1)
     settings = {f"{kind}_port": getattr(ports, kind) for kind in ("service", "peer", "sql", "metrics")}

@@ -32,7 +32,6 @@ def query_json(peer: PeerProcess, query: str, **fields: object) -> list[list[obj
         return json.load(response)["rows"]
 
 
-@pytest.mark.long
 def test_only_queries_on_z4_tables_wake_a_replica_and_they_see_every_write(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(1)) as cluster:
         (peer,) = cluster.peers

@@ -32,7 +32,6 @@ def tasks(peer: PeerProcess) -> object:
         return str(error)
 
 
-@pytest.mark.long
 def test_removed_peer_rejects_requests_and_rejoins_with_empty_directories(
     tmp_path: Path,
 ) -> None:

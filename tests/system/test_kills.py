@@ -25,6 +25,8 @@ from z4sql.client import Client, Z4Error
 from z4sql.proto import z4_pb2 as pb
 from z4sql.testing import ClusterFailed
 
+pytestmark = pytest.mark.system
+
 SCRIPT_WRITES = 12
 
 
@@ -133,7 +135,6 @@ def single_peer_run(directory: Path, moment: Moment) -> Death:
     return death
 
 
-@pytest.mark.system
 @pytest.mark.parametrize(
     "moment",
     [
@@ -243,6 +244,7 @@ def random_kills(cluster: FaultyCluster, rounds: int, seed: int) -> None:
     ledger.verify_cluster(cluster.members)
 
 
+@pytest.mark.end_to_end
 def test_acknowledged_writes_survive_3_rounds_of_random_kills(cluster: FaultyCluster) -> None:
     seed = first_seed()
     print(f"seed {seed}; replay: random_kills(cluster, 3, {seed})")
@@ -305,7 +307,6 @@ def has_registry_records(peer: FaultyPeer) -> bool:
     return any(shard.name == "registry" for shard in state.shards)
 
 
-@pytest.mark.system
 def test_check_reports_equal_states_and_unreachable_members(cluster: FaultyCluster) -> None:
     def check() -> subprocess.CompletedProcess[str]:
         return run_cli("z4t", "-t", cluster.members[0].service_address, "-timeout", "30", "check")

@@ -25,7 +25,7 @@ from tests.system.ledger_planted import PLANTED
 from tests.system.ledger_run import FAULTS, LIMITS, PARTITIONS, judge, observe
 from tests.system.peers import FaultyCluster, needs_root
 
-pytestmark = pytest.mark.real_follower_delay
+pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay]
 
 ROOT = Path(__file__).resolve().parents[2]
 HERE = "tests/system/test_ledger_histories.py"
@@ -48,6 +48,7 @@ def on_loopback(directory: Path, seed: int, faults: list[str], name: str) -> His
         return judge(cluster, seed, faults, replay, directory)
 
 
+@pytest.mark.end_to_end
 def test_invariants_hold_after_a_kill_and_a_pause(tmp_path: Path) -> None:
     history = on_loopback(tmp_path, chosen_seed(), ["kill_leader", "pause_leader"], "a_kill_and_a_pause")
     assert len(history.deliveries) > 50, history.summary()

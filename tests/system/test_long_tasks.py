@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Any
 from urllib.request import Request, urlopen
 
+import pytest
+
 from tests.cli.runner import run_cli
 from tests.contrib.celery.application import create_app, run_worker
 from tests.system.peers import FaultyCluster, FaultyPeer
@@ -17,6 +19,8 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client, Task, Worker
 from z4sql.cluster.shards import TASKS
 from z4sql.tasks.keys import SEQUENCE_BITS
+
+pytestmark = pytest.mark.system
 
 LEASE_S = 600
 
@@ -55,6 +59,7 @@ def run_python_worker(addresses: list[str], directory: Path) -> Iterator[None]:
         thread.join()
 
 
+@pytest.mark.end_to_end
 def test_long_tasks_run_once_through_a_rolling_restart(tmp_path: Path) -> None:
     cluster = FaultyCluster(tmp_path)
     for peer in cluster.members:

@@ -132,7 +132,6 @@ def test_client_certificate_neither_opens_the_peer_port_nor_obtains_the_token(tm
                         assert not secured.recv(1024), "a peer accepted the client's certificate"
 
 
-@pytest.mark.long
 def test_token_and_certificates_rotate_without_a_restart(tmp_path: Path) -> None:
     with SecuredCluster(tmp_path, 3) as cluster:
         cluster.start_joining()
@@ -162,7 +161,6 @@ def test_token_and_certificates_rotate_without_a_restart(tmp_path: Path) -> None
             assert cluster.hello(peer) is grpc.StatusCode.UNAUTHENTICATED, "a lost token opens nothing"
 
 
-@pytest.mark.long
 def test_peer_requires_authentication_from_its_first_response_after_a_crash_or_data_loss(
     tmp_path: Path,
 ) -> None:

@@ -77,7 +77,6 @@ def write_until_cut(peers: list[PeerProcess]) -> int:
     return created
 
 
-@pytest.mark.long
 def test_suspended_peer_installs_a_snapshot_and_open_sql_connections_see_it(
     cluster: LocalCluster,
 ) -> None:

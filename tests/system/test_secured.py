@@ -352,7 +352,7 @@ def test_service_and_peer_ports_reject_plaintext_connections(secured: Secured) -
             channel.unary_unary("/z4.Admin/CheckHealth")(b"", timeout=HANG_TIMEOUT_S)
 
 
-@pytest.mark.parametrize("required", [None, pytest.param("false", marks=pytest.mark.long)])
+@pytest.mark.parametrize("required", [None, "false"])
 def test_sql_requires_tls_except_from_loopback_by_default(tmp_path: Path, required: str | None) -> None:
     with socket.socket(type=socket.SOCK_DGRAM) as probe:
         try:

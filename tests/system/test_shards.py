@@ -46,7 +46,6 @@ def list_replicas(cluster: LocalCluster, name: str, among: int = 0) -> list[str]
     return [one for shard in known.shards if shard.name == name for one in shard.member_ids] if known else []
 
 
-@pytest.mark.long
 def test_documented_shard_commands_work_and_a_lost_replica_is_replaced(cluster: LocalCluster) -> None:
     pages = [ROOT / "docs" / page for page in ("how-to/create-a-dedicated-store.md", "reference/keys.md")]
     block = "".join(page.read_text().partition("```console\n")[2].partition("```")[0] for page in pages)

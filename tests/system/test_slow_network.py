@@ -17,7 +17,6 @@ ROOT = Path(__file__).resolve().parents[2]
 
 @needs_root
 @pytest.mark.root
-@pytest.mark.long
 def test_cluster_forms_and_fails_over_with_200_ms_of_network_delay(tmp_path: Path) -> None:
     # The PID namespace ensures that the peers exit with the scenario, even if it crashes.
     isolated = ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]

@@ -78,7 +78,6 @@ def test_sighup_reloads_the_access_file_without_stopping_any_process(peer: PeerP
 
 
 @pytest.mark.parametrize("variable", ["http_proxy", "https_proxy", "grpc_proxy"])
-@pytest.mark.long
 def test_connections_to_peers_ignore_proxy_variables(
     peer: PeerProcess, monkeypatch: pytest.MonkeyPatch, variable: str
 ) -> None:
@@ -102,7 +101,6 @@ def test_connections_to_peers_ignore_proxy_variables(
         assert client.create("direct")
 
 
-@pytest.mark.long
 def test_sql_process_does_not_depend_on_the_temporary_directory(peer: PeerProcess) -> None:
     """The SQL process works without the system's temporary directory.
 

@@ -330,7 +330,7 @@ def check_diagnosis_tables(peer: FaultyPeer) -> None:
     wait_for(lambda: query(peer.ports.sql, sql) == expected, "the failure and the change")
 
 
-@pytest.mark.long
+@pytest.mark.system
 def test_stored_features_survive_an_upgrade_a_failover_and_a_restore(tmp_path: Path) -> None:
     backup = tmp_path / "backup"
     with FaultyCluster(tmp_path / "original") as cluster:

@@ -22,6 +22,8 @@ from z4sql.cli.cluster.members import EQUAL, check
 from z4sql.client import Client, PreconditionFailed, Worker
 from z4sql.versions import NEWEST, OLDEST, RELEASE
 
+pytestmark = pytest.mark.system
+
 HERE = "tests/system/test_upgrades.py"
 
 
@@ -50,6 +52,7 @@ def test_consumer_rejects_a_cluster_that_would_ignore_its_steps(tmp_path: Path) 
             assert raised.value.reason == "UPGRADE_INCOMPLETE"
 
 
+@pytest.mark.end_to_end
 def test_two_releases_work_together_until_all_members_run_the_new_one(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -88,7 +91,6 @@ def test_two_releases_work_together_until_all_members_run_the_new_one(
         assert z4t.main(adding) != 0 and "runs an earlier release" in capsys.readouterr().err
 
 
-@pytest.mark.long
 def test_rolling_upgrade_under_load_loses_no_tasks_and_keeps_replicas_equal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -120,7 +122,6 @@ def test_rolling_upgrade_under_load_loses_no_tasks_and_keeps_replicas_equal(
         judge(cluster, seed, faults, replay, tmp_path)
 
 
-@pytest.mark.long
 def test_retried_create_runs_once_when_a_worker_waits_and_the_leader_is_killed(tmp_path: Path) -> None:
     """With a waiting worker, a task is leased in the log entry that creates it."""
     runs: list[str] = []

@@ -236,7 +236,6 @@ def test_learner_replaces_a_drained_voter(cluster: LocalCluster) -> None:
     wait_for(lambda: voters() == names, "three peers that vote")
 
 
-@pytest.mark.long
 def test_shard_on_a_subset_of_peers_is_reachable_through_every_peer(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
@@ -373,7 +372,6 @@ def test_writes_fail_without_a_quorum_and_resume_automatically(cluster: LocalClu
     assert count(leader, "minority") == 2
 
 
-@pytest.mark.long
 def test_removed_peer_can_rejoin_under_the_same_name(cluster: LocalCluster) -> None:
     leader = leader_of(cluster, cluster.peers)
     peer = next(one for one in cluster.peers if one is not leader)

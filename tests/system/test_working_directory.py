@@ -39,7 +39,6 @@ def test_local_peer_and_its_sql_process_ignore_the_working_directory(imported: P
     assert not imported.exists()
 
 
-@pytest.mark.long
 def test_testing_cluster_and_handler_processes_ignore_the_working_directory(
     imported: Path, tmp_path: Path
 ) -> None:

@@ -15,6 +15,8 @@ from z4sql.tasks import keys
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.record import FINISHED, STATE_AT, State
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def machine(tmp_path: Path) -> Iterator[TaskMachine]:

@@ -25,6 +25,8 @@ from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FINISHED, State
 
+pytestmark = pytest.mark.system
+
 
 class Driver:
     """Applies commands to a state machine. Tasks are in the namespace ``n`` by default."""

@@ -25,6 +25,8 @@ from z4sql.tasks.model import NewTask
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import State
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).resolve().parents[2]
 ENTRIES = 4000
 

@@ -37,6 +37,8 @@ from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import Record, State
 
+pytestmark = pytest.mark.system
+
 SECOND_US = 1_000_000
 SEEDS = 12
 LIVING_ENTRIES = 200
@@ -362,7 +364,6 @@ BUGS = {
 }
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("bug", BUGS)
 @pytest.mark.long_after(2)
 def test_random_histories_detect_injected_bug(

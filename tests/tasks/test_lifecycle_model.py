@@ -25,6 +25,8 @@ from z4sql.tasks.model import MAX_DELIVER_AT_US, Task
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FINISHED, State
 
+pytestmark = pytest.mark.system
+
 LATE_US = MAX_DELIVER_AT_US + 1
 
 

@@ -12,6 +12,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -25,6 +26,8 @@ from z4sql.tasks.model import MAX_DELIVER_AT_US, NewTask
 from z4sql.tasks.namespaces import NamespaceSettings, SettingsChange, merge_settings
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.requests import WINDOW_US
+
+pytestmark = pytest.mark.system
 
 text = st.text(st.characters(exclude_categories=("Cs",)), max_size=8)
 tasks = st.builds(

@@ -41,6 +41,8 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.health import Health
 
+pytestmark = pytest.mark.system
+
 JSON = {"content-type": "application/json"}
 CREATE = "/z4.Collection/CreateTask"
 READER, PRODUCER, PARTIAL = (new_token() for _ in range(3))
@@ -98,6 +100,7 @@ def port(peer: PeerProcess) -> int:
     return peer.ports.service
 
 
+@pytest.mark.end_to_end
 def test_task_created_with_json_is_readable_with_grpc(peer: PeerProcess) -> None:
     request = {"namespace": "json", "payload_text": "größer", "metadata": {"k": "v"}, "ttsSeconds": "60"}
     response = send_http(peer.ports.service, CREATE, request)
@@ -376,7 +379,6 @@ def test_container_health_check_uses_under_one_percent_of_a_core(peer: PeerProce
     assert 0 < min(costs_s) < 0.01 * int(interval[1])
 
 
-@pytest.mark.long
 def test_readiness_probe_reports_why_peer_is_not_ready(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(2)) as cluster:
         first, second = cluster.peers

@@ -19,6 +19,8 @@ from z4sql.rpc.errors import CallError
 from z4sql.web import json_messages
 from z4sql.web.json_messages import read_message, write_message
 
+pytestmark = pytest.mark.system
+
 
 def read(text: str | bytes, kind: type[Message] = pb.CreateTaskRequest) -> Message:
     message = kind()

@@ -30,6 +30,8 @@ from z4sql.web.cluster_history import ClusterHistory
 from z4sql.web.overview import FirstDueCache, Overview
 from z4sql.web.sql import SqlQueries
 
+pytestmark = pytest.mark.system
+
 SECOND_US = 1_000_000
 NOW_US = 1_700_000_000 * SECOND_US
 
@@ -188,7 +190,6 @@ def test_sleep_neither_hides_a_failure_nor_counts_as_lateness() -> None:
         assert content["lateness"] == []
 
 
-@pytest.mark.long
 def test_blocked_group_raises_alert() -> None:
     """The overview shows an alert if a failing task blocks its group while a consumer has spare capacity."""
     with TestCluster() as cluster:

@@ -280,7 +280,6 @@ def test_overview_agrees_with_sql_and_prometheus(port: int) -> None:
     assert below_s / 2 <= point["p99_ms"] / 1000 <= 2 * within_s + 0.01
 
 
-@pytest.mark.long
 def test_overview_reports_errors_when_many_namespaces_are_overdue(port: int) -> None:
     def fetch_overview() -> dict[str, Any]:
         content: dict[str, Any] = send_http(port, "/v1/overview", headers=as_user(PARTIAL)).content

@@ -159,10 +159,7 @@ _CHANGES: Final = (
 )
 
 
-@pytest.mark.parametrize(
-    "changes", [_CHANGES[:3], pytest.param(_CHANGES[3:], marks=pytest.mark.long)], ids=["some", "others"]
-)
-@pytest.mark.long
+@pytest.mark.parametrize("changes", [_CHANGES[:3], _CHANGES[3:]], ids=["some", "others"])
 def test_commands_fail_fast_and_name_the_unreachable_member_when_there_is_no_leader(
     peers: list[PeerProcess], capsys: pytest.CaptureFixture[str], changes: Sequence[str]
 ) -> None:

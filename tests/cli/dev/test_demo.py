@@ -16,7 +16,7 @@ from z4sql.testing import TestCluster
 from z4sql.testing.ports import free_ports
 
 
-@pytest.mark.long
+@pytest.mark.system
 def test_demo_stages_an_incident_on_an_existing_cluster() -> None:
     """``z4 demo`` creates and consumes tasks on a cluster that it did not start itself.
 

@@ -63,7 +63,6 @@ def test_dev_serves_the_printed_addresses_and_deletes_its_data(monkeypatch: pyte
     assert not Path(banner["Log"]).parent.exists()
 
 
-@pytest.mark.long
 def test_dev_keeps_its_data_directory_across_a_change_of_ports(tmp_path: Path) -> None:
     for count in (1, 2):
         with _run_dev("--data-dir", str(tmp_path)) as banner:

@@ -40,6 +40,8 @@ from z4sql.contrib.celery import envelopes
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[TestCluster]:
@@ -66,8 +68,8 @@ def ping(app: Celery) -> Any:
     return app.control.ping(timeout=HANG_TIMEOUT_S, limit=1)
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "solo"])
-@pytest.mark.long_after(1)
 def test_application_runs_on_each_pool(cluster: TestCluster, shop: Shop, tmp_path: Path, pool: str) -> None:
     # These tasks are sent and revoked while no worker is running.
     log = tmp_path / "records"
@@ -127,7 +129,6 @@ def test_application_runs_on_each_pool(cluster: TestCluster, shop: Shop, tmp_pat
     }
 
 
-@pytest.mark.long
 def test_killed_worker_loses_only_running_tasks_without_acks_late(shop: Shop, tmp_path: Path) -> None:
     early, late = block.delay(str(tmp_path / "early")), block_late.delay(str(tmp_path / "late"))
     with run_worker(shop.url, tmp_path / "log1", "--concurrency=2", lease_s=4):
@@ -146,7 +147,6 @@ def test_killed_worker_loses_only_running_tasks_without_acks_late(shop: Shop, tm
         shop.wait_for_states(early, "done")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])
 def test_interrupted_tasks_end_their_leases(shop: Shop, tmp_path: Path, pool: str) -> None:
     with run_worker(shop.url, tmp_path / "log", f"--pool={pool}", "--concurrency=2"):
@@ -162,7 +162,6 @@ def test_interrupted_tasks_end_their_leases(shop: Shop, tmp_path: Path, pool: st
         shop.wait_for_states(shop.app.send_task("unknown"), "dead")
 
 
-@pytest.mark.long
 def test_warm_shutdown_finishes_running_tasks_and_releases_the_rest(shop: Shop, tmp_path: Path) -> None:
     path = tmp_path / "records"
     running = block.delay(str(path))
@@ -179,7 +178,6 @@ def test_warm_shutdown_finishes_running_tasks_and_releases_the_rest(shop: Shop, 
     assert (task.state, task.attempts) in [("scheduled", 0), ("done", 1)]
 
 
-@pytest.mark.long
 def test_no_task_is_lost_when_the_leader_is_killed_under_load(tmp_path: Path) -> None:
     log, count = tmp_path / "records", 600
     with FaultyCluster(tmp_path) as peers:
@@ -201,7 +199,6 @@ def test_no_task_is_lost_when_the_leader_is_killed_under_load(tmp_path: Path) ->
             assert ping(app)
 
 
-@pytest.mark.long
 def test_application_works_with_tls_and_a_token_for_its_name(tmp_path: Path) -> None:
     token, access = new_token(), tmp_path / "access.toml"
     create_certificates(tmp_path / "tls", ["peer1"], ["127.0.0.1"])

@@ -46,7 +46,6 @@ def exhaust(client: Client, limit: str, name: str) -> None:
 
 
 @pytest.mark.parametrize("limit", ["store", "quota"])
-@pytest.mark.long_after(1)
 def test_celery_application_runs_tasks(address: str, client: Client, tmp_path: Path, limit: str) -> None:
     url, namespace, log = f"z4://{address}/{limit}", f"{limit}.celery", tmp_path / "log"
     with create_app(url) as earlier:

@@ -217,7 +217,6 @@ def test_cancel_terminates_a_running_task(shop: Shop, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "solo"])
-@pytest.mark.long_after(2)
 def test_prefetched_task_is_discarded_when_its_lease_is_lost(
     idle_shop: Shop, tmp_path: Path, pool: str
 ) -> None:

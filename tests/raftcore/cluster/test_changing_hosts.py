@@ -8,6 +8,8 @@ from itertools import count
 from pathlib import Path
 from random import Random
 
+import pytest
+
 from raftcore.cluster.bus import Bus
 from raftcore.cluster.reconciler import Reconciler
 from raftcore.core.errors import NotAccepted, OutcomeUnknown, RaftError
@@ -20,6 +22,8 @@ from tests.raftcore.host.led_host import FIRST, call_leader, is_leader, names
 from tests.raftcore.host.parent_shard import CHILD, create_reconciler, host_at, join
 from tests.waiting import until
 from z4sql.testing.ports import free_address
+
+pytestmark = pytest.mark.system
 
 KEYS = 8
 

@@ -40,6 +40,8 @@ from tests.raftcore.host.parent_shard import (
 from tests.waiting import until
 from z4sql.testing.ports import free_address
 
+pytestmark = pytest.mark.system
+
 
 @asynccontextmanager
 async def reconciling(
@@ -228,7 +230,6 @@ async def test_leader_obtains_a_replica_whose_invitation_was_lost(
             await until(lambda: "peer3" in voters(wiped, CHILD))
 
 
-@pytest.mark.long
 async def test_changed_host_address_is_recorded_in_every_shard(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as hosts, reconciling(hosts):
         await until(lambda: all(host.status(CHILD) is not None for host in hosts))
@@ -272,7 +273,6 @@ async def test_voters_and_leadership_follow_the_desired_state(tmp_path: Path) ->
         await until(lambda: vote(1, *{2, 3, 4} - {unresponsive}))
 
 
-@pytest.mark.long
 async def test_partially_replicated_shard_follows_host_changes_and_keeps_its_data(tmp_path: Path) -> None:
     """A shard that has replicas on only some hosts keeps its data as hosts are drained, stopped and removed.
 

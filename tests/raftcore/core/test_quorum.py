@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -31,6 +32,8 @@ from raftcore.core.types import (
     Remove,
     SnapshotMeta,
 )
+
+pytestmark = pytest.mark.system
 
 ids = st.integers(1, 12).map(NodeId)
 matches = st.dictionaries(ids, st.integers(0, 50))

@@ -22,6 +22,8 @@ from tests.raftcore.host.parent_shard import Policy
 from tests.waiting import until
 from z4sql.testing.ports import free_address
 
+pytestmark = pytest.mark.system
+
 T = TypeVar("T")
 
 

@@ -29,7 +29,6 @@ async def test_single_host_cluster_keeps_its_state_after_kill_9(peers: list[Peer
     assert (await one.call("status"))["cluster"] == cluster
 
 
-@pytest.mark.long
 async def test_commands_replicate_to_all_hosts_despite_a_killed_follower(peers: list[Peer]) -> None:
     leader = await form(peers)
     for lo in range(0, 5_000, 500):
@@ -114,7 +113,6 @@ async def test_graceful_stop_transfers_leadership(peers: list[Peer]) -> None:
     await assert_same_state(peers)
 
 
-@pytest.mark.long
 async def test_graceful_stop_transfers_leadership_to_a_reachable_voter(peers: list[Peer]) -> None:
     leader = await form(peers)
     await propose(leader, 0, 100)
@@ -148,7 +146,6 @@ async def test_follower_serves_linearizable_reads(peers: list[Peer]) -> None:
     assert await peers[1].call("values") == expected
 
 
-@pytest.mark.long
 async def test_paused_follower_does_not_block_writes_and_catches_up(peers: list[Peer]) -> None:
     leader = await form(peers)
     peers[2].process.send_signal(signal.SIGSTOP)

@@ -184,7 +184,6 @@ async def test_follower_recovers_from_a_crash_at_any_step_of_snapshot_installati
     assert not leftovers
 
 
-@pytest.mark.long
 async def test_log_size_stays_bounded(peers: list[Peer]) -> None:
     leader = await alone(peers[0])
     most_bytes = 0
@@ -277,7 +276,6 @@ async def with_a_slow_snapshot(leader: Peer, newcomer: Peer, *, bytes_per_s: int
     await newcomer.start(**ENVIRONMENT)
 
 
-@pytest.mark.long
 async def test_add_member_times_out_only_when_the_new_member_makes_no_progress(peers: list[Peer]) -> None:
     leader, newcomer = peers[:2]
     await with_a_slow_snapshot(leader, newcomer, bytes_per_s=2 << 20)

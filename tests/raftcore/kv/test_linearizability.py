@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 from raftcore.sim.linearizability import CallKind, Operation, Undecided, check
 from tests.samples import examples
 
+pytestmark = pytest.mark.system
+
 
 def write(value: object, invoked_at: float, returned_at: float | None, process: str = "w") -> Operation:
     return Operation(process, CallKind.WRITE, "x", value, invoked_at, returned_at)

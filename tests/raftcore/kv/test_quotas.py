@@ -12,6 +12,8 @@ from raftcore.kv._pb import kv_pb2 as pb
 from raftcore.storage.tables import RocksTable
 from tests.raftcore.kv.test_machine import Batch, Command, Delete, Driver, EndLease, Lease, Set, Sweep
 
+pytestmark = pytest.mark.system
+
 NAMES = [b"a", b"a.1", b"a.2", b"a.3", b"ab", b"b.1", b"b.2"]
 PREFIXES = [b"", b"a", b"a.", b"b."]
 

@@ -54,7 +54,6 @@ def command(capfd):
     return run
 
 
-@pytest.mark.long
 async def test_every_command_returns_its_documented_exit_code(cluster: Cluster, command) -> None:
     at = ("--endpoints", ",".join(reversed(cluster.endpoints)))
 
@@ -141,7 +140,6 @@ async def test_write_retried_on_a_new_leader_is_applied_once(cluster: Cluster) -
             await client.set(b"k", b"v" * (2 << 20))
 
 
-@pytest.mark.long
 async def test_watch_delivers_every_change_once_and_in_order_when_nodes_die(cluster: Cluster) -> None:
     expected = [b"%d" % number for number in range(60)]
 
@@ -166,7 +164,6 @@ async def test_watch_delivers_every_change_once_and_in_order_when_nodes_die(clus
         assert await watching == expected
 
 
-@pytest.mark.long
 async def test_watch_fails_over_when_its_node_is_removed(cluster: Cluster) -> None:
     _, removed, other = cluster.nodes
     seen = []
@@ -191,7 +188,6 @@ async def test_watch_fails_over_when_its_node_is_removed(cluster: Cluster) -> No
     assert seen == [b"before", b"after"]
 
 
-@pytest.mark.long
 async def test_nodes_join_by_snapshot_across_both_table_types(nodes: list[NodeProcess]) -> None:
     """A node can join from the snapshot of a node that uses the other kind of storage.
 

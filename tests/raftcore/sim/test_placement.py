@@ -17,6 +17,8 @@ from tests.raftcore.cluster.test_placement import (
 )
 from tests.samples import first_seed
 
+pytestmark = pytest.mark.system
+
 DURATION_US = 2_000_000
 SEEDS = 8 * int(os.environ.get("Z4_EXAMPLES_TIMES", "1"))
 

@@ -14,6 +14,8 @@ from tests.raftcore.sim.leader_worlds import CommandsPileUp, LeadersArePaused, L
 from tests.samples import first_seed, repeats
 from tests.waiting import HANG_TIMEOUT_S
 
+pytestmark = pytest.mark.system
+
 SEEDS = repeats(50)
 CHUNK = 10
 

@@ -24,6 +24,8 @@ from tests.system.disks import SmallDisk
 from tests.system.peers import needs_root
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def store(tmp_path: Path):

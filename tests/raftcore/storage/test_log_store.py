@@ -31,6 +31,8 @@ from tests.raftcore.storage.conformance import CHECKS, NODE, SHARD, Check, entri
 from tests.system.disks import SmallDisk
 from tests.system.idle_process import within
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_rocksdb_store_conforms(check: Check, tmp_path: Path) -> None:

@@ -26,6 +26,8 @@ from tests.raftcore.storage.conformance import NODE, entries_in, membership_of, 
 from tests.samples import first_seed, repeats
 from tests.system.disks import newest_wal
 
+pytestmark = pytest.mark.system
+
 REPLICAS = ((ShardId(1), NODE), (ShardId(2), NODE))
 IDENTITY = HostIdentity("cluster", "peer1", REPLICAS)
 

@@ -15,6 +15,8 @@ from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask
 
+pytestmark = pytest.mark.system
+
 ACCEPTED = (
     "SELECT * FROM tasks WHERE namespace = 'welcome_emails'"
     " AND deliver_at BETWEEN '2022-04-16' AND '2022-04-17'"
@@ -55,6 +57,7 @@ def connect(port: int) -> pymysql.connections.Connection[pymysql.cursors.Cursor]
     return pymysql.connect(host="127.0.0.1", port=port, user="root", database="z4")
 
 
+@pytest.mark.end_to_end
 def test_pymysql_browses_and_queries(port: int) -> None:
     with connect(port) as connection, connection.cursor() as cursor:
         cursor.execute("SHOW DATABASES")
@@ -74,6 +77,7 @@ def test_pymysql_browses_and_queries(port: int) -> None:
         assert cursor.fetchall() == (("welcome_emails",),)
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("missing", REJECTED)
 def test_unbounded_query_error_names_missing_column_and_suggests_a_fix(port: int, missing: str) -> None:
     with connect(port) as connection, connection.cursor() as cursor:
@@ -87,6 +91,7 @@ def test_unbounded_query_error_names_missing_column_and_suggests_a_fix(port: int
         assert len(cursor.fetchall()) == 1
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     "write",
     [

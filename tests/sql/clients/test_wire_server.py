@@ -25,6 +25,8 @@ from tests.system.idle_process import within
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.sql.wire.stream import WireSettings
 
+pytestmark = pytest.mark.system
+
 FIRST_ROW = (
     None,
     1,

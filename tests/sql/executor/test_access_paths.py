@@ -30,6 +30,8 @@ from z4sql.sql.values.temporal import from_utc_us, naive_text
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 
+pytestmark = pytest.mark.system
+
 HOUR_US = 3_600 * SECOND_US
 STARTS_US = (START_US, 30 * 24 * HOUR_US)
 """The times from which tasks are scheduled. In 1970, some UTC offsets were not multiples of 15 minutes."""

@@ -29,6 +29,8 @@ from z4sql.tasks.keys import format_id, make_sequence
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 
+pytestmark = pytest.mark.system
+
 FIRST_US = 1_893_456_000_000_000  # 2030-01-01
 MINUTE_US = 60 * 10**6
 NAMESPACE = st.sampled_from(

@@ -22,6 +22,8 @@ from z4sql.sql.parser.grammar import parse
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 
+pytestmark = pytest.mark.system
+
 DAY = us("2022-04-16")
 HOUR = 3_600_000_000
 MANY = 120_000

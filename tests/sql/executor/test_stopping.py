@@ -173,7 +173,7 @@ async def test_query_releases_its_slot_when_no_thread_can_start(
     assert copy.readers == 0
 
 
-@pytest.mark.long
+@pytest.mark.system
 def test_engine_releases_memory_after_a_query() -> None:
     """The engine returns its memory to the operating system after a query.
 

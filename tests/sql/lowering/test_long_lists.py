@@ -13,6 +13,8 @@ from tests.sql.tool_results import create_front, drain, filled_machine
 from z4sql.sql.errors import SqlError
 from z4sql.sql.statements.server import Front
 
+pytestmark = pytest.mark.system
+
 BOUND = "namespace = 'other' AND deliver_at >= '2022-04-16' AND deliver_at < '2022-04-17'"
 ZONES = ("Europe/Berlin", "Asia/Tokyo", "America/New_York", "Australia/Sydney")
 CHAIN = 9

@@ -17,6 +17,8 @@ from z4sql.sql.lowering.statement import lower
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.values.signatures import SIGNATURES
 
+pytestmark = pytest.mark.system
+
 CALLS = [
     f"{each.name}({', '.join(['1'] * at + ['{}'] + ['1'] * (least - at - 1))})"
     for each in SIGNATURES.values()
@@ -41,7 +43,6 @@ def length(nested: str, column: str, depth: int) -> int:
 
 
 @pytest.mark.parametrize("column", ["id", "deliver_at"])
-@pytest.mark.long_after(1)
 def test_lowered_sql_grows_linearly_with_nesting_depth(column: str) -> None:
     visited, multiplied = 0, {}
     for nested in (*CALLS, *SYNTAX):

@@ -15,6 +15,8 @@ from z4sql.sql.errors import SqlError
 from z4sql.sql.parser.grammar import MAX_NESTING, parse
 from z4sql.sql.parser.tokens import MAX_TEXT_BYTES
 
+pytestmark = pytest.mark.system
+
 
 async def test_double_minus_is_a_comment_only_before_whitespace() -> None:
     driver = FrontDriver()

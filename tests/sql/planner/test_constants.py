@@ -25,6 +25,8 @@ from z4sql.sql.errors import InvalidTemporal, SqlError, Unbounded
 from z4sql.sql.parser.tokens import read_statement
 from z4sql.sql.statements.prepared import bind, find_limit_placeholders, placeholders
 
+pytestmark = pytest.mark.system
+
 NIGHT = "2022-10-30 00:00:00"
 NOW_US = us("2022-10-30 03:30:00")
 ZONES: tuple[tzinfo, ...] = (

@@ -125,10 +125,10 @@ def conditions(draw: st.DrawFn, zone: tzinfo) -> str:
             return f"{function} {operator} {written[0]}"
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("zone", dict.fromkeys(SESSION_ZONES), ids=str)
 @examples(12)
 @given(data=st.data())
-@pytest.mark.long_after(1)
 def test_ranges_contain_every_timestamp_that_matches_the_condition(zone: tzinfo, data: st.DataObject) -> None:
     condition = data.draw(conditions(zone))
     other = data.draw(st.one_of(st.just(""), conditions(zone).map("AND {}".format)))

@@ -28,6 +28,8 @@ from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 
+pytestmark = pytest.mark.system
+
 NAMES = ("Shop.eu", "mail", "shop.eu", "shop.us", "shop_x")
 SHOPS = ["shop.eu", "shop.us"]
 TIMES_US = (0, NOW_US, NOW_US + 10**15)

@@ -28,6 +28,8 @@ from z4sql.sql.planner.plan import Plan, Planner, TablePlan
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, TimeRange
 from z4sql.tasks.model import NewTask
 
+pytestmark = pytest.mark.system
+
 NAMES = ("a", "b", "ab")
 HOUR = 3_600_000_000
 DAY = us("2022-04-16")

@@ -13,6 +13,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import product
 from zoneinfo import ZoneInfo
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -20,6 +21,8 @@ from tests.samples import examples
 from tests.sql.planner_tables import planned
 from z4sql.sql.errors import Unbounded
 from z4sql.sql.planner.plan import TablePlan
+
+pytestmark = pytest.mark.system
 
 Truth = bool | None
 BASE = datetime(2022, 10, 30)  # noqa: DTZ001 - a wall clock

@@ -40,7 +40,6 @@ def read_as(type_: int) -> int:
 
 
 @pytest.mark.parametrize("part", range(4))
-@pytest.mark.long_after(1)
 def test_column_types_and_nullability_match_mysql(ours: Z4Runner, theirs: MySqlRunner, part: int) -> None:
     wrong, compared = [], 0
     for sql in QUERIES[part::4]:

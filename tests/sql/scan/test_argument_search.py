@@ -35,6 +35,8 @@ from z4sql.tasks.lifecycle import ChangeKind, TaskChange
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask, id_key
 
+pytestmark = pytest.mark.system
+
 CONTEXT = StatementContext(NOW_US)
 SCALARS = (*VALUES, "long " * 1_000, "z4enc:1:a", "\ud800", 7, -7, 7.0, 1e20, 1e-5, 2**64, 2**63, True, None)
 

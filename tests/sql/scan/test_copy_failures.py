@@ -25,6 +25,8 @@ from z4sql.sql.scan.follower import SqlReplica
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.reader import TaskReader
 
+pytestmark = pytest.mark.system
+
 
 class LoggedPeer(FeedingPeer):
     """A peer that returns at most ten log entries per read and counts the reads."""

@@ -31,6 +31,8 @@ from z4sql.tasks.model import NewTask
 from z4sql.tasks.reader import TaskReader
 from z4sql.versions import NEWEST, RELEASE
 
+pytestmark = pytest.mark.system
+
 
 class Peer:
     """A task state machine and its log, used as the source of the change feed."""

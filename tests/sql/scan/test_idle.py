@@ -173,7 +173,7 @@ async def test_query_is_fresh_when_it_arrives_before_the_pause_is_confirmed(worl
             await asyncio.sleep(0)
 
 
-@pytest.mark.long
+@pytest.mark.system
 async def test_unfinished_query_keeps_the_replica_awake(world: World) -> None:
     for day in range(20):
         world.add(5_000, day)

@@ -38,6 +38,8 @@ from z4sql.tasks.keys import time_bytes
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 
+pytestmark = pytest.mark.system
+
 ROWS = 3_000
 HOUR_US = 3_600 * 10**6
 SETTLED = BuilderSettings(settled_s=0)

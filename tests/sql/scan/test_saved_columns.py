@@ -38,6 +38,8 @@ from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 
+pytestmark = pytest.mark.system
+
 SMALL = SegmentSettings(1 << 20, max_rows=16, small_rows=3, min_cached_rows=1, max_selected_rows=4)
 WHOLE = ScanRequest((TimeRange("n", MIN_TIMESTAMP_US, MAX_TIMESTAMP_US),), ("state", member_column("k")))
 

@@ -50,6 +50,8 @@ from z4sql.tasks.lifecycle import SettleKind, Settlement
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 
+pytestmark = pytest.mark.system
+
 EAGER = BuilderSettings(settled_s=0, save_after_s=0, busy_writes_per_s=math.inf)
 NO_COLUMNS = SegmentSettings(max_bytes=0)
 FIRST_US = 10**15

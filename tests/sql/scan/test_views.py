@@ -29,6 +29,8 @@ from z4sql.tasks.lifecycle import SettleKind, Settlement, lease_outcome
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 
+pytestmark = pytest.mark.system
+
 BOUNDS = "namespace IN ('a', 'aa', 'é') AND deliver_at >= '1971-01-01' AND"
 NAMING = {
     "": BOUNDS,
@@ -43,7 +45,6 @@ NAMING = {
 @pytest.mark.parametrize("seed", sampled(range(1, 9), 2))
 @pytest.mark.parametrize("max_rows", [5, 2_000])
 @pytest.mark.parametrize("observed", [True, False])
-@pytest.mark.long_after(2)
 async def test_view_matches_its_query_over_all_namespaces(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, max_rows: int, observed: bool
 ) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from tests.sql.front_driver import FrontDriver
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.system
 
 STATEMENTS = [
     # The mysql and mariadb command-line clients and their dump tools

@@ -38,6 +38,8 @@ from z4sql.sql.wire.server import WireServer
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 
+pytestmark = pytest.mark.system
+
 WHOLE = "namespace = '{n}' AND deliver_at >= '2000-01-01' AND deliver_at < '2100-01-01'"
 PART = "namespace = '{n}' AND deliver_at >= '{lo}' AND deliver_at < '{hi}'"
 FORMS = (

@@ -20,6 +20,8 @@ from z4sql.sql.statements.session import Session
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 
+pytestmark = pytest.mark.system
+
 DAY = us("2022-04-16")
 BOUND = "namespace = 'mail' AND deliver_at >= '2022-04-16' AND deliver_at < '2022-04-17'"
 

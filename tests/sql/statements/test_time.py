@@ -9,6 +9,8 @@ import pytest
 from tests.sql.front_driver import FrontDriver
 from z4sql.sql.errors import TimedOut
 
+pytestmark = pytest.mark.system
+
 LONG = "SELECT 1 IN (" + ", ".join(["1"] * 20_000) + ")"
 
 

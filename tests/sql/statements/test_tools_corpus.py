@@ -25,6 +25,8 @@ from z4sql.sql.statements.prepared import Prepared
 from z4sql.sql.statements.server import Front
 from z4sql.tasks.machine import TaskMachine
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module")
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TaskMachine]:
@@ -53,7 +55,6 @@ async def test_tool_statements_match_recorded_results(front: Front, tool: str) -
 
 
 @pytest.mark.parametrize("tool", TOOLS)
-@pytest.mark.long
 async def test_prepared_statements_announce_the_columns_they_return(front: Front, tool: str) -> None:
     for one in statements(tool):
         if one.outcome != "rows":

@@ -22,6 +22,8 @@ from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.wire.packets import ColumnType, PacketReader
 from z4sql.sql.wire.prepared import ParameterType, read_parameters
 
+pytestmark = pytest.mark.system
+
 
 async def alive(port: int) -> None:
     async with raw(port) as client:

@@ -29,6 +29,8 @@ from z4sql.sql.statements.prepared import MAX_TOTAL_TEXT_BYTES
 from z4sql.sql.wire.server import WireServer
 from z4sql.sql.wire.stream import WireSettings
 
+pytestmark = pytest.mark.system
+
 AUTOCOMMIT, CURSOR, LAST = 2, 0x40, 0x80
 NAMES = ("nothing", "leased", "attempts", "sequence", "price", "score", "name")
 

@@ -30,6 +30,8 @@ from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access.users import User, UserRole
 from z4sql.sql.wire.stream import WireSettings
 
+pytestmark = pytest.mark.system
+
 USERS = {"ann": reader("ann", "old", "new")}.get
 QUICK = WireSettings(failed_login_pause_s=0.0)
 
@@ -328,7 +330,6 @@ SSL_REQUEST = struct.pack("<I", 32 | 1 << 24) + struct.pack("<IIB23x", PLAIN | S
 
 
 @pytest.mark.parametrize("coalesced", [True, False])
-@pytest.mark.long_after(1)
 async def test_tls_hello_may_share_a_segment_with_the_ssl_request(
     tls: ssl.SSLContext, coalesced: bool
 ) -> None:

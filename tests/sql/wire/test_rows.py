@@ -23,6 +23,8 @@ from z4sql.sql.wire import resultset as text_rows
 from z4sql.sql.wire.packets import ColumnType, Frames, frame
 from z4sql.sql.wire.resultset import column_definition, encode_binary_rows, encode_text_rows, wire_type
 
+pytestmark = pytest.mark.system
+
 
 def at_midnight(day: date) -> datetime:
     return datetime(day.year, day.month, day.day)

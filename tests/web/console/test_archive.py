@@ -11,7 +11,7 @@ from tests.system.test_archived_tasks import NAMESPACE, archive_three_tasks, que
 from tests.web.console.test_scenarios import CHROMIUM, TIMEOUT_MS, explanation, find, title
 from z4sql.client import Client
 
-pytestmark = [pytest.mark.long, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
+pytestmark = [pytest.mark.system, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
 
 
 def test_find_and_task_page_fall_back_to_the_archive(tmp_path: Path) -> None:

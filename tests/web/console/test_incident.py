@@ -34,7 +34,7 @@ from tests.web.console.test_scenarios import (
 from z4sql.client import Task
 from z4sql.testing import TestCluster
 
-pytestmark = [pytest.mark.long, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
+pytestmark = [pytest.mark.system, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
 CELERY_WORKER = ["celery", "-A", "incident:celery", "worker", "-P", "solo", "--without-mingle"]
 TYPED_WORKER = ["z4-worker", "incident:app"]
 

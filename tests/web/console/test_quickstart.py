@@ -10,7 +10,7 @@ from playwright.sync_api import expect, sync_playwright
 from tests.documents.quickstart import MODULE, TRACEBACK, Quickstart
 from tests.web.console.test_scenarios import CHROMIUM, TIMEOUT_MS
 
-pytestmark = [pytest.mark.long, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
+pytestmark = [pytest.mark.system, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
 
 
 def test_errors_page_leads_to_the_traceback_and_the_task(tmp_path: Path) -> None:

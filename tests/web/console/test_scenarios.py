@@ -45,7 +45,7 @@ from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, Dead, NewTask, Task, Worker
 
 CHROMIUM = shutil.which("chromium")
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")
+pytestmark = [pytest.mark.system, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
 ADMIN, READER, TEAM, NEWCOMER, MAILER = (new_token() for _ in range(5))
 USERS = {
     "admin": ('["admin"]', '["*"]', ADMIN),
@@ -291,6 +291,7 @@ def open_view(page: Page, address: str) -> None:
     expect(page.locator("main:not([aria-busy])").locator("h1").first).to_be_visible()
 
 
+@pytest.mark.end_to_end
 def test_01_search_by_email_finds_task_and_explains_its_next_step(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:
@@ -314,7 +315,6 @@ def test_01_search_by_email_finds_task_and_explains_its_next_step(
     expect(explanation(page)).to_contain_text("The task was canceled at")
 
 
-@pytest.mark.long
 def test_02_missing_worker_raises_alert_that_clears_when_it_returns(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:
@@ -330,7 +330,6 @@ def test_02_missing_worker_raises_alert_that_clears_when_it_returns(
         expect(title(page)).to_have_text("No alerts", timeout=10_000 + TIMEOUT_MS)
 
 
-@pytest.mark.long
 def test_03_copied_link_shows_same_tasks_later_on_another_peer(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:
@@ -351,7 +350,6 @@ def test_03_copied_link_shows_same_tasks_later_on_another_peer(
     expect(other.get_by_role("columnheader", name="Due, America/New_York")).to_be_visible()
 
 
-@pytest.mark.long
 def test_new_rows_are_not_inserted_until_requested(env: ConsoleCluster, console: ConsoleBrowser) -> None:
     env.client.create_many([NewTask("arrivals")] * 3)
     page = console.open("#/tasks?ns=arrivals")
@@ -373,7 +371,6 @@ def test_new_rows_are_not_inserted_until_requested(env: ConsoleCluster, console:
     assert "from=20" in page.url and "ns=arrivals" in page.url
 
 
-@pytest.mark.long
 def test_04_bulk_change_affects_only_the_counted_tasks(env: ConsoleCluster, console: ConsoleBrowser) -> None:
     env.fail("mail_bulk", 5000)
     page = console.open()
@@ -393,7 +390,6 @@ def test_04_bulk_change_affects_only_the_counted_tasks(env: ConsoleCluster, cons
     assert env.count("next_attempt_at > NOW(6)", "mail_bulk") == 10
 
 
-@pytest.mark.long
 def test_05_purged_tasks_can_be_restored_from_downloaded_file(
     env: ConsoleCluster, console: ConsoleBrowser, tmp_path: Path
 ) -> None:
@@ -426,7 +422,6 @@ def test_05_purged_tasks_can_be_restored_from_downloaded_file(
     assert env.client.get("mail_dead", next(iter(env.client.list("mail_dead"))).id).payload == payload
 
 
-@pytest.mark.long
 def test_06_readers_cannot_make_changes_and_teams_see_only_their_namespaces(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:
@@ -627,7 +622,6 @@ def test_11_markup_is_escaped_in_every_view(env: ConsoleCluster, console: Consol
             expect(page.locator("img")).to_have_count(0)
 
 
-@pytest.mark.long
 def test_12_cross_origin_page_cannot_make_changes(env: ConsoleCluster, console: ConsoleBrowser) -> None:
     env.client.create("payments", delay=HOUR)
     page = console.open()
@@ -656,7 +650,6 @@ def test_12_cross_origin_page_cannot_make_changes(env: ConsoleCluster, console: 
     assert env.count("TRUE", "payments") == 1
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("width", [1360, 390])
 @pytest.mark.parametrize("dark", [False, True])
 def test_13_views_support_keyboard_fit_screen_and_pass_axe_checks(
@@ -680,7 +673,6 @@ def test_13_views_support_keyboard_fit_screen_and_pass_axe_checks(
         assert find_violations(page) == [], address
 
 
-@pytest.mark.long
 def test_single_changes_can_be_undone_and_errors_preserve_input(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:
@@ -806,7 +798,6 @@ def test_single_changes_can_be_undone_and_errors_preserve_input(
     assert [(task.priority, task.group) for task in sent] == [(4, "account")] * 2
 
 
-@pytest.mark.long
 def test_batches_are_shown_and_rates_can_be_edited(env: ConsoleCluster, console: ConsoleBrowser) -> None:
     first, _ = (env.client.create("staged", batch="import 7") for _ in range(2))
     env.client.cancel("staged", first)
@@ -827,7 +818,6 @@ def test_batches_are_shown_and_rates_can_be_edited(env: ConsoleCluster, console:
     assert (settings.rate_limit, settings.burst) == (None, None)
 
 
-@pytest.mark.long
 def test_blocking_groups_and_limits_are_shown_and_limits_can_be_changed(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:
@@ -869,7 +859,6 @@ def test_blocking_groups_and_limits_are_shown_and_limits_can_be_changed(
     expect(page.locator(".top")).to_contain_text("paused by concurrency limit")
 
 
-@pytest.mark.long
 def test_search_accepts_metadata_errors_ids_and_links(env: ConsoleCluster, console: ConsoleBrowser) -> None:
     note = "dial tcp: lookup db:5432 failed"
     metadata = {"user_id": "finder@example.com", "city": "New York", "note": note}
@@ -914,7 +903,6 @@ def test_search_accepts_metadata_errors_ids_and_links(env: ConsoleCluster, conso
         open_view(page, "#/cluster")
 
 
-@pytest.mark.long
 def test_export_includes_all_tasks_when_results_are_paginated(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:
@@ -951,7 +939,6 @@ PIECES = [
 ]
 
 
-@pytest.mark.long
 def test_search_matches_arbitrary_values_and_errors_literally(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:
@@ -1011,7 +998,6 @@ def test_search_matches_arbitrary_values_and_errors_literally(
     assert missed == [], seed
 
 
-@pytest.mark.long
 def test_users_can_sign_in_with_token_or_password_and_sign_out(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:
@@ -1038,7 +1024,6 @@ def test_users_can_sign_in_with_token_or_password_and_sign_out(
     expect(page.get_by_label("Token")).to_be_visible()
 
 
-@pytest.mark.long
 def test_slow_view_can_be_stopped_and_reloaded(console: ConsoleBrowser) -> None:
     page = console.open()
     page.route("**/v1/sql", lambda _route: None)
@@ -1051,7 +1036,6 @@ def test_slow_view_can_be_stopped_and_reloaded(console: ConsoleBrowser) -> None:
     expect(title(page)).to_have_text("Namespaces")
 
 
-@pytest.mark.long
 def test_search_has_longer_timeout_than_automatic_queries(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:
@@ -1075,7 +1059,6 @@ def test_search_has_longer_timeout_than_automatic_queries(
     expect(page.locator("section", has_text="Recent errors")).to_contain_text("The query timed out")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("width", [1360, 390])
 def test_long_names_and_errors_do_not_overflow_any_view(
     env: ConsoleCluster, console: ConsoleBrowser, width: int
@@ -1130,7 +1113,6 @@ class Proxy(BaseHTTPRequestHandler):
         pass
 
 
-@pytest.mark.long
 def test_schedules_can_be_run_and_paused_from_namespace_view(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:
@@ -1192,7 +1174,6 @@ def test_skipped_runs_appear_in_the_schedules_view_the_overview_and_sql(
     expect(page.get_by_role("heading", name="History")).to_be_visible()
 
 
-@pytest.mark.long
 def test_namespace_view_shows_archive_progress(env: ConsoleCluster, console: ConsoleBrowser) -> None:
     env.client.create("invoices")
     archive = {"namespace": "invoices", "location": "/var/archive"}
@@ -1204,7 +1185,6 @@ def test_namespace_view_shows_archive_progress(env: ConsoleCluster, console: Con
     expect(page.locator(".facts")).to_contain_text("none (finished tasks are deleted)")
 
 
-@pytest.mark.long
 def test_keys_are_read_edited_and_deleted(env: ConsoleCluster, console: ConsoleBrowser) -> None:
     env.client.keys.set("flows/a", '{"to": "10.0.0.2:443"}')
     page = console.open("#/keys?prefix=flows/")
@@ -1235,7 +1215,6 @@ def test_keys_are_read_edited_and_deleted(env: ConsoleCluster, console: ConsoleB
     expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text("replace the binary value")
 
 
-@pytest.mark.long
 def test_peer_can_be_drained_and_returned_to_service(env: ConsoleCluster, console: ConsoleBrowser) -> None:
     page = console.open("#/cluster")
     peer = rows(page).filter(has_text="peer2").first
@@ -1248,7 +1227,6 @@ def test_peer_can_be_drained_and_returned_to_service(env: ConsoleCluster, consol
     assert not any(member.get("draining") for member in members(env))
 
 
-@pytest.mark.long
 def test_another_peer_can_be_made_the_leader(env: ConsoleCluster, console: ConsoleBrowser) -> None:
     page = console.open("#/cluster")
     expect(page.locator("section", has_text="Shards").get_by_role("row", name="keys")).to_be_visible()
@@ -1265,7 +1243,6 @@ def members(env: ConsoleCluster) -> list[dict[str, object]]:
     return content["members"]  # type: ignore[index,return-value]
 
 
-@pytest.mark.long
 def test_14_console_works_under_url_prefix_and_stops_polling_when_hidden(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:
@@ -1291,7 +1268,6 @@ def test_14_console_works_under_url_prefix_and_stops_polling_when_hidden(
         server.shutdown()
 
 
-@pytest.mark.long
 def test_07_and_08_console_survives_leader_loss_and_links_to_live_peer(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:

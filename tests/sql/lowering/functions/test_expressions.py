@@ -17,6 +17,8 @@ from z4sql.sql.binder.bind import bind
 from z4sql.sql.lowering.statement import lower
 from z4sql.sql.parser.grammar import parse
 
+pytestmark = pytest.mark.system
+
 ROWS = rows_of_corpus(200)[:2]
 CORPUS = Path(__file__).resolve().parents[3] / "corpus"
 LINES = [

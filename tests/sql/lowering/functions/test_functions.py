@@ -20,6 +20,8 @@ from z4sql.sql.lowering.functions.registry import all_functions
 from z4sql.sql.values.signatures import SIGNATURES
 from z4sql.sql.values.types import Kind
 
+pytestmark = pytest.mark.system
+
 ROWS: list[dict[str, Any]] = []
 LINES = (Path(__file__).resolve().parents[3] / "corpus" / "functions.jsonl").read_text().splitlines()
 

@@ -9,6 +9,8 @@ from tests.sql.service import run_query
 from z4sql.sql.errors import SqlError
 from z4sql.sql.executor.executor import QueryService
 
+pytestmark = pytest.mark.system
+
 PATTERNS = {
     "(": 3691,
     ")": 3691,

@@ -1,4 +1,4 @@
-"""Tasks that quote their encrypted values in every way that reaches z4."""
+"""Tasks that quote their encrypted values in every kind of failure."""
 
 import json
 import logging
@@ -23,14 +23,14 @@ def charge(order: str, card: Card) -> str:
     attempt, quoted = current_attempt(), f"{order} {card.holder} {card.number.get_secret_value()!r}"
     token = attempt.step(f"authorize {order}", lambda: card.holder[::-1])
     quoted += f" {json.dumps(token)}"
-    _log.warning("charging %s", quoted)
-    attempt.report_progress({"charging": quoted})
+    _log.warning("charging %s", order)
+    attempt.report_progress({"charging": order})
     if not attempt.task.progress:
         raise Snooze(0, f"busy {quoted}")
     try:
-        attempt.step("charge", decline, quoted, attempt.task.attempts)
+        attempt.step(f"charge {order}", decline, quoted, attempt.task.attempts)
     except KeyError as error:
-        _log.exception("retrying")
+        _log.warning("retrying")
         raise Retry(f"later {quoted}") from error
     return token
 

@@ -3,14 +3,11 @@
 import json
 import logging
 import os
-import re
 import secrets
 import subprocess
 import sys
 import traceback
 from base64 import b64encode
-from datetime import date
-from enum import Enum
 from pathlib import Path
 from typing import Any
 
@@ -27,10 +24,10 @@ from z4sql.app import App
 from z4sql.backup.format import zstd
 from z4sql.cli import z4, z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports, is_serving_sql
-from z4sql.client import Conflict, Dead, Snooze, Task, TaskFailed, current_attempt
+from z4sql.client import Conflict, Dead, Retry, Snooze, Task, TaskFailed, current_attempt
 from z4sql.client.worker_log import log as worker_log
-from z4sql.client.workers.redaction import Redactor
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.failures import OMITTED_TEXT
 
 pytestmark = pytest.mark.system
 
@@ -41,7 +38,7 @@ JSON = st.recursive(
     | st.booleans()
     | st.integers()
     | st.text()
-    | st.sampled_from(["z4enc:1:old:a:b", ':encrypted"']),
+    | st.sampled_from(["z4enc:1:old:a:b", "z4enc:2:old:a:b", ':encrypted"']),
     lambda items: st.lists(items) | st.dictionaries(st.text() | st.just("a:encrypted"), items),
     max_leaves=5,
 )
@@ -81,8 +78,8 @@ def test_values_survive_a_deploy_that_rotates_keys_renames_or_changes_encrypt(
     assert json.loads(task.payload)["public"] == public
     assert ("secret" in json.loads(task.payload)) != before
     result = worker.handle(deliver(task))
-    assert result.startswith(b"z4enc:1:new:") == after
-    assert producer.decode_result(task.namespace, result) == [secret, public]
+    assert result.startswith(b"z4enc:2:new:") == (before or after)
+    assert producer.decode_result(task.namespace, "", result) == [secret, public]
 
 
 def test_task_is_postponed_unless_the_worker_can_decrypt_and_encrypt() -> None:
@@ -93,8 +90,8 @@ def test_task_is_postponed_unless_the_worker_can_decrypt_and_encrypt() -> None:
         (NEW, task, "add the key 'old'"),
         ({}, task, "add the key 'old'"),
         ({"old": os.urandom(32)}, task, "differs from the one"),
-        (OLD, moved, "copied from another argument"),
-        (OLD, pb.Task(namespace="shop.other", payload=task.payload), "or namespace"),
+        (OLD, moved, "task was modified"),
+        (OLD, pb.Task(namespace="shop.other", payload=task.payload), "copied from another task"),
         ({}, pb.Task(payload=b'{"secret": 1}'), "without a key"),
     ):
         with pytest.raises(Snooze, match=problem):
@@ -128,7 +125,7 @@ def test_conversion_errors_do_not_quote_encrypted_values() -> None:
         (run, {"number": "1", "holder": "a", MARK: 1}, Snooze),
         (run, {"number": "1", "holder": MARK}, Dead),
     ):
-        with pytest.raises(kind, match="because the value is encrypted") as raised:
+        with pytest.raises(kind, match=r"because the value is encrypted|its result is invalid$") as raised:
             call(value)
         assert MARK not in "".join(traceback.format_exception(raised.value))
 
@@ -139,37 +136,10 @@ def contains(content: object, value: str) -> bool:
     return any(value[start : start + 12] in text for start in range(0, len(value), 12))
 
 
-@given(value=st.text(min_size=4, max_size=60) | st.integers(min_value=1000) | st.floats(1000, 1e9))
-def test_quoted_value_is_redacted_in_every_form(value: str | float) -> None:
-    redactor = Redactor()
-    redactor.add({"field": [value, True, None, "abc"], "ada@example.com": 7})
-    for quote in (str, repr, ascii, json.dumps, lambda _: repr(str(value).encode())):
-        assert re.fullmatch(r"""b?['"]?\*\*\*['"]?""", redactor.redact(quote(value)))
-    assert redactor.redact("\0 ada@example.com") == "\0 ***" or isinstance(value, str)
-
-
-@pytest.mark.parametrize(
-    ("value", "quoted"),
-    [
-        (SecretStr("s3cret"), "s3cret"),
-        (b"s3cret", "s3cret"),
-        (b"\xff\xfe\0\1", r"\xff\xfe\x00\x01"),
-        ({"s3cret"}, "s3cret"),
-        (Enum("Illness", {"A": "asthma"}).A, "asthma"),
-        ([Card(number="4111", holder="Marie")], "4111Marie"),
-        (date(1984, 3, 7), "1984, 3, 7"),
-        (date(1984, 3, 7), "1984-03-07"),
-    ],
-)
-def test_secret_of_any_type_is_redacted(value: object, quoted: str) -> None:
-    redactor, cycle = Redactor(), [value]
-    cycle.append(cycle)
-    redactor.add(cycle)
-    assert redactor.redact(f"holder {quoted}") == "holder ***"
-
-
 @pytest.mark.parametrize("arguments", [(), ("from an old producer",)], ids=["default", "plaintext"])
-def test_argument_is_redacted_although_it_did_not_arrive_encrypted(arguments: tuple[str, ...]) -> None:
+def test_message_is_omitted_although_the_argument_arrived_plain(
+    arguments: tuple[str, ...],
+) -> None:
     def charge(card: str = MARK) -> None:
         raise ValueError(card)
 
@@ -178,36 +148,72 @@ def test_argument_is_redacted_although_it_did_not_arrive_encrypted(arguments: tu
     with app.capture() as tasks, pytest.raises(ValueError):
         app.store.create(function, task)
         tasks[0].run()
-    assert tasks[0].last_error == "ValueError: ***"
+    assert tasks[0].last_error == f"ValueError: {OMITTED_TEXT}"
 
 
-def test_failure_reveals_no_encrypted_value_to_log_handlers(caplog: pytest.LogCaptureFixture) -> None:
-    log = logging.getLogger("shop")
+class LoudRetry(Retry):
+    def __str__(self) -> str:
+        return str(self.args)
 
+
+def raise_chain(secret: str) -> None:
+    try:
+        try:
+            raise SyntaxError(secret, (secret, 1, 1, secret))
+        except SyntaxError:
+            getattr(secret, secret)
+    except AttributeError as error:
+        error.add_note(f"in step {secret}")
+        raise OSError(2, secret, secret) from error
+
+
+def raise_group(secret: str) -> None:
+    try:
+        raise_chain(secret)
+    except OSError as error:
+        raise ExceptionGroup(secret, [error, ExceptionGroup(secret, [LoudRetry(secret)])]) from None
+
+
+def raise_cycle(secret: str) -> None:
+    first, second = KeyError(secret), KeyError(secret)
+    second.__cause__ = first
+    raise first from second
+
+
+@pytest.mark.parametrize(
+    ("fail", "classes"),
+    [
+        (raise_chain, ["SyntaxError", "AttributeError", "FileNotFoundError"]),
+        (raise_group, ["AttributeError", "ExceptionGroup", "LoudRetry"]),
+        (raise_cycle, ["KeyError"]),
+        (lambda secret: TypeAdapter(int).validate_python(secret), ["ValidationError"]),
+        (sys.exit, ["SystemExit"]),
+    ],
+)
+def test_logged_failure_has_classes_and_frames_and_is_the_same_for_every_secret(
+    caplog: pytest.LogCaptureFixture, fail: Any, classes: list[str]
+) -> None:
     @(app := App("shop", encryption_keys=OLD)).task(name="echo")
     def echo(secret: Any, public: Any = None) -> None:
-        log.warning("%s has %d", secret["holder"], secret["pin"], extra={"card": secret, "order": public})
-        log.warning({"event": "charging", "holder": secret["holder"]})
-        log.warning("%d", secret["holder"])
-        log.warning("field holder of %s", public)
-        current_attempt().step("token", str, secret["holder"])
-        TypeAdapter(int).validate_python(secret["holder"])
+        logging.getLogger("shop").warning("charging %s", secret)
+        current_attempt().step("charge", fail, secret)
 
-    # The worker's code does not have `encrypt` yet, and pydantic quotes only the ends of a long value.
-    task = build_echo(OLD, ["secret"]).prepare({"holder": MARK, "pin": 98765}, "order 7").task
-    with app.capture() as tasks, pytest.raises(ValueError, match=MARK[:12]):
-        app.store.create(echo, task)
-        tasks.run_all()
-    worker_log.flush()
-    first, second, _, public, failure = caplog.records
-    assert (first.message, first.card, first.order) == (
-        "*** has ***",
-        {"holder": "***", "pin": "***"},
-        "order 7",
-    )
-    assert (second.msg, public.args) == ({"event": "charging", "holder": "***"}, ("order 7",))
-    assert "input_value='***...***'" in tasks[0].last_error and "in echo\n" in failure.exc_text
-    assert not contains([caplog.text, str(failure.exc_info[1]), tasks[0].steps, tasks[0].last_error], MARK)
+    seen = set()
+    for secret in (MARK, "x"):
+        caplog.clear()
+        # The worker's code does not have `encrypt` yet. The test itself receives the original exception.
+        with app.capture() as tasks, pytest.raises(BaseException, match=secret[:12]):
+            app.store.create(echo, build_echo(OLD, ["secret"]).prepare(secret).task)
+            tasks.run_all()
+        worker_log.flush()
+        own, failure = caplog.records
+        assert own.message == f"charging {secret}", "the application's log must not be changed"
+        # Sentry and structlog export the local variables.
+        exported = traceback.TracebackException(*failure.exc_info, capture_locals=True)
+        seen.add((tasks[0].last_error, "".join(exported.format())))
+    ((last_error, text),) = seen
+    assert last_error.endswith("(in step 'charge')") and OMITTED_TEXT in last_error
+    assert all(part in text for part in (*classes, "in echo\n", 'step("charge", fail, secret)'))
 
 
 def test_marked_value_is_stored_nowhere(tmp_path: Path) -> None:
@@ -227,19 +233,17 @@ def test_marked_value_is_stored_nowhere(tmp_path: Path) -> None:
 
         command = [sys.executable, "-m", "z4sql.app", "tests.app.payments:app", "--log-level=debug"]
         environment = os.environ | {"Z4_ENDPOINT": address, "PYTHONPATH": str(Path(__file__).parents[2])}
-        errors = []
         with (
             log.open("w") as output,
             subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=output, stderr=output) as worker,
         ):
             try:
                 for handle in handles:
-                    with pytest.raises(TaskFailed) as raised:
+                    with pytest.raises(TaskFailed, match=OMITTED_TEXT):
                         handle.wait(HANG_TIMEOUT_S)
-                    errors.append(str(raised.value))
                     assert handle.get().attempts == 3
                     assert handle.get().failures[0].error == (
-                        f"ValueError: declined {public} *** '***' \"***\" (in step 'charge')"
+                        f"ValueError: {OMITTED_TEXT} (in step 'charge {public}')"
                     )
                 (tmp_path / "accept").touch()
                 for handle in handles:
@@ -261,11 +265,10 @@ def test_marked_value_is_stored_nowhere(tmp_path: Path) -> None:
         assert z4t.main(["--endpoint", address, "backup", str(tmp_path / "backup")]) == 0
         assert z4.main(["archive", "--endpoint", address, "--to", str(tmp_path / "archive"), "--once"]) == 0
         failures = [failure for handle in handles for failure in handle.get().failures]
+        assert not any(failure.log for failure in failures)
         places = {
             **{table: query(table) for table in ("tasks", "task_events", "task_failures", "task_steps")},
-            "errors": errors,
             "tracebacks": [failure.traceback for failure in failures],
-            "stored logs": [failure.log for failure in failures],
             "progress": [handle.get().progress for handle in handles],
             "worker log": log.read_text(),
             "backup": zstd.decompress((tmp_path / "backup").read_bytes()),

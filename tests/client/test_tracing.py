@@ -66,7 +66,7 @@ def test_delayed_task_starts_a_new_trace_with_a_link(
 
 def test_span_does_not_quote_a_secret(exporter: InMemorySpanExporter) -> None:
     attempt, card = Attempt(Task.from_message(pb.Task(namespace="secret"))), "a card number"
-    attempt.add_secret(card)
+    attempt.conceal_failures()
 
     async def decline(_: Task) -> None:
         raise ValueError(f"declined {card}")
@@ -77,7 +77,7 @@ def test_span_does_not_quote_a_secret(exporter: InMemorySpanExporter) -> None:
 
     asyncio.run(run())
     span = exporter.get_finished_spans()[-1].to_json()
-    assert "declined ***" in span and card not in span
+    assert "ValueError" in span and "in decline" in span and card not in span
 
 
 def test_handler_continues_the_producer_trace(exporter: InMemorySpanExporter) -> None:

@@ -338,7 +338,12 @@ class App:
             them, so the result is None if the cluster denies access.
         """
         declared = {namespace: function.policy for namespace, function in self.functions.items()}
-        reconciler = PolicyReconciler(self.client, self.name, declared, self._aliases)
+        payloads = {
+            namespace: function.seal_schedule()
+            for namespace, function in self.functions.items()
+            if function.encrypted and SCHEDULE_OPTIONS.intersection(function.policy)
+        }
+        reconciler = PolicyReconciler(self.client, self.name, declared, self._aliases, payloads)
         try:
             reconciler.reconcile(force=True)
         except AccessDenied as error:

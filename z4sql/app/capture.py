@@ -99,7 +99,7 @@ class CapturedTask:
     @property
     def arguments(self) -> dict[str, Any]:
         """The arguments by parameter name, including defaults, as a worker would decode them."""
-        return dict(self.function.decode_arguments(self.options.namespace, self.options.payload).arguments)
+        return dict(self.function.decode_arguments(self.options).arguments)
 
     def run(self) -> Any:
         """Run one attempt with the application's middleware. An exception propagates to the caller.
@@ -192,7 +192,7 @@ class CapturedTask:
             is_last = self._attempts >= get_setting(self.function.policy, "max_attempts")
             self.state = "dead" if is_last or isinstance(error, Dead) else "scheduled"
             prefix = "" if isinstance(error, Dead | Retry) else f"{type(error).__name__}: "
-            self.last_error = prefix + describe_error(error, attempt.redact)
+            self.last_error = prefix + describe_error(attempt.conceal(error))
             raise
 
     def _finish(self, result: object) -> Any:
@@ -200,7 +200,7 @@ class CapturedTask:
 
         self.encoded_result = to_task_result(self.to_task(), result)
         self.state = "done"
-        return self.function.decode_result(self.options.namespace, self.encoded_result)
+        return self.function.decode_result(self.options.namespace, self.id, self.encoded_result)
 
 
 class CapturedTasks(list[CapturedTask]):

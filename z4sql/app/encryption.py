@@ -1,27 +1,40 @@
 """Encrypts selected arguments and results in the client, so that no peer ever has their plaintext.
 
-An encrypted value is the text ``z4enc:1:KEY_ID:NONCE:CIPHERTEXT``. The cipher is AES-SIV (RFC 5297), and it
-authenticates the namespace, the name of the value and the nonce. No plaintext can be mistaken for a
-ciphertext: an encrypted argument is stored as the member ``NAME:encrypted``, which is not a parameter name,
-and an encrypted result is stored without quotes, which is not JSON. For the same reason, a worker that
-predates encryption postpones such a task instead of passing the ciphertext to the function.
+An encrypted value is the text ``z4enc:2:KEY_ID:NONCE:CIPHERTEXT``. The cipher is AES-SIV (RFC 5297), which
+also authenticates the value's context:
+
+- A *sealed* payload ends with the member ``NAME,NAME:encrypted``, which holds all encrypted arguments. Its
+  context is the namespace, the unique key and every preceding byte of the payload.
+- The context of a step is its name, its task and the task's payload. A sleep has no value, so its name ends
+  with a signature instead.
+- The context of a result is its task. The plaintext starts with a hash that identifies the call.
+
+No plaintext can be mistaken for a ciphertext, because the member is not a parameter name, and the other
+values are not JSON. For the same reason, an older worker postpones such a task. Release 0.4.0 wrote format 1,
+whose context is only the namespace and the name. It is never written, and a sealed task does not accept it.
 """
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import re
 from base64 import b64decode, b64encode
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from hashlib import sha256
 from typing import Final
 
+from z4sql.client import NewTask, Task
 from z4sql.client.serialization import to_json
 
-_PREFIX: Final = b"z4enc:1:"
+_PREFIX: Final = b"z4enc:2:"
+LEGACY_PREFIX: Final = b"z4enc:1:"
 _MEMBER_SUFFIX: Final = ":encrypted"
 _MEMBER_MARKER: Final = f'{_MEMBER_SUFFIX}"'.encode()
+_OUTBOX_PREFIX: Final = "outbox "
+"""The start of the unique key that the relay of an outbox adds. A relay has no encryption key."""
+_PLAIN_CALL: Final = bytes(16)
 _NONCE_BYTES: Final = 12
 _KEY_BYTES: Final = (32, 48, 64)
 
@@ -58,17 +71,14 @@ class Keyring:
         if not self.key_ids:
             raise ValueError("cannot encrypt without a key; pass encryption_keys to App")
 
-    def encrypt(
-        self, data: bytes, namespace: str, name: str, request_id: str = "", key_id: str = ""
-    ) -> bytes:
+    def encrypt(self, data: bytes, context: Sequence[str], seed: str = "", key_id: str = "") -> bytes:
         """Return the encrypted form of `data`.
 
         Args:
             data: The plaintext, which may be empty.
-            namespace: The namespace of the task.
-            name: The name of the value within the task.
-            request_id: The request ID that the caller has chosen. It determines the nonce, so that a repeated
-                request is identical (default: a random nonce). AES-SIV tolerates a reused nonce.
+            context: The strings that `decrypt` must repeat.
+            seed: A string that determines the nonce, so that a repeated request is identical (default: a
+                random nonce). AES-SIV tolerates a reused nonce.
             key_id: The key to use (default: the first).
 
         Raises:
@@ -76,64 +86,157 @@ class Keyring:
         """
         self.check_can_encrypt()
         key_id = key_id or self.key_ids[0]
-        seed = hashlib.sha256(request_id.encode()).digest() if request_id else os.urandom(_NONCE_BYTES)
-        nonce = b64encode(seed[:_NONCE_BYTES])
+        nonce = b64encode(sha256(seed.encode()).digest()[:_NONCE_BYTES] if seed else os.urandom(_NONCE_BYTES))
         # Some versions of OpenSSL cannot encrypt an empty message, and JSON ignores the space.
-        ciphertext = self._ciphers[key_id].encrypt(data + b" ", [namespace.encode(), name.encode(), nonce])
+        ciphertext = self._ciphers[key_id].encrypt(data + b" ", [_PREFIX + to_json(context), nonce])
         return _PREFIX + b":".join((key_id.encode(), nonce, b64encode(ciphertext)))
 
-    def decrypt(self, data: bytes, namespace: str, name: str) -> bytes:
-        """Return the plaintext of a result of `encrypt`. Any JSON text is returned unchanged.
+    def decrypt(self, data: bytes, context: Sequence[str], *, is_legacy: bool = False) -> bytes:
+        """Return the plaintext of `data`, whose `context` starts with its namespace and its name.
 
         Raises:
-            ValueError: The key is missing or wrong, or the value was modified or belongs elsewhere.
+            ValueError: The key is missing or wrong, or the value is plain, modified or belongs elsewhere.
         """
-        if not data.startswith(_PREFIX):
-            return data
-        key_id, _, rest = data.removeprefix(_PREFIX).decode().partition(":")
-        if key_id not in self.key_ids:
+        name, prefix = context[1], LEGACY_PREFIX if is_legacy else _PREFIX
+        if not (parts := re.fullmatch(prefix + rb"([\w.-]{1,32}):([^:]+):(.+)", data)):
+            raise ValueError(f"cannot decrypt {name!r}: it was not encrypted for this task")
+        if (key_id := parts[1].decode()) not in self.key_ids:
             raise ValueError(f"cannot decrypt {name!r}: add the key {key_id!r} to encryption_keys")
         from cryptography.exceptions import InvalidTag
 
-        nonce, _, ciphertext = rest.encode().partition(b":")
-        try:
-            cipher = self._ciphers[key_id]
-            return cipher.decrypt(b64decode(ciphertext), [namespace.encode(), name.encode(), nonce])[:-1]
-        except (InvalidTag, ValueError):
-            raise ValueError(
-                f"cannot decrypt {name!r}: the key {key_id!r} differs from the one that encrypted it, or the "
-                "value was modified or copied from another argument or namespace"
-            ) from None
+        associated = [part.encode() for part in context[:2]] if is_legacy else [prefix + to_json(context)]
+        with suppress(InvalidTag, ValueError):
+            # The decoder ignores some characters, which would then be unauthenticated.
+            if b64encode(ciphertext := b64decode(parts[3])) == parts[3]:
+                return self._ciphers[key_id].decrypt(ciphertext, [*associated, parts[2]])[:-1]
+        raise ValueError(
+            f"cannot decrypt {name!r}: the key {key_id!r} differs from the one that encrypted it, or the "
+            "task was modified, or the value was copied from another task"
+        )
 
-    def encrypt_arguments(
-        self, payload: bytes, namespace: str, names: Collection[str], request_id: str, key_id: str = ""
-    ) -> bytes:
-        """Return `payload` with the arguments `names` encrypted. See `encrypt` for the other parameters."""
-        members = {}
-        for name, value in json.loads(payload).items():
-            if name in names:
-                encrypted = self.encrypt(to_json(value), namespace, name, request_id, key_id)
-                members[name + _MEMBER_SUFFIX] = encrypted.decode()
-            else:
-                members[name] = value
-        return to_json(members)
+    def seal(self, task: NewTask, payload: bytes, names: Collection[str], key_id: str = "") -> bytes:
+        """Return the plain `payload` of `task` with the arguments `names` encrypted. See `encrypt`."""
+        members = json.loads(payload)
+        secret = to_json({name: members.pop(name) for name in sorted(names) if name in members})
+        head = to_json(members | {",".join(sorted(names)) + _MEMBER_SUFFIX: ""}).removesuffix(b'"}')
+        context = task.namespace, "arguments", task.unique_key or "", head.decode("latin-1")
+        return head + self.encrypt(secret, context, task.request_id, key_id) + b'"}'
 
-    def decrypt_arguments(self, payload: bytes, namespace: str) -> tuple[bytes, dict[str, object]]:
-        """Decrypt all encrypted arguments, even if the function no longer asks for their encryption.
-
-        Returns:
-            The plain payload, and the JSON values of the decrypted arguments by name.
+    def unseal(self, task: Task | NewTask) -> tuple[bytes, Collection[str]]:
+        """Return the plain payload of `task`, and the names that its producer has selected for encryption.
 
         Raises:
-            ValueError: The payload is not JSON, or an argument cannot be decrypted.
+            ValueError: The payload is not JSON, or it cannot be decrypted.
         """
-        if _MEMBER_MARKER not in payload or not isinstance(members := json.loads(payload), dict):
-            return payload, {}
-        decrypted = {}
-        for member in [member for member in members if member.endswith(_MEMBER_SUFFIX)]:
-            name = member.removesuffix(_MEMBER_SUFFIX)
-            decrypted[name] = json.loads(self.decrypt(str(members.pop(member)).encode(), namespace, name))
-        return to_json(members | decrypted), decrypted
+        if not (encrypted := _find_encrypted(task.payload)):
+            return task.payload, ()
+        members = json.loads(task.payload)
+        if _find_seal(task.payload):
+            head, prefix, tail = task.payload.rpartition(_PREFIX)
+            data, unique_key, opened = prefix + tail[:-2], task.unique_key or "", b""
+            if unique_key.startswith(_OUTBOX_PREFIX):
+                with suppress(ValueError):
+                    opened = self.decrypt(data, (task.namespace, "arguments", "", head.decode("latin-1")))
+            context = task.namespace, "arguments", unique_key, head.decode("latin-1")
+            members |= json.loads(opened or self.decrypt(data, context))
+        else:
+            for name, data in encrypted.items():
+                members[name] = json.loads(self.decrypt(data, (task.namespace, name), is_legacy=True))
+        for label in encrypted:
+            del members[label + _MEMBER_SUFFIX]
+        return to_json(members), ",".join(encrypted).split(",")
+
+    def encrypt_result(self, task: Task, data: bytes) -> bytes:
+        """Return the encrypted form of the result `data` of `task`."""
+        return self.encrypt(identify_call(task) + data, (task.namespace, "return", task.id))
+
+    def decrypt_result(self, data: bytes, namespace: str, task_id: str, call: bytes) -> bytes:
+        """Return the plaintext of a result. Unless `call` is empty, it must have been computed for that call.
+
+        Raises:
+            ValueError: The result cannot be decrypted, or it belongs to another call.
+        """
+        plain = self.decrypt(data, (namespace, "return", task_id))
+        if not plain.startswith(call):
+            raise ValueError(
+                f"task {task_id} ran another call than the one that was enqueued, because its payload was "
+                "replaced or an unencrypted call held its unique key; to accept that, use get_handle(id)"
+            )
+        return plain[len(_PLAIN_CALL) :]
+
+    def decrypt_legacy_result(self, task: Task, data: bytes, call: bytes) -> bytes:
+        """Return the plaintext of a result in format 1, unless the call was sealed. See `decrypt_result`."""
+        # A sealed call can return an older task only if that task holds its unique key.
+        is_sealed = _find_seal(task.payload) or (call and not task.unique_key)
+        return self.decrypt(data, (task.namespace, "return"), is_legacy=not is_sealed)
+
+
+class TaskCipher:
+    """The `StepCipher` of one task."""
+
+    def __init__(self, keyring: Keyring, task: Task) -> None:
+        """Authenticate all stored steps of `task`.
+
+        Raises:
+            ValueError: There is no key, or a step cannot be decrypted.
+        """
+        self._keyring = keyring
+        self._task = task
+        self._seal = _find_seal(task.payload)
+        self._payload_hash = sha256(task.payload).hexdigest()
+        for step in task.steps:
+            if step.value or self.sign_sleep(step.name.rpartition(" #")[0]) != step.name:
+                self.decrypt(step.value.encode(), step.name)
+        keyring.check_can_encrypt()
+
+    def encrypt(self, data: bytes, name: str) -> bytes:
+        """Return the encrypted form of `data`, which is the value of the step `name`."""
+        return self._keyring.encrypt(data, self._build_context(f"step {name}"))
+
+    def decrypt(self, data: bytes, name: str) -> bytes:
+        """Return the plaintext of the step `name`. Unless the task is sealed, `data` may be plain."""
+        if not (self._seal or is_encrypted(data)):
+            return data
+        is_legacy = not self._seal and data.startswith(LEGACY_PREFIX)
+        return self._keyring.decrypt(data, self._build_context(f"step {name}"), is_legacy=is_legacy)
+
+    def sign_sleep(self, name: str) -> str:
+        """Return the name under which the sleep `name` is stored."""
+        if not self._seal:
+            return name
+        # The payload's key is the only one that stays available for as long as the task can run.
+        key_id = self._seal.split(b":")[2].decode()
+        signature = self._keyring.encrypt(b"", self._build_context(f"sleep {name}"), "sleep", key_id)
+        return f"{name} #{signature[-24:-2].decode()}"
+
+    def _build_context(self, name: str) -> tuple[str, ...]:
+        # Another payload is another call, which must not inherit the steps.
+        return self._task.namespace, name, self._task.id, self._payload_hash
+
+
+def is_encrypted(data: bytes) -> bool:
+    """Return True if `data`, which is a result or the value of a step, is encrypted in any format."""
+    return data.startswith((_PREFIX, LEGACY_PREFIX))
+
+
+def identify_call(task: Task | NewTask) -> bytes:
+    """Return a hash of the call in `task`. Encrypted calls with one unique key stand for each other."""
+    if not _find_encrypted(task.payload):
+        return _PLAIN_CALL
+    return sha256(to_json(task.unique_key) if task.unique_key else task.payload).digest()[: len(_PLAIN_CALL)]
+
+
+def _find_encrypted(payload: bytes) -> dict[str, bytes]:
+    """Return the encrypted members of `payload`, without the suffix of their names."""
+    if _MEMBER_MARKER not in payload or not isinstance(members := json.loads(payload), dict):
+        return {}
+    names = (name for name in members if name.endswith(_MEMBER_SUFFIX))
+    return {name.removesuffix(_MEMBER_SUFFIX): str(members[name]).encode() for name in names}
+
+
+def _find_seal(payload: bytes) -> bytes:
+    """Return the encrypted arguments of a sealed payload, or empty bytes if it is not sealed."""
+    return next((data for data in _find_encrypted(payload).values() if data.startswith(_PREFIX)), b"")
 
 
 def _read_key(key_id: str, key: bytes | str) -> bytes:

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import json
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from copy import copy
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import cached_property, update_wrapper
-from typing import Any, Generic, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack
+from typing import Any, Generic, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, cast
 
-from z4sql.app.encryption import Keyring
+from z4sql.app.encryption import LEGACY_PREFIX, Keyring, TaskCipher, identify_call, is_encrypted
 from z4sql.app.policies import TaskPolicy
 from z4sql.client import Conflict, Dead, NewTask, NotFound, Task
+from z4sql.client.errors import PublicText
 from z4sql.client.model import to_timedelta
 from z4sql.client.origins import find_origin
 from z4sql.client.serialization import Serializer
@@ -95,6 +95,8 @@ class TaskHandle(Generic[ResultT]):
     id: str
     _store: TaskStore
     _function: TaskFunction[..., Any, ResultT]
+    _call: bytes = field(default=b"", compare=False)
+    """The hash of the enqueued call if its result is encrypted. See `identify_call`."""
 
     def __repr__(self) -> str:
         return f"<TaskHandle {self.namespace} {self.id}>"
@@ -112,16 +114,23 @@ class TaskHandle(Generic[ResultT]):
             TaskFailed: The task is dead, canceled or expired.
             WaitTimeout: The task did not finish within `timeout`.
             NotFound: The task does not exist, for example because its retention has expired.
-            ValueError: The result does not match this version of the function's return annotation, or its
-                encryption key is missing.
+            ValueError: The result does not match this version of the function's return annotation, or it
+                cannot be decrypted, or it was not encrypted for this call.
         """
-        data = self._store.wait(self.namespace, self.id, _to_seconds(timeout))
-        return self._function.decode_result(self.namespace, data)
+        return self._decode(self._store.wait(self.namespace, self.id, _to_seconds(timeout)))
 
     async def wait_async(self, timeout: timedelta | float | None = None) -> ResultT:  # noqa: ASYNC109
         """Return the function's return value once the task is done. This is the async form of `wait`."""
         data = await self._store.wait_async(self.namespace, self.id, _to_seconds(timeout))
-        return self._function.decode_result(self.namespace, data)
+        if data.startswith(LEGACY_PREFIX):
+            return await asyncio.to_thread(self._decode, data)
+        return self._decode(data)
+
+    def _decode(self, data: bytes) -> ResultT:
+        if data.startswith(LEGACY_PREFIX):
+            plain = self._function._app.keyring.decrypt_legacy_result(self.get(), data, self._call)
+            return cast("ResultT", self._function.serializer.decode_result(plain))
+        return self._function.decode_result(self.namespace, self.id, data, self._call)
 
     def cancel(self) -> None:
         """Cancel the task. If it is running, its worker cancels the attempt.
@@ -172,16 +181,20 @@ class PreparedTask(Generic[ResultT]):
             Z4Error: The cluster did not create the task. See `AsyncClient.create`.
         """
         try:
-            task_id = self._store.create(self.function, self.task)
+            return self._create(self.task)
         except Conflict as error:
-            task_id = self._repeat_with_other_keys(error)
-        return TaskHandle(self.task.namespace, task_id, self._store, self.function)
+            return self._repeat_with_other_keys(error)
 
-    def _repeat_with_other_keys(self, error: Conflict) -> str:
+    def _create(self, task: NewTask) -> TaskHandle[ResultT]:
+        task_id = self._store.create(self.function, task)
+        call = identify_call(task) if "return" in self.function.encrypted else b""
+        return TaskHandle(task.namespace, task_id, self._store, self.function, call)
+
+    def _repeat_with_other_keys(self, error: Conflict) -> TaskHandle[ResultT]:
         """Return the task that a process with another first key has created with the same request ID."""
         for task in self.function.reencrypt(self.task) if error.reason == "REQUEST_ID_REUSED" else ():
             with suppress(Conflict):
-                return self._store.create(self.function, task)
+                return self._create(task)
         raise error
 
 
@@ -298,42 +311,45 @@ class TaskFunction(Generic[P, CallT, ResultT]):
 
     def _prepare(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> PreparedTask[ResultT]:
         payload = self.serializer.encode_arguments(args, kwargs)
-        if self.encrypted:
-            request_id = self._options.get("request_id", "")
-            payload = self._app.keyring.encrypt_arguments(payload, self.namespace, self.encrypted, request_id)
         task = NewTask(self.namespace, payload=payload, **self._options)
+        if self.encrypted:
+            task = replace(task, payload=self._app.keyring.seal(task, payload, self.encrypted))
         if (task.group or task.batch or task.after_batch) and self.has_default_scope:
             task = replace(task, scope=self._app.scope)
         if "metadata" in self._options and isinstance(task.metadata, Mapping):
             task = replace(task, metadata=dict(task.metadata))
         return PreparedTask(self, task, self._app.store)
 
+    def seal_schedule(self) -> bytes:
+        """Return the sealed payload of the function's schedule, which is the same in every process."""
+        unique_key = f"schedule {self.namespace}" if self.policy.get("overlap") == "skip" else ""
+        return self.using(request_id="schedule", unique_key=unique_key)._prepare((), {}).task.payload
+
     def reencrypt(self, task: NewTask) -> Iterator[NewTask]:
         """Yield a prepared task as it would be encrypted with each of the application's other keys."""
-        keyring, namespace = self._app.keyring, task.namespace
-        plain, names = keyring.decrypt_arguments(task.payload, namespace)
+        keyring = self._app.keyring
+        plain, names = keyring.unseal(task)
         for key_id in keyring.key_ids[1:] if names else ():
-            yield replace(
-                task, payload=keyring.encrypt_arguments(plain, namespace, names, task.request_id, key_id)
-            )
+            yield replace(task, payload=keyring.seal(task, plain, names, key_id))
 
-    def decode_arguments(self, namespace: str, payload: bytes) -> inspect.BoundArguments:
-        """Return the arguments in the payload of a task of `namespace`, which may be an alias.
+    def decode_arguments(self, task: NewTask) -> inspect.BoundArguments:
+        """Return the arguments in the payload of a task.
 
         Raises:
             TypeError: The arguments do not match the signature.
             ValueError: An argument is invalid or cannot be decrypted.
         """
-        return self.serializer.decode_arguments(*self._app.keyring.decrypt_arguments(payload, namespace))
+        return self.serializer.decode_arguments(*self._app.keyring.unseal(task))
 
-    def decode_result(self, namespace: str, data: bytes) -> ResultT:
-        """Return the stored result of a task of `namespace`, which may be an alias.
+    def decode_result(self, namespace: str, task_id: str, data: bytes, call: bytes = b"") -> ResultT:
+        """Return the stored result of a task. See `Keyring.decrypt_result` for `call`.
 
         Raises:
-            ValueError: The result is invalid or cannot be decrypted.
+            ValueError: The result is invalid, cannot be decrypted, or is plain although it must be encrypted.
         """
-        result: ResultT = self.serializer.decode_result(self._app.keyring.decrypt(data, namespace, "return"))
-        return result
+        if "return" in self.encrypted or is_encrypted(data):
+            data = self._app.keyring.decrypt_result(data, namespace, task_id, call)
+        return cast("ResultT", self.serializer.decode_result(data))
 
     def get_handle(self, task_id: str) -> TaskHandle[ResultT]:
         """Return the handle of the task with the ID `task_id`, without checking that it exists.
@@ -353,61 +369,49 @@ class TaskFunction(Generic[P, CallT, ResultT]):
             The encoded result. A synchronous decorator around an async function returns before that function
             has run, so the result is then an awaitable that finishes the attempt.
         """
-        arguments = self._decode(task)
+        arguments, names = self._decode(task)
         result = self._function(*arguments.args, **arguments.kwargs)
         if inspect.isawaitable(result):
-            return self._encode_awaited(task, result)
-        return self._encode_result(task, result)
+            return self._encode_awaited(task, result, names)
+        return self._encode_result(task, result, names)
 
     async def handle_async(self, task: Task) -> bytes:
         """Run one attempt of an async function, and return its encoded result."""
-        arguments = self._decode(task)
+        arguments, names = self._decode(task)
         running: Any = self._function(*arguments.args, **arguments.kwargs)
-        return await self._encode_awaited(task, running)
+        return await self._encode_awaited(task, running, names)
 
-    async def _encode_awaited(self, task: Task, running: Awaitable[object]) -> bytes:
-        return self._encode_result(task, await running)
+    async def _encode_awaited(self, task: Task, running: Awaitable[object], names: frozenset[str]) -> bytes:
+        return self._encode_result(task, await running, names)
 
-    def _encode_result(self, task: Task, result: object) -> bytes:
+    def _encode_result(self, task: Task, result: object, names: frozenset[str]) -> bytes:
         try:
             data = self.serializer.encode_result(result)
         except (TypeError, ValueError) as error:
             # A retry would repeat the function's effects.
-            raise Dead(f"the function finished, but its result is invalid: {error}") from error
-        if "return" not in self.encrypted:
-            return data
-        self._protect([json.loads(data or b"null")])
-        return self._app.keyring.encrypt(data, task.namespace, "return")
+            problem = "the function finished, but its result is invalid"
+            raise Dead(PublicText(problem) if names else f"{problem}: {error}") from error
+        return self._app.keyring.encrypt_result(task, data) if "return" in names else data
 
-    def _decode(self, task: Task) -> inspect.BoundArguments:
+    def _decode(self, task: Task) -> tuple[inspect.BoundArguments, frozenset[str]]:
+        """Authenticate `task`, and return its arguments and the names of its encrypted values."""
         try:
-            payload, decrypted = self._app.keyring.decrypt_arguments(task.payload, task.namespace)
-            if self.encrypted:
-                self._app.keyring.check_can_encrypt()
-            if self._app.keyring.key_ids:
-                self._protect(list(decrypted.values()))
-            names = self.encrypted.union(decrypted)
-            bound = self.serializer.decode_arguments(payload, names)
-            if names:
-                # Defaults and converted values are not in `decrypted`, nor are an older producer's arguments.
-                self._protect([bound.arguments.get(name) for name in names])
-            return bound
+            payload, selected = self._app.keyring.unseal(task)
+            # During a deploy, the producer or an earlier attempt may encrypt more than this code does.
+            names = self.encrypted.union(selected) if selected else self.encrypted
+            if names or (task.steps and any(is_encrypted(step.value.encode()) for step in task.steps)):
+                from z4sql.client.workers.attempts import running_attempt
+
+                cipher = TaskCipher(self._app.keyring, task)
+                if (attempt := running_attempt.get()) is not None:
+                    attempt.step_cipher = cipher
+                    attempt.conceal_failures()
+            return self.serializer.decode_arguments(payload, names), names
         except Exception as error:  # A validator may raise anything for data that it does not expect.
             from z4sql.client.workers.deploys import postpone_incompatible
 
             problem = error if isinstance(error, TypeError | ValueError) else repr(error)
             raise postpone_incompatible(task, problem) from error
-
-    def _protect(self, values: list[object]) -> None:
-        """Give the running attempt the keys for its steps, and the values that it must not reveal."""
-        from z4sql.client.workers.attempts import running_attempt
-
-        if (attempt := running_attempt.get()) is not None:
-            attempt.step_cipher = self._app.keyring
-            # During a deploy, the producer may already encrypt although this worker's code does not.
-            if self.encrypted or values:
-                attempt.encrypts_steps = True
-                attempt.add_secret(values)
 
 
 def _to_seconds(timeout: timedelta | float | None) -> float | None:

@@ -164,6 +164,7 @@ class PolicyReconciler:
         app_name: str,
         policies: Mapping[str, TaskPolicy],
         aliases: Mapping[str, str] | None = None,
+        payloads: Mapping[str, bytes] | None = None,
     ) -> None:
         """Prepare to apply the policies.
 
@@ -173,10 +174,12 @@ class PolicyReconciler:
             policies: The declared policy of every function, by namespace.
             aliases: The current namespace of each former namespace (default: none). A former namespace has
                 the settings of the current one, but no schedule.
+            payloads: The payload of each schedule that needs one, by namespace (default: none).
         """
         self._client = client
         self._app_name = app_name
         self._aliases = aliases or {}
+        self._payloads = payloads or {}
         self._policies: dict[str, Mapping[str, Any]] = dict(policies)
         self._declared = {namespace: _list_options(policy) for namespace, policy in policies.items()}
         for alias, namespace in self._aliases.items():
@@ -184,7 +187,9 @@ class PolicyReconciler:
             self._policies[alias] = {name: policy[name] for name in policy.keys() - SCHEDULE_OPTIONS}
             # Declaring an empty schedule moves it, so that it does not run under both names during a deploy.
             self._declared[alias] = self._declared[namespace]
-        text = json.dumps([self._policies, self._aliases], sort_keys=True, default=str)
+        text = json.dumps(
+            [self._policies, self._aliases, *sorted(self._payloads.items())], sort_keys=True, default=str
+        )
         self._generation = hashlib.sha256(text.encode()).hexdigest()[:16]
         # A user whose grant is the pattern "NAME.*" may also write these keys.
         self._prefix = f"{app_name}.declarations/"
@@ -419,6 +424,7 @@ class PolicyReconciler:
                     self._client.schedules.delete(namespace)
                     _log.warning("schedule_deleted namespace=%s old=%s", namespace, old)
             return
+        options["payload"] = self._payloads.get(namespace, b"")
         after = self._client.schedule(
             namespace, name=namespace, metadata={_OWNER_KEY: self._app_name}, **options
         )

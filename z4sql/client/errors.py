@@ -27,7 +27,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from datetime import timedelta
 from enum import IntEnum
 from typing import Any, Final
@@ -258,14 +257,19 @@ def invalid(field: str, problem: str) -> InvalidArgument:
     return InvalidArgument(f"{field}: {problem}", reason="INVALID_FIELD", field=field)
 
 
-def format_error(error: object, redact: Callable[[str], str] = str) -> str:
+class PublicText(str):
+    """A message or note of z4 that depends on no encrypted value, so that `conceal_error` retains it."""
+
+    __slots__ = ()
+
+
+def format_error(error: object) -> str:
     """Return `error` as valid UTF-8 text of at most 2,000 characters.
 
-    `redact` is applied before the text is truncated. This function never raises, so that a broken error
-    message cannot hide the task's actual failure.
+    This function never raises, so that a broken error message cannot hide the task's actual failure.
     """
     try:
-        text = redact(str(error))
+        text = str(error)
     except BaseException:  # `__str__` is arbitrary user code.
         text = f"<unprintable {type(error).__name__}>"
     return text[:_MAX_ERROR_CHARACTERS].encode(errors="replace").decode()

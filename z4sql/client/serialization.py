@@ -178,16 +178,10 @@ def _concealing(name: str, kind: type[Exception]) -> Iterator[None]:
     """Replace any error with one of type `kind` that cannot quote the value `name`, as a validator's may."""
     try:
         yield
-    except Exception as error:
-        cause: Any = error
-        while cause.__cause__ is not None:
-            cause = cause.__cause__
-        is_pydantic = type(cause).__module__.startswith("pydantic_core") and hasattr(cause, "errors")
-        codes = sorted({item["type"] for item in cause.errors()}) if is_pydantic else [type(cause).__name__]
+    except Exception:
         raise kind(
             f"invalid {'result' if name == 'return' else f'argument {name!r}'}: it does not match its "
-            f"annotation or cannot be stored as JSON ({', '.join(codes)}); the details are omitted because "
-            "the value is encrypted"
+            "annotation or cannot be stored as JSON; the details are omitted because the value is encrypted"
         ) from None
 
 

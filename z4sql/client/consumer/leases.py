@@ -10,7 +10,7 @@ from typing import Any, Final, Protocol
 
 from z4sql.client.consumer.outbox import Outbox, Outcome
 from z4sql.client.consumer.stalls import StallDetector
-from z4sql.client.errors import MAX_DELAY_S, format_error, invalid
+from z4sql.client.errors import MAX_DELAY_S, PublicText, format_error, invalid
 from z4sql.client.lease_loss import SAFE_FRACTION, LeaseLoss, lease_clock_s
 from z4sql.client.model import Task, encode_result, to_lease_ms, to_ms
 from z4sql.client.worker_log import log
@@ -18,7 +18,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.failures import NO_REPORT, FailureReport
 from z4sql.proto.fields import MAX_PROGRESS_BYTES, find_step_name_problem
 
-INTERRUPTED: Final = "the handler was stopped because its lease could not be confirmed"
+INTERRUPTED: Final = PublicText("the handler was stopped because its lease could not be confirmed")
 """The reason that a worker reports when it snoozes a task because the task's lease could not be confirmed."""
 TIMED_OUT: Final = "the attempt timed out"
 """The start of the error of an attempt that exceeded its timeout."""

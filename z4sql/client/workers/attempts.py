@@ -25,8 +25,8 @@ from z4sql.client.errors import HandlerVerdict, flatten_errors
 from z4sql.client.model import Task
 from z4sql.client.origins import Parent, running_parent
 from z4sql.client.worker_log import log
+from z4sql.client.workers.concealment import conceal_error
 from z4sql.client.workers.failures import AttemptLog, capture_logs
-from z4sql.client.workers.redaction import Redactor, redact_logs
 from z4sql.client.workers.steps import StepCipher, StepRunner, StepSink, Suspended
 
 P = ParamSpec("P")
@@ -62,10 +62,8 @@ class Attempt:
         self._step_runners: list[StepRunner] = []
         """The runner of the attempt's steps, once it has any. If threads race to add it, the first wins."""
         self.step_cipher: StepCipher | None = None
-        """The keys that decrypt the values of steps, and that encrypt them if `encrypts_steps` is True."""
-        self.encrypts_steps = False
-        self.redactor: Redactor | None = None
-        """The confidential values of the attempt, or None if it has none in this process."""
+        """The cipher of the task's steps, or None if the task has no encrypted values."""
+        self._is_confidential = False
         self.cancel_reason = ""
         self.stores_traceback = True
         self.log: AttemptLog | None = None
@@ -111,7 +109,7 @@ class Attempt:
             InvalidArgument: `progress` is too long.
             TypeError: `progress` cannot be encoded as JSON.
         """
-        text = self.redact(encode_progress(progress))
+        text = encode_progress(progress)
         if self._progress_sink is not None:
             self._progress_sink.report(text)
 
@@ -158,21 +156,17 @@ class Attempt:
         """
         self._steps.sleep(name, duration)
 
+    def conceal_failures(self) -> None:
+        """Omit the messages and the log if this attempt fails. Typed tasks with encrypted values do this."""
+        self._is_confidential, self.log = True, None
+
     def add_secret(self, value: object) -> None:
-        """Redact a value from this attempt's errors, logs and progress. Typed tasks add what they encrypt.
+        """Call `conceal_failures`, and ignore `value`. The next release removes this method."""
+        self.conceal_failures()
 
-        Args:
-            value: A single value, a pydantic secret, or a collection, dataclass or model that contains them.
-                Each value is redacted if it has at least four characters.
-        """
-        if self.redactor is None:
-            redact_logs(_find_redactor)
-            self.redactor = Redactor()
-        self.redactor.add(value)
-
-    def redact(self, text: str) -> str:
-        """Return `text` with asterisks in place of the values that were passed to `add_secret`."""
-        return text if self.redactor is None else self.redactor.redact(text)
+    def conceal(self, error: BaseException) -> BaseException:
+        """Return `error` as z4 may store or export it, which omits its messages after `conceal_failures`."""
+        return conceal_error(error) if self._is_confidential else error
 
     @property
     def _steps(self) -> StepRunner:
@@ -226,11 +220,6 @@ def is_lease_lost() -> bool:
 def _find_log() -> AttemptLog | None:
     attempt = running_attempt.get()
     return None if attempt is None else attempt.log
-
-
-def _find_redactor() -> Redactor | None:
-    attempt = running_attempt.get()
-    return None if attempt is None else attempt.redactor
 
 
 async def await_handler(running: Awaitable[T]) -> T:
@@ -350,10 +339,10 @@ class _FailureLog:
                 yield
             except BaseException as error:
                 if _is_unexpected(error):
-                    task = self._attempt.task
+                    task, shown = self._attempt.task, self._attempt.conceal(error)
                     fields = {"task_id": task.id, "namespace": task.namespace, "attempt": task.attempts}
                     (self._context or copy_context()).run(
-                        log.error, "handler_failed task=%s", task.id, exc_info=error, extra=fields
+                        log.error, "handler_failed task=%s", task.id, exc_info=shown, extra=fields
                     )
                 self._attempt._raise_step_verdict(error)
                 raise

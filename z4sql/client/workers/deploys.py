@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from z4sql.client.client import Client
-from z4sql.client.errors import AccessDenied, Snooze, Z4Error
+from z4sql.client.errors import AccessDenied, PublicText, Snooze, Z4Error
 from z4sql.client.model import Task
 from z4sql.client.worker_log import log
 from z4sql.proto.fields import INCOMPATIBLE_PREFIX
@@ -26,13 +26,14 @@ _MAX_REPORT_INTERVAL_S: Final = 300.0
 def postpone_incompatible(task: Task, problem: object) -> Snooze:
     """Return the verdict that leaves `task` for a worker that understands it, and log `problem`.
 
+    `problem` must not depend on an encrypted value.
     The namespace's ``max_snoozes`` limits how often the task is postponed without using an attempt.
     """
     reason = f"{INCOMPATIBLE_PREFIX}{problem}"
     waited_s = (datetime.now(UTC) - max(task.deliver_at, task.created_at)).total_seconds()
     delay_s = min(max(waited_s * _SNOOZE_SHARE, _MIN_SNOOZE_S), _MAX_SNOOZE_S)
     log.warning("task_incompatible namespace=%s task=%s: %s", task.namespace, task.id, reason)
-    return Snooze(delay_s, reason)
+    return Snooze(delay_s, PublicText(reason))
 
 
 def report_unserved(client: Client, prefix: str, served: Collection[str]) -> None:

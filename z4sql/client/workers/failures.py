@@ -83,7 +83,6 @@ def report_failure(
     error: BaseException,
     log: AttemptLog | None,
     callers: Sequence[traceback.FrameSummary] = (),
-    redact: Callable[[str], str] = str,
 ) -> FailureReport:
     """Return the details of a failed attempt. They never include local variables.
 
@@ -91,9 +90,8 @@ def report_failure(
         error: The exception with which the attempt failed.
         log: The attempt's log, or None if it was not captured.
         callers: The frames that called the first frame of the exception's traceback, outermost first.
-        redact: Removes confidential values from a text (default: none are removed).
     """
-    report = FailureReport(log="" if log is None else redact(log.format()))
+    report = FailureReport(log="" if log is None else log.format())
     with suppress(BaseException):  # Formatting runs the exception's own code.
         stack, chain = list(callers), [error]
         while len(chain) < _MAX_CAUSES and (cause := _find_cause(chain[-1])) is not None:
@@ -104,12 +102,12 @@ def report_failure(
         wrappers = HandlerVerdict | BaseExceptionGroup
         main = next((link for link in chain if not isinstance(link, wrappers)), chain[-1])
         name = type(main).__name__
-        fingerprint = compute_fingerprint(name, frames, format_error(main, redact))
+        fingerprint = compute_fingerprint(name, frames, format_error(main))
         report = report._replace(error_type=name, fingerprint=fingerprint)
         lines = traceback.format_exception(type(error), error, _skip_worker_frames(error.__traceback__))
         if error.__traceback__ is None:
             lines[:0] = traceback.format_list(list(callers))
-        report = report._replace(traceback=redact("".join(lines)))
+        report = report._replace(traceback="".join(lines))
     return report.truncate()
 
 
@@ -132,34 +130,32 @@ def get_verdict_delay(verdict: Retry | Snooze) -> timedelta | None:
     """
     try:
         after_s = validate_delay_s(getattr(verdict, "after_s", None))
-    except (TypeError, ValueError) as error:
-        log.warning("retry_delay_ignored exception=%s: %s", type(verdict).__name__, error)
+    except (TypeError, ValueError):
+        log.warning("retry_delay_ignored exception=%s: after_s is not a valid delay", type(verdict).__name__)
         return None
     return None if after_s is None else timedelta(seconds=after_s)
 
 
-def describe_error(error: BaseException, redact: Callable[[str], str] = str) -> str:
+def describe_error(error: BaseException) -> str:
     """Return the message of a handler's exception, followed by the step that has raised it, if any."""
-    text = format_error(error, redact)
+    text = format_error(error)
     with suppress(Exception):  # The notes may be anything.
         for link in (error, error.__cause__):
             for note in getattr(link, "__notes__", ()):
                 if note.startswith(STEP_NOTE_PREFIX):
-                    return f"{text[:_MAX_STEP_ERROR_CHARACTERS]} ({redact(note)})"
+                    return f"{text[:_MAX_STEP_ERROR_CHARACTERS]} ({note})"
     return text
 
 
-def copy_error(error: BaseException, redact: Callable[[str], str]) -> BaseException:
-    """Return a picklable exception that the worker treats like `error`, with a redacted message.
+def copy_error(error: BaseException) -> BaseException:
+    """Return a picklable exception that the worker treats like `error`.
 
     The worker may lack the original's class, and the original may not be picklable.
     """
-    text = describe_error(error, redact)
+    text = describe_error(error)
     match error:
         case BaseExceptionGroup():
-            return BaseExceptionGroup(
-                redact(error.message), [copy_error(item, redact) for item in error.exceptions]
-            )
+            return BaseExceptionGroup(error.message, [copy_error(item) for item in error.exceptions])
         case Dead():
             return Dead(text)
         case Retry():
@@ -167,7 +163,7 @@ def copy_error(error: BaseException, redact: Callable[[str], str]) -> BaseExcept
         case Sleep():
             return Sleep(error.after_s, error.name)
         case Snooze():
-            return Snooze(get_verdict_delay(error), format_error(error, redact))
+            return Snooze(get_verdict_delay(error), format_error(error))
         case asyncio.CancelledError():
             return asyncio.CancelledError(text)
     return _build_surrogate(type(error).__module__, type(error).__qualname__, text)

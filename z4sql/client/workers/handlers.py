@@ -26,7 +26,8 @@ from z4sql.client.errors import Dead
 from z4sql.client.model import Task, encode_result
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Attempt, running_attempt
-from z4sql.client.workers.failures import copy_error, report_failure
+from z4sql.client.workers.concealment import conceal_error
+from z4sql.client.workers.failures import report_failure
 from z4sql.client.workers.steps import Sleep
 from z4sql.client.workers.tracing import HandlerSpan
 from z4sql.proto.failures import NO_REPORT
@@ -157,17 +158,19 @@ class HandlerRun:
 
     def _run_in_thread(self, call: Callable[[], Any]) -> None:
         self._span = HandlerSpan(self._task, self._context)
+        result, failure = None, None
         try:
             result = self._context.run(call)
         except BaseException as error:
-            self._report_outcome(error)
-            return
+            # Report it outside this block, where an exporter's exception would have it as its context.
+            failure = error
         if inspect.isawaitable(result):
             # The handler is a synchronous wrapper around an async function, which has yet to run.
             _start_on_loop(self._loop, [(self, lambda: result)])
         else:
             self.returned = result
-            self._report_outcome(None)
+            self._report_outcome(failure)
+        del failure  # Its traceback refers to this frame.
 
     def _start_async(self, call: Callable[[], Any]) -> None:
         self._span = self._span or HandlerSpan(self._task, self._context)
@@ -193,13 +196,13 @@ class HandlerRun:
         if os.getpid() != self._pid:
             # The handler forked, and the child returned from it. The child must not act as a second worker.
             os._exit(1)
+        if error is not None:
+            error = self.attempt.conceal(error)
         if error is not None and self.attempt.stores_traceback:
             if self._child is None:
-                self.report = report_failure(error, self.attempt.log, redact=self.attempt.redact)
+                self.report = report_failure(error, self.attempt.log)
             else:
                 self.report = getattr(error, REPORT, NO_REPORT)
-        if error is not None and self.attempt.redactor is not None:
-            error = copy_error(error, self.attempt.redact)
         if self._span is not None:
             self._span.end(None if isinstance(error, Sleep) else error)
         with suppress(RuntimeError):  # The loop is closed, so the result is not needed.
@@ -394,7 +397,8 @@ def run_handlers(loop: asyncio.AbstractEventLoop, finished: threading.Event) -> 
             loop.run_forever()
         except BaseException as error:
             # A task that a handler started raised this. The other handlers must continue.
-            log.error("handler_loop_interrupted exception=%s", type(error).__name__, exc_info=error)
+            shown = conceal_error(error)  # It is unknown whether that handler has encrypted values.
+            log.error("handler_loop_interrupted exception=%s", type(error).__name__, exc_info=shown)
 
 
 async def _cancel_others() -> None:

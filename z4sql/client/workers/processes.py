@@ -499,8 +499,8 @@ def _handle(
         return to_task_result(task, returned), None
     except BaseException as error:
         attempt = current_attempt()
-        picklable = copy_error(error, attempt.redact)
-        setattr(picklable, REPORT, report_failure(error, attempt.log, redact=attempt.redact))
+        picklable = copy_error(shown := attempt.conceal(error))
+        setattr(picklable, REPORT, report_failure(shown, attempt.log))
         return b"", picklable
 
 

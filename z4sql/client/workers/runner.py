@@ -275,7 +275,7 @@ class HandlerRunner:
 async def _fail_interrupted(delivery: Delivery, run: HandlerRun, reason: str) -> None:
     """Nack a run that was stopped. Its cause is `reason`, regardless of how the handler reacted."""
     lines = run.attempt.log.format() if run.attempt.log and run.attempt.stores_traceback else ""
-    await delivery.nack(reason, traceback=run.report.traceback, log=run.attempt.redact(lines))
+    await delivery.nack(reason, traceback=run.report.traceback, log=lines)
 
 
 def _log_outcome(delivery: Delivery, outcome: str, started_s: float) -> None:

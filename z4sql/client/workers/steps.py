@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import json
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import CancelledError, Future
@@ -21,7 +20,7 @@ from typing import Any, Final, NamedTuple, NoReturn, Protocol
 
 from z4sql.client.consumer.leases import INTERRUPTED, Delivery
 from z4sql.client.consumer.outbox import Outcome
-from z4sql.client.errors import MAX_DELAY_S, Dead, HandlerVerdict, Snooze, Z4Error, flatten_errors
+from z4sql.client.errors import MAX_DELAY_S, Dead, HandlerVerdict, PublicText, Snooze, Z4Error, flatten_errors
 from z4sql.client.model import Task, to_timedelta
 from z4sql.client.serialization import Serializer, build_result_serializer
 from z4sql.client.workers.deploys import postpone_incompatible
@@ -30,6 +29,7 @@ from z4sql.proto.fields import MAX_STEP_BYTES, MAX_STEPS, find_step_name_problem
 STEP_NOTE_PREFIX: Final = "in step "
 """The start of the note that names the step in which an exception was raised."""
 _RETRY_S: Final = 0.05
+_STOPPING: Final = PublicText("the worker is stopping, so another one runs the next step")
 _enclosing_steps: ContextVar[tuple[str, ...]] = ContextVar("enclosing_steps", default=())
 """The names of the steps whose functions contain the running code, outermost first."""
 
@@ -65,13 +65,16 @@ class StepSink(Protocol):
 
 
 class StepCipher(Protocol):
-    """The keys for the values of steps. `z4sql.app.encryption.Keyring` implements this interface."""
+    """Protects the steps of one task. `z4sql.app.encryption.TaskCipher` implements this interface."""
 
-    def encrypt(self, data: bytes, namespace: str, name: str) -> bytes:
-        """Return the encrypted form of `data`."""
+    def encrypt(self, data: bytes, name: str) -> bytes:
+        """Return the encrypted form of `data`, which is stored under `name`."""
 
-    def decrypt(self, data: bytes, namespace: str, name: str) -> bytes:
-        """Return the plaintext of `data`, which may not be encrypted."""
+    def decrypt(self, data: bytes, name: str) -> bytes:
+        """Return the plaintext of `data`, or raise `ValueError`."""
+
+    def sign_sleep(self, name: str) -> str:
+        """Return the name under which the sleep `name` is stored."""
 
 
 def resolve_with(verdict: HandlerVerdict | None) -> Future[HandlerVerdict | None]:
@@ -93,7 +96,7 @@ class StepWriter:
         """Store `step`, or check that a step may start. See `StepSink.submit`."""
         if step is None:
             if self._stopping.is_set():
-                return resolve_with(Snooze(0, "the worker is stopping, so another one runs the next step"))
+                return resolve_with(Snooze(0, _STOPPING))
             if not (self._delivery.lost.is_set() or self._delivery.is_settled):
                 return resolve_with(None)
         sending = self._send(step)
@@ -117,7 +120,7 @@ class StepWriter:
                     if not delivery.is_settled:
                         outcome = await (delivery.extend() if step is None else delivery.store_step(*step))
             except Z4Error as error:
-                return Dead(f"cannot store a step: {error}")
+                return Dead(PublicText(f"cannot store a step: {error}"))
             if outcome is not Outcome.UNKNOWN:
                 break
             await asyncio.sleep(_RETRY_S)
@@ -129,15 +132,11 @@ class StepState(Protocol):
 
     task: Task
     step_cipher: StepCipher | None
-    encrypts_steps: bool
     has_seen_cancellation: bool
 
     @property
     def is_canceled(self) -> bool:
         """True if the handler must stop."""
-
-    def add_secret(self, value: object) -> None:
-        """Redact `value` from the attempt's errors and logs."""
 
 
 class StepRunner:
@@ -224,6 +223,7 @@ class StepRunner:
     def sleep(self, name: str, duration: timedelta | float) -> None:
         """Suspend the attempt for `duration`, unless the step `name` is stored."""
         with self._claim(name):
+            name = self._sign_sleep(name)
             if name not in self._values:
                 if (span := to_timedelta(duration, "duration")).total_seconds() > MAX_DELAY_S:
                     raise ValueError(f"duration: must be at most 366 days, got {span}; use several sleeps")
@@ -232,6 +232,12 @@ class StepRunner:
                 self._reserve(name, "")
                 self._submit(None)
                 self._end(verdict)
+
+    def _sign_sleep(self, name: str) -> str:
+        signed = name if (cipher := self._attempt.step_cipher) is None else cipher.sign_sleep(name)
+        if problem := find_step_name_problem(signed):
+            raise ValueError(PublicText(f"invalid step name {name!r}: with its signature, it {problem}"))
+        return signed
 
     @contextmanager
     def _claim(self, name: str) -> Iterator[None]:
@@ -256,7 +262,7 @@ class StepRunner:
             if isinstance(error, Exception) and name not in self._interrupted_names:
                 self._errors.extend(flatten_errors(error))
             with suppress(Exception):  # The exception may be immutable.
-                error.add_note(f"{STEP_NOTE_PREFIX}{name!r}")
+                error.add_note(PublicText(f"{STEP_NOTE_PREFIX}{name!r}"))
             raise
         finally:
             self._running.discard(finished)
@@ -270,19 +276,14 @@ class StepRunner:
             raise TypeError(f"step {name!r} needs a function; write step(name, f, x), not step(name, f(x))")
         with self._lock:
             self._check_size(name, "")
-        return build_result_serializer(function, is_confidential=self._attempt.encrypts_steps)
+        return build_result_serializer(function, is_confidential=self._attempt.step_cipher is not None)
 
     def _load(self, name: str, function: Callable[..., Any]) -> Any:
         task, cipher = self._attempt.task, self._attempt.step_cipher
         stored = self._values[name].encode()
         try:
-            data = stored if cipher is None else cipher.decrypt(stored, task.namespace, f"step {name}")
-            if is_confidential := self._attempt.encrypts_steps or data != stored:
-                self._attempt.add_secret(json.loads(data or b"null"))
-            value = build_result_serializer(function, is_confidential=is_confidential).load_result(data)
-            if is_confidential:
-                self._attempt.add_secret(value)
-            return value
+            data = stored if cipher is None else cipher.decrypt(stored, name)
+            return build_result_serializer(function, is_confidential=cipher is not None).load_result(data)
         except Exception as error:  # A validator may raise anything for data that it does not expect.
             self._end(postpone_incompatible(task, f"cannot load the value of step {name!r}: {error}"))
 
@@ -299,10 +300,11 @@ class StepRunner:
             if serializer.has_masked_secret(returned, data):
                 raise ValueError("it contains a secret, which requires the task option encrypt")
         except Exception as error:  # A retry would repeat the step's effects and fail again.
-            self._end(Dead(f"step {name!r} finished, but its value cannot be stored: {error}"))
-        if attempt.encrypts_steps and attempt.step_cipher is not None:
-            attempt.add_secret([json.loads(data or b"null"), value])
-            data = attempt.step_cipher.encrypt(data, attempt.task.namespace, f"step {name}")
+            # Only the serializer of an encrypted step never quotes the value.
+            problem = f"step {name!r} finished, but its value cannot be stored: {error}"
+            self._end(Dead(problem if attempt.step_cipher is None else PublicText(problem)))
+        if attempt.step_cipher is not None:
+            data = attempt.step_cipher.encrypt(data, name)
         self._reserve(name, data.decode())
         return NewStep(name, data.decode()), value
 
@@ -319,7 +321,7 @@ class StepRunner:
                 f"cannot store step {name!r}: the task would have {len(steps)} steps with {size_bytes} "
                 f"bytes, but the limits are {MAX_STEPS} and {MAX_STEP_BYTES}. Return IDs, or split the task"
             )
-            self._end(Dead(problem))
+            self._end(Dead(PublicText(problem)))
 
     def _submit(self, step: NewStep | None) -> None:
         self._check_canceled(step)

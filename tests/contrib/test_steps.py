@@ -12,6 +12,7 @@ import pytest
 
 from tests.contrib.test_failures import WHERE, run_worker
 from tests.proto.test_fields import cluster, query, run_z4t  # noqa: F401 - a fixture
+from tests.system.releases import source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import InvalidArgument, Task
 from z4sql.testing import TestCluster
@@ -56,6 +57,35 @@ def test_typed_tasks_resume_after_their_steps(cluster: TestCluster, tmp_path: Pa
         for name in ("thread", "coroutine", "process"):
             payload = json.dumps({"path": str(tmp_path / name)}).encode()
             check_onboarding(cluster, f"steps.{name}", tmp_path / name, payload=payload)
+
+
+@pytest.mark.parametrize("is_django", [False, True])
+def test_caught_failure_survives_a_kill_and_the_previous_release(
+    cluster: TestCluster,  # noqa: F811
+    tmp_path: Path,
+    is_django: bool,
+) -> None:
+    client, paths = cluster.client, {}
+    command = ("django", "z4_worker", "--settings=settings") if is_django else TYPED
+    for name in ("pay", "pay_async") if is_django else ("pay_thread", "pay_process", "pay_coroutine"):
+        namespace, arguments = (
+            "django.default" if is_django else f"steps.{name}",
+            {"path": str(tmp_path / name)},
+        )
+        payload = json.dumps({"kwargs": arguments} if is_django else arguments).encode()
+        task_id = client.create(namespace, payload=payload, metadata={"task": f"django_jobs.{name}"})
+        paths[namespace, task_id] = tmp_path / name
+    with run_worker(cluster.address, *command):
+        wait_for(lambda: all(client.get(*key).last_step == "shipping" for key in paths))
+    for key in paths:
+        client.run_now(*key)
+    with run_worker(cluster.address, *command, PYTHONPATH=str(source_of("0.4.0", tmp_path))):
+        wait_for(lambda: all("compatible worker" in str(client.get(*key).events) for key in paths))
+    with run_worker(cluster.address, *command):
+        for key, path in paths.items():
+            assert client.wait(*key, timeout_s=HANG_TIMEOUT_S) == b"111"
+            assert read_runs(path) == ["primary", "fallback"]
+            client.delete(*key)
 
 
 def test_step_costs_one_commit(cluster: TestCluster) -> None:  # noqa: F811

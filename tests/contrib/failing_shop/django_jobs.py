@@ -27,3 +27,13 @@ def onboard(path):
 @task
 async def onboard_async(path):
     return await onboarding.onboard_async(path)
+
+
+@task
+def pay(path):
+    return onboarding.pay(path)
+
+
+@task
+async def pay_async(path):
+    return onboarding.pay(path)

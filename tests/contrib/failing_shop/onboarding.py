@@ -70,6 +70,35 @@ async def onboard_async(path: str) -> int:
 coroutine = app.task(name="coroutine", **OPTIONS)(onboard_async)
 
 
+class Declined(ConnectionError):
+    pass
+
+
+def decline(path: str) -> None:
+    record(path, "primary")
+    raise Declined(111, "declined")
+
+
+def pay(path: str) -> int:
+    attempt = current_attempt()
+    try:
+        attempt.step("primary", decline, path)
+    except Declined as error:
+        attempt.step("fallback", record, path, "fallback")
+        attempt.sleep("shipping", timedelta(days=1))
+        return error.errno
+    return 0
+
+
+async def pay_async(path: str) -> int:
+    return pay(path)
+
+
+app.task(name="pay_thread")(pay)
+app.task(name="pay_process", process=True)(pay)
+app.task(name="pay_coroutine")(pay_async)
+
+
 def wait_at_gate(path: str) -> int:
     """Block until the test creates a file that is named after the worker's process ID."""
     record(path, "gate")

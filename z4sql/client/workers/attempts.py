@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -17,7 +17,7 @@ from contextlib import (
 )
 from contextvars import Context, ContextVar, copy_context
 from datetime import timedelta
-from typing import ParamSpec, TypeVar, cast
+from typing import Any, ParamSpec, TypeVar, cast
 
 from z4sql.client.consumer.leases import Delivery, encode_progress
 from z4sql.client.consumer.progress import ProgressSink
@@ -25,6 +25,7 @@ from z4sql.client.errors import HandlerVerdict, flatten_errors
 from z4sql.client.model import Task
 from z4sql.client.origins import Parent, running_parent
 from z4sql.client.worker_log import log
+from z4sql.client.workers.branches import Branch, current_branch
 from z4sql.client.workers.concealment import conceal_error
 from z4sql.client.workers.failures import AttemptLog, capture_logs
 from z4sql.client.workers.steps import StepCipher, StepRunner, StepSink, Suspended
@@ -73,6 +74,9 @@ class Attempt:
 
         It may then return early, so a normal return does not mean that the task succeeded.
         """
+        self.branch: Branch | None = None
+        """The asyncio task or the thread that runs the handler."""
+        self.has_ended = False
         self._canceled = threading.Event()
 
     @property
@@ -119,6 +123,9 @@ class Attempt:
         The call returns once the value is durable. A step can run again only if the worker fails or loses its
         lease before that. If the lease is lost or the worker is stopping, the attempt ends here instead.
 
+        If `function` raises and the task continues with another step or a sleep, the exception is stored, and
+        later attempts get a copy of it from this call. Otherwise, the step runs again.
+
         Args:
             name: The name that identifies the step within the task, at most 255 bytes.
             function: The function to call. Its return annotation determines how the value is stored as JSON.
@@ -130,31 +137,42 @@ class Attempt:
 
         Raises:
             ValueError: `name` is invalid, or this attempt has already used it.
-            TypeError: `function` is asynchronous, or its return type cannot be stored as JSON.
+            TypeError: `function` is asynchronous or a generator, or its return type cannot be stored as JSON.
             Dead: The value cannot be stored, or the task would have more than 100 steps or 16 KiB of them.
         """
         return cast("T", self._steps.run(name, function, lambda: function(*args, **kwargs)))
 
-    async def step_async(
+    def step_async(
         self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> T:
-        """Return the value of a step whose function is asynchronous. This is the async form of `step`."""
-        return cast("T", await self._steps.run_async(name, function, lambda: function(*args, **kwargs)))
+    ) -> Coroutine[Any, Any, T]:
+        """Return the coroutine of a step whose function is asynchronous. This is the async form of `step`.
 
-    def sleep(self, name: str, duration: timedelta | float) -> None:
+        If the handler sleeps or returns without awaiting it, the attempt fails with `TypeError`.
+        """
+        return self._steps.start_async(name, function, lambda: function(*args, **kwargs))
+
+    def sleep(self, name: str, duration: timedelta | float) -> Any:
         """End the attempt without counting it, and run the task again after `duration`.
 
-        In the later attempts, this call returns immediately. Async handlers also call it without ``await``.
+        In the later attempts, this call returns immediately. In an async handler, ``await`` is optional.
 
         Args:
             name: The name that identifies the sleep among the task's steps, at most 255 bytes.
             duration: The time to sleep, as a timedelta or in seconds. A negative duration counts as zero.
+
+        Returns:
+            A completed future in an async handler, and otherwise None.
 
         Raises:
             ValueError: `name` is invalid or was already used, or `duration` is longer than 366 days.
             Dead: The task would have more than 100 steps or 16 KiB of them.
         """
         self._steps.sleep(name, duration)
+        if not isinstance(branch := current_branch(), asyncio.Task):
+            return None
+        # The first attempt never gets here, so ``await None`` would fail only after the sleep.
+        (finished := branch.get_loop().create_future()).set_result(None)
+        return finished
 
     def conceal_failures(self) -> None:
         """Omit the messages and the log if this attempt fails. Typed tasks with encrypted values do this."""
@@ -178,10 +196,8 @@ class Attempt:
 
     def _raise_step_verdict(self, error: BaseException | None) -> None:
         """Raise the verdict with which a step ended the attempt, unless `error` takes precedence."""
-        verdict = self._step_runners[0].verdict if self._step_runners else None
-        errors = [] if error is None else flatten_errors(error)
-        if verdict is not None and all(map(self._steps.is_overridden, errors)):
-            raise verdict from None
+        if self._step_runners:
+            self._steps.raise_verdict(error)
 
     def cancel(self, reason: str) -> None:
         """Set the cancellation flag. The worker calls this method, and the first `reason` is retained."""
@@ -224,6 +240,7 @@ def _find_log() -> AttemptLog | None:
 
 async def await_handler(running: Awaitable[T]) -> T:
     """Return the result of an async handler. If a step suspends it, let its concurrent steps finish."""
+    current_attempt().branch = current_branch()
     try:
         return await running
     except Suspended:
@@ -281,7 +298,7 @@ class WrappedHandler:
         return self._call_async(attempt) if self.is_async else self._call(attempt)
 
     def _call(self, attempt: Attempt) -> object:
-        failure = _FailureLog(attempt)
+        failure, attempt.branch = _FailureLog(attempt), threading.current_thread()
         with ExitStack() as stack:
             stack.enter_context(failure.report())
             for middleware in self._middleware:
@@ -295,7 +312,7 @@ class WrappedHandler:
             return _await_within(stack.pop_all(), result) if inspect.isawaitable(result) else result
 
     async def _call_async(self, attempt: Attempt) -> object:
-        failure = _FailureLog(attempt)
+        failure, attempt.branch = _FailureLog(attempt), asyncio.current_task()
         with failure.report():
             async with AsyncExitStack() as stack:
                 for middleware in self._middleware:
@@ -346,6 +363,8 @@ class _FailureLog:
                     )
                 self._attempt._raise_step_verdict(error)
                 raise
+            finally:
+                self._attempt.has_ended = True
             self._attempt._raise_step_verdict(None)
 
 

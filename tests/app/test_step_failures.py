@@ -1,0 +1,451 @@
+"""A resumed task takes the same path as before, and misuse of steps fails before a sleep."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import ssl
+import subprocess
+import sys
+import urllib.error
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, nullcontext, suppress
+from dataclasses import dataclass, replace
+from decimal import Decimal
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from pydantic import TypeAdapter
+
+from tests.app.test_steps import capture
+from z4sql.app import App
+from z4sql.app.capture import CapturedTask
+from z4sql.client import Attempt, Dead, Retry, Snooze, current_attempt
+from z4sql.client.workers import steps
+
+
+class Declined(ConnectionError):
+    def __init__(self, *, code: str, response: object = None) -> None:
+        super().__init__(f"declined: {code}")
+        self.code, self.response = code, response
+
+
+@dataclass(slots=True)
+class Limited(Exception):
+    seconds: tuple[int, bytes]
+
+
+class Shop:
+    """Records its calls. The primary provider fails only the first time."""
+
+    def __init__(self) -> None:
+        self.calls: list[str] = []
+
+    def call(self, name: str) -> str:
+        self.calls.append(name)
+        if name == "primary" and self.calls.count(name) == 1:
+            raise Declined(code="down")
+        return name
+
+    async def call_async(self, name: str) -> str:
+        await asyncio.sleep(0)
+        return self.call(name)
+
+    def step(self, attempt: Attempt, name: str) -> str:
+        return attempt.step(name, self.call, name)
+
+    async def step_async(self, name: str) -> str:
+        return await current_attempt().step_async(name, self.call_async, name)
+
+
+def capture_async(body: Callable[[Attempt], Any]) -> CapturedTask:
+    @(app := App("steps")).task
+    async def task() -> Any:
+        return await body(current_attempt())
+
+    with app.capture() as tasks:
+        task.enqueue()
+    return tasks[0]
+
+
+def throw(error: BaseException) -> None:
+    raise error
+
+
+@pytest.mark.parametrize("encrypt", [[], ["secret"]])
+@pytest.mark.parametrize("end", [None, Retry(), Snooze(), KeyError()], ids=repr)
+def test_caught_failure_does_not_run_again(end: Exception | None, encrypt: list[str]) -> None:
+    shop, ends = Shop(), [end]
+
+    def body(attempt: Attempt) -> str:
+        try:
+            provider = shop.step(attempt, "primary")
+        except Declined as error:
+            provider = shop.step(attempt, "fallback") + error.code
+        if ends and ends.pop():
+            raise end
+        attempt.sleep("pause", 1)
+        return provider
+
+    task = capture(body, encrypt=encrypt)
+    for _ in range(2 if end else 1):
+        with suppress(Retry, Snooze, KeyError):
+            task.run()
+    assert (task.run(), shop.calls) == ("fallbackdown", ["primary", "fallback"])
+    assert ("down" in task.steps[0].value) != bool(encrypt)
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        partial(open, "/missing/file"),
+        partial(json.loads, "{"),
+        partial(b"\xff".decode, "utf-8"),
+        partial({}.__getitem__, (1, "a")),
+        partial(Decimal, "x"),
+        partial(TypeAdapter(int).validate_python, "x"),
+        partial(throw, Exception("\ud800")),
+        partial(throw, StopIteration(3)),
+        partial(throw, Limited((1, b"x"))),
+        partial(throw, Retry("later", after_s=3)),
+        partial(throw, ssl.SSLCertVerificationError(1, "expired")),
+        partial(throw, subprocess.CalledProcessError(2, ["ls"], b"out")),
+        partial(throw, urllib.error.HTTPError("http://shop", 404, "gone", None, None)),
+        partial(throw, urllib.error.URLError(OSError(111, "refused"))),
+        partial(throw, ExceptionGroup("both", [Declined(code="a"), ExceptionGroup("one", [KeyError(1)])])),
+    ],
+)
+def test_later_attempt_gets_the_same_exception(function: Callable[[], object]) -> None:
+    seen = []
+
+    def summarize(error: Any) -> object:
+        names = "code", "errno", "filename", "returncode", "output", "pos", "seconds", "after_s", "value"
+        return (
+            [kind for kind in type(error).__mro__ if "_is_rebuilt" not in vars(kind)],
+            str(error).encode(errors="replace"),
+            [getattr(error, name) for name in names if name in dir(error)],
+            list(map(summarize, error.exceptions)) if isinstance(error, ExceptionGroup) else None,
+        )
+
+    def body(attempt: Attempt) -> None:
+        try:
+            attempt.step("fail", lambda: sys.exit("ran again") if seen else function() and None)
+        except Exception as error:
+            seen.append(summarize(error))
+        attempt.sleep("pause", 1)
+
+    task = capture(body)
+    task.run()
+    task.run()
+    assert (task.state, seen[1]) == ("done", seen[0])
+
+
+def test_local_class_is_caught_again() -> None:
+    def body(attempt: Attempt) -> str:
+        class Local(KeyError):
+            pass
+
+        with suppress(Local):
+            attempt.step("fail", throw, Local())
+        attempt.sleep("pause", 1)
+        return "caught"
+
+    task = capture(body)
+    assert [task.run(), task.run()] == [None, "caught"]
+
+
+@pytest.mark.parametrize(
+    ("decide", "is_repeatable"),
+    [
+        (lambda error: error.response.status_code == 402, True),
+        (lambda error: error.response.text == "no", False),
+        (lambda error: isinstance(error.response, SimpleNamespace), False),
+    ],
+)
+@pytest.mark.parametrize("other", ["other", None])
+def test_detail_that_was_not_stored_never_changes_the_path(
+    decide: Any, is_repeatable: bool, other: str | None
+) -> None:
+    shop = Shop()
+
+    def body(attempt: Attempt) -> None:
+        try:
+            attempt.step(
+                "pay", throw, Declined(code="", response=SimpleNamespace(status_code=402, text="no"))
+            )
+        except Declined as error:
+            if name := "fallback" if decide(error) else other:
+                shop.step(attempt, name)
+                attempt.sleep("pause", 1)
+
+    task = capture(body)
+    task.run()
+    with nullcontext() if is_repeatable else pytest.raises(Dead, match="inside the step's function"):
+        task.run()
+    assert shop.calls == ["fallback"]
+
+
+@pytest.mark.parametrize("name", ["this:Error", "os:system", "builtins:SystemExit", f"{__name__}:Removed"])
+def test_stored_class_name_is_never_imported_or_called(name: str) -> None:
+    def body(attempt: Attempt) -> None:
+        with suppress(ConnectionError):
+            Shop().step(attempt, "primary")
+        attempt.sleep("pause", 1)
+
+    task = capture(body)
+    task.run()
+    task.steps[0] = replace(task.steps[0], value=task.steps[0].value.replace(f"{__name__}:Declined", name))
+    with nullcontext() if name == "this:Error" else pytest.raises(Snooze, match="compatible worker"):
+        task.run()
+    assert "this" not in sys.modules
+
+
+@pytest.mark.parametrize("name", ["pay", "p" * 255])
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_retry_loop_resumes_with_the_same_try(name: str, is_nested: bool) -> None:
+    calls = []
+
+    def pay(number: int) -> int:
+        if is_nested:
+            current_attempt().step("reserve", calls.append, "reserve")
+            return current_attempt().step("inner", divide, number)
+        return divide(number)
+
+    def divide(number: int) -> int:
+        calls.append(number)
+        return 1 // (number // 2)
+
+    def body(attempt: Attempt) -> int:
+        for number in range(5):
+            try:
+                attempt.step(name, pay, number)
+                break
+            except ZeroDivisionError:
+                if number:
+                    attempt.sleep(f"backoff {number}", 1)
+        attempt.sleep("pause", 1)
+        return number
+
+    task = capture(body)
+    assert [task.run() for _ in range(3)] == [None, None, 2]
+    assert calls == ["reserve"] * is_nested + [0, 1, 2]
+
+
+@pytest.mark.parametrize("replacement", [None, Retry(), Snooze()])
+def test_failure_that_ends_the_attempt_runs_again(replacement: Exception | None) -> None:
+    shop = Shop()
+
+    def body(attempt: Attempt) -> str:
+        try:
+            return attempt.step("outer", shop.step, attempt, "primary")
+        except Declined as error:
+            raise replacement or error from None
+
+    task = capture(body)
+    with pytest.raises((Declined, Retry, Snooze)):
+        task.run()
+    assert task.run() == "primary"
+
+
+@pytest.mark.parametrize("in_thread", [False, True])
+def test_failure_that_is_raised_after_a_compensation_is_final(in_thread: bool) -> None:
+    shop = Shop()
+
+    async def body(attempt: Attempt) -> None:
+        def start(name: str) -> Any:
+            step = asyncio.to_thread(shop.step, attempt, name) if in_thread else shop.step_async(name)
+            return asyncio.create_task(step)
+
+        try:
+            await start("primary")
+        finally:
+            await start("refund")
+
+    task = capture_async(body)
+    with pytest.raises(Dead, match=r"step 'primary'.*--discard-steps"):
+        task.run()
+
+
+@pytest.mark.parametrize("style", ["gather", "collect", "group", "cleanup", "pool"])
+def test_steps_of_siblings_do_not_make_a_failure_final(style: str) -> None:
+    shop, names = Shop(), ["primary", "a", "b", "c"]
+
+    @asynccontextmanager
+    async def connect() -> AsyncIterator[None]:
+        try:
+            yield
+        finally:
+            for _ in range(5 if style == "cleanup" else 0):
+                await asyncio.sleep(0)
+
+    async def branch(name: str, slots: asyncio.Semaphore) -> None:
+        async with connect(), slots:
+            await shop.step_async(name)
+
+    async def body(_: Attempt) -> None:
+        branches = map(partial(branch, slots=asyncio.Semaphore(1)), names)
+        async with connect(), asyncio.TaskGroup() as group:
+            if style == "group":
+                list(map(group.create_task, branches))
+            elif any(await asyncio.gather(*branches, return_exceptions=style == "collect")):
+                raise Retry
+
+    def use_pool(attempt: Attempt) -> None:
+        with ThreadPoolExecutor(1) as pool:
+            for future in [pool.submit(shop.step, attempt, name) for name in names]:
+                future.result()
+
+    task = capture(use_pool) if style == "pool" else capture_async(body)
+    with pytest.raises((Declined, ExceptionGroup, Retry)):
+        task.run()
+    task.run()
+    assert (task.state, shop.calls.count("primary")) == ("done", 2)
+
+
+@pytest.mark.parametrize("style", ["collect", "wait", "group", "thread", "wait_for", "timeout", "race"])
+@pytest.mark.parametrize("is_in_branch", [False, True])
+def test_failure_that_another_branch_handles_does_not_run_again(style: str, is_in_branch: bool) -> None:
+    shop, started = Shop(), asyncio.Event()
+
+    async def hang() -> None:
+        shop.calls.append("primary")
+        started.set()
+        await asyncio.Event().wait()
+
+    async def pay(attempt: Attempt) -> None:
+        if style == "collect":
+            await asyncio.gather(shop.step_async("primary"), return_exceptions=True)
+        elif style == "wait":
+            await asyncio.wait([failed := asyncio.create_task(shop.step_async("primary"))])
+            assert failed.exception()
+        elif style == "group":
+            with suppress(ExceptionGroup):
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(shop.step_async("primary"))
+        elif style == "thread":
+            with suppress(Declined):
+                await asyncio.to_thread(shop.step, attempt, "primary")
+        elif style == "wait_for":
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(attempt.step_async("primary", hang), 0.05)
+        elif style == "timeout":
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(0):
+                    await attempt.step_async("primary", hang)
+        else:
+            loser = asyncio.create_task(attempt.step_async("primary", hang))
+            await asyncio.sleep(0)
+            loser.cancel()
+        await shop.step_async("fallback")
+        if len(runs) == 1:
+            raise Retry
+
+    async def body(attempt: Attempt) -> None:
+        runs.append(attempt)
+        await (asyncio.create_task(pay(attempt)) if is_in_branch else pay(attempt))
+
+    runs: list[Attempt] = []
+    task = capture_async(body)
+    with pytest.raises(Retry):
+        task.run()
+    task.run()
+    assert (task.state, shop.calls) == ("done", ["primary", "fallback"])
+
+
+def test_cancellation_that_does_not_recur_fails_the_task(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(steps, "_CANCELLATION_MARGIN_S", 0)
+    timeouts = iter([0, None])
+
+    async def body(attempt: Attempt) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(next(timeouts)):
+                await attempt.step_async("slow", asyncio.Event().wait)
+        attempt.sleep("pause", 1)
+
+    task = capture_async(body)
+    task.run()
+    with pytest.raises(Dead, match="timeout inside"):
+        task.run()
+
+
+def generate() -> Iterator[int]:
+    yield 1
+
+
+async def generate_async() -> Any:
+    yield 1
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("sleeps", [False, True])
+@pytest.mark.parametrize(
+    ("misuse", "message"),
+    [
+        (lambda one: one.step_async("x", asyncio.sleep, 0), "never awaited"),
+        (lambda one: one.step("x", asyncio.sleep, 0), "step_async"),
+        (lambda one: one.step("x", lambda: asyncio.sleep(0)), "step_async"),
+        (lambda one: one.step("x", generate), "generator|Iterator"),
+        (lambda one: one.step("x", generate_async), "generator"),
+    ],
+)
+def test_misuse_fails_in_the_first_attempt(misuse: Any, message: str, sleeps: bool) -> None:
+    def body(attempt: Attempt) -> None:
+        misuse(attempt)
+        if sleeps:
+            attempt.sleep("pause", 1)
+
+    async def body_async(attempt: Attempt) -> None:
+        body(attempt)
+
+    for task in (capture(body), capture_async(body_async)):
+        with pytest.raises(TypeError, match=message):
+            task.run()
+        assert not task.steps
+
+
+def test_sleep_may_be_awaited() -> None:
+    async def body(attempt: Attempt) -> int:
+        await attempt.sleep("pause", 1)
+        return 1
+
+    task = capture_async(body)
+    assert [task.run(), task.run()] == [None, 1]
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (lambda one: one.step("x", int), lambda one: one.sleep("x", 1)),
+        (lambda one: one.sleep("x", 1), lambda one: one.step("x", int)),
+        (
+            lambda one: one.step("a", one.step, "x", int),
+            lambda one: (one.step("a", int), one.step("b", one.step, "x", int)),
+        ),
+    ],
+)
+def test_name_never_returns_the_record_of_another_call(first: Any, second: Any) -> None:
+    versions = iter([first, second])
+    task = capture(lambda attempt: (next(versions)(attempt), attempt.sleep("pause", 1)))
+    task.run()
+    with pytest.raises(ValueError, match="step name 'x'"):
+        task.run()
+
+
+def test_changing_a_value_does_not_change_the_stored_step() -> None:
+    def body(attempt: Attempt) -> list[str]:
+        (items := attempt.step("list", lambda: ["a"])).append("b")
+        attempt.sleep("pause", 1)
+        return items
+
+    task = capture(body)
+    assert [task.run(), task.run()] == [None, ["a", "b"]]
+
+
+def test_step_does_not_start_after_its_attempt() -> None:
+    attempts: list[Attempt] = []
+    capture(attempts.append).run()
+    with pytest.raises(steps.Suspended, match="has ended"):
+        attempts[0].step("late", pytest.fail)

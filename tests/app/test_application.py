@@ -134,7 +134,7 @@ from z4sql.app import App
 
 app = App("reloaded")
 
-@app.task
+@app.task(process=True)
 def version() -> str:
     return {version!r}
 """

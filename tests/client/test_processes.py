@@ -12,7 +12,8 @@ import pytest
 
 from tests.waiting import wait_for
 from z4sql.client import Task
-from z4sql.client.workers.processes import HandlerProcesses, ProcessCall
+from z4sql.client.workers.processes import ProcessCall, Template
+from z4sql.client.workers.programs import ChildHandler
 from z4sql.proto import z4_pb2 as pb
 
 
@@ -29,8 +30,11 @@ def test_orphan_processes_of_handlers_are_reaped() -> None:
 
     A worker may run as PID 1 in a container, where no other process would reap them.
     """
-    with HandlerProcesses([leave_an_orphan]) as processes:
-        call = ProcessCall(processes, leave_an_orphan)
+    with Template({"orphan": ChildHandler(leave_an_orphan)}) as processes:
+        process = processes.fork()
+        process.send(("orphan", False))
+        assert process.receive_report() == process.receive_report() == (b"", None)
+        call = ProcessCall(processes, process)
         orphan, template = call(Task.from_message(pb.Task())).decode().split()
         status = Path(f"/proc/{orphan}/status")
         assert f"PPid:\t{template}\n" in status.read_text()

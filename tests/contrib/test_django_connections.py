@@ -87,7 +87,10 @@ def project(cluster: TestCluster, environment: dict[str, str], tmp_path: Path) -
 
 @pytest.mark.parametrize(
     ("command", "namespace"),
-    [((*DJANGO, "--processes"), "django.default"), (TYPED, "connections.process")],
+    [
+        ((*DJANGO, "--processes", "--preload"), "django.default"),
+        ((*TYPED, "--preload"), "connections.process"),
+    ],
     ids=["django", "typed"],
 )
 def test_child_processes_share_no_connections(

@@ -9,8 +9,9 @@ import re
 import sys
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext
 from datetime import timedelta
+from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
@@ -77,6 +78,7 @@ class App:
         token: str | TokenFile | None = None,
         tls: Tls | Literal[False] | None = None,
         middleware: Sequence[Middleware] = (),
+        lifespan: Callable[[Any], AbstractAsyncContextManager[object]] | None = None,
         release: str = "",
         inherit_metadata: Sequence[str] = (),
         encryption_keys: Mapping[str, bytes | str] | None = None,
@@ -90,6 +92,9 @@ class App:
             token: The access token (default: as for `Client`).
             tls: The TLS configuration (default: as for `Client`).
             middleware: The middleware around every attempt (default: none). See `Worker`.
+            lifespan: A function that takes the application and returns an async context manager, as in
+                FastAPI (default: none). Each process that runs functions enters it on the loop of the async
+                functions before its first task, and exits it after the last.
             release: The version of the application, which SQL and the console show after the name of each
                 worker (default: ``Z4_APP_RELEASE``, or else none).
             inherit_metadata: The metadata keys that are copied from a running task to the tasks that its
@@ -112,6 +117,7 @@ class App:
         self._aliases: dict[str, str] = {}
         self.keyring = Keyring(encryption_keys or {})
         self._release = release
+        self._lifespan = None if lifespan is None else partial(lifespan, self)
         self._inherited_keys = tuple(inherit_metadata)
         self._middleware = (self._inherit_metadata, *middleware) if inherit_metadata else tuple(middleware)
         self._cluster = ClusterStore({"endpoints": endpoints, "token": token, "tls": tls})
@@ -276,11 +282,24 @@ class App:
             RuntimeError: The worker must be restarted, for example because of hung functions.
             Z4Error: The cluster is unreachable at startup, or rejects the worker or a policy.
         """
-        from z4sql.client.workers.deploys import watch_unserved
-
         worker = self._build_worker(
             only, options, concurrency=concurrency, prefetch=prefetch, timeout=timeout, lease=lease
         )
+        await self._serve(
+            worker, only, apply_policies=apply_policies, signals=signals, dedicated_loop=dedicated_loop
+        )
+
+    async def _serve(
+        self,
+        worker: Worker,
+        only: Sequence[str],
+        *,
+        apply_policies: bool,
+        signals: bool,
+        dedicated_loop: bool,
+    ) -> None:
+        from z4sql.client.workers.deploys import watch_unserved
+
         reconciler = await asyncio.to_thread(self._apply_policies) if apply_policies else None
         reconciling = None if reconciler is None else asyncio.create_task(_keep_reconciling(reconciler))
         served = {f"{self.name}.{name}" for name in only} or {*self.functions}
@@ -308,7 +327,9 @@ class App:
         from z4sql.client import Worker
 
         options = {"release": self._release, **options}
-        worker = Worker(**self._cluster.connection, middleware=self._middleware, **options)
+        worker = Worker(
+            **self._cluster.connection, middleware=self._middleware, lifespan=self._lifespan, **options
+        )
         for (is_async, process), namespaces in pools.items():
             for start in range(0, len(namespaces), _MAX_NAMESPACES_PER_STREAM):
                 served = namespaces[start : start + _MAX_NAMESPACES_PER_STREAM]

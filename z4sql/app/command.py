@@ -8,19 +8,23 @@ import logging
 import os
 import sys
 from collections.abc import Sequence
+from functools import partial
 from importlib import import_module
+from typing import NoReturn
 
 from z4sql.app.application import App
-from z4sql.client import Z4Error
+from z4sql.client import Worker, Z4Error
 from z4sql.client.workers.options import (
     LOG_FORMAT,
     add_worker_arguments,
+    check_preload,
     check_reload,
     ensure_exit,
     read_handler_options,
     read_worker_options,
     show_worker_log,
 )
+from z4sql.client.workers.programs import Program
 
 _log = logging.getLogger("z4.worker")
 
@@ -66,33 +70,56 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def _run(options: argparse.Namespace) -> None:
-    app = _import_app(options.target)
-    # This has no effect if the application has configured logging itself.
-    logging.basicConfig(level=(options.log_level or "info").upper(), format=LOG_FORMAT)
-    show_worker_log(options.log_level)
+    program = None if options.preload else Program(partial(_load_worker, options, os.getcwd()))
+    app = _load_app(options, os.getcwd())
     _log.info("worker_starting app=%s tasks=%s", app.name, ",".join(options.only or app.functions))
-    running = app.run_worker(
-        concurrency=options.concurrency,
-        only=options.only,
-        apply_policies=not options.no_apply_policies,
-        signals=True,
-        dedicated_loop=True,
-        **read_handler_options(vars(options)),
-        **read_worker_options(vars(options)),
+    try:
+        worker = _build_worker(app, options, program)
+        check_preload(vars(options), worker)
+    except (NameError, TypeError, ValueError, RuntimeError) as error:
+        _exit_with(error)
+    running = app._serve(
+        worker, options.only, apply_policies=not options.no_apply_policies, signals=True, dedicated_loop=True
     )
     try:
         asyncio.run(running)
     except (Z4Error, ValueError, RuntimeError) as error:
-        sys.exit("\n".join([f"z4-worker: {error}", *getattr(error, "__notes__", ())]))
+        _exit_with(error)
     except KeyboardInterrupt:
         sys.exit(130)
+
+
+def _exit_with(error: Exception) -> NoReturn:
+    sys.exit("\n".join([f"z4-worker: {error}", *getattr(error, "__notes__", ())]))
+
+
+def _load_worker(options: argparse.Namespace, directory: str) -> Worker:
+    """Return the worker of a child process."""
+    return _build_worker(_load_app(options, directory), options, None)
+
+
+def _build_worker(app: App, options: argparse.Namespace, program: Program | None) -> Worker:
+    return app._build_worker(
+        options.only,
+        read_worker_options(vars(options) | {"program": program}),
+        concurrency=options.concurrency,
+        **read_handler_options(vars(options)),
+    )
+
+
+def _load_app(options: argparse.Namespace, directory: str) -> App:
+    sys.path.insert(0, directory)
+    app = _import_app(options.target)
+    # This has no effect if the application has configured logging itself.
+    logging.basicConfig(level=(options.log_level or "info").upper(), format=LOG_FORMAT)
+    show_worker_log(options.log_level)
+    return app
 
 
 def _import_app(target: str) -> App:
     module_name, _, variable = target.partition(":")
     if not all(part.isidentifier() for part in module_name.split(".")) or module_name.endswith(".py"):
         sys.exit(f"z4-worker: invalid target {target!r}; name a module and not a file, as in shop.tasks:app")
-    sys.path.insert(0, os.getcwd())
     try:
         module = import_module(module_name)
     except ModuleNotFoundError as error:

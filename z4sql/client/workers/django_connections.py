@@ -7,9 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import os
-import socket
-import stat
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import (
@@ -156,29 +153,29 @@ def close_pools() -> None:
 def drop_inherited_connections() -> None:
     """Discard the connections of all of the parent's threads in a forked child. They stay open in the parent.
 
-    The caller must be the only thread of its process.
+    The caller must be the only thread of its process, and must have disconnected its sockets. A driver that
+    closes a connection first sends a message, which would end the parent's session too.
     """
     if not _is_configured():
         return
-    with _shield_sockets():
-        for table in _list_pool_tables():
-            _inherited.extend(table.values())
-            table.clear()
-        # Django lists only the connections of the current thread or asyncio task.
-        gc.unfreeze()
-        for database in _find_instances("django.db.backends.base.base", "BaseDatabaseWrapper"):
-            _drop_database(database)
-        for cache in _find_instances("django.core.cache.backends.base", "BaseCache"):
-            with suppress(Exception):
-                cache.close()
-            if hasattr(type(cache), "_cache"):
-                # This is a cached property, which creates a new client on demand.
-                vars(cache).pop("_cache", None)
-        # django-redis stores its pools outside of the cache objects.
-        for connection in _find_instances("redis.connection", "AbstractConnection"):
-            with suppress(Exception):
-                connection.disconnect()
-        gc.collect()
+    for table in _list_pool_tables():
+        _inherited.extend(table.values())
+        table.clear()
+    # Django lists only the connections of the current thread or asyncio task.
+    gc.unfreeze()
+    for database in _find_instances("django.db.backends.base.base", "BaseDatabaseWrapper"):
+        _drop_database(database)
+    for cache in _find_instances("django.core.cache.backends.base", "BaseCache"):
+        with suppress(Exception):
+            cache.close()
+        if hasattr(type(cache), "_cache"):
+            # This is a cached property, which creates a new client on demand.
+            vars(cache).pop("_cache", None)
+    # django-redis stores its pools outside of the cache objects.
+    for connection in _find_instances("redis.connection", "AbstractConnection"):
+        with suppress(Exception):
+            connection.disconnect()
+    gc.collect()
 
 
 def _drop_database(database: Any) -> None:
@@ -198,28 +195,3 @@ def _find_instances(module: str, name: str) -> list[Any]:
     kind = getattr(sys.modules.get(module), name, None)
     # `isinstance` would evaluate lazy objects.
     return [] if kind is None else [item for item in gc.get_objects() if issubclass(type(item), kind)]
-
-
-@contextmanager
-def _shield_sockets() -> Iterator[None]:
-    """Replace every socket of this process with a disconnected one, and restore those that remain open.
-
-    A driver that closes a connection first sends a message, which would end the parent's session too.
-    """
-    descriptors = []
-    for descriptor in map(int, os.listdir("/dev/fd")):
-        with suppress(OSError):  # This was the descriptor of the listing.
-            if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
-                descriptors.append(descriptor)
-    with socket.socket(socket.AF_UNIX) as placeholder:
-        originals = [(item, os.dup(item), os.get_inheritable(item)) for item in descriptors]
-        for descriptor in descriptors:
-            os.dup2(placeholder.fileno(), descriptor)
-        try:
-            yield
-        finally:
-            for descriptor, original, is_inheritable in originals:
-                with suppress(OSError):  # A driver has closed it.
-                    if os.path.sameopenfile(descriptor, placeholder.fileno()):
-                        os.dup2(original, descriptor, is_inheritable)
-                os.close(original)

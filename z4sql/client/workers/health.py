@@ -89,6 +89,7 @@ class HealthMonitor:
         max_abandoned: The number of abandoned runs that a handler may have.
         failure: Why the worker must be restarted, or an empty string.
         blocker: The attempt that blocked the event loop until the worker failed, if it is known.
+        stall_s: How long a problem may last before the worker fails, in seconds.
         has_loop_failed: Whether the event loop was blocked for too long.
     """
 
@@ -98,7 +99,7 @@ class HealthMonitor:
         self.failure = ""
         self.blocker: Attempt | None = None
         self.has_loop_failed = False
-        self._stall_s = stall_s
+        self.stall_s = stall_s
 
     async def watch(self, slots: Sequence[Slots], on_failure: Callable[[], object]) -> None:
         """Check the worker until this is canceled, and call `on_failure` if a problem lasts too long."""
@@ -108,14 +109,14 @@ class HealthMonitor:
             self.probe.poll()
             if self.probe.blocked_s == _BLOCKED_WARNING_S and (blocker := self.probe.find_blocker()):
                 log.warning("event_loop_blocked task=%s: other async handlers cannot run", blocker.task.id)
-            if self.probe.blocked_s >= self._stall_s and not self.has_loop_failed:
+            if self.probe.blocked_s >= self.stall_s and not self.has_loop_failed:
                 self._check_loop(slots)
             count = max((item.abandoned_count for item in slots), default=0)
             if self.probe.executor is not None:
                 count = max(count, self.probe.executor.abandoned_count)
             excess_s = excess_s + CHECK_INTERVAL_S if count > self.max_abandoned else 0.0
-            if excess_s >= self._stall_s:
-                self._fail(
+            if excess_s >= self.stall_s:
+                self.fail(
                     f"{count} abandoned handlers are still running, and the limit is {self.max_abandoned}; "
                     "run code that can hang in child processes"
                 )
@@ -128,12 +129,13 @@ class HealthMonitor:
         if self.blocker is not None or any(item.is_using_loop for item in slots):
             self.has_loop_failed = True
             cause = "" if self.blocker is None else f" by task {self.blocker.task.id}"
-            self._fail(
-                f"the event loop has been blocked{cause} for {self._stall_s:g} s; "
+            self.fail(
+                f"the event loop has been blocked{cause} for {self.stall_s:g} s; "
                 "move blocking calls to a synchronous handler"
             )
 
-    def _fail(self, failure: str) -> None:
+    def fail(self, failure: str) -> None:
+        """Record why the worker must be restarted, which stops it. The first `failure` is retained."""
         if not self.failure:
             self.failure = failure
             log.error("worker_failed: %s", failure)

@@ -6,6 +6,7 @@ import inspect
 import logging
 import math
 import os
+import re
 import sys
 import threading
 import time
@@ -16,6 +17,7 @@ from datetime import timedelta
 from typing import Any, Final, TypedDict, cast
 
 from z4sql.client.worker_log import log
+from z4sql.client.workers.programs import Program
 from z4sql.client.workers.worker import Worker
 
 LOG_FORMAT: Final = "%(asctime)s %(levelname)s %(name)s %(message)s"
@@ -24,7 +26,7 @@ _UNITS_S: Final = {"s": 1, "m": 60, "h": 3_600}
 
 
 class WorkerOptions(TypedDict, total=False):
-    """The arguments of `Worker` that do not concern the connection or the middleware."""
+    """The arguments of `Worker` that do not concern the connection or the hooks."""
 
     name: str
     release: str
@@ -35,6 +37,10 @@ class WorkerOptions(TypedDict, total=False):
     health_port: int | None
     max_abandoned: int
     stall_s: float
+    startup_s: float
+    max_tasks_per_process: int | None
+    max_memory_per_process: int | None
+    program: Program | None
 
 
 def _parse_seconds(text: str) -> float:
@@ -45,6 +51,12 @@ def _parse_seconds(text: str) -> float:
     if not 0 <= seconds < timedelta.max.total_seconds():
         raise ArgumentTypeError(f"invalid duration {text!r}; use seconds, or a unit as in 90s, 5m or 1h")
     return seconds
+
+
+def _parse_bytes(text: str) -> int:
+    if not (size := re.fullmatch(r"(\d+(?:\.\d+)?) ?([KMG])(i?)B?", text, re.IGNORECASE)):
+        raise ArgumentTypeError(f"invalid size {text!r}; use a unit, as in 500MB or 2GiB")
+    return int(float(size[1]) * (1024 if size[3] else 1000) ** " KMG".index(size[2].upper()))
 
 
 def add_worker_arguments(parser: ArgumentParser) -> None:
@@ -58,6 +70,8 @@ def add_worker_arguments(parser: ArgumentParser) -> None:
             "prefetch": (int, "N"),
             "health_port": (int, "PORT"),
             "max_abandoned": (int, "N"),
+            "max_tasks_per_process": (int, "N"),
+            "max_memory_per_process": (_parse_bytes, "SIZE"),
         }
         kind, metavar = kinds.get(name, (_parse_seconds, "SECONDS"))
         default = default or f"{defaults[name].default:g}"
@@ -74,6 +88,18 @@ def add_worker_arguments(parser: ArgumentParser) -> None:
     add("--max-abandoned", "max_abandoned", "number of abandoned tasks whose slots are replaced")
     add("--stall", "stall_s", "time for which hung tasks may impair the worker before it exits")
     add("--rpc-timeout", "timeout_s", "time limit of the worker's calls to the cluster")
+    add(
+        "--startup-timeout", "startup_s", "time limit for a process to import the code and enter the lifespan"
+    )
+    replaced = "after which a child process is replaced"
+    add("--max-tasks-per-process", "max_tasks_per_process", f"number of tasks {replaced}", "no limit")
+    add("--max-memory-per-process", "max_memory_per_process", f"memory use {replaced}, as in 2GB", "no limit")
+    parser.add_argument(
+        "--preload",
+        action="store_true",
+        help="fork child processes after the application is imported, which saves memory and time; they "
+        "cannot use the connections that it has opened (default: each process imports it)",
+    )
     parser.add_argument(
         "--no-capture-log",
         dest="capture_log",
@@ -88,7 +114,7 @@ def add_worker_arguments(parser: ArgumentParser) -> None:
 def read_worker_options(arguments: Mapping[str, Any]) -> WorkerOptions:
     """Return the arguments of `Worker` that were given on the command line."""
     names = WorkerOptions.__optional_keys__
-    return cast(WorkerOptions, {name: arguments[name] for name in names if arguments[name] is not None})
+    return cast(WorkerOptions, {name: arguments[name] for name in names if arguments.get(name) is not None})
 
 
 def read_handler_options(arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -102,6 +128,15 @@ def check_reload(arguments: Mapping[str, Any]) -> None:
     """Raise `ValueError` if a grace period is combined with a reloader, which would ignore it."""
     if arguments["reload"] and arguments["grace_s"]:
         raise ValueError("cannot use --grace with --reload, which interrupts running tasks; omit one of them")
+
+
+def check_preload(arguments: Mapping[str, Any], worker: Worker) -> None:
+    """Raise `ValueError` if ``--preload`` is given for a worker that has no child processes."""
+    if arguments["preload"] and not worker.list_child_handlers():
+        raise ValueError(
+            "--preload has no effect, because no task of this worker runs in a child process; omit it, or "
+            "use process=True (in Django, --processes)"
+        )
 
 
 def show_worker_log(level: str | None) -> None:

@@ -16,6 +16,9 @@ class PrefetchBuffer:
         self._waiting: OrderedDict[Delivery, tuple[LeaseRenewer, float]] = OrderedDict()
         """Each delivery's renewer, and the time at which its task expires, measured by `lease_clock_s`."""
 
+    def __len__(self) -> int:
+        return len(self._waiting)
+
     def add(self, delivery: Delivery) -> None:
         """Queue a delivery. It is released if its lease is revoked or cannot be confirmed."""
         task, expires_s = delivery.task, math.inf

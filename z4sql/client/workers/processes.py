@@ -1,13 +1,18 @@
 """Runs handlers in child processes, so that a crash fails only the current attempt of one task.
 
-Before a worker connects, it forks the *template*: a single-threaded process with the program's state at that
-time. The template forks a process whenever a handler needs one, reports how each one exited, and kills them
-all when the worker exits. Tasks and results pass directly between the worker and a handler's process.
+Before a worker connects, it starts the *template*, a single-threaded process. The template forks a process
+whenever a handler needs one, reports how each one exited, and kills them all when the worker exits. Tasks and
+results pass directly between the worker and a handler's process.
+
+If the worker has a `Program`, the template is a new interpreter, and each handler process imports the
+application. Otherwise, the template is a fork of the worker whose sockets are disconnected.
 """
 
 from __future__ import annotations
 
 import asyncio
+import atexit
+import gc
 import inspect
 import os
 import select
@@ -16,16 +21,18 @@ import socket
 import sys
 import threading
 import traceback
-from collections.abc import Awaitable, Callable, Collection, Mapping
-from concurrent.futures import Future
+from collections.abc import Awaitable, Callable, Mapping
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from contextvars import copy_context
+from dataclasses import dataclass
 from itertools import count
+from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, Self
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Self
 from weakref import WeakSet
 
-from z4sql.client.errors import HandlerVerdict, Retry, Snooze
+from z4sql.client.errors import HandlerVerdict, Retry, Snooze, format_error
 from z4sql.client.model import Task
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Attempt, current_attempt, running_attempt
@@ -35,9 +42,13 @@ from z4sql.client.workers.handlers import (
     REPORT,
     capture_outcome,
     handled_signals,
+    handler_loop,
     run_handlers,
     to_task_result,
 )
+from z4sql.client.workers.inherited_sockets import disconnect_sockets
+from z4sql.client.workers.lifespans import EXIT_TIMEOUT_S, LifespanRun
+from z4sql.client.workers.programs import ChildHandler, Program
 from z4sql.client.workers.steps import NewStep, resolve_with
 from z4sql.client.workers.tracing import continue_trace, export_trace_context, flush_spans
 
@@ -45,10 +56,12 @@ if TYPE_CHECKING:
     from multiprocessing.connection import Connection
 
 _EXIT_TIMEOUT_S: Final = 1.0
-"""How long a stopping worker waits for idle processes to exit, in seconds."""
+"""How long a stopping worker waits for the template to kill the remaining processes, in seconds."""
+_POLL_S: Final = 0.05
 _NUMBER_BYTES: Final = 8
-_SHUTDOWN_MESSAGE: Final = bytes(_NUMBER_BYTES)
 _PR_SET_CHILD_SUBREAPER: Final = 36
+
+_Loader = Callable[[], Mapping[str, ChildHandler]]
 
 
 def check_fork_support() -> None:
@@ -73,44 +86,73 @@ class ProcessExited(Retry):
     """The handler's process exited before the handler finished."""
 
 
-class ProcessStartFailed(Snooze):
-    """The handler did not start because no process could be created for it."""
+class ProcessStartFailed(RuntimeError):
+    """A handler process failed before it was ready for its first task."""
+
+    def __str__(self) -> str:
+        return f"cannot start a handler process: {self.args[0]}"
 
 
-class _Process(NamedTuple):
-    """A handler process's number and its connection to the worker."""
+@dataclass(slots=True)
+class Process:
+    """A handler process's number, its connection to the worker, and what it has reported."""
 
     number: int
     connection: Connection
+    task_count: int = 0
+    memory_bytes: int = 0
+    """The resident memory after the last task, or 0 if it is not measured."""
+
+    def send(self, message: object) -> None:
+        """Send a message to the process, unless it has exited."""
+        with suppress(OSError):  # The exit report can still be read.
+            self.connection.send(message)
+
+    def receive_report(self) -> tuple[bytes, BaseException | None]:
+        """Forward progress and steps until the process reports a result or an error, and return both."""
+        try:
+            while isinstance(message := self.connection.recv(), str | NewStep | None):
+                _forward(message, self.connection)
+            returned, error, self.memory_bytes = message
+        except Exception:
+            # The template was killed first, or the handler wrote to the connection's file descriptor.
+            return b"", ProcessExited("lost the connection to the handler's process")
+        return returned, error
 
 
-class HandlerProcesses:
-    """The pool of a worker's handler processes. Create it before the worker has threads or connections."""
+class Template:
+    """The worker's side of the template. Create it before the worker has threads or connections."""
 
-    def __init__(self, functions: Collection[Callable[[Task], Any]]) -> None:
+    def __init__(self, handlers: Mapping[str, ChildHandler], program: Program | None = None) -> None:
+        """Start a template whose children load `program`, or inherit `handlers` if there is none."""
         self.is_lost = False
         """True if the template process, which forks the handler processes, has died.
 
         No more can be started then.
         """
-        self._idle: dict[int, list[_Process]] = {id(function): [] for function in functions}
-        """The idle processes, keyed by the `id` of their handler function. A fork preserves these IDs."""
         self._numbers = count(1)
-        close_pools()
+        if program is None:
+            close_pools()
         self._control, child_end = socket.socketpair()
+        self._control.setblocking(True)
+        child_end.setblocking(True)
         _controls.add(self._control)
-        for stream in (sys.stdout, sys.stderr):
-            with suppress(Exception):
-                # Otherwise every child would write the buffered output again.
-                stream.flush()
+        # Otherwise every child would write the buffered output again.
+        _flush_output()
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
-            self._template = os.fork()
-            if self._template == 0:
-                _exit_after(lambda: _Template(child_end, {id(item): item for item in functions}, mask).run())
+            self._pid = os.fork() if program is None else program.spawn_template(child_end.fileno())
+            if self._pid == 0:
+                # The exit handlers of the worker must not run in its children.
+                atexit._clear()
+                _exit_after(lambda: _Template(child_end, lambda: handlers, mask).run())
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             child_end.close()
+        if program is not None:
+            # `watch` reports it if the template has died.
+            with suppress(OSError), _open_connection(os.dup(self._control.fileno())) as connection:
+                connection.send((program.with_sources(), mask))
 
     def __enter__(self) -> Self:
         return self
@@ -118,19 +160,14 @@ class HandlerProcesses:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Let the idle processes exit normally, and kill the others."""
-        for process in (item for idle in self._idle.values() for item in idle):
-            process.connection.close()
+        """Kill the template and the remaining handler processes."""
         self._control.settimeout(_EXIT_TIMEOUT_S)
         with self._control, suppress(OSError):
-            self._control.sendall(_SHUTDOWN_MESSAGE)
-            with suppress(TimeoutError):
-                self._control.recv(1)
             self._control.shutdown(socket.SHUT_WR)
             self._control.recv(1)
         with suppress(ProcessLookupError, ChildProcessError):
-            os.kill(self._template, signal.SIGKILL)
-            os.waitpid(self._template, 0)
+            os.kill(self._pid, signal.SIGKILL)
+            os.waitpid(self._pid, 0)
 
     def watch(self, on_lost: Callable[[], object]) -> None:
         """Monitor the template process, which forks the handler processes.
@@ -146,17 +183,15 @@ class HandlerProcesses:
 
         loop.add_reader(self._control, on_readable)
 
-    def acquire(self, function: Callable[[Task], Any]) -> _Process:
-        """Return an idle process for `function`, or start a new one.
+    def fork(self) -> Process:
+        """Request a new handler process.
+
+        Returns:
+            The process, which reports when it has loaded the application.
 
         Raises:
-            ProcessStartFailed: The new process could not be requested from the template.
+            ProcessStartFailed: The process could not be requested from the template.
         """
-        with suppress(IndexError):
-            while (process := self._idle[id(function)].pop()).connection.poll():
-                # The connection of an idle process is readable only if the process has exited.
-                process.connection.close()
-            return process
         number = next(self._numbers)
         try:
             parent_end, child_end = socket.socketpair()
@@ -165,15 +200,11 @@ class HandlerProcesses:
                     # gevent creates non-blocking sockets.
                     os.set_blocking(end.fileno(), True)
                 socket.send_fds(self._control, [number.to_bytes(_NUMBER_BYTES)], [child_end.fileno()])
-                return _Process(number, _open_connection(parent_end.detach()))
+                return Process(number, _open_connection(parent_end.detach()))
         except OSError as error:
             raise _build_start_error(error) from error
 
-    def release(self, function: Callable[[Task], Any], process: _Process) -> None:
-        """Return `process` to the idle processes of `function`."""
-        self._idle[id(function)].append(process)
-
-    def kill(self, process: _Process) -> None:
+    def kill(self, process: Process) -> None:
         """Kill the handler process `process` and its process group, by sending a request to its parent."""
         with suppress(OSError):  # The template process has died.
             self._control.sendall(process.number.to_bytes(_NUMBER_BYTES))
@@ -182,13 +213,18 @@ class HandlerProcesses:
 class ProcessCall:
     """A single call of a handler in a child process. The calling thread blocks until it finishes."""
 
-    def __init__(self, processes: HandlerProcesses, function: Callable[[Task], Any]) -> None:
-        self._processes = processes
-        self._function = function
+    def __init__(self, template: Template, process: Process) -> None:
+        self.process = process
+        self._template = template
         self._lock = threading.Lock()
-        self._process: _Process | None = None
-        """The process that is running this call, which `kill` terminates."""
+        self._is_running = False
+        self._is_finished = False
         self._is_killed = False
+
+    @property
+    def is_process_usable(self) -> bool:
+        """True if the process can run another task, because this call has finished or has never started."""
+        return not (self._is_running or self._is_killed)
 
     def __call__(self, task: Task) -> bytes:
         """Run the handler for `task`.
@@ -197,53 +233,37 @@ class ProcessCall:
             The result to store with the task.
 
         Raises:
-            ProcessStartFailed: No process could be started.
             ProcessExited: The process exited before the handler finished.
             asyncio.CancelledError: `kill` terminated the process.
             BaseException: An equivalent of the exception that the handler raised.
         """
-        try:
-            return self._call(task)
-        except (ProcessStartFailed, ProcessExited) as failure:
-            log.warning("handler_process_failed task=%s: %s", task.id, failure)
-            raise
-
-    def _call(self, task: Task) -> bytes:
-        process = self._processes.acquire(self._function)
         with self._lock:
-            self._process = process
+            if not self.is_process_usable:
+                raise asyncio.CancelledError
+            self._is_running = True
+        self.process.task_count += 1
+        self.process.send((task, export_trace_context()))
+        returned, error = self.process.receive_report()
+        if isinstance(error, ProcessExited):
             if self._is_killed:
-                self._processes.kill(process)
-        with suppress(OSError):  # If the process has exited, its exit report can still be read.
-            process.connection.send((id(self._function), task, export_trace_context()))
-        returned: bytes = b""
-        error: BaseException | None
-        try:
-            while isinstance(message := process.connection.recv(), str | NewStep | None):
-                _forward(message, process.connection)
-            returned, error = message
-        except Exception:
-            # The template was killed first, or the handler wrote to the connection's file descriptor.
-            error = ProcessExited("lost the connection to the handler's process")
+                error = asyncio.CancelledError()
+            else:
+                log.warning("handler_process_failed task=%s: %s", task.id, error)
+                self.kill()
         with self._lock:
-            self._process = None
-        if self._is_killed or isinstance(error, ProcessExited):
-            self._processes.kill(process)
-            process.connection.close()
-        else:
-            self._processes.release(self._function, process)
-        if self._is_killed and isinstance(error, ProcessExited):
-            raise asyncio.CancelledError
+            self._is_running, self._is_finished = False, True
+            if self._is_killed:
+                self.process.connection.close()
         if error is not None:
             raise error
         return returned
 
     def kill(self) -> None:
-        """Kill the process that is running the call, and its process group."""
+        """Kill the process and its process group, unless the call has finished."""
         with self._lock:
-            self._is_killed = True
-            if self._process is not None:
-                self._processes.kill(self._process)
+            if not self._is_finished:
+                self._is_killed = True
+                self._template.kill(self.process)
 
 
 def _forward(message: str | NewStep | None, connection: Connection) -> None:
@@ -286,6 +306,20 @@ def _exit_after(work: Callable[[], object]) -> NoReturn:
         os._exit(0)
 
 
+def _flush_output() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(Exception):
+            stream.flush()
+
+
+def run_template(descriptor: int) -> NoReturn:
+    """Serve the worker at the socket `descriptor`, in the interpreter that `Program` has started."""
+    os.set_inheritable(descriptor, False)
+    with _open_connection(os.dup(descriptor)) as connection:
+        program, mask = connection.recv()
+    _exit_after(_Template(socket.socket(fileno=descriptor), program.load, mask).run)
+
+
 def _open_connection(descriptor: int) -> Connection:
     # The import is slow, and most programs never need it.
     from multiprocessing.connection import Connection
@@ -296,29 +330,23 @@ def _open_connection(descriptor: int) -> Connection:
 class _Template:
     """The process that forks handler processes. It blocks all signals except SIGCHLD."""
 
-    def __init__(
-        self,
-        control: socket.socket,
-        functions: Mapping[int, Callable[[Task], Any]],
-        mask: set[int | signal.Signals],
-    ) -> None:
-        """Store the worker's socket, the handlers by `id`, and the signal mask to restore in each child."""
+    def __init__(self, control: socket.socket, load: _Loader, mask: set[int | signal.Signals]) -> None:
+        """Store the worker's socket, the source of the handlers, and the signal mask of each child."""
         self._control = control
-        self._functions = functions
+        self._load = load
         self._mask = mask
-        self._children: dict[int, _Process] = {}
+        self._children: dict[int, Process] = {}
         """The handler processes by process ID. Each entry holds a copy of the child's socket, so that the
         child's exit can be reported to the worker.
         """
 
     def run(self) -> None:
-        """Fork and kill handler processes as the worker requests.
-
-        This method returns when the worker disconnects, or when the worker has announced its shutdown and all
-        handler processes have exited.
-        """
+        """Fork and kill handler processes as the worker requests, until the worker disconnects."""
         os.setsid()
+        disconnect_sockets([self._control.fileno()])
         drop_inherited_connections()
+        # A garbage collection would write to every object, and so copy the memory that the children share.
+        gc.freeze()
         _adopt_orphans()
         wakeup_reader, wakeup_writer = os.pipe()
         os.set_blocking(wakeup_writer, False)
@@ -328,8 +356,7 @@ class _Template:
         poll = select.poll()
         poll.register(wakeup_reader, select.POLLIN)
         poll.register(self._control, select.POLLIN)
-        is_stopping = False
-        while self._children or not is_stopping:
+        while True:
             ready = {descriptor for descriptor, _ in poll.poll()}
             if wakeup_reader in ready:
                 os.read(wakeup_reader, select.PIPE_BUF)
@@ -340,17 +367,15 @@ class _Template:
             number = int.from_bytes(message)
             if descriptors:
                 os.set_inheritable(descriptors[0], False)
-                self._start(_Process(number, _open_connection(descriptors[0])))
+                self._start(Process(number, _open_connection(descriptors[0])))
             elif number:
                 self._kill(number)
-            elif message:
-                is_stopping = True
             else:
                 break
         for child in self._children.values():
             self._kill(child.number)
 
-    def _start(self, process: _Process) -> None:
+    def _start(self, process: Process) -> None:
         try:
             child = os.fork()
         except OSError as error:
@@ -368,13 +393,19 @@ class _Template:
             other.connection.close()
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, self._previous_sigchld_handler or signal.SIG_DFL)
-        # A service manager may signal all processes of the service, but the worker decides when this one
-        # exits.
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, lambda *_: None)
-            handled_signals.add(number)
+        _ignore_stop_signals()
         signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
-        _handle_tasks(connection, self._functions)
+        # The children must not share the template's replacements either.
+        disconnect_sockets([connection.fileno()])
+        try:
+            with suppress(EOFError, ConnectionError):  # The worker has exited.
+                _serve(connection, self._load)
+        finally:
+            flush_spans()
+            log.flush()
+            getattr(sys.modules.get("sentry_sdk"), "flush", bool)()
+            atexit._run_exitfuncs()
+            _flush_output()
 
     def _kill(self, number: int) -> None:
         for child, process in self._children.items():
@@ -393,6 +424,13 @@ class _Template:
                 _send_final_error(
                     self._children.pop(child).connection, _build_exit_error(os.waitstatus_to_exitcode(status))
                 )
+
+
+def _ignore_stop_signals() -> None:
+    """Let the worker decide when this process exits, even if a service manager signals all processes."""
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: None)
+        handled_signals.add(number)
 
 
 def _adopt_orphans() -> None:
@@ -415,12 +453,12 @@ def _send_final_error(connection: Connection, error: BaseException) -> None:
     The socket of that process is then shut down.
     """
     with suppress(OSError), connection, socket.socket(fileno=os.dup(connection.fileno())) as end:
-        connection.send((b"", error))
+        connection.send((b"", error, 0))
         end.shutdown(socket.SHUT_RDWR)
 
 
 def _build_start_error(error: OSError) -> ProcessStartFailed:
-    return ProcessStartFailed(None, f"cannot start a process for the handler: {error.strerror}")
+    return ProcessStartFailed(error.strerror)
 
 
 def _build_exit_error(code: int) -> ProcessExited:
@@ -459,28 +497,89 @@ class _AttemptPipe:
             self._connection = None
 
 
-def _handle_tasks(connection: Connection, functions: Mapping[int, Callable[[Task], Any]]) -> None:
-    """Handle tasks one at a time until the worker disconnects. Async handlers share one event loop."""
-    process, loop = os.getpid(), asyncio.new_event_loop()
-    while True:
-        try:
-            function, task, trace = connection.recv()
-        except EOFError:
-            flush_spans()
-            log.flush()
+def _serve(connection: Connection, load: _Loader) -> None:
+    """Load the application, enter its lifespan and handle tasks, and report each stage to the worker."""
+
+    def report(problem: str = "") -> None:
+        connection.send((b"", ProcessStartFailed(problem) if problem else None, 0))
+
+    try:
+        handlers = load()
+    except BaseException as error:
+        traceback.print_exc()
+        report(
+            f"importing the application raised {type(error).__name__}: {format_error(error)}; if it cannot "
+            "be imported once for each process, use --preload"
+        )
+        return
+    # The application may have installed its own signal handlers.
+    _ignore_stop_signals()
+    report()
+    if (request := connection.recv()) is None:
+        return
+    key, measures_memory = request
+    if key not in handlers:
+        report(f"the application has no handler {key} when it is imported again; use --preload")
+        return
+    function, lifespan = handlers[key]
+    if lifespan is None:
+        report()
+        _handle_tasks(connection, function, asyncio.new_event_loop(), measures_memory)
+        return
+    # The background tasks of a lifespan must also run between tasks, and during a synchronous handler.
+    with handler_loop() as (loop, _):
+        run = LifespanRun(lifespan, loop)
+        while not (run.entered.done() or connection.poll()):
+            wait([run.entered], _POLL_S)
+        if run.ended.done():
+            report(run.report_end())
             return
+        if run.entered.done():
+            report()
+            run.ended.add_done_callback(lambda _: _exit_without_lifespan(run))
+            _handle_tasks(connection, function, loop, measures_memory)
+        run.stop()
+        wait([run.ended], EXIT_TIMEOUT_S)
+        run.report_end()
+
+
+def _exit_without_lifespan(run: LifespanRun) -> None:
+    """End this process if its lifespan has ended too early, because tasks would lack its resources."""
+    if not run.is_stopped:
+        run.report_end()
+        log.flush()
+        os._exit(1)
+
+
+def _handle_tasks(
+    connection: Connection,
+    function: Callable[[Task], Any],
+    loop: asyncio.AbstractEventLoop,
+    measures_memory: bool,
+) -> None:
+    """Handle tasks one at a time until the worker sends None. Async handlers run on `loop`."""
+    process = os.getpid()
+    while (request := connection.recv()) is not None:
+        task, trace = request
         context, pipe = copy_context(), _AttemptPipe(connection)
-        timeout = getattr(functions[function], "timeout", None)
+        timeout = getattr(function, "timeout", None)
         context.run(running_attempt.set, Attempt(task, timeout, progress_sink=pipe, step_sink=pipe))
-        report = context.run(_handle, functions[function], task, trace, loop)
+        report = context.run(_handle, function, task, trace, loop)
         if os.getpid() != process:
             # The handler forked, and the child returned from it.
             os._exit(1)
-        for stream in (sys.stdout, sys.stderr):
-            with suppress(Exception):
-                stream.flush()
+        _flush_output()
         pipe.close()
-        connection.send(report)
+        connection.send((*report, _measure_memory_bytes() if measures_memory else 0))
+
+
+def _measure_memory_bytes() -> int:
+    """Return the resident memory of this process, or its peak on a system that does not report it."""
+    with suppress(OSError):
+        return int(Path("/proc/self/statm").read_bytes().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    import resource  # Windows lacks this module.
+
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
 
 
 def _handle(
@@ -505,15 +604,20 @@ def _handle(
 
 
 def _run_to_completion(awaitable: Awaitable[object], loop: asyncio.AbstractEventLoop) -> object:
-    finished = threading.Event()
+    """Return the result of `awaitable` on `loop`, which this thread runs unless another one does."""
+    is_running, finished, process = loop.is_running(), threading.Event(), os.getpid()
 
     def end(_: object) -> None:
+        if os.getpid() != process:
+            os._exit(1)  # The handler forked, and the child returned from it.
         finished.set()
-        loop.stop()
+        if not is_running:
+            loop.stop()
 
-    running = loop.create_task(capture_outcome(lambda: awaitable))
+    running = asyncio.run_coroutine_threadsafe(capture_outcome(lambda: awaitable), loop)
     running.add_done_callback(end)
-    run_handlers(loop, finished)
+    if not is_running:
+        run_handlers(loop, finished)
     returned, error = running.result()
     if error is not None:
         raise error

@@ -34,7 +34,8 @@ from z4sql.client.workers.handlers import (
 )
 from z4sql.client.workers.health import CHECK_INTERVAL_S, HealthMonitor
 from z4sql.client.workers.prefetch import PrefetchBuffer
-from z4sql.client.workers.processes import HandlerProcesses, ProcessCall
+from z4sql.client.workers.process_pool import ProcessPool
+from z4sql.client.workers.processes import ProcessCall
 from z4sql.client.workers.steps import Sleep, StepWriter
 
 _DRAIN_POLL_S: Final = 0.1
@@ -66,14 +67,14 @@ class HandlerRunner:
         *,
         health: HealthMonitor,
         context: Context,
-        processes: HandlerProcesses | None,
+        processes: ProcessPool | None,
         cleanup_s: float,
     ) -> None:
         self._consumer = consumer
         self._cleanup_s = cleanup_s
         self._running: set[asyncio.Task[None]] = set()
-        self._in_slots: set[Delivery] = set()
-        """The deliveries whose handlers are starting or running, unless they were abandoned."""
+        self._in_slots: dict[Delivery, ProcessCall | None] = {}
+        """The deliveries whose handlers are starting or running, unless abandoned, and their processes."""
         self._prefetched = PrefetchBuffer()
         self._stopping = threading.Event()
         self._function = function = registration.function
@@ -84,7 +85,9 @@ class HandlerRunner:
         self._abandoned: dict[HandlerRun, asyncio.Task[None]] = {}
         """The abandoned runs, each with the asyncio task that waits for its end."""
         self._context = context
-        self._processes = processes if registration.process else None
+        self._processes = processes
+        if processes is not None:
+            processes.on_resize = self._on_pool_resize
         self._threads = (
             DaemonThreads(f"z4 {registration.namespaces[0]}", registration.concurrency + health.max_abandoned)
             if registration.process or not function.is_async
@@ -104,8 +107,9 @@ class HandlerRunner:
     async def serve(self) -> None:
         """Handle tasks until the consumer delivers no more and all handlers have ended."""
         await self.consume()
-        while self._running:
-            await asyncio.wait(self._running)
+        while self._running or self._prefetched:
+            # If nothing runs, the buffered tasks wait for a process to start.
+            await (asyncio.wait(self._running) if self._running else asyncio.sleep(_DRAIN_POLL_S))
 
     async def consume(self) -> None:
         """Start the handler for each received task, or buffer the task if no slot is free.
@@ -122,11 +126,17 @@ class HandlerRunner:
 
     def _has_free_slot(self) -> bool:
         lost_count = max(len(self._abandoned) - self._health.max_abandoned, 0)
-        return len(self._in_slots) + lost_count < self._registration.concurrency
+        is_free = len(self._in_slots) + lost_count < self._registration.concurrency
+        return is_free and (self._processes is None or self._processes.has_idle())
+
+    def _on_pool_resize(self, change: int) -> None:
+        self._consumer.resize(change)
+        if change > 0:
+            self._fill_slots()
 
     def _start(self, delivery: Delivery) -> None:
-        self._in_slots.add(delivery)
-        running = asyncio.create_task(self._run(delivery))
+        process = self._in_slots[delivery] = None if self._processes is None else self._processes.take()
+        running = asyncio.create_task(self._run(delivery, process))
         self._running.add(running)
         running.add_done_callback(partial(self._on_done, delivery))
 
@@ -136,8 +146,14 @@ class HandlerRunner:
             self._free_slot(delivery)
 
     def _free_slot(self, delivery: Delivery) -> None:
-        self._in_slots.discard(delivery)
-        while self._has_free_slot() and (prefetched := self._prefetched.take()) is not None:
+        if (process := self._in_slots.pop(delivery, None)) is not None and self._processes is not None:
+            self._processes.release(process)
+        self._fill_slots()
+
+    def _fill_slots(self) -> None:
+        while (
+            self._prefetched and self._has_free_slot() and (prefetched := self._prefetched.take()) is not None
+        ):
             self._start(prefetched)
 
     async def finish(self, grace_s: float, forced: asyncio.Event) -> None:
@@ -147,6 +163,8 @@ class HandlerRunner:
         """
         await self._consumer.drain()
         self._stopping.set()
+        if self._processes is not None:
+            self._processes.is_draining = True
         self._prefetched.release_all()
         forced_wait = asyncio.create_task(forced.wait())
         deadline = asyncio.get_running_loop().time() + grace_s
@@ -172,7 +190,7 @@ class HandlerRunner:
         if self._abandoned:
             await asyncio.wait(self._abandoned.values())
 
-    async def _run(self, delivery: Delivery) -> None:
+    async def _run(self, delivery: Delivery, process: ProcessCall | None) -> None:
         try:
             await self._wait_for_loop(delivery)
             if not await delivery.report_start():
@@ -181,7 +199,6 @@ class HandlerRunner:
             # The worker is stopping and the handler has not started, so the attempt must not count.
             await delivery.release()
             return
-        process = None if self._processes is None else ProcessCall(self._processes, self._function)
         progress, started_s = ProgressReporter(delivery), time.monotonic()
         run = HandlerRun(
             process or self._function,

@@ -13,17 +13,15 @@ import inspect
 import os
 import signal
 import threading
-from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, nullcontext
 from contextvars import Context, copy_context
 from datetime import timedelta
-from functools import partial
 from typing import Final, Literal, TypeVar
 
 from z4sql.client.access import Tls, TokenFile
 from z4sql.client.async_client import AsyncClient
-from z4sql.client.consumer.consumer import Consumer
 from z4sql.client.consumer.credit import MAX_PREFETCH
 from z4sql.client.errors import NotFound, Z4Error
 from z4sql.client.forks import check_threads
@@ -37,11 +35,15 @@ from z4sql.client.workers.handlers import (
     handler_loop,
 )
 from z4sql.client.workers.health import HealthMonitor, LoopProbe
-from z4sql.client.workers.processes import HandlerProcesses, check_fork_support
+from z4sql.client.workers.lifespans import Lifespan, WorkerLifespan
+from z4sql.client.workers.process_pool import ProcessLimits, ProcessPool
+from z4sql.client.workers.processes import Template, check_fork_support
+from z4sql.client.workers.programs import ChildHandler, Program
 from z4sql.client.workers.runner import HandlerRunner, Registration
 
 Handler = TypeVar("Handler", bound=Callable[[Task], object])
 
+_STARTUP_TIMEOUT_S: Final = 60.0
 _RETURN_TIMEOUT_S: Final = 5.0
 """How long a stopped worker waits for a handler to unblock the main thread's event loop, in seconds."""
 
@@ -77,6 +79,11 @@ class Worker:
         max_abandoned: int = 32,
         stall_s: float = 30.0,
         capture_log: bool = True,
+        lifespan: Lifespan | None = None,
+        startup_s: float = _STARTUP_TIMEOUT_S,
+        max_tasks_per_process: int | None = None,
+        max_memory_per_process: int | None = None,
+        program: Program | None = None,
     ) -> None:
         """Create a worker. It validates the connection settings and connects when it is run.
 
@@ -102,12 +109,23 @@ class Worker:
                 with the status 200 unless the worker has failed, even if the cluster is unreachable.
             max_abandoned: The number of abandoned runs of each handler whose slots are replaced (default:
                 32). A run is abandoned if it continues after its timeout or the loss of its lease.
-            stall_s: How long a handler may have more than `max_abandoned` abandoned runs, or block the event
-                loop, before the worker fails, in seconds (default: 30).
+            stall_s: How long a handler may have more than `max_abandoned` abandoned runs, block the event
+                loop, or fail to start any process, before the worker fails, in seconds (default: 30).
             capture_log: Whether a failure stores the end of the handler's log with the task (default: True).
+            lifespan: A function without arguments that returns a context manager (default: none). Each
+                process that runs handlers enters it on the loop of the async handlers before its first task,
+                and exits it after the last.
+            startup_s: How long a process may take to import the application and to enter `lifespan`, in
+                seconds (default: 60).
+            max_tasks_per_process: The number of tasks after which a handler process is replaced (default: no
+                limit).
+            max_memory_per_process: The resident memory in bytes above which a handler process is replaced
+                after its task (default: no limit).
+            program: How handler processes import the application, which the worker commands specify (default:
+                they are forks of this process).
 
         Raises:
-            ValueError: A duration, `health_port` or `max_abandoned` is not a number or is out of range.
+            ValueError: A duration, a limit or `health_port` is not a number or is out of range.
         """
         for field, value in (
             ("grace_s", grace_s),
@@ -116,14 +134,24 @@ class Worker:
         ):
             if not (isinstance(value, int | float) and value >= 0):
                 raise ValueError(f"{field}: must be a number that is not negative, got {value!r}")
-        if not (isinstance(stall_s, int | float) and stall_s > 0):
-            raise ValueError(f"stall_s: must be a positive number of seconds, got {stall_s!r}")
+        for field, value in (("stall_s", stall_s), ("startup_s", startup_s)):
+            if not (isinstance(value, int | float) and value > 0):
+                raise ValueError(f"{field}: must be a positive number of seconds, got {value!r}")
+        for field, limit in (
+            ("max_tasks_per_process", max_tasks_per_process),
+            ("max_memory_per_process", max_memory_per_process),
+        ):
+            if not (limit is None or (isinstance(limit, int) and limit > 0)):
+                raise ValueError(f"{field}: must be a positive integer, got {limit!r}")
         if health_port is not None and health_port not in range(1 << 16):
             raise ValueError(f"health_port: must be between 0 and 65535, got {health_port!r}")
         self._health_port = health_port
         self._max_abandoned = max_abandoned
         self._stall_s = stall_s
         self._capture_log = capture_log
+        self._lifespan = lifespan
+        self._limits = ProcessLimits(startup_s, max_tasks_per_process, max_memory_per_process)
+        self._program = program
         self._endpoints = endpoints
         self._name = name
         self._release = release
@@ -171,7 +199,7 @@ class Worker:
                 namespace's ack deadline).
             process: Whether to run the handler in child processes, which can crash or be killed without
                 affecting the worker (default: False). They are forked with the program's state at the time
-                the worker starts running.
+                the worker starts running, but cannot use its sockets.
             limit: The number of tasks to receive (default: no limit). The worker stops when the handler has
                 finished all of them.
             middleware: Middleware for this handler only, which runs inside the worker-wide middleware
@@ -230,10 +258,11 @@ class Worker:
 
         Raises:
             Z4Error: The cluster is unreachable at startup, or rejects the worker permanently.
-            ValueError: No handler is registered, or the connection settings are invalid.
+            ValueError: No handler is registered, an option has no effect, or the connection settings are
+                invalid.
             RuntimeError: The worker is already running, this thread has a running event loop (use
-                `run_async`), threads are monkey-patched, hung handlers have disabled the worker, or the
-                process that forks handler processes was killed.
+                `run_async`), threads are monkey-patched, hung handlers have disabled the worker, the
+                lifespan has failed, or handler processes cannot be started.
         """
         check_threads()
         if _has_loop():
@@ -243,8 +272,8 @@ class Worker:
             )
         signals = threading.current_thread() is threading.main_thread()
         try:
-            with self._processes() as processes, handler_loop() as (loop, executor):
-                _run_loop(self._serve(LoopProbe(loop, executor), copy_context(), processes, signals=signals))
+            with self._start_template() as template, handler_loop() as (loop, executor):
+                _run_loop(self._serve(LoopProbe(loop, executor), copy_context(), template, signals=signals))
         finally:
             log.flush()
 
@@ -275,21 +304,22 @@ class Worker:
 
         Raises:
             Z4Error: The cluster is unreachable at startup, or rejects the worker permanently.
-            ValueError: No handler is registered, or the connection settings are invalid.
+            ValueError: No handler is registered, an option has no effect, or the connection settings are
+                invalid.
             RuntimeError: The worker is already running, threads are monkey-patched, hung handlers have
-                disabled the worker, or the process that forks handler processes was killed.
+                disabled the worker, the lifespan has failed, or handler processes cannot be started.
         """
         check_threads()
         loop, context = asyncio.get_running_loop(), copy_context()
         is_main_thread = threading.current_thread() is threading.main_thread()
         finished: Future[None] = Future()
-        process_pool = self._processes()
+        started = self._start_template()
         probe, returned = LoopProbe(loop), threading.Event()
 
         def serve() -> None:
             try:
-                with process_pool as processes, handler_loop() if dedicated_loop else nullcontext() as own:
-                    _run_loop(self._serve(LoopProbe(*own) if own else probe, context, processes))
+                with started as template, handler_loop() if dedicated_loop else nullcontext() as own:
+                    _run_loop(self._serve(LoopProbe(*own) if own else probe, context, template))
             except BaseException as error:
                 log.flush()
                 finished.set_exception(error)
@@ -328,22 +358,36 @@ class Worker:
         else:
             running.interrupt()
 
-    def _processes(self) -> AbstractContextManager[HandlerProcesses | None]:
-        """Return a new pool of handler processes, or a null context if no handler needs one."""
-        functions = [item.function for item in self._registrations if item.process]
-        return HandlerProcesses(functions) if functions else nullcontext()
+    def list_child_handlers(self) -> dict[str, ChildHandler]:
+        """Return the handlers that run in child processes, by a key that is the same in every process."""
+        return {
+            _build_key(index, item): ChildHandler(item.function, self._lifespan)
+            for index, item in enumerate(self._registrations)
+            if item.process
+        }
 
-    async def _serve(
-        self,
-        probe: LoopProbe,
-        context: Context,
-        processes: HandlerProcesses | None,
-        *,
-        signals: bool = False,
-    ) -> None:
-        """Receive and settle tasks on the current loop, while async handlers run on the probed loop."""
+    def _start_template(self) -> AbstractContextManager[Template | None]:
+        """Check the options, and return a new template, or a null context if no handler needs one."""
         if not self._registrations:
             raise ValueError("the worker has no handlers; register one with @worker.handler(NAMESPACE)")
+        if handlers := self.list_child_handlers():
+            return Template(handlers, self._program)
+        for field, is_set in (
+            ("max_tasks_per_process", self._limits.max_tasks),
+            ("max_memory_per_process", self._limits.max_memory_bytes),
+            ("startup_s", self._limits.startup_s != _STARTUP_TIMEOUT_S and self._lifespan is None),
+        ):
+            if is_set:
+                raise ValueError(
+                    f"{field}: has no effect, because no task of this worker runs in a child process; omit "
+                    "it, or use process=True (in Django, --processes)"
+                )
+        return nullcontext()
+
+    async def _serve(
+        self, probe: LoopProbe, context: Context, template: Template | None, *, signals: bool = False
+    ) -> None:
+        """Receive and settle tasks on the current loop, while async handlers run on the probed loop."""
         shutdown, health = _Shutdown(), HealthMonitor(probe, self._max_abandoned, self._stall_s)
         with self._lock:
             if self._running is not None:
@@ -361,31 +405,59 @@ class Worker:
                             self._endpoints, timeout_s=self._timeout_s, token=self._token, tls=self._tls
                         )
                     )
-                    if processes is not None:
-                        processes.watch(shutdown.stop)
-                    create_runner = partial(
-                        HandlerRunner,
-                        health=health,
-                        context=context,
-                        processes=processes,
-                        cleanup_s=self._cleanup_s,
+                    pools = await self._start_up(stack, template, shutdown, health)
+                    await self._work(
+                        client, stack, context=context, pools=pools, shutdown=shutdown, health=health
                     )
-                    await self._work(client, stack, create_runner, shutdown, health)
-                    log.info("worker_stopped")
+                log.info("worker_stopped")
             if health.failure:
                 raise RuntimeError(f"the worker must be restarted because {health.failure}")
-            if processes is not None and processes.is_lost:
+            if template is not None and template.is_lost:
                 raise RuntimeError("the process that forks handler processes was killed; restart the worker")
         finally:
             with self._lock:
                 self._running = None
                 self._is_stop_pending = False
 
+    async def _start_up(
+        self, stack: AsyncExitStack, template: Template | None, shutdown: _Shutdown, health: HealthMonitor
+    ) -> dict[int, ProcessPool]:
+        """Enter the lifespan and start one process for each handler that needs it, unless the worker stops.
+
+        Returns:
+            The pools by the index of their registration. `stack` closes them, and exits the lifespan.
+        """
+        pools: dict[int, ProcessPool] = {}
+        if template is not None:
+            template.watch(shutdown.stop)
+            for index, item in enumerate(self._registrations):
+                if item.process:
+                    key = _build_key(index, item)
+                    pools[index] = ProcessPool(template, key, item.concurrency, self._limits, health)
+        parts: list[ProcessPool | WorkerLifespan] = list(pools.values())
+        if self._lifespan is not None and len(pools) < len(self._registrations):
+            parts.append(WorkerLifespan(self._lifespan, self._limits.startup_s, health))
+        stack.push_async_callback(lambda: asyncio.gather(*(part.close() for part in parts)))
+        waiting = {asyncio.create_task(part.open()) for part in parts}
+        stopped = asyncio.create_task(shutdown.requested.wait())
+        try:
+            while waiting and not stopped.done():
+                done, _ = await asyncio.wait([*waiting, stopped], return_when=asyncio.FIRST_COMPLETED)
+                waiting -= done
+                await asyncio.gather(*done)
+        finally:
+            for task in (*waiting, stopped):
+                task.cancel()
+            await asyncio.gather(*waiting, return_exceptions=True)
+        return pools
+
     async def _work(
         self,
         client: AsyncClient,
         stack: AsyncExitStack,
-        create_runner: Callable[[Registration, Consumer], HandlerRunner],
+        *,
+        context: Context,
+        pools: Mapping[int, ProcessPool],
         shutdown: _Shutdown,
         health: HealthMonitor,
     ) -> None:
@@ -395,19 +467,30 @@ class Worker:
         watching = asyncio.create_task(health.watch(runners, shutdown.stop))
         stopped = asyncio.create_task(shutdown.requested.wait())
         try:
-            for registration in self._registrations:
+            for index, registration in enumerate(self._registrations):
                 if shutdown.requested.is_set():
                     break
                 consumer = client.consume(
                     registration.namespaces,
-                    prefetch=registration.concurrency + registration.prefetch,
+                    # A pool starts with one process, and adds credit for each further one.
+                    prefetch=(1 if registration.process else registration.concurrency)
+                    + registration.prefetch,
                     lease=registration.lease,
                     limit=registration.limit,
                     name=build_worker_name(self._name, self._release),
                     report_start=True,
                     timeout=registration.function.timeout,
                 )
-                runners.append(create_runner(registration, await stack.enter_async_context(consumer)))
+                runners.append(
+                    HandlerRunner(
+                        registration,
+                        await stack.enter_async_context(consumer),
+                        health=health,
+                        context=context,
+                        processes=pools.get(index),
+                        cleanup_s=self._cleanup_s,
+                    )
+                )
                 # Start immediately, so that its leases do not run down while other consumers connect.
                 consume_tasks.append(asyncio.create_task(runners[-1].serve()))
             log.info("worker_started handlers=%d", len(runners))
@@ -427,6 +510,10 @@ class Worker:
         for result in results:
             if isinstance(result, BaseException):
                 raise result
+
+
+def _build_key(index: int, registration: Registration) -> str:
+    return f"{index} for {','.join(registration.namespaces)}"
 
 
 def _run_loop(serving: Coroutine[None, None, None]) -> None:

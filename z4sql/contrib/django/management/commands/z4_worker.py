@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import runpy
+import sys
 from argparse import ArgumentParser
-from typing import Any
+from contextlib import nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any, ClassVar
 
 from django.core.management import BaseCommand, CommandError
 from django.db import connections
@@ -13,20 +18,53 @@ from z4sql.client import Worker, Z4Error
 from z4sql.client.workers.deploys import watch_unserved
 from z4sql.client.workers.options import (
     add_worker_arguments,
+    check_preload,
     check_reload,
     ensure_exit,
     read_handler_options,
     read_worker_options,
     show_worker_log,
 )
+from z4sql.client.workers.programs import Program
 from z4sql.contrib.django.backend import Z4Backend
 from z4sql.contrib.django.framework import task_backends
+
+
+class _WorkerBuilt(BaseException):
+    """Ends the management script in a child process, once the command has built its worker."""
+
+    def __init__(self, worker: Worker) -> None:
+        self.worker = worker
+
+
+def _load_worker(module: str, path: str) -> Worker:
+    """Return the worker of a child process. The script is run again, because it may configure anything."""
+    Command.is_in_child = True
+    try:
+        if module:
+            runpy.run_module(module, run_name="__main__", alter_sys=True)
+        else:
+            runpy.run_path(path, run_name="__main__")
+    except _WorkerBuilt as built:
+        return built.worker
+    raise RuntimeError(f"{module or path} did not run the command z4_worker")
+
+
+def _find_program(argv: list[str]) -> Program | None:
+    """Return the program whose command line is `argv`, or None if other code has called the command."""
+    main = sys.modules["__main__"]
+    path = Path(getattr(main, "__file__", None) or "")
+    if argv[1:] != sys.argv[1:] or not path.is_file():
+        return None
+    return Program(partial(_load_worker, getattr(main.__spec__, "name", ""), str(path.absolute())))
 
 
 class Command(BaseCommand):
     """Runs a `Worker` for the queues of one backend."""
 
     help = "Run the tasks of a z4 backend until SIGTERM or Ctrl-C."
+    is_in_child: ClassVar[bool] = False
+    _program: Program | None = None
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Declare the command's arguments."""
@@ -40,7 +78,8 @@ class Command(BaseCommand):
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Run the command, and make sure that the process then exits."""
-        with ensure_exit():
+        self._program = _find_program(argv)
+        with nullcontext() if self.is_in_child else ensure_exit():
             super().run_from_argv(argv)
 
     def execute(self, *args: Any, **options: Any) -> None:
@@ -50,7 +89,7 @@ class Command(BaseCommand):
         except ValueError as error:
             raise CommandError(error) from error
         # The checks import the project. Outside the reloader, a syntax error would end the command.
-        if options["reload"]:
+        if options["reload"] and not self.is_in_child:
             run_with_reloader(super().execute, *args, **options)
         else:
             super().execute(*args, **options)
@@ -68,7 +107,8 @@ class Command(BaseCommand):
         # This thread no longer needs the connections that were opened at startup.
         connections.close_all()
         try:
-            worker = Worker(**backend.connection, **read_worker_options(options))
+            program = None if options["preload"] else self._program
+            worker = Worker(**backend.connection, **read_worker_options(options | {"program": program}))
             worker.handler(
                 namespaces,
                 concurrency=options["concurrency"],
@@ -76,6 +116,9 @@ class Command(BaseCommand):
                 declared=[backend.prefix + queue for queue in backend.queues or ["default"]],
                 **read_handler_options(options),
             )(backend.run_attempt)
+            check_preload(options, worker)
+            if self.is_in_child:
+                raise _WorkerBuilt(worker)
             self.stdout.write(f"Running the tasks of {', '.join(namespaces)}. Press Ctrl-C to stop.")
             with watch_unserved(backend.client, backend.prefix, namespaces):
                 worker.run()

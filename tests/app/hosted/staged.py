@@ -1,0 +1,84 @@
+"""An application that records each stage of a process, and that files in its directory can disturb.
+
+The file ``STAGE.ROLE`` holds what the worker or a child does in that stage: fail, crash, hang or wait.
+"""
+
+import asyncio
+import atexit
+import os
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+from z4sql.app import App
+
+ROLE = "child" if os.getsid(0) == os.getppid() != int(os.environ["TEST_PID"]) else "worker"
+loops: list[asyncio.AbstractEventLoop] = []
+leaked: list[bytes] = []
+
+
+def record(stage: str) -> None:
+    with open("stages", "a") as stages:
+        stages.write(f"{os.getpid()} {stage}\n")
+
+
+async def disturb(stage: str) -> None:
+    while (path := Path(f"{stage}.{ROLE}")).exists():
+        match path.read_text():
+            case "fail":
+                raise ConnectionError(f"{stage} failed")
+            case "crash":
+                os._exit(3)
+            case "block":
+                time.sleep(10_000)
+        await asyncio.sleep(0.02)
+
+
+async def run_in_background() -> None:
+    while True:
+        await disturb("background")
+        await asyncio.sleep(0.02)
+
+
+@asynccontextmanager
+async def lifespan(entered: App) -> AsyncIterator[None]:
+    assert entered is app
+    record("entering")
+    try:
+        await disturb("enter")
+    except asyncio.CancelledError:
+        record("canceled")
+        raise
+    loops.append(asyncio.get_running_loop())
+    async with asyncio.TaskGroup() as group:
+        background = group.create_task(run_in_background())
+        record("enter")
+        yield
+        background.cancel()
+    await disturb("exit")
+    record("exit")
+
+
+record("import")
+asyncio.run(disturb("import"))
+atexit.register(record, "atexit")
+app = App(os.environ["APP_NAME"], lifespan=lifespan)
+
+
+async def coroutine(leak_mb: int = 0) -> int:
+    assert loops == [asyncio.get_running_loop()]
+    leaked.append(b"x" * (leak_mb << 20))
+    record("task")
+    await disturb("task")
+    return os.getpid()
+
+
+def function(leak_mb: int = 0) -> int:
+    return asyncio.run_coroutine_threadsafe(coroutine(leak_mb), loops[0]).result()
+
+
+for plain in (coroutine, function):
+    app.task(max_attempts=1)(plain)
+    app.task(name=f"child_{plain.__name__}", process=True, max_attempts=1)(plain)
+app.task(name="limited", process=True, max_attempts=1, timeout=2)(function)

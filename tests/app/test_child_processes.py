@@ -1,0 +1,222 @@
+"""Tests with real workers how child processes start, what they inherit, and when they are replaced."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import socket
+import socketserver
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.app.hosting import COMMAND, HOSTED, Host
+from tests.servers import run_postgresql
+from tests.waiting import HANG_TIMEOUT_S, wait_for
+from z4sql.client import TaskFailed
+from z4sql.testing import TestCluster
+
+pytestmark = pytest.mark.system
+
+TYPED, DJANGO = (*COMMAND, "connected"), (str(HOSTED / "manage.py"), "z4_worker", "--processes")
+STAGED = (*COMMAND, "staged", "--concurrency=1")
+
+
+class Echo(socketserver.BaseRequestHandler):
+    def handle(self) -> None:
+        while data := self.request.recv(100):
+            self.request.sendall(data)
+
+
+@pytest.fixture(scope="module")
+def servers() -> Iterator[dict[str, str]]:
+    with run_postgresql() as directory, socketserver.ThreadingTCPServer(("127.0.0.1", 0), Echo) as echo:
+        threading.Thread(target=echo.serve_forever).start()
+        yield {
+            "DATABASE_URL": f"postgresql+psycopg://z4@/postgres?host={directory}",
+            "ECHO_PORT": str(echo.server_address[1]),
+            "METRICS_PORT": "9",
+        }
+        echo.shutdown()
+
+
+@pytest.fixture
+def host(cluster: TestCluster, tmp_path: Path) -> Host:
+    return Host(cluster, tmp_path)
+
+
+@pytest.mark.parametrize("command", [TYPED, DJANGO], ids=["typed", "django"])
+def test_each_child_has_its_own_connections(
+    host: Host, servers: dict[str, str], command: tuple[str, ...]
+) -> None:
+    def enqueue(**arguments: str) -> tuple[str, str]:
+        if command is DJANGO:
+            return host.enqueue("default", "connected.django_task", kwargs=arguments)
+        return host.enqueue("child", **arguments)
+
+    host.environment |= servers
+    users: set[tuple[str, int, int]] = set()
+
+    def has_used_two_children() -> bool:
+        calls = [(kind, f"{kind}-{number}") for number in range(12) for kind in ("database", "socket")]
+        for (kind, text), task in [(call, enqueue(kind=call[0], text=call[1])) for call in calls]:
+            echoed, connection, process = host.wait(task)
+            assert echoed == text
+            users.add((kind, connection, process))
+        return len(users) >= 4
+
+    with host.run(*command, "--concurrency=2"):
+        wait_for(has_used_two_children)
+        assert host.stop() == 0
+    assert len({user[:2] for user in users}) == len(users)
+
+
+def test_preloaded_child_fails_on_an_inherited_connection_that_still_works_in_the_worker(
+    host: Host, servers: dict[str, str]
+) -> None:
+    journal, output = socket.socketpair()
+    with journal, output, socket.socket(type=socket.SOCK_DGRAM) as metrics:
+        metrics.bind(("127.0.0.1", 0))
+        for receiver in (journal, metrics):
+            receiver.settimeout(HANG_TIMEOUT_S)
+        host.environment |= servers | {"METRICS_PORT": str(metrics.getsockname()[1])}
+        with host.run(*TYPED, "--preload", "--concurrency=1", stdout=output.fileno()):
+            for kind, error in (
+                ("read", "Reset"),
+                ("socket", "BrokenPipe"),
+                ("database", "OperationalError"),
+            ):
+                with pytest.raises(TaskFailed, match=error):
+                    host.call("child", kind=kind, text="inherited")
+            assert journal.recv(100).startswith(b"performing inherited")
+            assert host.call("child", kind="database", text="reconnected")[0] == "reconnected"
+            child_port = host.call("child", kind="datagram", text="counter")[1]
+            assert metrics.recv(100) == b"counter"
+            assert host.call("parent", kind="datagram", text="counter")[1] != child_port
+            for kind in ("socket", "database"):
+                assert host.call("parent", kind=kind, text="intact")[0] == "intact"
+            assert host.stop() == 0
+
+
+def test_task_is_not_leased_until_a_child_has_started(host: Host) -> None:
+    """Both the first child and its replacement need longer to start than the task's timeout allows."""
+    gate = host.directory / "import.child"
+    gate.write_text("wait")
+    tasks = [host.enqueue("limited") for _ in range(2)]
+    with host.run(*STAGED, "--only", "limited", "--max-tasks-per-process=1"):
+        wait_for(lambda: host.count_stage("import") == 2)
+        (host.directory / "task.child").write_text("wait")
+        assert [host.get(task).state for task in tasks] == ["scheduled"] * 2
+        gate.unlink()
+        wait_for(lambda: host.count_stage("task"))
+        gate.write_text("wait")
+        (host.directory / "task.child").unlink()
+        wait_for(lambda: host.count_stage("import") == 3)
+        time.sleep(2)
+        assert [host.get(task).state for task in tasks] == ["done", "scheduled"]
+        gate.unlink()
+        host.wait(tasks[1])
+
+
+@pytest.mark.parametrize(
+    ("action", "flags", "message"),
+    [
+        ("fail", (), "importing the application raised ConnectionError: import failed"),
+        ("crash", (), "exited with status 3"),
+        ("block", ("--startup-timeout=1",), "not imported within 1 s"),
+    ],
+)
+def test_worker_exits_if_its_first_child_cannot_start(
+    host: Host, action: str, flags: tuple[str, ...], message: str
+) -> None:
+    (host.directory / "import.child").write_text(action)
+    task = host.enqueue("child_function")
+    with host.run(*STAGED, *flags):
+        assert message in host.wait_for_error()
+    assert [event.kind for event in host.get(task).events if event.kind == "leased"] == []
+
+
+def test_sigterm_stops_a_worker_whose_child_hangs_in_the_import(host: Host) -> None:
+    (host.directory / "import.child").write_text("block")
+    with host.run(*STAGED, "--only", "child_function", "--startup-timeout=1h"):
+        wait_for(lambda: host.count_stage("import") == 2)
+        assert host.stop() == 0
+    for process in host.read_stages():
+        wait_for(lambda process=process: not is_running(process))
+
+
+def is_running(process: int) -> bool:
+    try:
+        return "zombie" not in Path(f"/proc/{process}/status").read_text()
+    except OSError:
+        return False
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+def test_failed_replacement_is_retried_and_uses_no_attempt(host: Host, recovers: bool) -> None:
+    with host.run(*STAGED, "--only", "child_function", f"--stall={3600 if recovers else 1}"):
+        child = host.call("child_function")
+        (host.directory / "import.child").write_text("fail")
+        os.kill(child, signal.SIGKILL)
+        wait_for(lambda: not Path(f"/proc/{child}").exists())
+        task = host.enqueue("child_function")
+        host.wait_for_log("handler_process_failed")
+        if recovers:
+            (host.directory / "import.child").unlink()
+            assert host.wait(task) != child
+        else:
+            assert "no handler process left" in host.wait_for_error()
+            assert (host.get(task).state, host.get(task).attempts) == ("scheduled", 0)
+
+
+def test_replacement_runs_the_workers_code_after_the_files_have_changed(host: Host) -> None:
+    package = host.directory / "shop"
+    package.mkdir()
+    (package / "__init__.py").touch()
+    (package / "version.py").write_text("NAME = 'first'")
+    (host.directory / "jobs.py").write_text(
+        "import os\nfrom shop import version\nfrom z4sql.app import App\napp = App(os.environ['APP_NAME'])\n"
+        "app.task(name='version', process=True)(lambda: version.NAME)"
+    )
+    with host.run(*COMMAND, "jobs", "--concurrency=1", "--max-tasks-per-process=1"):
+        assert host.call("version") == "first"
+        (package / "version.py").write_text("NAME = 'the second'")
+        assert [host.call("version") for _ in range(2)] == ["first"] * 2
+        shutil.rmtree(package)
+        (host.directory / "jobs.py").write_text("def (")
+        assert [host.call("version") for _ in range(2)] == ["first"] * 2
+    assert "handler_process_failed" not in host.read_log()
+
+
+def test_pool_grows_to_the_concurrency(host: Host) -> None:
+    (host.directory / "task.child").write_text("wait")
+    tasks = [host.enqueue("child_coroutine") for _ in range(4)]
+    with host.run(*STAGED, "--only", "child_coroutine", "--concurrency=3"):
+        wait_for(lambda: host.count_stage("task") == 3)
+        assert Counter(host.get(task).state for task in tasks) == {"leased": 3, "scheduled": 1}
+        (host.directory / "task.child").unlink()
+        assert len(set(map(host.wait, tasks))) == 3
+
+
+@pytest.mark.parametrize("flags", [(), ("--preload", "--prefetch=2")], ids=["imported", "preloaded"])
+def test_child_is_replaced_between_tasks_at_either_limit(host: Host, flags: tuple[str, ...]) -> None:
+    limits = ("--max-tasks-per-process=3", "--max-memory-per-process=200MB")
+    tasks = [host.enqueue("child_function", leak_mb=size) for size in (0, 0, 0, 0, 200, 0)]
+    with host.run(*STAGED, "--only", "child_function", *limits, *flags):
+        counts = Counter(map(host.wait, tasks))
+        assert host.stop() == 0
+    assert list(counts.values()) == [3, 2, 1]
+    for child, count in counts.items():
+        stages = ["entering", "enter", *["task"] * count, "exit"]
+        assert host.read_stages()[child] == (stages if flags else ["import", *stages, "atexit"])
+
+
+@pytest.mark.parametrize("flag", ["--preload", "--max-tasks-per-process=5", "--max-memory-per-process=1GB"])
+def test_option_for_child_processes_is_an_error_without_them(host: Host, flag: str) -> None:
+    with host.run(*STAGED, flag, "--only", "function"):
+        assert "has no effect" in host.wait_for_error()

@@ -1,0 +1,121 @@
+"""Runs an application's lifespan, which is a context manager around all tasks of a process."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, suppress
+from typing import Final
+
+from z4sql.client.errors import format_error
+from z4sql.client.worker_log import log
+from z4sql.client.workers.health import HealthMonitor
+
+Lifespan = Callable[[], AbstractAsyncContextManager[object] | AbstractContextManager[object]]
+"""A function that returns the context manager to enter around all tasks of a process."""
+
+EXIT_TIMEOUT_S: Final = 10.0
+"""How long a process waits for its lifespan to exit, in seconds."""
+
+
+class LifespanRun:
+    """One run of a lifespan, in one asyncio task on the loop of the async handlers. It is thread-safe.
+
+    Attributes:
+        entered: A future that resolves when tasks can run, or when the lifespan has ended before that.
+        ended: A future that resolves to the lifespan's exception, or to None if it has exited normally.
+    """
+
+    def __init__(self, lifespan: Lifespan, loop: asyncio.AbstractEventLoop) -> None:
+        """Start entering `lifespan` on `loop`."""
+        self.loop = loop
+        self.entered: Future[None] = Future()
+        self.ended: Future[BaseException | None] = Future()
+        for future in (self.entered, self.ended):
+            # A waiter that is canceled must not cancel the future.
+            future.set_running_or_notify_cancel()
+        self._stopped = asyncio.Event()
+        self._task: asyncio.Task[None]
+        loop.call_soon_threadsafe(self._start, lifespan)
+
+    def _start(self, lifespan: Lifespan) -> None:
+        self._task = self.loop.create_task(self._run(lifespan))
+
+    async def _run(self, lifespan: Lifespan) -> None:
+        failure = None
+        try:
+            async with AsyncExitStack() as stack:
+                if isinstance(manager := lifespan(), AbstractAsyncContextManager):
+                    await stack.enter_async_context(manager)
+                else:
+                    stack.enter_context(manager)
+                self.entered.set_result(None)
+                await self._stopped.wait()
+            if not self._stopped.is_set():
+                raise RuntimeError("it exited while the worker was running")
+        except BaseException as error:
+            if not (isinstance(error, asyncio.CancelledError) and self._stopped.is_set()):
+                failure = error
+        self.ended.set_result(failure)
+        if not self.entered.done():
+            self.entered.set_result(None)
+
+    @property
+    def is_stopped(self) -> bool:
+        """True if `stop` has taken effect."""
+        return self._stopped.is_set()
+
+    def stop(self) -> None:
+        """Start to exit the lifespan, or cancel it if it is still being entered."""
+
+        def stop() -> None:
+            self._stopped.set()
+            if not self.entered.done():
+                self._task.cancel()
+
+        with suppress(RuntimeError):  # The loop is closed.
+            # The second step lets a task that was just created start, so that it can report its end.
+            self.loop.call_soon_threadsafe(self.loop.call_soon, stop)
+
+    def report_end(self) -> str:
+        """Log and return why the lifespan has failed or has not ended. Return an empty string otherwise."""
+        problem, error = f"the lifespan did not exit within {EXIT_TIMEOUT_S:g} s", None
+        if self.ended.done():
+            if (error := self.ended.result()) is None:
+                return ""
+            problem = f"the lifespan raised {type(error).__name__}: {format_error(error)}"
+        log.error("lifespan_failed: %s", problem, exc_info=error)
+        return problem
+
+
+class WorkerLifespan:
+    """The lifespan of the worker's own process, whose failure at any time is a failure of the worker."""
+
+    def __init__(self, lifespan: Lifespan, startup_s: float, health: HealthMonitor) -> None:
+        self._run = LifespanRun(lifespan, health.probe.loop)
+        self._startup_s = startup_s
+        self._health = health
+        self._ended = asyncio.wrap_future(self._run.ended)
+
+    async def open(self) -> None:
+        """Wait until the lifespan is entered, and raise `RuntimeError` if it fails or times out."""
+        await asyncio.wait([asyncio.wrap_future(self._run.entered)], timeout=self._startup_s)
+        if self._run.ended.done():
+            raise RuntimeError(f"cannot start the worker: {self._run.report_end()}")
+        if not self._run.entered.done():
+            raise RuntimeError(
+                f"cannot start the worker: the lifespan was not entered within {self._startup_s:g} s; if it "
+                "needs longer, raise --startup-timeout"
+            )
+        self._ended.add_done_callback(lambda _: self._report_end())
+
+    async def close(self) -> None:
+        """Exit the lifespan, or cancel it if it is still being entered."""
+        self._run.stop()
+        if not (await asyncio.wait([self._ended], timeout=EXIT_TIMEOUT_S))[0]:
+            self._report_end()
+
+    def _report_end(self) -> None:
+        if problem := self._run.report_end():
+            self._health.fail(problem)

@@ -71,7 +71,7 @@ class Program:
         flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # As in multiprocessing.
         argv = [sys.executable, "-P", *flags, "-c", _BOOTSTRAP, str(control), self._directory, *self._path]
         os.set_inheritable(control, True)
-        return os.posix_spawn(sys.executable, argv, self._environment)
+        return os.posix_spawn(argv[0], argv, self._environment)
 
     def with_sources(self) -> Program:
         """Return a copy that has the source code of every module that this process has imported."""

@@ -59,7 +59,10 @@ def check_failures(peer: TestCluster, namespace: str, name: str) -> None:
         first, second = (row for row in rows if customer in row["error"])
         for row, expected in ((first, ("KeyError", 1, 1)), (second, ("GatewayError", 2, 2))):
             assert (row["error_type"], row["first_attempt"], row["occurrences"]) == expected
-            assert row["log"].partition(" ")[2] == f"INFO shop: charging {customer} in attempt {expected[1]}"
+            assert [line.partition(" ")[2] for line in row["log"].splitlines()] == [
+                "INFO shop: using ***",
+                f"INFO shop: charging {customer} in attempt {expected[1]}",
+            ]
             assert "in charge\n" in row["traceback"] and "local variable" not in str(row)
             assert "\n" not in row["error"] and row["worker"].endswith("/v7")
         assert peer.client.get(namespace, second["task_id"]).error_fingerprint == second["fingerprint"]

@@ -2,7 +2,16 @@
 
 import logging
 
+
+class MaskingFormatter(logging.Formatter):
+    def format(self, record):
+        return super().format(record).replace("sk_live_4242", "***")
+
+
+handler = logging.StreamHandler()
+handler.setFormatter(MaskingFormatter())
 log = logging.getLogger("shop")
+log.addHandler(handler)
 log.setLevel(logging.INFO)
 log.propagate = False
 
@@ -16,6 +25,7 @@ class GatewayError(Exception):
 
 def charge(customer, attempt):
     secret = "local variable"  # noqa: F841
+    log.info("using %s", "sk_live_4242")
     log.info("charging %s in attempt %d", customer, attempt)
     if customer == "solvent":
         return

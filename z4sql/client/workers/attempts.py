@@ -25,9 +25,9 @@ from z4sql.client.errors import HandlerVerdict, flatten_errors
 from z4sql.client.model import Task
 from z4sql.client.origins import Parent, running_parent
 from z4sql.client.worker_log import log
+from z4sql.client.workers.attempt_logs import AttemptLog, capture_logs
 from z4sql.client.workers.branches import Branch, current_branch
 from z4sql.client.workers.concealment import conceal_error
-from z4sql.client.workers.failures import AttemptLog, capture_logs
 from z4sql.client.workers.steps import StepCipher, StepRunner, StepSink, Suspended
 
 P = ParamSpec("P")

@@ -1,82 +1,25 @@
-"""Captures the log of each attempt, and describes a handler's exception for its nack.
-
-The log is captured by wrapping `logging.Logger.callHandlers`. A log handler would be removed when Celery or
-Django configures logging, would miss loggers that do not propagate, and would disable both
-`logging.basicConfig` and the fallback output to standard error.
-"""
+"""Describes a handler's exception for its nack."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
-import time
 import traceback
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
-from functools import wraps
 from types import TracebackType
 from typing import Any, Final
 
 from z4sql.client.errors import Dead, HandlerVerdict, Retry, Snooze, format_error, validate_delay_s
 from z4sql.client.worker_log import log
+from z4sql.client.workers.attempt_logs import AttemptLog
 from z4sql.client.workers.steps import STEP_NOTE_PREFIX, Sleep
 from z4sql.proto.failures import FailureReport, Frame, compute_fingerprint
 
-_MAX_LINES: Final = 64
-_MAX_LINE_CHARACTERS: Final = 500
 _MAX_CAUSES: Final = 16
 _MAX_STEP_ERROR_CHARACTERS: Final = 1_600
 """The length of a message that leaves space for the name of its step in the stored error."""
 _WORKER_PACKAGES: Final = ("z4sql.client.", "z4sql.app.")
-_FRAMEWORK_LOGGERS: Final = ("z4.", "z4sql.", "celery.app.trace", "django.tasks", "django_tasks")
-"""The loggers that report the start and the outcome of an attempt, which the task stores anyway."""
-
-
-class AttemptLog:
-    """The most recent lines that a handler has logged in one attempt. Any thread may use it."""
-
-    __slots__ = ("_lines",)
-
-    def __init__(self) -> None:
-        self._lines: deque[tuple[float, str, str, str]] = deque(maxlen=_MAX_LINES)
-
-    def add(self, record: logging.LogRecord) -> None:
-        """Add the text of `record`, without retaining its arguments."""
-        # A formatter has usually stored the message, after the application's filters have redacted it.
-        text = getattr(record, "message", None) or record.getMessage()
-        if record.exc_info and (error := record.exc_info[1]) is not None:
-            text = f"{text} ({type(error).__name__}: {format_error(error)})"
-        self._lines.append((record.created, record.levelname, record.name, text[:_MAX_LINE_CHARACTERS]))
-
-    def format(self) -> str:
-        """Return the lines with their times in UTC."""
-        return "\n".join(
-            f"{time.strftime('%H:%M:%S', time.gmtime(at_s))}.{int(at_s % 1 * 1000):03} {level} {name}: {text}"
-            for at_s, level, name, text in self._lines.copy()
-        )
-
-
-_log_finders: list[Callable[[], AttemptLog | None]] = []
-
-
-def capture_logs(find_log: Callable[[], AttemptLog | None]) -> None:
-    """Add each further log record of this process to the log that `find_log` returns, if any."""
-    if not _log_finders:
-        call_handlers = logging.Logger.callHandlers
-
-        @wraps(call_handlers)
-        def call_and_capture(logger: logging.Logger, record: logging.LogRecord) -> None:
-            call_handlers(logger, record)
-            with suppress(Exception):  # Formatting runs the application's code.
-                for find in () if record.name.startswith(_FRAMEWORK_LOGGERS) else _log_finders:
-                    if (log := find()) is not None:
-                        log.add(record)
-
-        logging.Logger.callHandlers = call_and_capture  # type: ignore[method-assign,assignment]  # see above
-    if find_log not in _log_finders:
-        _log_finders.append(find_log)
 
 
 def report_failure(

@@ -20,7 +20,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.failures import NO_REPORT, FailureReport
 
 if TYPE_CHECKING:
-    from z4sql.client.workers.failures import AttemptLog
+    from z4sql.client.workers.attempt_logs import AttemptLog
 
 FAILURE: Final = "z4_failure"
 """The attribute of a task's request or of an ``ExceptionInfo`` that holds the `Failure`."""
@@ -56,7 +56,7 @@ class Failure(NamedTuple):
 
 def observe_failures(*, capture_log: bool) -> None:
     """Attach a `Failure` to the outcome of each task that fails in this process or in its future children."""
-    from z4sql.client.workers.failures import capture_logs
+    from z4sql.client.workers.attempt_logs import capture_logs
 
     task_failure.connect(_on_task_failure)
     task_retry.connect(_on_task_retry)
@@ -67,7 +67,7 @@ def observe_failures(*, capture_log: bool) -> None:
 def _find_log() -> AttemptLog | None:
     if (task := get_current_worker_task()) is None:
         return None
-    from z4sql.client.workers.failures import AttemptLog
+    from z4sql.client.workers.attempt_logs import AttemptLog
 
     log: AttemptLog = task.request.get(_LOG) or vars(task.request).setdefault(_LOG, AttemptLog())
     return log

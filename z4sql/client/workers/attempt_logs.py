@@ -1,0 +1,125 @@
+"""Captures the lines that the application's log handlers write during an attempt.
+
+Only written text is captured, because it has passed the application's levels, filters and formatters. Running
+the filters again would disturb those that count or sample.
+
+The log is captured by wrapping `logging.Logger.callHandlers` and `logging.StreamHandler.emit`. A log handler
+would be removed when Celery or Django configures logging, would miss loggers that do not propagate, and would
+disable both `logging.basicConfig` and the fallback output to standard error.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import wraps
+from typing import Any, Final
+
+from z4sql.client.errors import format_error
+
+_MAX_LINES: Final = 64
+_MAX_LINE_CHARACTERS: Final = 500
+_FRAMEWORK_LOGGERS: Final = ("z4.", "z4sql.", "celery.app.trace", "django.tasks", "django_tasks")
+"""The loggers that report the start and the outcome of an attempt, which the task stores anyway."""
+_written: ContextVar[dict[logging.Handler, str] | None] = ContextVar("written", default=None)
+"""The text that each handler has written for the record that is being captured."""
+
+
+class AttemptLog:
+    """The most recent lines that a handler has logged in one attempt. Any thread may use it."""
+
+    __slots__ = ("_lines",)
+
+    def __init__(self) -> None:
+        self._lines: deque[tuple[float, str, str, str]] = deque(maxlen=_MAX_LINES)
+
+    def add(self, record: logging.LogRecord, text: str) -> None:
+        """Add `text` with the time, the level and the logger's name of `record`."""
+        self._lines.append((record.created, record.levelname, record.name, text[:_MAX_LINE_CHARACTERS]))
+
+    def format(self) -> str:
+        """Return the lines with their times in UTC."""
+        return "\n".join(
+            f"{time.strftime('%H:%M:%S', time.gmtime(at_s))}.{int(at_s % 1 * 1000):03} {level} {name}: {text}"
+            for at_s, level, name, text in self._lines.copy()
+        )
+
+
+class _ObservedHandler:
+    """Stands in for a handler in `logging.StreamHandler.emit`, and records the text that it writes."""
+
+    def __init__(self, handler: logging.Handler, written: dict[logging.Handler, str]) -> None:
+        self._handler = handler
+        self._written = written
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._handler, name)
+
+    def format(self, record: logging.LogRecord) -> str:
+        text = self._written[self._handler] = self._handler.format(record)
+        return text
+
+
+_log_finders: list[Callable[[], AttemptLog | None]] = []
+
+
+def capture_logs(find_log: Callable[[], AttemptLog | None]) -> None:
+    """Add each further line of this process's log to the log that `find_log` returns, if any."""
+    if not _log_finders:
+        _wrap_logging()
+    if find_log not in _log_finders:
+        _log_finders.append(find_log)
+
+
+def _wrap_logging() -> None:
+    call_handlers, emit = logging.Logger.callHandlers, logging.StreamHandler.emit
+
+    @wraps(emit)
+    def emit_and_observe(handler: Any, record: logging.LogRecord) -> None:
+        written = _written.get()
+        observed: Any = handler if written is None else _ObservedHandler(handler, written)
+        emit(observed, record)
+
+    @wraps(call_handlers)
+    def call_and_capture(logger: logging.Logger, record: logging.LogRecord) -> None:
+        written: dict[logging.Handler, str] = {}
+        token = _written.set(written)
+        try:
+            call_handlers(logger, record)
+        finally:
+            _written.reset(token)
+        with suppress(Exception):  # Formatting an exception runs the application's code.
+            for find in () if record.name.startswith(_FRAMEWORK_LOGGERS) else _log_finders:
+                if (log := find()) is not None and (text := _select_text(logger, record, written)):
+                    log.add(record, text)
+
+    logging.StreamHandler.emit = emit_and_observe  # type: ignore[method-assign,assignment]  # see above
+    logging.Logger.callHandlers = call_and_capture  # type: ignore[method-assign,assignment]  # see above
+
+
+def _select_text(
+    logger: logging.Logger, record: logging.LogRecord, written: Mapping[logging.Handler, str]
+) -> str:
+    """Return a text that every handler of the record's level has written, or an empty string."""
+    handlers = list(logger.handlers)
+    while logger.propagate and logger.parent is not None:
+        logger = logger.parent
+        handlers += logger.handlers
+    selected = (handler for handler in handlers if record.levelno >= handler.level)
+    silent = [one for one in selected if one not in written and not isinstance(one, logging.NullHandler)]
+    if silent and not any(isinstance(handler, logging.StreamHandler) for handler in silent):
+        return f"(omitted because z4 cannot see what {type(silent[0]).__name__} writes)"
+    if silent or not (texts := set(written.values())):
+        return ""
+    message: str = getattr(record, "message", "")
+    if not (message and all(message in text for text in texts)):
+        return texts.pop() if len(texts) == 1 else "(omitted because the log handlers write different texts)"
+    if record.exc_info and (error := record.exc_info[1]) is not None:
+        summary = f"{type(error).__name__}: {format_error(error)}"
+        if all(summary in text for text in texts):
+            return f"{message} ({summary})"
+    return message

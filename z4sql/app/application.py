@@ -359,8 +359,9 @@ class App:
             them, so the result is None if the cluster denies access.
         """
         declared = {namespace: function.policy for namespace, function in self.functions.items()}
+        # The request ID fixes the nonce, so that every worker declares the same sealed payload.
         payloads = {
-            namespace: function.seal_schedule()
+            namespace: function.using(request_id="schedule").prepare().task.payload
             for namespace, function in self.functions.items()
             if function.encrypted and SCHEDULE_OPTIONS.intersection(function.policy)
         }

@@ -32,8 +32,8 @@ _PREFIX: Final = b"z4enc:2:"
 LEGACY_PREFIX: Final = b"z4enc:1:"
 _MEMBER_SUFFIX: Final = ":encrypted"
 _MEMBER_MARKER: Final = f'{_MEMBER_SUFFIX}"'.encode()
-_OUTBOX_PREFIX: Final = "outbox "
-"""The start of the unique key that the relay of an outbox adds. A relay has no encryption key."""
+_ADDED_KEY_PREFIXES: Final = ("outbox ", "schedule ")
+"""The starts of the unique keys that an outbox relay or a schedule adds to a call that is already sealed."""
 _PLAIN_CALL: Final = bytes(16)
 _NONCE_BYTES: Final = 12
 _KEY_BYTES: Final = (32, 48, 64)
@@ -117,7 +117,8 @@ class Keyring:
     def seal(self, task: NewTask, payload: bytes, names: Collection[str], key_id: str = "") -> bytes:
         """Return the plain `payload` of `task` with the arguments `names` encrypted. See `encrypt`."""
         members = json.loads(payload)
-        secret = to_json({name: members.pop(name) for name in sorted(names) if name in members})
+        # The note about an argument's types, which is the member NAME:types, also describes its content.
+        secret = to_json({key: members.pop(key) for key in list(members) if key.partition(":")[0] in names})
         head = to_json(members | {",".join(sorted(names)) + _MEMBER_SUFFIX: ""}).removesuffix(b'"}')
         context = task.namespace, "arguments", task.unique_key or "", head.decode("latin-1")
         return head + self.encrypt(secret, context, task.request_id, key_id) + b'"}'
@@ -134,7 +135,7 @@ class Keyring:
         if _find_seal(task.payload):
             head, prefix, tail = task.payload.rpartition(_PREFIX)
             data, unique_key, opened = prefix + tail[:-2], task.unique_key or "", b""
-            if unique_key.startswith(_OUTBOX_PREFIX):
+            if unique_key.startswith(_ADDED_KEY_PREFIXES):
                 with suppress(ValueError):
                     opened = self.decrypt(data, (task.namespace, "arguments", "", head.decode("latin-1")))
             context = task.namespace, "arguments", unique_key, head.decode("latin-1")

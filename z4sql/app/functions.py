@@ -320,11 +320,6 @@ class TaskFunction(Generic[P, CallT, ResultT]):
             task = replace(task, metadata=dict(task.metadata))
         return PreparedTask(self, task, self._app.store)
 
-    def seal_schedule(self) -> bytes:
-        """Return the sealed payload of the function's schedule, which is the same in every process."""
-        unique_key = f"schedule {self.namespace}" if self.policy.get("overlap") == "skip" else ""
-        return self.using(request_id="schedule", unique_key=unique_key)._prepare((), {}).task.payload
-
     def reencrypt(self, task: NewTask) -> Iterator[NewTask]:
         """Yield a prepared task as it would be encrypted with each of the application's other keys."""
         keyring = self._app.keyring

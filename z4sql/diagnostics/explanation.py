@@ -43,6 +43,8 @@ def explain(
         history: The changes that may have affected the task, oldest first.
     """
     lines, remedy = _explain_state(task, namespace, now, consumers)
+    if task.failures and b':encrypted":"z4enc:2:' in task.payload:
+        lines.append("The task has encrypted values, so its failures have no exception messages and no log.")
     return Explanation(
         [*lines, *explain_changes(task, history, now), *explain_wait(task, history, now)], remedy
     )

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from z4sql.proto.fields import FINGERPRINT_BYTES, MAX_LOG_BYTES, MAX_NAME_BYTES, MAX_TRACEBACK_BYTES
 
 FINGERPRINT: Final = re.compile(f"[0-9a-f]{{{FINGERPRINT_BYTES}}}")
-OMITTED_TEXT: Final = "the message and the log are omitted because the task has confidential values"
+OMITTED_TEXT: Final = "the message and the log are omitted because they may reveal encrypted or secret data"
 """The text that a worker stores in place of each message if a task has encrypted values."""
 _MAX_MESSAGE_CHARACTERS: Final = 300
 _TYPES_WITHOUT_EXCEPTION: Final = {

@@ -240,7 +240,7 @@ async def test_stored_failure_is_the_same_for_every_secret(
 async def test_consumer_cannot_forge_or_move_steps_and_sleeps(shop: Shop) -> None:
     (donor,) = await shop.work(shop.transfer.enqueue(SECRET))
     source, target, review = donor.steps
-    assert review.name.startswith("review #") and "of" not in source.value.rpartition(":")[0]
+    assert review.name.startswith("review #") and source.value.startswith("z4enc:2:")
     forgeries: list[Callable[[BlockingDelivery], object]] = [
         lambda delivery: delivery.store_step("target", '"eve"'),
         lambda delivery: delivery.store_step("target", ""),
@@ -294,6 +294,29 @@ async def test_steps_of_a_task_are_valid_only_under_their_name_and_for_their_cal
         assert handle.wait() == f"source of {SECRET} to target of {SECRET}"
     else:
         assert is_rejected(task) and shop.calls == [(SECRET,)]
+
+
+async def test_stored_failure_of_a_step_is_encrypted_and_cannot_be_forged(shop: Shop) -> None:
+    def pay(token: str) -> str:
+        try:
+            return str(current_attempt().step("card", int, token))
+        except ValueError as error:
+            current_attempt().sleep("grace", DAY_S)
+            return str(error)
+
+    function = shop.app.task(encrypt=["token", "return"])(pay)
+    unprotected = shop.app.task(name="unprotected")(pay)
+    donor, plain = await shop.work(handle := function.enqueue(SECRET), unprotected.enqueue(SECRET))
+    assert SECRET in repr(plain.steps) and SECRET not in repr(donor)
+    victims = []
+    for task in (donor, plain):
+        victims.append(victim := function.using(priority=len(victims)).enqueue("7"))
+        with shop.intercept(victim) as delivery:
+            delivery.store_step("card", task.steps[0].value)
+            delivery.release()
+    shop.producer.run_now(handle.namespace, handle.id)
+    _, *attacked = await shop.work(handle, *victims)
+    assert SECRET in handle.wait() and all(map(is_rejected, attacked))
 
 
 @pytest.mark.parametrize("name", ["send", "report"])

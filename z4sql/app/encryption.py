@@ -117,8 +117,7 @@ class Keyring:
     def seal(self, task: NewTask, payload: bytes, names: Collection[str], key_id: str = "") -> bytes:
         """Return the plain `payload` of `task` with the arguments `names` encrypted. See `encrypt`."""
         members = json.loads(payload)
-        # The note about an argument's types, which is the member NAME:types, also describes its content.
-        secret = to_json({key: members.pop(key) for key in list(members) if key.partition(":")[0] in names})
+        secret = to_json({name: members.pop(name) for name in sorted(names) if name in members})
         head = to_json(members | {",".join(sorted(names)) + _MEMBER_SUFFIX: ""}).removesuffix(b'"}')
         context = task.namespace, "arguments", task.unique_key or "", head.decode("latin-1")
         return head + self.encrypt(secret, context, task.request_id, key_id) + b'"}'

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import linecache
 import logging
+import os
 import random
 import time
 from base64 import b64decode
@@ -74,7 +75,7 @@ def capture_webp(page: Page) -> bytes:
 
 
 def main() -> None:
-    logging.basicConfig(level=logging.INFO, handlers=[logging.NullHandler()])
+    logging.basicConfig(level=logging.INFO, filename=os.devnull)
     with TestCluster(timeout_s=120) as cluster:
 
         def use_cluster_time(record: logging.LogRecord) -> bool:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import threading
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
@@ -89,7 +90,7 @@ def start(endpoints: Sequence[str], historical_namespaces: Sequence[str] = ()) -
     """
     # The failures are intentional, so their logs belong in z4 and not on the terminal.
     logging.getLogger("z4.worker").setLevel(logging.CRITICAL)
-    _log.addHandler(logging.NullHandler())
+    _log.addHandler(logging.FileHandler(os.devnull))  # A failure stores only lines that a handler writes.
     _log.setLevel(logging.INFO)
     workers = {name: _Airline(endpoints, release) for name, release in _RELEASES.items()}
     airline = next(iter(workers.values()))

@@ -133,6 +133,7 @@ def test_exported_and_delivered_tasks_show_every_option() -> None:
 
 
 def test_other_workers_offer_every_option() -> None:
+    child_options = ("lifespan", "startup_s", "max_tasks_per_process", "max_memory_per_process", "program")
     check(
         WORKER,
         list_flags("consume"),
@@ -153,6 +154,7 @@ def test_other_workers_offer_every_option() -> None:
             "middleware": "a shell command can wrap the program",
             "cleanup_s": "a canceled program is killed after a fixed time",
             **dict.fromkeys(("health_port", "max_abandoned", "stall_s"), "a hung program is killed"),
+            **dict.fromkeys(child_options, "each task starts a new program"),
             "declared": "the namespaces come from the command line",
         },
     )
@@ -170,6 +172,7 @@ def test_other_workers_offer_every_option() -> None:
             "process": "JavaScript cannot fork a running program",
             "timeout_s": "the worker makes no calls for the application",
             **dict.fromkeys(("health_port", "max_abandoned", "stall_s"), "only Python workers offer it"),
+            **dict.fromkeys(child_options, "handlers run in the program that starts the worker"),
             "declared": "exists for typed tasks and Django",
         },
     )

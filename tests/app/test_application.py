@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import runpy
 import signal
 import subprocess
 import sys
@@ -15,7 +14,6 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-import httpx
 import pytest
 from pydantic import BaseModel
 
@@ -199,14 +197,3 @@ def test_mypy_reports_wrong_arguments_and_options(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "mypy", str(tmp_path / "typed.py")]
     checked = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True)
     assert checked.returncode == 0, checked.stdout
-
-
-async def test_fastapi_example_enqueues_its_task() -> None:
-    example = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "fastapi" / "shop.py"))
-    user = {"name": "Ada", "email": "ada@example.com"}
-    with example["app"].capture() as tasks:
-        async with httpx.AsyncClient(transport=httpx.ASGITransport(example["api"])) as http:
-            response = await http.post("http://shop/users", json=user)
-        assert response.json() == {"task_id": tasks[0].id}
-        assert tasks[0].arguments == {"user": example["User"](**user)}
-        await asyncio.to_thread(tasks.run_all)

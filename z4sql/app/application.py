@@ -6,22 +6,34 @@ import asyncio
 import inspect
 import logging
 import re
-import sys
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    ExitStack,
+    contextmanager,
+    nullcontext,
+)
 from datetime import timedelta
 from functools import partial
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
 from z4sql.app import policies
 from z4sql.app.capture import CapturedTasks, MemoryStore
 from z4sql.app.cluster_store import ClusterStore
 from z4sql.app.encryption import Keyring
+from z4sql.app.enqueue_hooks import EnqueueHook, check_enqueue_hooks
 from z4sql.app.functions import TaskFunction, TaskStore
 from z4sql.app.policies import DURATION_OPTIONS, SCHEDULE_OPTIONS, PolicyReconciler, TaskPolicy
 from z4sql.client import AccessDenied, Client, Task, Tls, TokenFile, Z4Error
+from z4sql.client.hook_checks import (
+    check_manager_factory,
+    check_middleware,
+    find_manager_decorator,
+    is_generator,
+    read_signature,
+)
 from z4sql.client.model import to_timedelta
 from z4sql.client.origins import Parent, running_parent
 
@@ -68,6 +80,7 @@ class App:
         scope: The pattern of its namespaces, within which its tasks share groups and batches.
         functions: The registered functions, by namespace.
         keyring: The encryption keys.
+        on_enqueue: The functions that add metadata to each new task.
     """
 
     def __init__(
@@ -79,6 +92,7 @@ class App:
         tls: Tls | Literal[False] | None = None,
         middleware: Sequence[Middleware] = (),
         lifespan: Callable[[Any], AbstractAsyncContextManager[object]] | None = None,
+        on_enqueue: Sequence[EnqueueHook] = (),
         release: str = "",
         inherit_metadata: Sequence[str] = (),
         encryption_keys: Mapping[str, bytes | str] | None = None,
@@ -95,6 +109,8 @@ class App:
             lifespan: A function that takes the application and returns an async context manager, as in
                 FastAPI (default: none). Each process that runs functions enters it on the loop of the async
                 functions before its first task, and exits it after the last.
+            on_enqueue: Functions that add strings to the metadata of each new task, which they receive as a
+                dictionary (default: none). They run in order, in the context of the code that enqueues.
             release: The version of the application, which SQL and the console show after the name of each
                 worker (default: ``Z4_APP_RELEASE``, or else none).
             inherit_metadata: The metadata keys that are copied from a running task to the tasks that its
@@ -105,12 +121,17 @@ class App:
 
         Raises:
             ValueError: `name` or a key is invalid.
-            TypeError: `inherit_metadata` is a single string, or `encryption_keys` is not a mapping.
+            TypeError: `inherit_metadata` is a single string, `encryption_keys` is not a mapping, or a
+                function in `middleware`, `lifespan` or `on_enqueue` has the wrong parameters or kind.
         """
         if isinstance(inherit_metadata, str):
             raise TypeError(f"inherit_metadata: must be a list of keys, such as [{inherit_metadata!r}]")
         if not re.fullmatch(r"[\w-]+", name):
             raise ValueError(f"name: must consist of letters, digits, hyphens and underscores, got {name!r}")
+        if lifespan is not None:
+            check_manager_factory("lifespan", lifespan, "app")
+        middleware = check_middleware(middleware)
+        self.on_enqueue = check_enqueue_hooks(on_enqueue)
         self.name = name
         self.scope = f"{name}.*"
         self.functions: dict[str, TaskFunction[..., Any, Any]] = {}
@@ -119,7 +140,7 @@ class App:
         self._release = release
         self._lifespan = None if lifespan is None else partial(lifespan, self)
         self._inherited_keys = tuple(inherit_metadata)
-        self._middleware = (self._inherit_metadata, *middleware) if inherit_metadata else tuple(middleware)
+        self._middleware = (self._inherit_metadata, *middleware) if inherit_metadata else middleware
         self._cluster = ClusterStore({"endpoints": endpoints, "token": token, "tls": tls})
         self.store: TaskStore = self._cluster
 
@@ -236,12 +257,12 @@ class App:
         Yields:
             The list of captured tasks, which can also run them.
         """
-        memory = MemoryStore(self._middleware)
-        previous, self.store = self.store, memory
-        try:
+        from z4sql.app.captured_lifespan import CapturedLifespan
+
+        with ExitStack() as stack:
+            stack.callback(setattr, self, "store", self.store)
+            self.store = memory = MemoryStore(self._middleware, CapturedLifespan(self._lifespan, stack))
             yield memory.tasks
-        finally:
-            self.store = previous
 
     async def run_worker(
         self,
@@ -323,6 +344,11 @@ class App:
         for namespace in sorted(selected):
             function = self.functions[namespace]
             function.serializer  # noqa: B018 - Report invalid annotations now, and not in the first attempt.
+            if function.encrypted and not self.keyring.key_ids:
+                raise ValueError(
+                    f"cannot run {namespace} without a key; pass encryption_keys to App, or use --only to "
+                    "select other tasks"
+                )
             pools[function.is_async, function.runs_in_process].extend((namespace, *function.aliases))
         from z4sql.client import Worker
 
@@ -389,7 +415,9 @@ async def _keep_reconciling(reconciler: PolicyReconciler) -> None:
 
 
 def _check_function(function: Callable[..., Any], namespace: str, policy: TaskPolicy) -> None:
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+    if not callable(function):
+        raise TypeError(f"{namespace} must be a function, got {function!r}")
+    if is_generator(function) or find_manager_decorator(function):
         raise TypeError(f"{namespace} must not be a generator function, because its body would never run")
     # Since Python 3.14, `inspect.signature` would evaluate annotations whose types may not exist yet.
     plain = inspect.unwrap(function, stop=inspect.ismethod)
@@ -413,10 +441,6 @@ def _check_encrypted(function: Callable[..., Any], namespace: str, names: Sequen
         raise TypeError(f"encrypt of {namespace}: must be a list of parameter names, got {names!r}")
     if not names:
         return
-    options: dict[str, Any] = {}
-    if sys.version_info >= (3, 14):
-        # The annotations may name types that do not exist yet.
-        options["annotation_format"] = import_module("annotationlib").Format.FORWARDREF
-    known = [*inspect.signature(function, **options).parameters, "return"]
+    known = [*read_signature(function).parameters, "return"]
     if unknown := set(names).difference(known):
         raise TypeError(f"encrypt of {namespace}: unknown name {min(unknown)!r}; use {', '.join(known)}")

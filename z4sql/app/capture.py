@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from contextvars import Context, copy_context
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from z4sql.app.functions import TaskFunction
@@ -32,12 +33,13 @@ from z4sql.client import (
 )
 from z4sql.client.errors import invalid
 from z4sql.client.model import to_timedelta
-from z4sql.client.origins import find_origin
+from z4sql.client.origins import add_origin
 from z4sql.proto import z4_pb2 as pb
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
+    from z4sql.app.captured_lifespan import CapturedLifespan
     from z4sql.client.errors import HandlerVerdict
     from z4sql.client.workers.attempts import Middleware, WrappedHandler
     from z4sql.client.workers.steps import NewStep
@@ -73,11 +75,17 @@ class CapturedTask:
     """
 
     def __init__(
-        self, task_id: str, function: TaskFunction[..., Any, Any], options: NewTask, handler: WrappedHandler
+        self,
+        task_id: str,
+        function: TaskFunction[..., Any, Any],
+        options: NewTask,
+        handler: WrappedHandler,
+        lifespan: CapturedLifespan,
     ) -> None:
         self.id = task_id
         self.function = function
         self._handler = handler
+        self._lifespan = lifespan
         self._reset(options)
 
     def _reset(self, options: NewTask) -> None:
@@ -89,7 +97,8 @@ class CapturedTask:
         self.steps: list[Step] = []
         self._wake_at: datetime | None = None
         self._attempts = 0
-        self._origin = find_origin(options.metadata)
+        request = add_origin(options.to_request())
+        self._origin = {**request.origin, **request.metadata}
         self._created_at = datetime.now(UTC)
         self._batch_result: pb.BatchResult | None = None
 
@@ -108,22 +117,36 @@ class CapturedTask:
             The function's return value, after its conversion to JSON and back. If the task starts to sleep,
             the result is None, and the next run continues after the sleep.
         """
-        if self.function.is_async:
-            return asyncio.run(self.run_async())
-        with self._attempt() as (task, context):
-            result = context.run(self._handler, task)
-            if inspect.iscoroutine(result):
-                with asyncio.Runner() as runner:
-                    result = runner.run(result, context=context)
-            return self._finish(result)
+        from z4sql.client.workers.handlers import start_awaiting, unwrap_outcome
+
+        with self._lifespan.enter() as loop:
+            is_remote = loop not in (None, asyncio._get_running_loop())
+            if self.function.is_async and not is_remote:
+                return asyncio.run(self.run_async())
+            with self._attempt(loop) as (task, context):
+                result = context.run(self._handler, task)
+                if inspect.iscoroutine(result) and loop is not None and is_remote:
+                    result = unwrap_outcome(start_awaiting(result, loop, context).result())
+                elif inspect.iscoroutine(result):
+                    with asyncio.Runner() as runner:
+                        result = runner.run(result, context=context)
+                return self._finish(result)
 
     async def run_async(self) -> Any:
         """Run one attempt asynchronously, and return the function's return value. See `run`."""
-        with self._attempt() as (task, context):
-            result = context.run(self._handler, task)
-            if inspect.iscoroutine(result):
-                result = await asyncio.create_task(result, context=context)
-            return self._finish(result)
+        from z4sql.client.workers.handlers import start_awaiting, unwrap_outcome
+
+        async with self._lifespan.enter_async() as loop:
+            with self._attempt(loop) as (task, context):
+                if loop is None or self.function.is_async:
+                    result = context.run(self._handler, task)
+                else:
+                    # The function may wait for something that the lifespan runs on this loop.
+                    result = await asyncio.to_thread(context.run, self._handler, task)
+                if inspect.iscoroutine(result):
+                    started = start_awaiting(result, loop or asyncio.get_running_loop(), context)
+                    result = unwrap_outcome(await asyncio.wrap_future(started))
+                return self._finish(result)
 
     def to_task(self) -> Task:
         """Convert this captured task to the `Task` that `TaskHandle.get` and `current_attempt` expose."""
@@ -166,7 +189,8 @@ class CapturedTask:
         return self._is_unfinished or (self.state in ("done", "dead") and is_reserved)
 
     @contextmanager
-    def _attempt(self) -> Iterator[tuple[Task, Context]]:
+    def _attempt(self, loop: asyncio.AbstractEventLoop | None) -> Iterator[tuple[Task, Context]]:
+        from z4sql.client.workers.async_middleware import async_handler_loop
         from z4sql.client.workers.attempts import Attempt, running_attempt
         from z4sql.client.workers.failures import describe_error
         from z4sql.client.workers.steps import Sleep
@@ -176,6 +200,7 @@ class CapturedTask:
         task, context = self.to_task(), copy_context()
         attempt = Attempt(task, step_sink=_StepRecorder(self.steps, self._attempts))
         context.run(running_attempt.set, attempt)
+        context.run(async_handler_loop.set, loop)
         try:
             yield task, context
         except Sleep as sleep:
@@ -214,6 +239,11 @@ class CapturedTasks(list[CapturedTask]):
     _write_count = 0
     """The number of tasks that were added or replaced."""
 
+    def __init__(self, lifespan: CapturedLifespan) -> None:
+        """Create an empty list, whose tasks run inside `lifespan`."""
+        super().__init__()
+        self._lifespan = lifespan
+
     def run_all(self) -> None:
         """Run every scheduled task once, including those that the tasks enqueue."""
         for task in self._iterate_runnable():
@@ -221,8 +251,13 @@ class CapturedTasks(list[CapturedTask]):
 
     async def run_all_async(self) -> None:
         """Run every scheduled task once. This is the async form of `run_all`."""
-        for task in self._iterate_runnable():
-            await task.run_async()
+        await self._run_async(self._iterate_runnable())
+
+    async def _run_async(self, tasks: Iterator[CapturedTask]) -> None:
+        if (first := next(tasks, None)) is not None:
+            async with self._lifespan.enter_async():
+                for task in chain([first], tasks):
+                    await task.run_async()
 
     def _iterate_runnable(self, goal: CapturedTask | None = None) -> Iterator[CapturedTask]:
         """Yield each scheduled task once, in the order in which a cluster would start them.
@@ -275,8 +310,8 @@ class CapturedTasks(list[CapturedTask]):
 class MemoryStore:
     """A `TaskStore` for tests, which records tasks in memory instead of sending them to a cluster."""
 
-    def __init__(self, middleware: Sequence[Middleware]) -> None:
-        self.tasks = CapturedTasks()
+    def __init__(self, middleware: Sequence[Middleware], lifespan: CapturedLifespan) -> None:
+        self.tasks = CapturedTasks(lifespan)
         self._by_id: dict[str, CapturedTask] = {}
         self._by_unique_key: dict[tuple[str, str], CapturedTask] = {}
         self._by_request_id: dict[tuple[str, str], tuple[NewTask, str]] = {}
@@ -314,7 +349,7 @@ class MemoryStore:
         handler = WrappedHandler(
             function.handle_async if function.is_async else function.handle, self._middleware, None
         )
-        captured = CapturedTask(uuid.uuid4().hex, function, task, handler)
+        captured = CapturedTask(uuid.uuid4().hex, function, task, handler, self.tasks._lifespan)
         self._by_id[captured.id] = captured
         if task.unique_key:
             self._by_unique_key[task.namespace, task.unique_key] = captured
@@ -358,8 +393,7 @@ class MemoryStore:
     async def wait_async(self, namespace: str, task_id: str, timeout_s: float | None) -> bytes:
         """Run a task like `wait`, but on the caller's event loop, and return its encoded result."""
         goal = self._find(namespace, task_id)
-        for task in self.tasks._iterate_runnable(goal):
-            await task.run_async()
+        await self.tasks._run_async(self.tasks._iterate_runnable(goal))
         return _get_result(goal)
 
     def _find(self, namespace: str, task_id: str) -> CapturedTask:

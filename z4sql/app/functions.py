@@ -13,9 +13,11 @@ from functools import cached_property, update_wrapper
 from typing import Any, Generic, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, cast
 
 from z4sql.app.encryption import LEGACY_PREFIX, Keyring, TaskCipher, identify_call, is_encrypted
+from z4sql.app.enqueue_hooks import EnqueueHook, apply_enqueue_hooks
 from z4sql.app.policies import TaskPolicy
 from z4sql.client import Conflict, Dead, NewTask, NotFound, Task
 from z4sql.client.errors import PublicText
+from z4sql.client.hook_checks import is_async
 from z4sql.client.model import to_timedelta
 from z4sql.client.origins import find_origin
 from z4sql.client.serialization import Serializer
@@ -80,6 +82,7 @@ class StoreOwner(Protocol):
     store: TaskStore
     scope: str
     keyring: Keyring
+    on_enqueue: tuple[EnqueueHook, ...]
 
 
 @dataclass(frozen=True)
@@ -218,7 +221,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         self.aliases: tuple[str, ...] = ()
         self.encrypted: frozenset[str] = frozenset()
         self.policy = policy
-        self.is_async = inspect.iscoroutinefunction(function)
+        self.is_async = is_async(function)
         self.runs_in_process = process
         self._app = app
         self._function = function
@@ -318,6 +321,8 @@ class TaskFunction(Generic[P, CallT, ResultT]):
             task = replace(task, scope=self._app.scope)
         if "metadata" in self._options and isinstance(task.metadata, Mapping):
             task = replace(task, metadata=dict(task.metadata))
+        if self._app.on_enqueue:
+            task = apply_enqueue_hooks(self._app.on_enqueue, task)
         return PreparedTask(self, task, self._app.store)
 
     def reencrypt(self, task: NewTask) -> Iterator[NewTask]:
@@ -377,9 +382,15 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         return await self._encode_awaited(task, running, names)
 
     async def _encode_awaited(self, task: Task, running: Awaitable[object], names: frozenset[str]) -> bytes:
-        return self._encode_result(task, await running, names)
+        while inspect.iscoroutine(result := await running):
+            running = result  # An async decorator has returned the call without awaiting it.
+        return self._encode_result(task, result, names)
 
     def _encode_result(self, task: Task, result: object, names: frozenset[str]) -> bytes:
+        if inspect.isgenerator(result) or inspect.isasyncgen(result):
+            from z4sql.client.workers.attempts import check_has_run
+
+            check_has_run(self._function, result)
         try:
             data = self.serializer.encode_result(result)
         except (TypeError, ValueError) as error:

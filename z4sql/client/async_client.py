@@ -196,7 +196,15 @@ class AsyncClient:
             OutcomeUnknown: The task may have been created. Retry with the same `request_id`.
         """
         task = NewTask(
-            *(namespace, deliver_at, delay, metadata or {}, payload, request_id, expire_at),
+            *(
+                namespace,
+                deliver_at,
+                delay,
+                {} if metadata is None else metadata,
+                payload,
+                request_id,
+                expire_at,
+            ),
             priority=priority,
             group=group,
             limit_key=limit_key,

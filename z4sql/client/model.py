@@ -21,6 +21,7 @@ from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from z4sql.client.errors import invalid
+from z4sql.client.origins import MetadataWithOrigin
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import (
     MAX_METADATA_BYTES,
@@ -126,6 +127,8 @@ class NewTask:
             on_existing="" if self.on_existing == "skip" else self.on_existing,
             **options,
         )
+        if type(self.metadata) is MetadataWithOrigin:
+            request.origin.update(self.metadata.origin)
         if self.unique_for is not None:
             request.unique_for_ms = to_ms(self.unique_for, "unique_for")
         if self.delay is not None:

@@ -10,7 +10,7 @@ import json
 import os
 import socket
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final, NamedTuple
@@ -39,21 +39,31 @@ class Parent(NamedTuple):
     inherited_keys: Sequence[str] = ()
 
 
+class MetadataWithOrigin(dict[str, str]):
+    """The metadata of a new task, with further entries that are sent as a part of its origin."""
+
+    def __init__(
+        self, metadata: Mapping[str, str] | Iterable[tuple[str, str]], origin: Mapping[str, str] | None = None
+    ) -> None:
+        super().__init__(metadata)
+        self.origin = origin or {}
+
+
 running_parent: ContextVar[Parent | None] = ContextVar("running_parent", default=None)
 """The task whose handler is running in a `Worker`."""
 parent_finders: list[Callable[[], Parent | None]] = [running_parent.get]
 """The functions that return the running task. A framework that has its own worker adds one."""
-_is_enabled: ContextVar[bool] = ContextVar("is_origin_enabled", default=True)
+is_origin_enabled: ContextVar[bool] = ContextVar("is_origin_enabled", default=True)
 
 
 @contextmanager
 def without_origin() -> Iterator[None]:
-    """Create tasks without a parent, inherited metadata or trace context inside this context."""
-    previous = _is_enabled.set(False)
+    """Create tasks without a parent, inherited metadata, trace context or ``on_enqueue`` in this context."""
+    previous = is_origin_enabled.set(False)
     try:
         yield
     finally:
-        _is_enabled.reset(previous)
+        is_origin_enabled.reset(previous)
 
 
 def find_origin(metadata: Mapping[str, str]) -> dict[str, str]:
@@ -66,7 +76,7 @@ def find_origin(metadata: Mapping[str, str]) -> dict[str, str]:
         The pairs to add to `metadata`. The result is empty if they would exceed a limit on metadata.
     """
     origin: dict[str, str] = {}
-    if not _is_enabled.get():
+    if not is_origin_enabled.get():
         return origin
     for find_parent in parent_finders:
         if (parent := find_parent()) is not None:
@@ -95,7 +105,7 @@ def add_origin(request: pb.CreateTaskRequest) -> pb.CreateTaskRequest:
     A request ID that the application has chosen may be repeated from another task or trace. The origin is
     then sent in a separate field, which the leader ignores when it compares the two requests.
     """
-    if origin := find_origin(request.metadata):
+    if origin := find_origin({**request.origin, **request.metadata} if request.origin else request.metadata):
         (request.origin if request.request_id else request.metadata).update(origin)
     return request
 

@@ -13,7 +13,6 @@ from pathlib import Path
 
 from z4sql.app import App
 
-ROLE = "child" if os.getsid(0) == os.getppid() != int(os.environ["TEST_PID"]) else "worker"
 loops: list[asyncio.AbstractEventLoop] = []
 leaked: list[bytes] = []
 
@@ -24,7 +23,8 @@ def record(stage: str) -> None:
 
 
 async def disturb(stage: str) -> None:
-    while (path := Path(f"{stage}.{ROLE}")).exists():
+    role = "worker" if os.getppid() == int(os.environ["TEST_PID"]) else "child"
+    while (path := Path(f"{stage}.{role}")).exists():
         match path.read_text():
             case "fail":
                 raise ConnectionError(f"{stage} failed")

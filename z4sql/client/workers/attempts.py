@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import sys
 import threading
+import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
@@ -17,14 +18,17 @@ from contextlib import (
 )
 from contextvars import Context, ContextVar, copy_context
 from datetime import timedelta
-from typing import Any, ParamSpec, TypeVar, cast
+from types import AsyncGeneratorType, GeneratorType
+from typing import Any, Final, ParamSpec, TypeVar, cast
 
 from z4sql.client.consumer.leases import Delivery, encode_progress
 from z4sql.client.consumer.progress import ProgressSink
-from z4sql.client.errors import HandlerVerdict, flatten_errors
+from z4sql.client.errors import HandlerVerdict, Misconfigured, PublicText, flatten_errors
+from z4sql.client.hook_checks import is_async, is_generator
 from z4sql.client.model import Task
 from z4sql.client.origins import Parent, running_parent
 from z4sql.client.worker_log import log
+from z4sql.client.workers.async_middleware import AsyncMiddleware
 from z4sql.client.workers.attempt_logs import AttemptLog, capture_logs
 from z4sql.client.workers.branches import Branch, current_branch
 from z4sql.client.workers.concealment import conceal_error
@@ -32,6 +36,8 @@ from z4sql.client.workers.steps import StepCipher, StepRunner, StepSink, Suspend
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+_GENERATORS: Final = (GeneratorType, AsyncGeneratorType)
 
 
 class Attempt:
@@ -278,9 +284,7 @@ class WrappedHandler:
     ) -> None:
         """Wrap `function` in `middleware`. The first middleware in the sequence is the outermost."""
         self.timeout = timeout
-        self.is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
-            getattr(function, "__call__", None)  # noqa: B004 - inspects the method, not its existence
-        )
+        self.is_async = is_async(function)
         self._function = function
         self._middleware = middleware
         self._capture_log = capture_log
@@ -300,23 +304,33 @@ class WrappedHandler:
     def _call(self, attempt: Attempt) -> object:
         failure, attempt.branch = _FailureLog(attempt), threading.current_thread()
         with ExitStack() as stack:
-            stack.enter_context(failure.report())
+            entered: list[AbstractContextManager[object]] = [failure.report()]
+            stack.enter_context(entered[0])
             for middleware in self._middleware:
-                manager = middleware(attempt)
+                manager = _create_manager(middleware, attempt)
                 if not isinstance(manager, AbstractContextManager):
-                    raise TypeError(f"middleware {middleware!r} must return a synchronous context manager")
+                    manager = AsyncMiddleware(manager)
                 stack.enter_context(manager)
+                entered.append(manager)
             stack.callback(failure.capture_context)
             result = self._function(attempt.task)
+            if not inspect.isawaitable(result):
+                check_has_run(self._function, result)
+                return result
             # A synchronous decorator around an async function returns before that function has run.
-            return _await_within(stack.pop_all(), result) if inspect.isawaitable(result) else result
+            stack.pop_all()
+            running = _await_within(entered, failure, result)
+            for bridge in (item for item in entered if isinstance(item, AsyncMiddleware)):
+                # A coroutine that is canceled before its start exits nothing.
+                weakref.finalize(running, bridge.abandon)
+            return running
 
     async def _call_async(self, attempt: Attempt) -> object:
         failure, attempt.branch = _FailureLog(attempt), asyncio.current_task()
         with failure.report():
             async with AsyncExitStack() as stack:
                 for middleware in self._middleware:
-                    manager = middleware(attempt)
+                    manager = _create_manager(middleware, attempt)
                     if isinstance(manager, AbstractAsyncContextManager):
                         await stack.enter_async_context(manager)
                     else:
@@ -330,8 +344,37 @@ class WrappedHandler:
                     failure.capture_context()
 
 
-async def _await_within(stack: ExitStack, result: Awaitable[object]) -> object:
-    with stack:
+def _create_manager(
+    middleware: Middleware, attempt: Attempt
+) -> AbstractContextManager[object] | AbstractAsyncContextManager[object]:
+    manager: object = middleware(attempt)
+    if isinstance(manager, (AbstractContextManager, AbstractAsyncContextManager)):
+        return manager
+    name = getattr(middleware, "__name__", type(middleware).__name__)
+    raise Misconfigured(
+        reason=PublicText(
+            f"the middleware {name} returns {type(manager).__name__} instead of a context manager"
+        )
+    )
+
+
+def check_has_run(function: Callable[..., object], result: object) -> None:
+    """Raise `Misconfigured` if `result` shows that a decorator has hidden a generator function."""
+    if isinstance(result, _GENERATORS) and is_generator(inspect.unwrap(function)):
+        name = getattr(function, "__name__", "the handler")
+        raise Misconfigured(reason=PublicText(f"{name} is a generator function, whose body would never run"))
+
+
+async def _await_within(
+    entered: Sequence[AbstractContextManager[object]], failure: _FailureLog, result: Awaitable[object]
+) -> object:
+    async with AsyncExitStack() as stack:
+        for manager in entered:
+            if isinstance(manager, AsyncMiddleware):
+                stack.push_async_exit(manager.exit_async)
+            else:
+                stack.push(manager)
+        stack.callback(failure.capture_context)
         return await await_handler(result)
 
 

@@ -13,12 +13,12 @@ from traceback import walk_tb
 from types import FunctionType, TracebackType
 from typing import Final
 
-from z4sql.client.errors import Dead, PublicText, Retry, Snooze
+from z4sql.client.errors import Dead, Misconfigured, PublicText, Retry, Snooze
 from z4sql.client.workers.steps import Sleep
 from z4sql.proto.failures import OMITTED_TEXT
 
 _MAX_LINKED_ERRORS: Final = 64
-_BASES: Final = (Dead, Retry, Sleep, Snooze, asyncio.CancelledError, BaseExceptionGroup)
+_BASES: Final = (Dead, Retry, Sleep, Misconfigured, Snooze, asyncio.CancelledError, BaseExceptionGroup)
 """The classes that determine how the worker settles a task."""
 
 
@@ -43,7 +43,7 @@ def conceal_error(error: BaseException, copies: dict[int, BaseException] | None 
     elif isinstance(error, Sleep):
         copy = twin(error.after_s, error.name)
     else:
-        copy = twin(None, text) if base is Snooze else twin(text)
+        copy = twin(None, text) if issubclass(base, Snooze) else twin(text)
     copies[id(error)] = copy
     with suppress(Exception):
         copy.__traceback__ = _copy_traceback(error.__traceback__)

@@ -10,7 +10,15 @@ from datetime import timedelta
 from types import TracebackType
 from typing import Any, Final
 
-from z4sql.client.errors import Dead, HandlerVerdict, Retry, Snooze, format_error, validate_delay_s
+from z4sql.client.errors import (
+    Dead,
+    HandlerVerdict,
+    Misconfigured,
+    Retry,
+    Snooze,
+    format_error,
+    validate_delay_s,
+)
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempt_logs import AttemptLog
 from z4sql.client.workers.steps import STEP_NOTE_PREFIX, Sleep
@@ -106,7 +114,8 @@ def copy_error(error: BaseException) -> BaseException:
         case Sleep():
             return Sleep(error.after_s, error.name)
         case Snooze():
-            return Snooze(get_verdict_delay(error), format_error(error))
+            kind = Misconfigured if isinstance(error, Misconfigured) else Snooze
+            return kind(get_verdict_delay(error), format_error(error))
         case asyncio.CancelledError():
             return asyncio.CancelledError(text)
     return _build_surrogate(type(error).__module__, type(error).__qualname__, text)

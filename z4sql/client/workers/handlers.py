@@ -258,6 +258,24 @@ async def capture_outcome(call: Callable[[], Awaitable[Any]]) -> tuple[Any, Base
         return None, error
 
 
+def start_awaiting(
+    awaitable: Awaitable[object], loop: asyncio.AbstractEventLoop, context: Context
+) -> Future[tuple[Any, BaseException | None]]:
+    """Await `awaitable` on `loop` in `context` itself, and return a future of its `capture_outcome`."""
+
+    async def run() -> tuple[Any, BaseException | None]:
+        return await loop.create_task(capture_outcome(lambda: awaitable), context=context)
+
+    return asyncio.run_coroutine_threadsafe(run(), loop)
+
+
+def unwrap_outcome(outcome: tuple[Any, BaseException | None]) -> Any:
+    """Return the result in an outcome of `capture_outcome`, or raise its exception."""
+    if outcome[1] is not None:
+        raise outcome[1]
+    return outcome[0]
+
+
 class DaemonThreads(ThreadPoolExecutor):
     """A pool of at most `size` daemon threads, which start on demand and exit when they are idle.
 

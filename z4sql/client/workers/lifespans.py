@@ -15,6 +15,8 @@ from z4sql.client.workers.health import HealthMonitor
 Lifespan = Callable[[], AbstractAsyncContextManager[object] | AbstractContextManager[object]]
 """A function that returns the context manager to enter around all tasks of a process."""
 
+STARTUP_TIMEOUT_S: Final = 60.0
+"""The default time for a process to import the application and to enter its lifespan, in seconds."""
 EXIT_TIMEOUT_S: Final = 10.0
 """How long a process waits for its lifespan to exit, in seconds."""
 

@@ -23,8 +23,8 @@ import threading
 import traceback
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future, wait
-from contextlib import suppress
-from contextvars import copy_context
+from contextlib import nullcontext, suppress
+from contextvars import Context, copy_context
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
@@ -35,16 +35,18 @@ from weakref import WeakSet
 from z4sql.client.errors import HandlerVerdict, Retry, Snooze, format_error
 from z4sql.client.model import Task
 from z4sql.client.worker_log import log
+from z4sql.client.workers.async_middleware import async_handler_loop
 from z4sql.client.workers.attempts import Attempt, current_attempt, running_attempt
 from z4sql.client.workers.django_connections import close_pools, drop_inherited_connections
 from z4sql.client.workers.failures import copy_error, report_failure
 from z4sql.client.workers.handlers import (
     REPORT,
-    capture_outcome,
     handled_signals,
     handler_loop,
     run_handlers,
+    start_awaiting,
     to_task_result,
+    unwrap_outcome,
 )
 from z4sql.client.workers.inherited_sockets import disconnect_sockets
 from z4sql.client.workers.lifespans import EXIT_TIMEOUT_S, LifespanRun
@@ -521,14 +523,15 @@ def _serve(connection: Connection, load: _Loader) -> None:
     if key not in handlers:
         report(f"the application has no handler {key} when it is imported again; use --preload")
         return
-    function, lifespan = handlers[key]
-    if lifespan is None:
+    function, lifespan, may_need_loop = handlers[key]
+    if lifespan is None and not may_need_loop:
         report()
         _handle_tasks(connection, function, asyncio.new_event_loop(), measures_memory)
         return
     # The background tasks of a lifespan must also run between tasks, and during a synchronous handler.
     with handler_loop() as (loop, _):
-        run = LifespanRun(lifespan, loop)
+        run = LifespanRun(lifespan or nullcontext, loop)
+        async_handler_loop.set(loop)
         while not (run.entered.done() or connection.poll()):
             wait([run.entered], _POLL_S)
         if run.ended.done():
@@ -564,7 +567,7 @@ def _handle_tasks(
         context, pipe = copy_context(), _AttemptPipe(connection)
         timeout = getattr(function, "timeout", None)
         context.run(running_attempt.set, Attempt(task, timeout, progress_sink=pipe, step_sink=pipe))
-        report = context.run(_handle, function, task, trace, loop)
+        report = _handle(function, task, trace, loop, context)
         if os.getpid() != process:
             # The handler forked, and the child returned from it.
             os._exit(1)
@@ -583,7 +586,11 @@ def _measure_memory_bytes() -> int:
 
 
 def _handle(
-    function: Callable[[Task], Any], task: Task, trace: dict[str, str], loop: asyncio.AbstractEventLoop
+    function: Callable[[Task], Any],
+    task: Task,
+    trace: dict[str, str],
+    loop: asyncio.AbstractEventLoop,
+    context: Context,
 ) -> tuple[bytes, BaseException | None]:
     """Run a handler for `task`.
 
@@ -591,19 +598,21 @@ def _handle(
         The encoded result, and a picklable copy of the handler's exception or None on success.
     """
     try:
-        continue_trace(task, trace)
-        returned = function(task)
+        context.run(continue_trace, task, trace)
+        returned = context.run(function, task)
         if inspect.isawaitable(returned):
-            returned = _run_to_completion(returned, loop)
+            returned = _run_to_completion(returned, loop, context)
         return to_task_result(task, returned), None
     except BaseException as error:
-        attempt = current_attempt()
+        attempt = context.run(current_attempt)
         picklable = copy_error(shown := attempt.conceal(error))
         setattr(picklable, REPORT, report_failure(shown, attempt.log))
         return b"", picklable
 
 
-def _run_to_completion(awaitable: Awaitable[object], loop: asyncio.AbstractEventLoop) -> object:
+def _run_to_completion(
+    awaitable: Awaitable[object], loop: asyncio.AbstractEventLoop, context: Context
+) -> object:
     """Return the result of `awaitable` on `loop`, which this thread runs unless another one does."""
     is_running, finished, process = loop.is_running(), threading.Event(), os.getpid()
 
@@ -614,11 +623,8 @@ def _run_to_completion(awaitable: Awaitable[object], loop: asyncio.AbstractEvent
         if not is_running:
             loop.stop()
 
-    running = asyncio.run_coroutine_threadsafe(capture_outcome(lambda: awaitable), loop)
+    running = start_awaiting(awaitable, loop, context)
     running.add_done_callback(end)
     if not is_running:
         run_handlers(loop, finished)
-    returned, error = running.result()
-    if error is not None:
-        raise error
-    return returned
+    return unwrap_outcome(running.result())

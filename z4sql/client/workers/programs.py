@@ -29,10 +29,11 @@ _BOOTSTRAP: Final = (
 
 
 class ChildHandler(NamedTuple):
-    """A handler that runs in child processes, and the lifespan that each of them enters."""
+    """A handler for child processes, with its worker's lifespan and its `Registration.may_need_loop`."""
 
     function: Callable[[Task], object]
     lifespan: Lifespan | None = None
+    may_need_loop: bool = False
 
 
 class HandlerSource(Protocol):

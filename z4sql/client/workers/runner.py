@@ -21,7 +21,7 @@ from z4sql.client.consumer.consumer import Consumer
 from z4sql.client.consumer.leases import TIMED_OUT, Delivery, LeaseRenewer
 from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.consumer.progress import ProgressReporter
-from z4sql.client.errors import Dead, Retry, Snooze, Z4Error, flatten_errors, format_error
+from z4sql.client.errors import Dead, Misconfigured, Retry, Snooze, Z4Error, flatten_errors, format_error
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Attempt, WrappedHandler
 from z4sql.client.workers.django_connections import enlarge_pools
@@ -55,6 +55,8 @@ class Registration:
     process: bool
     limit: int | None
     declared: frozenset[str]
+    may_need_loop: bool
+    """Whether the handler is synchronous and has middleware, which may be asynchronous."""
 
 
 class HandlerRunner:
@@ -225,6 +227,8 @@ class HandlerRunner:
                 outcome = "abandoned"
                 return
             renewer.stop()
+            if isinstance(mistake := run.ended.result(), Misconfigured):
+                self._health.fail(f"{mistake}; fix the code")
             self._free_slot(delivery)
             await progress.flush()
             outcome = await _settle(delivery, run)

@@ -9,7 +9,6 @@ tasks, finishes the running ones within its grace period, and returns the rest t
 from __future__ import annotations
 
 import asyncio
-import inspect
 import os
 import signal
 import threading
@@ -25,9 +24,11 @@ from z4sql.client.async_client import AsyncClient
 from z4sql.client.consumer.credit import MAX_PREFETCH
 from z4sql.client.errors import NotFound, Z4Error
 from z4sql.client.forks import check_threads
+from z4sql.client.hook_checks import check_call, check_manager_factory, check_middleware, is_generator
 from z4sql.client.model import MAX_UINT32, Task, to_ms, to_timedelta
 from z4sql.client.origins import build_worker_name
 from z4sql.client.worker_log import log
+from z4sql.client.workers.async_middleware import async_handler_loop
 from z4sql.client.workers.attempts import Middleware, WrappedHandler
 from z4sql.client.workers.django_connections import manage_connections
 from z4sql.client.workers.handlers import (
@@ -35,7 +36,7 @@ from z4sql.client.workers.handlers import (
     handler_loop,
 )
 from z4sql.client.workers.health import HealthMonitor, LoopProbe
-from z4sql.client.workers.lifespans import Lifespan, WorkerLifespan
+from z4sql.client.workers.lifespans import STARTUP_TIMEOUT_S, Lifespan, WorkerLifespan
 from z4sql.client.workers.process_pool import ProcessLimits, ProcessPool
 from z4sql.client.workers.processes import Template, check_fork_support
 from z4sql.client.workers.programs import ChildHandler, Program
@@ -43,7 +44,6 @@ from z4sql.client.workers.runner import HandlerRunner, Registration
 
 Handler = TypeVar("Handler", bound=Callable[[Task], object])
 
-_STARTUP_TIMEOUT_S: Final = 60.0
 _RETURN_TIMEOUT_S: Final = 5.0
 """How long a stopped worker waits for a handler to unblock the main thread's event loop, in seconds."""
 
@@ -80,7 +80,7 @@ class Worker:
         stall_s: float = 30.0,
         capture_log: bool = True,
         lifespan: Lifespan | None = None,
-        startup_s: float = _STARTUP_TIMEOUT_S,
+        startup_s: float = STARTUP_TIMEOUT_S,
         max_tasks_per_process: int | None = None,
         max_memory_per_process: int | None = None,
         program: Program | None = None,
@@ -104,7 +104,8 @@ class Worker:
                 ``Z4_TLS_CA_FILE``, or else plaintext).
             middleware: Functions that take the `Attempt` and return a context manager (default: none). The
                 managers are entered in order around every attempt, in the handler's thread or process. They
-                can see, replace or suppress its exception. Async context managers require async handlers.
+                can see, replace or suppress its exception. Async context managers run on the loop of the
+                async handlers.
             health_port: The port of an HTTP liveness check on all interfaces (default: none). It responds
                 with the status 200 unless the worker has failed, even if the cluster is unreachable.
             max_abandoned: The number of abandoned runs of each handler whose slots are replaced (default:
@@ -126,6 +127,7 @@ class Worker:
 
         Raises:
             ValueError: A duration, a limit or `health_port` is not a number or is out of range.
+            TypeError: A function in `middleware`, or `lifespan`, cannot return a context manager.
         """
         for field, value in (
             ("grace_s", grace_s),
@@ -149,6 +151,8 @@ class Worker:
         self._max_abandoned = max_abandoned
         self._stall_s = stall_s
         self._capture_log = capture_log
+        if lifespan is not None:
+            check_manager_factory("lifespan", lifespan)
         self._lifespan = lifespan
         self._limits = ProcessLimits(startup_s, max_tasks_per_process, max_memory_per_process)
         self._program = program
@@ -160,7 +164,7 @@ class Worker:
         self._timeout_s = timeout_s
         self._token = token
         self._tls: Tls | Literal[False] | None = tls
-        self._middleware = (manage_connections, *middleware)
+        self._middleware = check_middleware(middleware)
         self._registrations: list[Registration] = []
         self._lock = threading.RLock()
         """Reentrant, because a signal handler acquires it."""
@@ -211,8 +215,8 @@ class Worker:
             A decorator that returns the function unchanged.
 
         Raises:
-            TypeError: `namespace` is not a string or a list of strings, or the decorated function is a
-                generator.
+            TypeError: `namespace` is not a string or a list of strings, the middleware is invalid, or the
+                decorated function is a generator or does not take one argument.
             ValueError: `concurrency`, `prefetch` or `timeout` is out of range, or `process` is True and the
                 system cannot fork.
             RuntimeError: `process` is True, and gevent has monkey-patched forks or signals.
@@ -232,18 +236,28 @@ class Worker:
             raise ValueError("timeout: must be positive; use None for no timeout")
         if process:
             check_fork_support()
+        middleware = (*self._middleware, *check_middleware(middleware))
 
         def register(function: Handler) -> Handler:
-            if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            check_call("handler", function, "task")
+            if is_generator(function):
                 raise TypeError(
                     "a handler must not be a generator function, because its body would never run"
                 )
             wrapped = WrappedHandler(
-                function, (*self._middleware, *middleware), timeout, capture_log=self._capture_log
+                function, (manage_connections, *middleware), timeout, capture_log=self._capture_log
             )
             self._registrations.append(
                 Registration(
-                    namespaces, wrapped, concurrency, prefetch, lease, process, limit, frozenset(declared)
+                    namespaces,
+                    wrapped,
+                    concurrency,
+                    prefetch,
+                    lease,
+                    process,
+                    limit,
+                    frozenset(declared),
+                    may_need_loop=bool(middleware) and not wrapped.is_async,
                 )
             )
             return function
@@ -361,7 +375,7 @@ class Worker:
     def list_child_handlers(self) -> dict[str, ChildHandler]:
         """Return the handlers that run in child processes, by a key that is the same in every process."""
         return {
-            _build_key(index, item): ChildHandler(item.function, self._lifespan)
+            _build_key(index, item): ChildHandler(item.function, self._lifespan, item.may_need_loop)
             for index, item in enumerate(self._registrations)
             if item.process
         }
@@ -375,7 +389,7 @@ class Worker:
         for field, is_set in (
             ("max_tasks_per_process", self._limits.max_tasks),
             ("max_memory_per_process", self._limits.max_memory_bytes),
-            ("startup_s", self._limits.startup_s != _STARTUP_TIMEOUT_S and self._lifespan is None),
+            ("startup_s", self._limits.startup_s != STARTUP_TIMEOUT_S and self._lifespan is None),
         ):
             if is_set:
                 raise ValueError(
@@ -388,6 +402,7 @@ class Worker:
         self, probe: LoopProbe, context: Context, template: Template | None, *, signals: bool = False
     ) -> None:
         """Receive and settle tasks on the current loop, while async handlers run on the probed loop."""
+        context.run(async_handler_loop.set, probe.loop)
         shutdown, health = _Shutdown(), HealthMonitor(probe, self._max_abandoned, self._stall_s)
         with self._lock:
             if self._running is not None:

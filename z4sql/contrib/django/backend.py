@@ -88,6 +88,11 @@ class Z4Backend(BaseTaskBackend):
                 f"the options are {', '.join(_DEFAULT_OPTIONS)}"
             )
         options = {**_DEFAULT_OPTIONS, **self.options}
+        for name, kind in (("MAX_ATTEMPTS", int), ("NAMESPACE_PREFIX", str), ("ALIASES", Mapping)):
+            if not isinstance(options[name], kind):
+                raise ImproperlyConfigured(
+                    f"TASKS[{alias!r}] has an invalid {name}; expected {kind.__name__}, got {options[name]!r}"
+                )
         endpoints = options["ENDPOINTS"]
         self.connection: dict[str, Any] = {
             "endpoints": tuple(endpoints) if isinstance(endpoints, list) else endpoints,

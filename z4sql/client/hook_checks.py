@@ -1,0 +1,92 @@
+"""Rejects handlers and hooks that no call could use, before a worker receives its first task."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Iterable
+from contextlib import AsyncContextDecorator, ContextDecorator
+from importlib import import_module
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+def read_signature(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Return the signature of `function`, even if its annotations name types that do not exist yet."""
+    options: dict[str, Any] = {}
+    if sys.version_info >= (3, 14):
+        options["annotation_format"] = import_module("annotationlib").Format.FORWARDREF
+    return inspect.signature(function, follow_wrapped=follow_wrapped, **options)
+
+
+def is_generator(function: object) -> bool:
+    """Return True if calling `function` only creates a generator, which may be asynchronous."""
+    return any(
+        inspect.isgeneratorfunction(item) or inspect.isasyncgenfunction(item)
+        for item in (function, type(function).__call__)
+    )
+
+
+def is_async(function: object) -> bool:
+    """Return True if calling `function` only creates a coroutine."""
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
+
+
+def find_manager_decorator(function: object) -> str:
+    """Return the name of the decorator from `contextlib` that has created `function`, or an empty string."""
+    if getattr(function, "__globals__", {}).get("__name__") != "contextlib":
+        return ""
+    name: str = function.__code__.co_qualname.partition(".")[0]  # type: ignore[attr-defined]  # It has globals.
+    return name if name.endswith("contextmanager") else ""
+
+
+def list_hooks(field: str, hooks: Iterable[T]) -> tuple[T, ...]:
+    """Return the items of the option `field`, or raise `TypeError` if it is a single function."""
+    if not isinstance(hooks, Iterable):
+        raise TypeError(f"{field}: must be a list of functions, got {hooks!r}")
+    return tuple(hooks)
+
+
+def check_call(field: str, function: object, *parameters: str) -> None:
+    """Raise `TypeError` unless `function` can be called with one argument for each of `parameters`."""
+    if not callable(function):
+        raise TypeError(f"{field}: must be a function, got {function!r}")
+    try:
+        # Any other decorator may supply arguments itself.
+        signature = read_signature(function, follow_wrapped=bool(find_manager_decorator(function)))
+    except ValueError:
+        return  # Some built-in functions have no signature.
+    try:
+        signature.bind(*parameters)
+    except TypeError as error:
+        call = f"{getattr(function, '__name__', 'function')}({', '.join(parameters)})"
+        raise TypeError(f"{field}: cannot call {call}: {error}") from None
+
+
+def check_manager_factory(field: str, function: Any, *parameters: str) -> None:
+    """Raise `TypeError` if calling `function` with `parameters` cannot return a context manager."""
+    check_call(field, function, *parameters)
+    if decorator := find_manager_decorator(function):
+        is_right = (
+            inspect.isgeneratorfunction if decorator == "contextmanager" else inspect.isasyncgenfunction
+        )
+        is_wrong = not is_right(inspect.unwrap(function, stop=is_right))
+    elif inspect.isclass(function):
+        is_wrong = not (hasattr(function, "__enter__") or hasattr(function, "__aenter__"))
+    else:
+        is_manager = type(function).__call__ in (ContextDecorator.__call__, AsyncContextDecorator.__call__)
+        is_wrong = is_manager or is_generator(function) or is_async(function)
+    if is_wrong:
+        raise TypeError(
+            f"{field}: {getattr(function, '__name__', function)} must be a function that returns a context "
+            "manager; write it with yield, as a def with @contextmanager or an async def with "
+            "@asynccontextmanager"
+        )
+
+
+def check_middleware(middleware: Iterable[T]) -> tuple[T, ...]:
+    """Return the items of `middleware`, or raise `TypeError` if one of them cannot work."""
+    for function in (functions := list_hooks("middleware", middleware)):
+        check_manager_factory("middleware", function, "attempt")
+    return functions

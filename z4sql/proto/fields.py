@@ -205,7 +205,7 @@ def find_option_problem(task: Any) -> tuple[str, str] | None:
         if not 0 <= task.unique_for_ms <= MAX_UNIQUE_FOR_MS:
             return "unique_for_ms", f"must be between 0 and 10 years, got {task.unique_for_ms} ms"
         if task.on_existing not in ("", "skip", "replace", "refuse"):
-            return "on_existing", f"must be one of skip, replace, refuse, got {task.on_existing!r:.100}"
+            return "on_existing", f"must be one of skip, replace, refuse, got {task.on_existing!r}"
     return None
 
 

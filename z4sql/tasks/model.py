@@ -218,6 +218,7 @@ def validate_extras(task: NewTask, options: Sequence[object], cluster_version: i
             raise UpgradeRequired(name)
         extras[extra] = encode(name, getattr(task, name), limit)
     if violation := find_option_problem(task):
+        _validate_text("on_existing", task.on_existing, MAX_NAME_BYTES)  # The problem may quote it.
         raise InvalidTask(*violation)
     return extras
 

@@ -26,7 +26,7 @@ from z4sql.app.encryption import Keyring
 from z4sql.app.enqueue_hooks import EnqueueHook, check_enqueue_hooks
 from z4sql.app.functions import TaskFunction, TaskStore
 from z4sql.app.policies import DURATION_OPTIONS, SCHEDULE_OPTIONS, PolicyReconciler, TaskPolicy
-from z4sql.client import AccessDenied, Client, Task, Tls, TokenFile, Z4Error
+from z4sql.client import AccessDenied, Client, NewTask, Task, Tls, TokenFile, Z4Error
 from z4sql.client.hook_checks import (
     check_manager_factory,
     check_middleware,
@@ -387,7 +387,7 @@ class App:
         declared = {namespace: function.policy for namespace, function in self.functions.items()}
         # The request ID fixes the nonce, so that every worker declares the same sealed payload.
         payloads = {
-            namespace: function.using(request_id="schedule").prepare().task.payload
+            namespace: self.keyring.seal(NewTask(namespace, request_id="schedule"), b"{}", function.encrypted)
             for namespace, function in self.functions.items()
             if function.encrypted and SCHEDULE_OPTIONS.intersection(function.policy)
         }

@@ -26,6 +26,8 @@ from uuid import UUID
 
 ENCRYPTED_PREFIX: Final = "z4enc:"
 _ENCRYPTED: Final = re.compile(rf"'{ENCRYPTED_PREFIX}[^']*'")
+_NOTE_SUFFIX: Final = ":types"
+"""The end of the name of a member that holds the Python types of an argument."""
 ENCODING_MARKERS: Final = ("\\", "body_base64", '"hex"')
 """A payload that has none of these substrings contains each of its string and integer values verbatim."""
 _JSON_START: Final = re.compile(rb'\s*+[-\[{"\dtfnNI]')
@@ -98,6 +100,10 @@ def read_arguments(payload: bytes) -> TaskArguments | None:
     arguments = TaskArguments()
     try:
         document = json.loads(payload.decode())
+        if type(document) is dict and _NOTE_SUFFIX.encode() in payload:
+            notes = {name + _NOTE_SUFFIX for name in document}
+            document = {name: value for name, value in document.items() if name not in notes}
+            arguments.covers_payload = False
         if type(document) is not dict:
             arguments.add(document)
         elif "content-type" in document and "properties" in document and _is_envelope(document):

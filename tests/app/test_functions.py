@@ -32,10 +32,6 @@ class User(BaseModel):
     joined_at: datetime
 
 
-class Admin(User):
-    level: int
-
-
 ADA = User(id=UUID(int=1), emailAddress="ada@example.com", joined_at=datetime(2026, 1, 1, tzinfo=UTC))
 JSON_VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | st.text(),
@@ -72,11 +68,8 @@ def typed(
     [
         {"count": "many"},
         {"user": {"id": 1}},
-        {"user": Admin(**ADA.model_dump(by_alias=True), level=1)},
         {"secret": SecretStr("sesame")},
         {"anything": ADA},
-        {"anything": {1: "integer key"}},
-        {"anything": float("nan")},
         {"anything": object()},
         {"anything": "\ud800"},
         {"misspelled": 1},

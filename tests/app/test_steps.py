@@ -69,7 +69,7 @@ def capture(body: Callable[[Attempt], Any], **options: Any) -> CapturedTask:
         (partial(Period, DAY), Period(DAY)),
         (Period(DAY), DAY),
         (Period.open, Period(DAY)),
-        (lambda: (1, 2), [1, 2]),
+        (lambda: (1, 2), (1, 2)),
         (partial(len, "ab"), 2),
         (lambda: None, None),
     ],
@@ -350,7 +350,7 @@ def test_secret_is_never_replaced_with_asterisks() -> None:
         return attempt.step("plain", str, "*" * 10) + attempt.step("token", read_token)[0].get_secret_value()
 
     assert capture(body, encrypt=["secret"]).run() == "**********token"
-    with pytest.raises(Dead, match=r"step 'token'.*option encrypt"):
+    with pytest.raises(TypeError, match=r"(?s)option encrypt.*step 'token'"):
         capture(body).run()
 
 

@@ -60,6 +60,15 @@ class _StepRecorder:
         return resolve_with(None)
 
 
+class _ProgressRecorder:
+    """The `ProgressSink` of a captured task."""
+
+    text = ""
+
+    def report(self, progress: str) -> None:
+        self.text = progress
+
+
 class CapturedTask:
     """A task that was enqueued inside `App.capture`.
 
@@ -94,6 +103,7 @@ class CapturedTask:
         self.state = "scheduled"
         self.encoded_result = b""
         self.last_error = ""
+        self._progress = _ProgressRecorder()
         self.steps: list[Step] = []
         self._wake_at: datetime | None = None
         self._attempts = 0
@@ -108,7 +118,9 @@ class CapturedTask:
     @property
     def arguments(self) -> dict[str, Any]:
         """The arguments by parameter name, including defaults, as a worker would decode them."""
-        return dict(self.function.decode_arguments(self.options).arguments)
+        bound = self.function.decode_arguments(self.options)
+        bound.apply_defaults()
+        return dict(bound.arguments)
 
     def run(self) -> Any:
         """Run one attempt with the application's middleware. An exception propagates to the caller.
@@ -151,7 +163,7 @@ class CapturedTask:
     def to_task(self) -> Task:
         """Convert this captured task to the `Task` that `TaskHandle.get` and `current_attempt` expose."""
         message = pb.Task(id=self.id, state=self.state, result=self.encoded_result, attempts=self._attempts)
-        message.last_error = self.last_error
+        message.last_error, message.progress = self.last_error, self._progress.text
         message.created_at.FromDatetime(self._created_at)
         message.deliver_at.FromDatetime(self._due_at)
         if self._batch_result is not None:
@@ -198,7 +210,9 @@ class CapturedTask:
         self.state = "leased"
         self._attempts += 1
         task, context = self.to_task(), copy_context()
-        attempt = Attempt(task, step_sink=_StepRecorder(self.steps, self._attempts))
+        attempt = Attempt(
+            task, progress_sink=self._progress, step_sink=_StepRecorder(self.steps, self._attempts)
+        )
         context.run(running_attempt.set, attempt)
         context.run(async_handler_loop.set, loop)
         try:

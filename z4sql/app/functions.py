@@ -396,7 +396,9 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         except (TypeError, ValueError) as error:
             # A retry would repeat the function's effects.
             problem = "the function finished, but its result is invalid"
-            raise Dead(PublicText(problem) if names else f"{problem}: {error}") from error
+            if "return" in self.encrypted or not names:  # Errors never quote an encrypted result.
+                problem += f": {error}"
+            raise Dead(PublicText(problem) if names else problem) from error
         return self._app.keyring.encrypt_result(task, data) if "return" in names else data
 
     def _decode(self, task: Task) -> tuple[inspect.BoundArguments, frozenset[str]]:

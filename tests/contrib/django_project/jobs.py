@@ -1,8 +1,10 @@
 """The tasks and signal receivers of the test project."""
 
+from collections import defaultdict
 from functools import wraps
 
 from django.contrib.contenttypes.models import ContentType
+from django.db.models import TextChoices
 
 from z4sql.contrib.django.framework import signals
 
@@ -10,6 +12,10 @@ try:
     from django.tasks import task
 except ImportError:
     from django_tasks import task
+
+
+class Status(TextChoices):
+    PAID = "paid"
 
 
 @task
@@ -37,6 +43,11 @@ def count_rows(label):
 @task
 def return_too_much():
     return "x" * 100_000
+
+
+@task
+def return_defaults():
+    return defaultdict(list)
 
 
 def supply_session(function):

@@ -5,6 +5,7 @@ import subprocess
 import sys
 import time
 import unittest
+from collections import OrderedDict, defaultdict
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
@@ -22,6 +23,7 @@ from django.core.management import call_command  # noqa: E402
 from django.db import transaction  # noqa: E402
 from django.test import TestCase  # noqa: E402
 from django.utils import timezone  # noqa: E402
+from django.utils.html import escape  # noqa: E402
 
 from z4sql.client import Client, Z4Error  # noqa: E402
 from z4sql.contrib.django.framework import TaskResultDoesNotExist, task_backends  # noqa: E402
@@ -62,6 +64,11 @@ def check_results():
         ("started", "RUNNING"),
     ]
     assert finish(jobs.echo.enqueue({"größe": [None, 1.5]})).return_value == {"größe": [None, 1.5]}
+    exact = [{17: (1, b"2")}, OrderedDict(b=float("nan"), a=-0.0), jobs.Status.PAID, escape("<")]
+    for sent in (jobs.echo.enqueue(exact), jobs.echo.enqueue(value=exact)):
+        received = finish(sent).return_value
+        assert (repr(received), [*map(type, received)]) == (repr(exact), [*map(type, exact)])
+    assert finish(jobs.return_defaults.enqueue()).status == "FAILED"
     assert not any(map(exists, ["", "nonsense", "x:default", f"{'0' * 32}:default", f"{'0' * 32}:*"]))
     run_after = timezone.now() + timedelta(seconds=1)
     assert finish(jobs.add.using(run_after=run_after).enqueue(0)).started_at >= run_after
@@ -124,7 +131,7 @@ def check_commit_callbacks():
         expect.assertRaises(
             ValueError, jobs.add.using(run_after=timezone.now().replace(1960, 1, 1)).enqueue, 1
         )
-        expect.assertWarns(RuntimeWarning, jobs.echo.enqueue, {1: "integer key"})
+        expect.assertRaisesRegex(TypeError, r"args\[0\].*defaultdict", jobs.echo.enqueue, defaultdict(list))
 
     class ApplicationTest(TestCase):
         databases = "__all__"

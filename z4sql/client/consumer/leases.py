@@ -13,6 +13,7 @@ from z4sql.client.consumer.stalls import StallDetector
 from z4sql.client.errors import MAX_DELAY_S, PublicText, format_error, invalid
 from z4sql.client.lease_loss import SAFE_FRACTION, LeaseLoss, lease_clock_s
 from z4sql.client.model import Task, encode_result, to_lease_ms, to_ms
+from z4sql.client.serialization.equality import is_plain
 from z4sql.client.worker_log import log
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.failures import NO_REPORT, FailureReport
@@ -228,7 +229,7 @@ class Delivery:
 
         Raises:
             InvalidArgument: `progress` is too long.
-            TypeError: `progress` cannot be encoded as JSON.
+            TypeError: `progress` is not a plain JSON value.
             RuntimeError: The task is already settled.
         """
         return await self._extend(self._current_lease_ms, progress=encode_progress(progress))
@@ -333,14 +334,18 @@ def encode_progress(progress: object) -> str:
     """Return a task's progress as text. A value that is not a string is encoded as JSON.
 
     Raises:
-        TypeError: `progress` cannot be encoded as JSON.
+        TypeError: `progress` is not a plain JSON value, so a reader would get another value.
         InvalidArgument: `progress` is longer than `MAX_PROGRESS_BYTES`.
     """
+    if not is_plain(progress):
+        raise TypeError(
+            f"invalid progress: JSON would change this {type(progress).__name__}. Use only str, int, bool, "
+            "None, finite floats, lists, and dictionaries with string keys"
+        )
     text = progress if isinstance(progress, str) else json.dumps(progress, ensure_ascii=False)
-    content = text.encode(errors="replace")
-    if len(content) > MAX_PROGRESS_BYTES:
-        raise invalid("progress", f"must be at most {MAX_PROGRESS_BYTES} bytes, got {len(content)}")
-    return content.decode()
+    if (size_bytes := len(text.encode())) > MAX_PROGRESS_BYTES:
+        raise invalid("progress", f"must be at most {MAX_PROGRESS_BYTES} bytes, got {size_bytes}")
+    return text
 
 
 class LeaseTable:

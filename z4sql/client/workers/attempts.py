@@ -117,7 +117,7 @@ class Attempt:
 
         Raises:
             InvalidArgument: `progress` is too long.
-            TypeError: `progress` cannot be encoded as JSON.
+            TypeError: `progress` is not a plain JSON value. A tuple or an integer key would change.
         """
         text = encode_progress(progress)
         if self._progress_sink is not None:
@@ -139,7 +139,7 @@ class Attempt:
             **kwargs: The function's keyword arguments.
 
         Returns:
-            The function's return value, after its conversion to JSON and back.
+            A value that is equal to the function's return value, and the same in every attempt.
 
         Raises:
             ValueError: `name` is invalid, or this attempt has already used it.

@@ -505,7 +505,9 @@ class StepRunner:
             raise TypeError(f"step {name!r} needs a function; write step(name, f, x), not step(name, f(x))")
         with self._lock:
             self._check_size(name, "")
-        return build_result_serializer(function, is_confidential=self._attempt.step_cipher is not None)
+        serializer = build_result_serializer(function, is_confidential=self._attempt.step_cipher is not None)
+        serializer.check_result_storable()
+        return serializer
 
     def _load(self, key: str, function: Callable[..., Any]) -> Any:
         with self._postpone_if_unreadable(key):
@@ -550,8 +552,6 @@ class StepRunner:
             self._end_if(self.verdict)
         try:
             value = serializer.load_result(data := serializer.encode_result(returned))
-            if serializer.has_masked_secret(returned, data):
-                raise ValueError("it contains a secret, which requires the task option encrypt")
         except Exception as error:  # A retry would repeat the step's effects and fail again.
             # Only the serializer of an encrypted step never quotes the value.
             problem = f"step {name!r} finished, but its value cannot be stored: {error}"

@@ -13,7 +13,6 @@ import re
 import sys
 import traceback
 import uuid
-import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import cache, partial
@@ -23,12 +22,18 @@ from typing import Any, Final
 from asgiref.sync import async_to_sync
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.db.models import Choices
 from django.utils import timezone
 from django.utils.module_loading import import_string
+from django.utils.safestring import SafeString
 
 from z4sql.client import Client, Dead, InvalidArgument, NewTask, NotFound, Retry, Snooze
 from z4sql.client import Task as StoredTask
 from z4sql.client.model import encode_result, to_arguments
+from z4sql.client.serialization import NOTE_SUFFIX, decode_value, encode_value, join_result, split_result
+from z4sql.client.serialization.annotations import resolve_hints
+from z4sql.client.serialization.converters import Converter
+from z4sql.client.serialization.notes import Codec
 from z4sql.contrib.django.framework import (
     BaseTaskBackend,
     Task,
@@ -120,10 +125,15 @@ class Z4Backend(BaseTaskBackend):
         self.validate_task(task)
         result = self._build_result(task, f"{uuid.uuid4().hex}:{task.queue_name}", args, kwargs)
         _check_arguments(result, task.func)
-        call = {"args": result.args, "kwargs": result.kwargs}
-        if _has_other_keys(call):
-            message = f"JSON converts the dictionary keys in the arguments of {task.module_path} to strings"
-            warnings.warn(message, RuntimeWarning, stacklevel=3)
+        call = {}
+        for name, value in (("args", list(args)), ("kwargs", dict(kwargs))):
+            try:
+                call[name], note = encode_value(_get_codec(task.func), value, name)
+            except ValueError as error:
+                raise TypeError(f"invalid arguments for {task.module_path}: {error}") from None
+            if note is not None:
+                call[name + NOTE_SUFFIX] = note
+                _update(result, **{name: decode_value(_get_codec(task.func), call[name], note, name)})
         run_after = task.run_after
         new_task = NewTask(
             self.prefix + task.queue_name,
@@ -158,6 +168,7 @@ class Z4Backend(BaseTaskBackend):
         Raises:
             TaskResultDoesNotExist: The ID is unknown, or the task's retention has expired.
             ImportError: This version of the code does not have the task's function.
+            ValueError: This version of the code does not have the class of an argument or of the result.
         """
         key, _, queue = str(result_id).partition(":")
         # A task that a schedule or another program created has no unique key, so its ID is used instead.
@@ -204,8 +215,9 @@ class Z4Backend(BaseTaskBackend):
         try:
             value = _call(result.task, [*context, *result.args], result.kwargs)
             has_returned = True
-            value = normalize_json(value)
-            encoded = encode_result(_to_json(value))
+            normalize_json(value)  # Accept only the types that Django's other backends accept.
+            dumped, note = encode_value(_get_codec(result.task.func), value, "value")
+            encoded = encode_result(join_result(_to_json(dumped), note))
         except (Retry, Snooze):
             raise
         except (Exception, SystemExit) as error:
@@ -256,7 +268,7 @@ class Z4Backend(BaseTaskBackend):
         queue = stored.namespace.removeprefix(self.prefix)
         priority = int(stored.metadata.get("priority", task.priority))
         call = json.loads(stored.payload or b"{}")
-        expected = {"args": list, "kwargs": dict}
+        expected = {"args": list, "kwargs": dict, f"args{NOTE_SUFFIX}": list, f"kwargs{NOTE_SUFFIX}": list}
         if not isinstance(call, dict) or any(type(call[name]) is not expected.get(name) for name in call):
             raise ValueError('unknown payload format; expected {"args": [...], "kwargs": {...}}')
         result = self._build_result(
@@ -265,6 +277,10 @@ class Z4Backend(BaseTaskBackend):
             call.get("args", []),
             call.get("kwargs", {}),
         )
+        codec = _get_codec(task.func)
+        for name in ("args", "kwargs"):
+            if note := call.get(name + NOTE_SUFFIX):
+                _update(result, **{name: decode_value(codec, call[name], note, name)})
         leases = [event for event in stored.events if event.kind == "leased"]
         # A delivery has no history, and a stored task has only its recent events.
         workers = [""] * stored.attempts + ([event.detail for event in leases] or [stored.lease_owner])
@@ -277,7 +293,7 @@ class Z4Backend(BaseTaskBackend):
             finished_at=_localize(stored.finished_at),
             worker_ids=workers[len(workers) - stored.attempts :],
             errors=_list_errors(stored),
-            _return_value=json.loads(stored.result or b"null"),
+            _return_value=decode_value(codec, *split_result(stored.result), "value"),
         )
         return result
 
@@ -329,11 +345,10 @@ def _check_decorated_call(result: TaskResult, error: TypeError) -> None:
             raise _SignatureMismatch(f"invalid arguments for {result.task.module_path}: {error}") from error
 
 
-def _has_other_keys(value: object) -> bool:
-    """Return True if a dictionary in `value` has a key that is not a string."""
-    if isinstance(value, dict):
-        return any(not isinstance(key, str) or _has_other_keys(item) for key, item in value.items())
-    return isinstance(value, list) and any(map(_has_other_keys, value))
+@cache
+def _get_codec(function: Callable[..., object]) -> Codec:
+    """Return the codec for the values of a task. Its annotations name classes, but convert nothing."""
+    return Codec(Converter(Any), False, [Choices, SafeString, *resolve_hints(function).values()])
 
 
 def _list_errors(stored: StoredTask) -> list[TaskError]:

@@ -47,7 +47,7 @@ from z4sql.client import Dead, InvalidArgument, current_attempt
 from z4sql.client.serialization import Serializer
 from z4sql.client.serialization.converters import Converter
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.system
 
 BERLIN = ZoneInfo("Europe/Berlin")
 REPEATED = datetime(2027, 10, 31, 2, 15, tzinfo=BERLIN, fold=1)
@@ -279,6 +279,16 @@ def build_cached_quote() -> Quote:
 class OtherZone(ZoneInfo): ...
 
 
+class Label(str):
+    language = "en"
+
+
+def build_label() -> Label:
+    label = Label("sesame")
+    label.language = "de"
+    return label
+
+
 class Lazy(BaseModel):
     items: Iterable[int]
 
@@ -296,6 +306,7 @@ class Lazy(BaseModel):
         (Any, lambda: deque([1], maxlen=1), r"\.maxlen"),
         (dict, lambda: {1: "sesame", "1": 2}, "same JSON"),
         (float, lambda: 2**60 + 1, "float instead of int"),
+        (Line, lambda: Line("a", 2**60 + 1), r"\.price would arrive as float"),
         (Text, lambda: {"at": "", "sesame": 1}, "lose the keys"),
         (datetime, lambda: REPEATED.replace(tzinfo=OtherZone("Europe/Berlin")), "instead of ZoneInfo"),
         (Quote, build_cached_quote, r"\._cache"),
@@ -383,6 +394,11 @@ def test_note_that_does_not_match_the_receivers_code_is_rejected(
 ) -> None:
     with pytest.raises(ValueError, match="'value'"):
         build(annotation).decode_arguments(json.dumps({"value": value, "value:types": note}).encode())
+
+
+def test_attribute_of_a_string_subclass_is_not_dropped() -> None:
+    with hide_pydantic(), pytest.raises(ValueError, match="different Label"):
+        build(Label).encode_result(build_label())
 
 
 def test_omitted_parameter_is_neither_converted_nor_passed() -> None:

@@ -83,6 +83,9 @@ class Serializer:
         """
         members = {}
         for name, value in self._signature.bind(*args, **kwargs).arguments.items():
+            if name in self._codecs and self._codecs[name].converter.is_plain_scalar(value):
+                members[name] = value
+                continue
             is_confidential = name in self._confidential
             is_variadic = self._signature.parameters[name].kind is inspect.Parameter.VAR_POSITIONAL
             try:

@@ -12,6 +12,7 @@ from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin, get_type_hints
 
 SCALARS: Final = (str, int, float, bool, NoneType)
+_NONFINITE: Final = ("NaN", "Infinity", "-Infinity")
 _STANDARD_MODULES: Final = ("builtins", "collections", "collections.abc", "typing")
 
 
@@ -138,7 +139,7 @@ def _convert_to(value: Any, origin: Any, arguments: tuple[Any, ...]) -> Any:
         return (origin if origin in (list, tuple) else type(value))(converted)
     elif origin is str and isinstance(value, str):
         return str.__str__(value)
-    elif origin is float and (type(value) is int or value in ("NaN", "Infinity", "-Infinity")):
+    elif origin is float and (float(value) == value if type(value) is int else value in _NONFINITE):
         return float(value)
     elif issubclass(origin, Enum) and type(value) in SCALARS:
         return origin(value)

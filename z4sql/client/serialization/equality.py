@@ -83,7 +83,7 @@ def check_equal(before: Any, after: Any, path: Path = ()) -> None:
     elif parts is None or other_parts is None:
         is_same = False
         with suppress(TypeError, ValueError):  # The comparison of arrays has no truth value.
-            is_same = bool(_identify(before) == _identify(after))
+            is_same = _identify(before) == _identify(after)
     else:
         is_same = len(parts) == len(other_parts)
         for (label, part), (_, other) in zip(parts, other_parts, strict=True) if is_same else ():
@@ -144,7 +144,9 @@ def identify_zone(value: datetime | time) -> Any:
 def _identify(value: Any) -> Any:
     if isinstance(value, datetime | time):
         return value.replace(tzinfo=None), value.fold, value.utcoffset(), identify_zone(value)
-    return repr(value) if isinstance(value, float | complex | Decimal) else value
+    # A subclass of a scalar may have attributes.
+    attributes = getattr(value, "__dict__", None) if isinstance(value, str | int | float) else None
+    return repr(value) if isinstance(value, float | complex | Decimal) else value, attributes
 
 
 def _list_parts(value: Any) -> list[tuple[str, Any]] | None:

@@ -193,6 +193,26 @@ def test_replacement_runs_the_workers_code_after_the_files_have_changed(host: Ho
     assert "handler_process_failed" not in host.read_log()
 
 
+def test_reloading_django_worker_imports_task_modules_before_a_child_gets_a_task(host: Host) -> None:
+    (host.directory / "settings.py").write_text(
+        "INSTALLED_APPS = ['z4sql.contrib.django', 'shop']\nTASKS = {'default': {'BACKEND': "
+        f"'z4sql.contrib.django.backend.Z4Backend', 'OPTIONS': {{'NAMESPACE_PREFIX': '{host.name}.'}}}}}}"
+    )
+    (host.directory / "shop").mkdir()
+    (host.directory / "shop/tasks.py").write_text(
+        "import os\nfrom z4sql.client.workers.attempts import running_attempt\n"
+        "from z4sql.contrib.django.framework import Task\n"
+        "FACTS = [running_attempt.get() is None, os.getpid()]\n"
+        "def inspect(): return [*FACTS, os.getpid()]\n"
+        "inspect = __import__(Task.__module__.rpartition('.')[0], fromlist=['task']).task(inspect)"
+    )
+    # The reloader starts the process that runs the worker with this variable.
+    host.environment["RUN_MAIN"] = "true"
+    with host.run("-m", "django", "z4_worker", "--settings=settings", "--processes", "--reload"):
+        is_outside_attempt, importer, runner = host.wait(host.enqueue("default", "shop.tasks.inspect"))
+    assert is_outside_attempt and importer == runner != host.process.pid
+
+
 def test_pool_grows_to_the_concurrency(host: Host) -> None:
     (host.directory / "task.child").write_text("wait")
     tasks = [host.enqueue("child_coroutine") for _ in range(4)]

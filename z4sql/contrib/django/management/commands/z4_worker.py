@@ -5,11 +5,13 @@ from __future__ import annotations
 import runpy
 import sys
 from argparse import ArgumentParser
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import Any, ClassVar
 
+from django.apps import apps
 from django.core.management import BaseCommand, CommandError
 from django.db import connections
 from django.utils.autoreload import run_with_reloader
@@ -59,6 +61,13 @@ def _find_program(argv: list[str]) -> Program | None:
     return Program(partial(_load_worker, getattr(main.__spec__, "name", ""), str(path.absolute())))
 
 
+def _import_task_modules() -> None:
+    """Import the module ``tasks`` of each app, so that its import does not count toward a timeout."""
+    for config in apps.get_app_configs():
+        with suppress(Exception):  # If the module exists, the first task that needs it reports the error.
+            import_module(f"{config.name}.tasks")
+
+
 class Command(BaseCommand):
     """Runs a `Worker` for the queues of one backend."""
 
@@ -104,10 +113,12 @@ class Command(BaseCommand):
             raise CommandError(f"unknown queue {min(unknown)!r}; the queues are {', '.join(backend.queues)}")
         namespaces = [backend.prefix + queue for queue in sorted(options["queues"] or backend.queues or "*")]
         show_worker_log(options["log_level"] or ("warning" if options["verbosity"] == 0 else None))
+        program = self._program if options["processes"] and not options["preload"] else None
+        if program is not None:
+            _import_task_modules()
         # This thread no longer needs the connections that were opened at startup.
         connections.close_all()
         try:
-            program = None if options["preload"] else self._program
             worker = Worker(**backend.connection, **read_worker_options(options | {"program": program}))
             worker.handler(
                 namespaces,

@@ -117,7 +117,7 @@ def test_task_is_not_leased_until_a_child_has_started(host: Host) -> None:
         gate.write_text("wait")
         (host.directory / "task.child").unlink()
         wait_for(lambda: host.count_stage("import") == 3)
-        time.sleep(2)
+        time.sleep(2)  # The task's timeout.
         assert [host.get(task).state for task in tasks] == ["done", "scheduled"]
         gate.unlink()
         host.wait(tasks[1])

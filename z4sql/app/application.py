@@ -25,6 +25,7 @@ from z4sql.app.cluster_store import ClusterStore
 from z4sql.app.encryption import Keyring
 from z4sql.app.enqueue_hooks import EnqueueHook, check_enqueue_hooks
 from z4sql.app.functions import TaskFunction, TaskStore
+from z4sql.app.injection import QueuedCall
 from z4sql.app.policies import DURATION_OPTIONS, SCHEDULE_OPTIONS, PolicyReconciler, TaskPolicy
 from z4sql.client import AccessDenied, Client, NewTask, Task, Tls, TokenFile, Z4Error
 from z4sql.client.hook_checks import (
@@ -300,6 +301,7 @@ class App:
 
         Raises:
             ValueError: The application has no functions, or an option or a name in `only` is invalid.
+            TypeError: An annotation cannot be resolved, or names a type that cannot be stored.
             RuntimeError: The worker must be restarted, for example because of hung functions.
             Z4Error: The cluster is unreachable at startup, or rejects the worker or a policy.
         """
@@ -343,7 +345,10 @@ class App:
         pools: dict[tuple[bool, bool], list[str]] = defaultdict(list)
         for namespace in sorted(selected):
             function = self.functions[namespace]
-            function.serializer  # noqa: B018 - Report invalid annotations now, and not in the first attempt.
+            try:
+                function.serializer.check_annotations()
+            except Exception as error:  # The class of pydantic's errors depends on its version.
+                raise TypeError(f"cannot run {namespace}: {error}") from error
             if function.encrypted and not self.keyring.key_ids:
                 raise ValueError(
                     f"cannot run {namespace} without a key; pass encryption_keys to App, or use --only to "
@@ -429,7 +434,7 @@ def _check_function(function: Callable[..., Any], namespace: str, policy: TaskPo
         raise TypeError(f"{min(options)} of {namespace}: requires cron or every")
     if SCHEDULE_OPTIONS.intersection(policy):
         try:
-            inspect.signature(function).bind()
+            read_signature(QueuedCall(function).stand_in).bind()
         except TypeError as error:
             raise TypeError(
                 f"{namespace} has a schedule, so it must work without arguments: {error}"

@@ -76,7 +76,7 @@ def _run(options: argparse.Namespace) -> None:
     try:
         worker = _build_worker(app, options, program)
         check_preload(vars(options), worker)
-    except (NameError, TypeError, ValueError, RuntimeError) as error:
+    except (TypeError, ValueError, RuntimeError) as error:
         _exit_with(error)
     running = app._serve(
         worker, options.only, apply_policies=not options.no_apply_policies, signals=True, dedicated_loop=True

@@ -14,6 +14,7 @@ from typing import Any, Generic, ParamSpec, Protocol, Self, TypedDict, TypeVar, 
 
 from z4sql.app.encryption import LEGACY_PREFIX, Keyring, TaskCipher, identify_call, is_encrypted
 from z4sql.app.enqueue_hooks import EnqueueHook, apply_enqueue_hooks
+from z4sql.app.injection import QueuedCall
 from z4sql.app.policies import TaskPolicy
 from z4sql.client import Conflict, Dead, NewTask, NotFound, Task
 from z4sql.client.errors import PublicText
@@ -217,6 +218,8 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         self, app: StoreOwner, function: Callable[P, CallT], namespace: str, policy: TaskPolicy, process: bool
     ) -> None:
         update_wrapper(self, function)
+        for name in ("serializer", "_call"):
+            vars(self).pop(name, None)  # `function` may wrap another task, whose attributes were just copied.
         self.namespace = namespace
         self.aliases: tuple[str, ...] = ()
         self.encrypted: frozenset[str] = frozenset()
@@ -240,7 +243,11 @@ class TaskFunction(Generic[P, CallT, ResultT]):
 
         It is created on first use, so that forward references in the annotations can be resolved.
         """
-        return Serializer(self._function, self.encrypted)
+        return Serializer(self._call.stand_in, self.encrypted)
+
+    @cached_property
+    def _call(self) -> QueuedCall:
+        return QueuedCall(self._function)
 
     @property
     def has_default_scope(self) -> bool:
@@ -370,7 +377,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
             has run, so the result is then an awaitable that finishes the attempt.
         """
         arguments, names = self._decode(task)
-        result = self._function(*arguments.args, **arguments.kwargs)
+        result = self._call(arguments)
         if inspect.isawaitable(result):
             return self._encode_awaited(task, result, names)
         return self._encode_result(task, result, names)
@@ -378,7 +385,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
     async def handle_async(self, task: Task) -> bytes:
         """Run one attempt of an async function, and return its encoded result."""
         arguments, names = self._decode(task)
-        running: Any = self._function(*arguments.args, **arguments.kwargs)
+        running: Any = self._call(arguments)
         return await self._encode_awaited(task, running, names)
 
     async def _encode_awaited(self, task: Task, running: Awaitable[object], names: frozenset[str]) -> bytes:

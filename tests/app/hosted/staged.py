@@ -13,6 +13,7 @@ from pathlib import Path
 
 from z4sql.app import App
 
+TASK_TIMEOUT_S = 2
 loops: list[asyncio.AbstractEventLoop] = []
 leaked: list[bytes] = []
 
@@ -81,4 +82,4 @@ def function(leak_mb: int = 0) -> int:
 for plain in (coroutine, function):
     app.task(max_attempts=1)(plain)
     app.task(name=f"child_{plain.__name__}", process=True, max_attempts=1)(plain)
-app.task(name="limited", process=True, max_attempts=1, timeout=2)(function)
+app.task(name="limited", process=True, max_attempts=1, timeout=TASK_TIMEOUT_S)(function)

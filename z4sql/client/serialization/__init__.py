@@ -17,8 +17,9 @@ from types import GenericAlias, SimpleNamespace
 from typing import Any, Final, Self, get_args, get_origin, get_type_hints
 
 from z4sql.client.errors import PublicText
+from z4sql.client.serialization.annotations import walk
 from z4sql.client.serialization.converters import Converter, describe_error, list_errors, select_converter
-from z4sql.client.serialization.equality import ValueChanged
+from z4sql.client.serialization.equality import ValueChanged, is_record
 from z4sql.client.serialization.equality import to_json as to_json
 from z4sql.client.serialization.notes import Codec
 
@@ -127,13 +128,30 @@ class Serializer:
                 raise ValueError(f"invalid argument {name!r}: {error}") from error.__cause__
         if not self._is_simple:
             bound.apply_defaults()  # A later positional argument needs the earlier ones.
-            omitted = self._optional - members.keys()
-            kwargs = {name: value for name, value in bound.kwargs.items() if name not in omitted}
             # Binding reports an argument that is missing, or that a variadic argument repeats.
-            return self._signature.bind(*bound.args, **kwargs)
+            bound = self._signature.bind(*bound.args, **bound.kwargs)
+            for name in reversed(list(bound.arguments)):
+                if name not in members:
+                    del bound.arguments[name]
+                elif (one := self._signature.parameters[name]).kind in (
+                    one.POSITIONAL_ONLY,
+                    one.VAR_POSITIONAL,
+                ):
+                    break
+            return bound
         if missing := self._required - members.keys():
             raise TypeError(f"missing a required argument: {min(missing)!r}")
         return bound
+
+    def check_annotations(self) -> None:
+        """Raise an error if the annotations show that no call can be decoded, or no result can be stored."""
+        for name in (*self._required, "return"):
+            # pydantic defers a model with an undefined name, and raises when the schema is first used.
+            if (adapter := self._codecs[name].converter.adapter) is not None:
+                adapter.core_schema.get("type")
+        # A result may lack the alternative of a union, or the field of a model, that cannot be stored.
+        if not any(len(kinds) > 1 or is_record(kinds[0]) for kinds in walk(self._annotations["return"])):
+            self.check_result_storable()
 
     def check_result_storable(self) -> None:
         """Raise `TypeError` if the return annotation shows that the result cannot be stored."""

@@ -307,8 +307,9 @@ class WrappedHandler:
             entered: list[AbstractContextManager[object]] = [failure.report()]
             stack.enter_context(entered[0])
             for middleware in self._middleware:
-                manager = _create_manager(middleware, attempt)
+                manager = middleware(attempt)
                 if not isinstance(manager, AbstractContextManager):
+                    _check_manager(middleware, manager)
                     manager = AsyncMiddleware(manager)
                 stack.enter_context(manager)
                 entered.append(manager)
@@ -330,10 +331,11 @@ class WrappedHandler:
         with failure.report():
             async with AsyncExitStack() as stack:
                 for middleware in self._middleware:
-                    manager = _create_manager(middleware, attempt)
+                    manager = middleware(attempt)
                     if isinstance(manager, AbstractAsyncContextManager):
                         await stack.enter_async_context(manager)
                     else:
+                        _check_manager(middleware, manager)
                         stack.enter_context(manager)
                 try:
                     return await self._function(attempt.task)  # type: ignore[misc]  # `is_async` is True
@@ -344,12 +346,9 @@ class WrappedHandler:
                     failure.capture_context()
 
 
-def _create_manager(
-    middleware: Middleware, attempt: Attempt
-) -> AbstractContextManager[object] | AbstractAsyncContextManager[object]:
-    manager: object = middleware(attempt)
-    if isinstance(manager, (AbstractContextManager, AbstractAsyncContextManager)):
-        return manager
+def _check_manager(middleware: Middleware, manager: object) -> None:
+    if hasattr(manager, "__enter__") or hasattr(manager, "__aenter__"):
+        return
     name = getattr(middleware, "__name__", type(middleware).__name__)
     raise Misconfigured(
         reason=PublicText(

@@ -281,9 +281,9 @@ def test_overview_agrees_with_sql_and_prometheus(port: int) -> None:
 
 
 def test_overview_reports_errors_when_many_namespaces_are_overdue(port: int) -> None:
-    def fetch_overview() -> dict[str, Any]:
-        content: dict[str, Any] = send_http(port, "/v1/overview", headers=as_user(PARTIAL)).content
-        return content
+    def is_reported() -> bool:
+        content = send_http(port, "/v1/overview", headers=as_user(PARTIAL)).content
+        return content["overdue"] >= 25 and "no such host" in {item["example"] for item in content["errors"]}
 
     an_hour_ago = datetime.now(UTC) - timedelta(hours=1)
     with Client(f"127.0.0.1:{port}", token=CONSUMER, timeout_s=HANG_TIMEOUT_S) as client:
@@ -291,13 +291,7 @@ def test_overview_reports_errors_when_many_namespaces_are_overdue(port: int) -> 
         client.create("mail_lost")
         with client.consume("mail_lost", limit=1) as deliveries:
             assert next(iter(deliveries)).dead("no such host") is Outcome.DONE
-    before = wait_for(
-        lambda: (content := fetch_overview())["overdue"] >= 25 and content, "what waits is told"
-    )
-    content = wait_for(
-        lambda: (content := fetch_overview())["from"] > before["from"] and content, "new charts"
-    )
-    assert "no such host" in {item["example"] for item in content["errors"]}
+    wait_for(is_reported, "the overview has the overdue tasks and the error")
 
 
 def test_query_is_rejected_when_sql_is_disabled(tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ import ast
 import inspect
 import re
 import tomllib
+from collections.abc import Iterable
 from importlib.metadata import version
 from pathlib import Path
 from pkgutil import resolve_name
@@ -96,6 +97,22 @@ def test_celery_and_kombu_have_the_internals_that_the_adapter_uses(owner: str) -
     source = "".join(map(inspect.getsource, found.__mro__[:-1] if inspect.isclass(found) else [found]))
     missing = set(names) - {*dir(found), *re.findall(r"(?:def |self\.)(\w+)", source)}
     assert not missing, describe_change(owner.partition(".")[0], missing, "z4sql.contrib.celery")
+
+
+def test_pydantic_schema_shows_what_the_serializer_searches_for() -> None:
+    from pydantic import BaseModel, InstanceOf, TypeAdapter
+
+    class Model(BaseModel):
+        lazy: Iterable[int]
+        path: InstanceOf[Path]
+
+        def __init__(self, **fields: object) -> None:
+            super().__init__(**fields)
+
+    schema = repr(TypeAdapter(Model).core_schema)
+    wanted = ("'custom_init': True", "'type': 'generator'", "'type': 'is-instance'")
+    missing = [text for text in wanted if text not in schema]
+    assert not missing, describe_change("pydantic", missing, "z4sql.client.serialization")
 
 
 def test_constraints_pin_every_dependency_without_download_addresses() -> None:

@@ -80,15 +80,16 @@ upgrade-deps: $(BIN)/uv
 demo: $(DEMO_STAMP)
 	$(BIN)/z4 demo $(ARGS)
 
-## Run lint, type checks, the in-process tests and an end-to-end test of each guarantee and interface.
+## Run lint, type checks, the quick tests of every package and an end-to-end test of each guarantee.
 test:
 	$(MAKE) --no-print-directory --jobs lint $(TYPESCRIPT)
 	$(PYTEST_PARALLEL) --tier main -m 'not long and not client' $(ARGS)
 
+# Many of these tests wait for timers, so a fourth process keeps two cores busy.
 ## Run the remaining tests that CI runs: more processes and faults, the rolling upgrade, and real MySQL.
 test-system:
 	$(MAKE) --no-print-directory --jobs $(SYSTEM_TOOLS)
-	$(PYTEST_PARALLEL) --tier system -m 'not long and not client' $(ARGS)
+	$(PYTEST_PARALLEL) -n 4 --tier system -m 'not long and not client' $(ARGS)
 
 ## Run the unit tests, which start no subprocesses.
 test-fast: $(STAMP)

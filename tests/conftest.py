@@ -218,6 +218,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if hasattr(config, "workerinput"):
         # In this order, modules that start many processes seldom run at the same time.
         items.sort(key=lambda item: crc32(item.nodeid.partition("::")[0].encode()))
+        # This module takes several minutes, mostly waiting. If it started late, the run would wait for it.
+        items.sort(key=lambda item: not item.nodeid.startswith("tests/web/console/test_scenarios.py"))
 
 
 def pytest_configure(config: pytest.Config) -> None:

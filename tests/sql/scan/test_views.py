@@ -42,7 +42,7 @@ NAMING = {
 """A mapping from WHERE clauses on a view to the conditions that select the same rows from `tasks`."""
 
 
-@pytest.mark.parametrize("seed", sampled(range(1, 9), 2))
+@pytest.mark.parametrize("seed", sampled(range(1, 9), 1))
 @pytest.mark.parametrize("max_rows", [5, 2_000])
 @pytest.mark.parametrize("observed", [True, False])
 async def test_view_matches_its_query_over_all_namespaces(

@@ -75,6 +75,9 @@ class Serializer:
             )
         return self._codecs[name]
 
+    def _is_plain_scalar(self, name: str, value: object) -> bool:
+        return name in self._codecs and self._codecs[name].converter.is_plain_scalar(value)
+
     def encode_arguments(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
         """Return the task payload for a function call. The worker fills in any omitted arguments.
 
@@ -84,7 +87,7 @@ class Serializer:
         """
         members = {}
         for name, value in self._signature.bind(*args, **kwargs).arguments.items():
-            if name in self._codecs and self._codecs[name].converter.is_plain_scalar(value):
+            if self._is_plain_scalar(name, value):
                 members[name] = value
                 continue
             is_confidential = name in self._confidential
@@ -119,6 +122,9 @@ class Serializer:
                 if name.endswith(NOTE_SUFFIX) and name.removesuffix(NOTE_SUFFIX) in members:
                     continue
                 raise TypeError(f"unknown argument {name!r}")
+            if self._is_plain_scalar(name, value) and name + NOTE_SUFFIX not in members:
+                bound.arguments[name] = value
+                continue
             stored = value, members.get(name + NOTE_SUFFIX)
             if name in decrypted and _has_inner_note(value):
                 stored = value["value"], value[NOTE_SUFFIX]
@@ -166,6 +172,8 @@ class Serializer:
         Raises:
             ValueError: The result does not match the return annotation, or cannot be stored unchanged.
         """
+        if self._is_plain_scalar("return", result):
+            return b"" if result is None else to_json(result)
         dumped, note = encode_value(self._codecs["return"], result, "value")
         return join_result(b"" if dumped is None else to_json(dumped), note)
 
@@ -196,7 +204,7 @@ def join_result(text: bytes, note: list[Any] | None) -> bytes:
 def split_result(data: bytes) -> tuple[Any, list[Any] | None]:
     """Return the JSON value and the note of a stored result."""
     text, _, note = data.partition(_NOTE_LINE)
-    return json.loads(text or b"null"), json.loads(note) if note else None
+    return json.loads(text) if text else None, json.loads(note) if note else None
 
 
 def encode_value(codec: Codec, value: Any, name: str) -> tuple[Any, list[Any] | None]:

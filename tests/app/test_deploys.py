@@ -21,7 +21,7 @@ from typing_extensions import TypedDict
 from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.app import App
 from z4sql.client import Dead, Retry, Snooze, TaskFailed, Z4Error, current_attempt
-from z4sql.client.serialization import Serializer
+from z4sql.client.serialization.serializer import Serializer
 from z4sql.testing import TestCluster
 
 PATIENCE = timedelta(seconds=HANG_TIMEOUT_S)

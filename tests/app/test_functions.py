@@ -19,7 +19,7 @@ from pydantic import BaseModel, ConfigDict, Field, SecretStr
 
 from z4sql.app import App, EnqueueOptions
 from z4sql.client import Attempt, Dead, NewTask, PreconditionFailed, TaskFailed, current_attempt
-from z4sql.client.serialization import Serializer
+from z4sql.client.serialization.serializer import Serializer
 
 pytestmark = pytest.mark.fast
 

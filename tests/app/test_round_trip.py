@@ -44,8 +44,8 @@ from tests.app.values import (
 from z4sql.app import App
 from z4sql.arguments import format_argument_values, format_arguments
 from z4sql.client import Dead, InvalidArgument, current_attempt
-from z4sql.client.serialization import Serializer
 from z4sql.client.serialization.converters import Converter
+from z4sql.client.serialization.serializer import Serializer
 
 pytestmark = pytest.mark.system
 

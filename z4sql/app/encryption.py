@@ -26,7 +26,7 @@ from hashlib import sha256
 from typing import Final
 
 from z4sql.client import NewTask, Task
-from z4sql.client.serialization import to_json
+from z4sql.client.serialization.equality import to_json
 
 _PREFIX: Final = b"z4enc:2:"
 LEGACY_PREFIX: Final = b"z4enc:1:"

@@ -21,7 +21,7 @@ from z4sql.client.errors import PublicText
 from z4sql.client.hook_checks import is_async
 from z4sql.client.model import to_timedelta
 from z4sql.client.origins import find_origin
-from z4sql.client.serialization import Serializer
+from z4sql.client.serialization.serializer import Serializer
 
 P = ParamSpec("P")
 CallT = TypeVar("CallT")

@@ -29,7 +29,8 @@ from z4sql.client.consumer.leases import INTERRUPTED, Delivery
 from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.errors import MAX_DELAY_S, Dead, HandlerVerdict, PublicText, Snooze, Z4Error, flatten_errors
 from z4sql.client.model import Task, to_timedelta
-from z4sql.client.serialization import Serializer, build_result_serializer, to_json
+from z4sql.client.serialization.equality import to_json
+from z4sql.client.serialization.serializer import Serializer, build_result_serializer
 from z4sql.client.workers import stored_errors
 from z4sql.client.workers.branches import Branch, RaisedError, count_cancellations, current_branch
 from z4sql.client.workers.deploys import postpone_incompatible

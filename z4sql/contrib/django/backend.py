@@ -30,10 +30,16 @@ from django.utils.safestring import SafeString
 from z4sql.client import Client, Dead, InvalidArgument, NewTask, NotFound, Retry, Snooze
 from z4sql.client import Task as StoredTask
 from z4sql.client.model import encode_result, to_arguments
-from z4sql.client.serialization import NOTE_SUFFIX, decode_value, encode_value, join_result, split_result
 from z4sql.client.serialization.annotations import resolve_hints
 from z4sql.client.serialization.converters import Converter
 from z4sql.client.serialization.notes import Codec
+from z4sql.client.serialization.serializer import (
+    NOTE_SUFFIX,
+    decode_value,
+    encode_value,
+    join_result,
+    split_result,
+)
 from z4sql.contrib.django.framework import (
     BaseTaskBackend,
     Task,

@@ -156,7 +156,7 @@ def test_concurrent_sleep_does_not_hide_a_failure(case: str) -> None:
 @pytest.mark.parametrize("divisor", [0, 1])
 def test_framework_sees_a_caught_sleep_instead_of_the_outcome(divisor: int) -> None:
     def body(attempt: Attempt) -> None:
-        with pytest.raises(Snooze), apply_step_verdict():
+        with pytest.raises(Snooze), apply_step_verdict(attempt):
             with suppress(Suspended):
                 attempt.sleep("pause", 60)
             divmod(1, divisor)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import runpy
 import traceback
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ import pytest
 from z4sql.client import Dead
 from z4sql.client.workers.failures import report_failure
 from z4sql.proto.failures import FINGERPRINT, FailureReport, complete_report
+from z4sql.proto.fields import MAX_TRACEBACK_BYTES
 
 pytestmark = pytest.mark.fast
 
@@ -91,3 +93,69 @@ def test_javascript_errors_are_grouped_by_function() -> None:
 def test_custom_fingerprint_overrides_the_texts() -> None:
     (found,) = {complete_report(text, FailureReport(fingerprint="smtp")).fingerprint for text in "ab"}
     assert FINGERPRINT.fullmatch(found)
+
+
+DEEP_SOURCE = """
+import sqlalchemy
+from sqlalchemy import orm
+class Base(orm.DeclarativeBase): pass
+class User(Base):
+    __tablename__ = "users"
+    id = orm.mapped_column(sqlalchemy.Integer, primary_key=True)
+    name = orm.mapped_column(sqlalchemy.Text, unique=True)
+def register():
+    Base.metadata.create_all(engine := sqlalchemy.create_engine("sqlite://"))
+    try:
+        with orm.Session(engine) as session:
+            session.add_all([User(name="ada"), User(name="ada")])
+            session.commit()
+    finally:
+        engine.dispose()
+def ping(depth): return pong(depth - 1) if depth else register()
+def pong(depth): return ping(depth)
+def catch():
+    try: register()
+    except Exception as error: return error
+def plain(): register()
+def recursion(): ping(200)
+def cause(): raise KeyError("wrapped") from catch()
+def context():
+    try: register()
+    finally: {}["missing"]
+def chain():
+    error = catch()
+    for number in range(60):
+        try: raise ValueError(number) from error
+        except ValueError as wrapper: error = wrapper
+    raise error
+def group(): raise ExceptionGroup("several", [catch() for _ in range(20)])
+def long_line(): raise ValueError("é" * 100_000) from catch()
+def many_lines(): raise ValueError("line\\n" * 10_000) from catch()
+def handle(name): globals()[name]()
+"""
+
+
+@pytest.mark.parametrize("folder", ["shop", "site-packages/shop"])
+@pytest.mark.parametrize(
+    "name", ["plain", "recursion", "cause", "context", "chain", "group", "long_line", "many_lines"]
+)
+def test_stored_traceback_includes_the_frames_of_the_application(
+    tmp_path: Path, folder: str, name: str
+) -> None:
+    (path := tmp_path / folder / "users.py").parent.mkdir(parents=True)
+    path.write_text(DEEP_SOURCE)
+    with pytest.raises(Exception) as raised:  # noqa: PT011 - The class depends on `name`.
+        runpy.run_path(str(path))["handle"](name)
+    error = raised.value.with_traceback(raised.tb.tb_next)
+    whole = "".join(traceback.format_exception(error))
+    assert len(whole) > MAX_TRACEBACK_BYTES
+    for report in (report_failure(error, None), FailureReport(whole).truncate()):
+        assert len(report.traceback.encode()) <= MAX_TRACEBACK_BYTES and report.truncate() == report
+        for part in (
+            "in handle\n",
+            f"in {name}\n",
+            "session.commit()",
+            "UNIQUE constraint",
+            type(error).__name__,
+        ):
+            assert part in report.traceback

@@ -46,6 +46,11 @@ class _WorkerLog(logging.LoggerAdapter[logging.Logger]):
         if self.isEnabledFor(level):
             self._enqueue(partial(copy_context().run, self.logger.log, level, msg, *args, **kwargs))
 
+    def defer(self, job: Callable[[], object]) -> None:
+        """Call `job` after the queued records are written, or immediately if it cannot be queued."""
+        if not (self._is_started and self._enqueue(job)):
+            job()
+
     def flush(self) -> None:
         """Wait up to `_FLUSH_TIMEOUT_S` seconds until all queued records are written."""
         written = threading.Event()

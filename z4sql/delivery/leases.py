@@ -251,6 +251,7 @@ class SettleResult(NamedTuple):
     token: int
     outcome: SettleOutcome
     lease_until_us: int | None = None
+    is_dead: bool = False
 
 
 class LeaseTable:
@@ -511,7 +512,7 @@ class LeaseTable:
                 return
             if token not in self._context.state.revoked().leases:
                 self._remove(lease)
-            done(SettleResult(token, outcome))
+            done(SettleResult(token, outcome, None, item.kind is SettleKind.DEAD))
 
         if kind is not SettleKind.EXTEND:
             lease.settling = True

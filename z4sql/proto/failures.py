@@ -11,8 +11,9 @@ the texts of the nack, with the same result unless the traceback was truncated.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from hashlib import blake2b
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from z4sql.proto.fields import FINGERPRINT_BYTES, MAX_LOG_BYTES, MAX_NAME_BYTES, MAX_TRACEBACK_BYTES
@@ -21,6 +22,8 @@ FINGERPRINT: Final = re.compile(f"[0-9a-f]{{{FINGERPRINT_BYTES}}}")
 OMITTED_TEXT: Final = "the message and the log are omitted because they may reveal encrypted or secret data"
 """The text that a worker stores in place of each message if a task has encrypted values."""
 _MAX_MESSAGE_CHARACTERS: Final = 300
+_MAX_LINE_CHARACTERS: Final = 300
+_GAP: Final = "  [...]\n"
 _TYPES_WITHOUT_EXCEPTION: Final = {
     "Timeout": ("the attempt timed out", "TimeLimitExceeded: "),
     "WorkerLost": (
@@ -72,7 +75,7 @@ class FailureReport(NamedTuple):
     def truncate(self) -> FailureReport:
         """Return the report with its texts cut to the sizes that are stored."""
         limits = MAX_TRACEBACK_BYTES, MAX_LOG_BYTES, MAX_NAME_BYTES, MAX_NAME_BYTES
-        return FailureReport(*map(_keep_end, self, limits))
+        return FailureReport(*map(_keep_end, (_shorten_traceback(self.traceback), *self[1:]), limits))
 
 
 NO_REPORT: Final = FailureReport()
@@ -108,6 +111,65 @@ def complete_report(error: str, report: FailureReport) -> FailureReport:
 def _keep_end(text: str, max_bytes: int) -> str:
     """Return the longest end of `text` that has at most `max_bytes` bytes in UTF-8."""
     return text[-max_bytes:].encode(errors="replace")[-max_bytes:].decode(errors="ignore")
+
+
+def _shorten_traceback(text: str) -> str:
+    """Return the most useful lines of a Python traceback that is too long. Other texts are unchanged."""
+    if len(text[: MAX_TRACEBACK_BYTES + 1].encode(errors="replace")) <= MAX_TRACEBACK_BYTES:
+        return text
+    entries = _split_traceback(text)
+    if not any(frame for _, frame in entries):
+        return text
+    kept: set[int] = set()
+    space = MAX_TRACEBACK_BYTES - len(_GAP)
+    for at in dict.fromkeys(_rank_entries([frame for _, frame in entries], [line for line, _ in entries])):
+        if 0 <= at < len(entries):
+            new_gaps = 1 - (at - 1 in kept) - (at + 1 in kept)
+            if (size := len(entries[at][0].encode(errors="replace")) + new_gaps * len(_GAP)) <= space:
+                kept.add(at)
+                space -= size
+    return "".join((_GAP if at and at - 1 not in kept else "") + entries[at][0] for at in sorted(kept))
+
+
+def _rank_entries(found: Sequence[Frame | None], lines: Sequence[str]) -> Iterator[int]:
+    """Yield the positions of a traceback's entries by importance. Some are repeated or out of range."""
+    groups = groupby(range(len(found)), lambda at: found[at] is not None)
+    stacks = [list(stack) for has_frames, stack in groups if has_frames]
+    # The outermost exception comes last, or first in a group. It reveals which package is the application.
+    outer = min(stacks, key=lambda stack: (lines[stack[0]].index("File"), -stack[0]))
+    stacks = [outer, *(stack for stack in stacks if stack is not outer)]
+    # A path in angle brackets belongs to generated code.
+    frames = {at: frame for stack in stacks for at in stack if (frame := found[at]) and frame.path[0] != "<"}
+    paths = {frame.path for frame in _select_application_frames(list(frames.values()))}
+    own = [at for at, frame in frames.items() if frame.path.replace("\\", "/") in paths]
+    yield from (len(found) - 1, *own[:1], *(stack[-1] + 1 for stack in stacks[:2]))
+    # Recursion and groups repeat frames. The calls that leave the application come first.
+    seen, is_own = set(), set(own).__contains__
+    for at in (*(at for at in own if not is_own(at + 1)), *reversed(own)):
+        if frames[at] not in seen:
+            seen.add(frames[at])
+            yield at
+    for stack in stacks:
+        yield from (stack[-1] + 1, stack[0] - 1, stack[0] - 2, *stack[:3], *range(stack[-1], stack[-1] + 6))
+    yield from reversed(range(len(found)))
+
+
+def _split_traceback(text: str) -> list[tuple[str, Frame | None]]:
+    """Return each frame together with its source line, and each other line, at a limited length."""
+    entries: list[tuple[str, Frame | None]] = []
+    for whole in text.splitlines():
+        line = whole + "\n" if len(whole) <= _MAX_LINE_CHARACTERS else whole[:_MAX_LINE_CHARACTERS] + "...\n"
+        last, frame = entries[-1] if entries else ("", None)
+        indent = len(line) - len(line.lstrip(" |"))
+        if found := _PYTHON_FRAME.match(line):
+            entries.append((line, Frame(found[1], found[2])))
+        elif frame is not None and indent >= last.index("File"):
+            # Omit the further lines of a statement, and the markers below them.
+            if not frame.source or "[Previous line" in line:
+                entries[-1] = last + line, frame._replace(source=line.strip(" |\n"))
+        elif line.strip(" |\n"):
+            entries.append((line, None))
+    return entries
 
 
 def _parse_frames(traceback: str) -> list[Frame]:

@@ -1407,7 +1407,7 @@ class Delivery(_message.Message):
     def __init__(self, task: _Optional[_Union[Task, _Mapping]] = ..., lease_token: _Optional[int] = ...) -> None: ...
 
 class Settlement(_message.Message):
-    __slots__ = ("lease_token", "status", "message", "lease_until", "reason", "field", "step", "cluster_version")
+    __slots__ = ("lease_token", "status", "message", "lease_until", "reason", "field", "step", "cluster_version", "dead")
     LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
@@ -1416,6 +1416,7 @@ class Settlement(_message.Message):
     FIELD_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
+    DEAD_FIELD_NUMBER: _ClassVar[int]
     lease_token: int
     status: int
     message: str
@@ -1424,7 +1425,8 @@ class Settlement(_message.Message):
     field: str
     step: str
     cluster_version: int
-    def __init__(self, lease_token: _Optional[int] = ..., status: _Optional[int] = ..., message: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., reason: _Optional[str] = ..., field: _Optional[str] = ..., step: _Optional[str] = ..., cluster_version: _Optional[int] = ...) -> None: ...
+    dead: bool
+    def __init__(self, lease_token: _Optional[int] = ..., status: _Optional[int] = ..., message: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., reason: _Optional[str] = ..., field: _Optional[str] = ..., step: _Optional[str] = ..., cluster_version: _Optional[int] = ..., dead: _Optional[bool] = ...) -> None: ...
 
 class LeaseRequest(_message.Message):
     __slots__ = ("namespaces", "consumer", "lease_ms", "max_tasks", "wait_ms", "session", "session_call", "held", "acks", "nacks", "timeout_ms", "process_id", "report_start")

@@ -48,6 +48,8 @@ MAX_PENDING_RESULT_BYTES: Final = 8 << 20
 
 At this limit, the server stops reading from the consumer's stream.
 """
+_TRACEBACK_END_CHARACTERS: Final = 8_192
+"""How much of each end of a traceback is searched for frames, which bounds the time on the event loop."""
 _STARTS_PER_STEP: Final = 500
 _MAX_DELAY_MS: Final = 366 * 86_400_000
 _STALE: Final = "the lease has already expired or been settled"
@@ -207,12 +209,15 @@ class Settler:
         ):
             self._reject(nack.lease_token, rejection)
             return
+        traceback = nack.traceback
+        if len(traceback) > 2 * _TRACEBACK_END_CHARACTERS:
+            traceback = f"{traceback[:_TRACEBACK_END_CHARACTERS]}\n{traceback[-_TRACEBACK_END_CHARACTERS:]}"
         request = SettleRequest(
             nack.lease_token,
             kind,
             delay_ms=delay_ms,
             error=nack.error[:MAX_LAST_ERROR_BYTES],
-            report=FailureReport(nack.traceback, nack.log, nack.error_type, nack.fingerprint).truncate(),
+            report=FailureReport(traceback, nack.log, nack.error_type, nack.fingerprint).truncate(),
             step=Step(name=nack.step) if nack.step else None,
             running_ms=nack.running_ms,
         )
@@ -254,6 +259,8 @@ class Settler:
         message = pb.Settlement(lease_token=settled.token)
         if settled.outcome is SettleOutcome.STALE:
             message.status, message.message = StatusCode.FAILED_PRECONDITION.value[0], _STALE
+        elif settled.is_dead:
+            message.dead = True
         if settled.lease_until_us is not None:
             set_timestamp(message.lease_until, settled.lease_until_us)
             message.step, message.cluster_version = step, self._consumer.cluster_version

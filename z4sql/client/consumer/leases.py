@@ -46,7 +46,7 @@ class Delivery:
     """
 
     __slots__ = (
-        *("extension_sent_s", "first_lease_s", "is_settled", "lease_s", "leases"),
+        *("extension_sent_s", "first_lease_s", "is_dead", "is_settled", "lease_s", "leases"),
         *("lost", "received_s", "renewer", "revocation", "task", "token"),
     )
 
@@ -66,6 +66,8 @@ class Delivery:
         """When the lease was received or last extended, on the event loop's clock."""
         self.is_settled = False
         """True once the task has been acked, nacked or otherwise returned to the cluster."""
+        self.is_dead = False
+        """True once a nack or a snooze has made the task dead, as it does if no attempts are left."""
         self.lost = LeaseLoss(lease_clock_s() + self.lease_s * _FIRST_SAFE_FRACTION, leases.session_loss)
         """An event that is set while the lease has ended or may have ended.
 
@@ -136,7 +138,7 @@ class Delivery:
         Args:
             error: The text to store as the task's last error, truncated to 2,000 characters (default: empty).
             delay: The time until the retry (default: the namespace's backoff).
-            traceback: The error's stack trace. Its last 4,096 bytes are stored (default: empty).
+            traceback: The error's stack trace. At most 4,096 bytes are stored (default: empty).
             log: The attempt's log. Its last 2,048 bytes are stored (default: empty).
             error_type: The class of the error (default: the start of an `error` like ``Type: message``).
             fingerprint: Any string that identifies the cause (default: derived from the other arguments).
@@ -159,7 +161,7 @@ class Delivery:
 
         Args:
             error: The text to store as the task's last error, truncated to 2,000 characters.
-            traceback: The error's stack trace. Its last 4,096 bytes are stored (default: empty).
+            traceback: The error's stack trace. At most 4,096 bytes are stored (default: empty).
             log: The attempt's log. Its last 2,048 bytes are stored (default: empty).
             error_type: The class of the error (default: the start of an `error` like ``Type: message``).
             fingerprint: Any string that identifies the cause (default: derived from the other arguments).
@@ -317,7 +319,9 @@ class Delivery:
 
     async def _settle(self, message: pb.Ack | pb.Nack) -> Outcome:
         self._check_unsettled()
-        return await self.leases.outbox.submit(message) if self.leases.remove(self) else Outcome.STALE
+        outcome = await self.leases.outbox.submit(message) if self.leases.remove(self) else Outcome.STALE
+        self.is_dead = isinstance(message, pb.Nack) and message.dead and outcome is Outcome.DONE
+        return outcome
 
 
 def _check_step_name(name: str) -> None:

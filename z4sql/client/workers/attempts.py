@@ -21,17 +21,18 @@ from datetime import timedelta
 from types import AsyncGeneratorType, GeneratorType
 from typing import Any, Final, ParamSpec, TypeVar, cast
 
-from z4sql.client.consumer.leases import Delivery, encode_progress
+from z4sql.client.consumer.leases import TIMED_OUT, Delivery, encode_progress
 from z4sql.client.consumer.progress import ProgressSink
-from z4sql.client.errors import HandlerVerdict, Misconfigured, PublicText, flatten_errors
+from z4sql.client.errors import Misconfigured, PublicText
 from z4sql.client.hook_checks import is_async, is_generator
 from z4sql.client.model import Task
 from z4sql.client.origins import Parent, running_parent
 from z4sql.client.worker_log import log
 from z4sql.client.workers.async_middleware import AsyncMiddleware
 from z4sql.client.workers.attempt_logs import AttemptLog, capture_logs
-from z4sql.client.workers.branches import Branch, current_branch
+from z4sql.client.workers.branches import Branch, cancel_branch, current_branch
 from z4sql.client.workers.concealment import conceal_error
+from z4sql.client.workers.failures import FailedAttempt, FailedTask, is_failure
 from z4sql.client.workers.steps import StepCipher, StepRunner, StepSink, Suspended
 
 P = ParamSpec("P")
@@ -83,6 +84,8 @@ class Attempt:
         self.branch: Branch | None = None
         """The asyncio task or the thread that runs the handler."""
         self.has_ended = False
+        self.is_stopped = False
+        """True if the worker has canceled the handler's coroutine or killed its process."""
         self._canceled = threading.Event()
 
     @property
@@ -205,6 +208,18 @@ class Attempt:
         if self._step_runners:
             self._steps.raise_verdict(error)
 
+    def is_interrupted(self, error: BaseException | None) -> bool:
+        """Return True if a timeout or a cancellation overrides the handler's value, or its `error`."""
+        has_failed = error is not None and (self.is_stopped or isinstance(error, asyncio.CancelledError))
+        is_overdue = self.cancel_reason.startswith(TIMED_OUT)
+        return self.has_seen_cancellation or is_overdue or (bool(self.cancel_reason) and has_failed)
+
+    def _end(self) -> None:
+        """Prevent further steps, and break the reference cycles that would retain the handler's objects."""
+        self.has_ended, self.branch = True, None
+        while self._step_runners:
+            self._step_runners.pop().close()
+
     def cancel(self, reason: str) -> None:
         """Set the cancellation flag. The worker calls this method, and the first `reason` is retained."""
         self.cancel_reason = self.cancel_reason or reason
@@ -246,26 +261,26 @@ def _find_log() -> AttemptLog | None:
 
 async def await_handler(running: Awaitable[T]) -> T:
     """Return the result of an async handler. If a step suspends it, let its concurrent steps finish."""
-    current_attempt().branch = current_branch()
+    attempt = current_attempt()
+    attempt.branch = current_branch()
+    if attempt.cancel_reason:
+        cancel_branch(attempt.branch)  # The worker did not know this branch yet.
     try:
         return await running
     except Suspended:
-        await current_attempt()._steps.wait_for_others()
+        await attempt._steps.wait_for_others()
         raise
 
 
 @contextmanager
-def apply_step_verdict() -> Iterator[None]:
-    """Raise the verdict of a step whose `Suspended` the block has caught, in place of the block's outcome."""
-    attempt = running_attempt.get()
+def apply_step_verdict(attempt: Attempt) -> Iterator[None]:
+    """Raise the verdict with which a step has ended `attempt`, in place of the block's outcome."""
     try:
         yield
-    except Exception as error:
-        if attempt is not None:
-            attempt._raise_step_verdict(error)
+    except BaseException as error:
+        attempt._raise_step_verdict(error)
         raise
-    if attempt is not None:
-        attempt._raise_step_verdict(None)
+    attempt._raise_step_verdict(None)
 
 
 class WrappedHandler:
@@ -395,22 +410,19 @@ class _FailureLog:
         # Without a scope for each attempt, Sentry would mix the tags and breadcrumbs of different tasks.
         with getattr(sys.modules.get("sentry_sdk"), "isolation_scope", nullcontext)():
             try:
-                yield
+                with apply_step_verdict(self._attempt):
+                    yield
             except BaseException as error:
-                if _is_unexpected(error):
-                    task, shown = self._attempt.task, self._attempt.conceal(error)
-                    fields = {"task_id": task.id, "namespace": task.namespace, "attempt": task.attempts}
-                    (self._context or copy_context()).run(
-                        log.error, "handler_failed task=%s", task.id, exc_info=shown, extra=fields
-                    )
-                self._attempt._raise_step_verdict(error)
+                if is_failure(error, is_canceled=bool(self._attempt.cancel_reason)):
+                    self._log(error)
                 raise
             finally:
-                self._attempt.has_ended = True
-            self._attempt._raise_step_verdict(None)
+                self._attempt._end()
 
-
-def _is_unexpected(error: BaseException) -> bool:
-    """Return True if `error` includes anything but a cancellation, `Retry`, `Snooze` or `Dead`."""
-    expected = HandlerVerdict | asyncio.CancelledError | GeneratorExit | Suspended
-    return not all(isinstance(item, expected) for item in flatten_errors(error))
+    def _log(self, error: BaseException) -> None:
+        cause = error.__cause__ if isinstance(error, FailedAttempt | FailedTask) else None
+        task, shown = self._attempt.task, self._attempt.conceal(cause or error)
+        fields = {"task_id": task.id, "namespace": task.namespace, "attempt": task.attempts}
+        (self._context or copy_context()).run(
+            log.error, "handler_failed task=%s", task.id, exc_info=shown, extra=fields
+        )

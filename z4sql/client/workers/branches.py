@@ -31,6 +31,15 @@ def current_branch() -> Branch:
     return threading.current_thread()
 
 
+def cancel_branch(branch: Branch | None) -> bool:
+    """Cancel `branch` from any thread, and return True if it is an asyncio task."""
+    if not isinstance(branch, asyncio.Task):
+        return False
+    with suppress(RuntimeError):  # The loop is closed.
+        branch.get_loop().call_soon_threadsafe(branch.cancel)
+    return True
+
+
 def count_cancellations(branch: Branch) -> int:
     """Return the number of pending requests to cancel `branch`."""
     return branch.cancelling() if isinstance(branch, asyncio.Task) else 0

@@ -14,11 +14,21 @@ from types import FunctionType, TracebackType
 from typing import Final
 
 from z4sql.client.errors import Dead, Misconfigured, PublicText, Retry, Snooze
+from z4sql.client.workers.failures import FailedAttempt
 from z4sql.client.workers.steps import Sleep
 from z4sql.proto.failures import OMITTED_TEXT
 
 _MAX_LINKED_ERRORS: Final = 64
-_BASES: Final = (Dead, Retry, Sleep, Misconfigured, Snooze, asyncio.CancelledError, BaseExceptionGroup)
+_BASES: Final = (
+    Dead,
+    FailedAttempt,
+    Retry,
+    Sleep,
+    Misconfigured,
+    Snooze,
+    asyncio.CancelledError,
+    BaseExceptionGroup,
+)
 """The classes that determine how the worker settles a task."""
 
 

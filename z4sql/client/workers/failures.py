@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import traceback
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from types import TracebackType
 from typing import Any, Final
 
@@ -16,18 +18,67 @@ from z4sql.client.errors import (
     Misconfigured,
     Retry,
     Snooze,
+    flatten_errors,
     format_error,
     validate_delay_s,
 )
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempt_logs import AttemptLog
-from z4sql.client.workers.steps import STEP_NOTE_PREFIX, Sleep
+from z4sql.client.workers.steps import STEP_NOTE_PREFIX, Sleep, Suspended
 from z4sql.proto.failures import FailureReport, Frame, compute_fingerprint
 
 _MAX_CAUSES: Final = 16
 _MAX_STEP_ERROR_CHARACTERS: Final = 1_600
 """The length of a message that leaves space for the name of its step in the stored error."""
 _WORKER_PACKAGES: Final = ("z4sql.client.", "z4sql.app.")
+
+
+class FailedAttempt(Retry):
+    """A retry that z4 requests because of a failure, which is its cause if that was an exception."""
+
+
+class FailedTask(Dead):
+    """The verdict that z4 raises from an exception that must not be retried."""
+
+
+def find_verdict(error: BaseException) -> Dead | Retry | Snooze | None:
+    """Return the verdict in `error`, which may be a group. The most severe one takes precedence."""
+    errors = flatten_errors(error)
+    return next((item for kind in (Dead, Retry, Snooze) for item in errors if isinstance(item, kind)), None)
+
+
+def is_failure(error: BaseException, *, is_canceled: bool) -> bool:
+    """Return False if `error` is only control flow: `Retry`, `Snooze`, or the reaction to a cancellation."""
+    expected = Retry | Snooze | Suspended | GeneratorExit
+    return not all(
+        (isinstance(item, expected) and not isinstance(item, FailedAttempt))
+        or (is_canceled and isinstance(item, asyncio.CancelledError))
+        for item in flatten_errors(error)
+    )
+
+
+def release_frames(error: BaseException) -> None:
+    """Delete the local variables that `error` and its causes retain, once the worker's log has used them.
+
+    They often refer to the exception, so only a full garbage collection would free them.
+    """
+    log.defer(partial(_clear_frames, error))
+
+
+def _clear_frames(error: BaseException) -> None:
+    pending, seen = [error], set()
+    while pending:
+        if id(link := pending.pop()) in seen:
+            continue
+        seen.add(id(link))
+        pending += [cause for cause in (link.__cause__, link.__context__) if cause is not None]
+        pending += link.exceptions if isinstance(link, BaseExceptionGroup) else ()
+        for frame, _ in traceback.walk_tb(link.__traceback__):
+            # Only a finished frame is tracked. Before Python 3.13, `clear` closes a suspended coroutine.
+            if gc.is_tracked(frame):
+                with suppress(RuntimeError):
+                    frame.clear()
+                    _ = frame.f_locals  # This updates the copy that an earlier reader has left.
 
 
 def report_failure(
@@ -98,6 +149,11 @@ def describe_error(error: BaseException) -> str:
     return text
 
 
+def describe_errors(error: BaseException) -> str:
+    """Return the class and the message of an exception, or of each member of a group."""
+    return "; ".join(f"{type(item).__name__}: {describe_error(item)}" for item in flatten_errors(error))
+
+
 def copy_error(error: BaseException) -> BaseException:
     """Return a picklable exception that the worker treats like `error`.
 
@@ -110,7 +166,8 @@ def copy_error(error: BaseException) -> BaseException:
         case Dead():
             return Dead(text)
         case Retry():
-            return Retry(text, after_s=get_verdict_delay(error))
+            retry = FailedAttempt if isinstance(error, FailedAttempt) else Retry
+            return retry(text, after_s=get_verdict_delay(error))
         case Sleep():
             return Sleep(error.after_s, error.name)
         case Snooze():
@@ -118,7 +175,7 @@ def copy_error(error: BaseException) -> BaseException:
             return kind(get_verdict_delay(error), format_error(error))
         case asyncio.CancelledError():
             return asyncio.CancelledError(text)
-    return _build_surrogate(type(error).__module__, type(error).__qualname__, text)
+    return _build_surrogate(type(error).__module__, type(error).__name__, text)
 
 
 def _build_surrogate(module: str, name: str, text: str) -> Exception:

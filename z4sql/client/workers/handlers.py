@@ -21,14 +21,14 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Final, ParamSpec, Protocol, TypeVar
 
-from z4sql.client.consumer.leases import INTERRUPTED, format_timeout
-from z4sql.client.errors import Dead
+from z4sql.client.consumer.leases import INTERRUPTED, TIMED_OUT, format_timeout
+from z4sql.client.errors import Dead, InvalidArgument, PublicText, Snooze, format_error
 from z4sql.client.model import Task, encode_result
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Attempt, running_attempt
+from z4sql.client.workers.branches import cancel_branch
 from z4sql.client.workers.concealment import conceal_error
-from z4sql.client.workers.failures import report_failure
-from z4sql.client.workers.steps import Sleep
+from z4sql.client.workers.failures import copy_error, find_verdict, is_failure, release_frames, report_failure
 from z4sql.client.workers.tracing import HandlerSpan
 from z4sql.proto.failures import NO_REPORT
 
@@ -74,14 +74,14 @@ class HandlerRun:
             process: The call to kill on cancellation, if the handler runs in a separate process.
         """
         self.ended: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
-        """A future that resolves to the handler's exception, or to None if the handler succeeded.
+        """A future that resolves to a copy of the handler's exception, or to None if the handler succeeded.
 
         It never resolves if the handler hangs.
         """
         self.decided: asyncio.Future[None] = self.ended.get_loop().create_future()
         """A future that resolves when the handler ends, times out or has definitely lost its lease."""
-        self.returned: object = None
-        """The handler's return value, which is valid once `ended` is done."""
+        self.result = b""
+        """The handler's encoded return value, which is valid once `ended` is done."""
         self.attempt = attempt
         self._task = attempt.task
         self._loop = starter.loop
@@ -113,18 +113,25 @@ class HandlerRun:
         cancellation flag set.
         """
         self.attempt.cancel(reason)
-        if self._running is not None:
-            with suppress(RuntimeError):  # The loop is closed.
-                self._loop.call_soon_threadsafe(self._running.cancel)
-        elif self._child is not None:
+        if self._child is not None:
+            self.attempt.is_stopped = True
             self._child.kill()
+        else:
+            # A synchronous handler, such as Django's, may run a coroutine on an event loop in another thread.
+            self.attempt.is_stopped |= cancel_branch(self._running or self.attempt.branch)
 
     def on_lease_lost(self, reason: str) -> None:
         """Cancel the handler, unless it is already cleaning up after a cancellation."""
         if reason != INTERRUPTED:
             self._decide()
         if not self.attempt.cancel_reason:
-            self.cancel(reason)
+            self._interrupt(reason)
+
+    def _interrupt(self, reason: str) -> None:
+        self.cancel(reason)
+        # Either the leader or the worker notices a timeout first.
+        if reason.startswith(TIMED_OUT):
+            log.error("handler_timed_out task=%s: %s", self._task.id, reason)
 
     def _decide(self) -> None:
         if not self.decided.done():
@@ -140,8 +147,7 @@ class HandlerRun:
         if not self.attempt.cancel_reason and not self.ended.done():
             assert self.attempt.timeout is not None
             self.has_timed_out = True
-            self.cancel(format_timeout(self.attempt.timeout))
-            log.error("handler_timed_out task=%s: %s", self._task.id, self.attempt.cancel_reason)
+            self._interrupt(format_timeout(self.attempt.timeout))
 
     @property
     def is_interrupted(self) -> bool:
@@ -150,11 +156,7 @@ class HandlerRun:
         A handler in a thread that never checked its cancellation flag ran to completion, so it does not count
         as interrupted.
         """
-        is_thread = self._running is None and self._child is None
-        has_failed = self.ended.result() is not None
-        return self.attempt.has_seen_cancellation or (
-            bool(self.attempt.cancel_reason) and has_failed and not is_thread
-        )
+        return self.attempt.is_interrupted(self.ended.result())
 
     def _run_in_thread(self, call: Callable[[], Any]) -> None:
         self._span = HandlerSpan(self._task, self._context)
@@ -168,8 +170,7 @@ class HandlerRun:
             # The handler is a synchronous wrapper around an async function, which has yet to run.
             _start_on_loop(self._loop, [(self, lambda: result)])
         else:
-            self.returned = result
-            self._report_outcome(failure)
+            self._report_outcome(failure, result)
         del failure  # Its traceback refers to this frame.
 
     def _start_async(self, call: Callable[[], Any]) -> None:
@@ -187,26 +188,41 @@ class HandlerRun:
             self._running.cancel()
 
     def _on_done(self, running: asyncio.Task[tuple[object, BaseException | None]]) -> None:
-        error: BaseException | None = asyncio.CancelledError()
-        if not running.cancelled():
-            self.returned, error = running.result()
-        self._report_outcome(error)
+        returned, error = (None, asyncio.CancelledError()) if running.cancelled() else running.result()
+        self._report_outcome(error, returned)
 
-    def _report_outcome(self, error: BaseException | None) -> None:
+    def _report_outcome(self, error: BaseException | None, returned: object = None) -> None:
         if os.getpid() != self._pid:
             # The handler forked, and the child returned from it. The child must not act as a second worker.
             os._exit(1)
-        if error is not None:
-            error = self.attempt.conceal(error)
-        if error is not None and self.attempt.stores_traceback:
+        if error is None and not self.attempt.has_seen_cancellation:
+            try:
+                self.result = to_task_result(self._task, returned)
+            except Dead as unstorable:
+                error = Dead(*unstorable.args)  # The original's frames refer to this one.
+        shown = None if error is None else self.attempt.conceal(error)
+        if shown is not None and self.attempt.stores_traceback:
             if self._child is None:
-                self.report = report_failure(error, self.attempt.log)
+                self.report = report_failure(shown, self.attempt.log)
             else:
-                self.report = getattr(error, REPORT, NO_REPORT)
+                self.report = getattr(shown, REPORT, NO_REPORT)
         if self._span is not None:
-            self._span.end(None if isinstance(error, Sleep) else error)
+            self._span.end(self._find_span_error(shown), self.report)
+        # The original would retain the handler's objects, and its frames refer to this run.
+        copy = None if shown is None else copy_error(shown)
+        if error is not None:
+            release_frames(error)
         with suppress(RuntimeError):  # The loop is closed, so the result is not needed.
-            self.ended.get_loop().call_soon_threadsafe(self._set_outcome, error)
+            self.ended.get_loop().call_soon_threadsafe(self._set_outcome, copy)
+
+    def _find_span_error(self, error: BaseException | None) -> BaseException | None:
+        """Return the error of the attempt, or None if it has succeeded, was postponed or was canceled."""
+        if self.attempt.cancel_reason.startswith(TIMED_OUT):
+            return TimeoutError(self.attempt.cancel_reason)
+        if error is None or self.attempt.is_interrupted(error):
+            return None
+        is_postponed = isinstance(find_verdict(error), Snooze) and not is_failure(error, is_canceled=False)
+        return None if is_postponed else error
 
     def _set_outcome(self, error: BaseException | None) -> None:
         if not self.ended.done():
@@ -464,5 +480,7 @@ def to_task_result(task: Task, returned: object) -> bytes:
             returned = json.dumps(returned, ensure_ascii=False, allow_nan=False)
         return encode_result(returned)
     except Exception as error:  # Encoding a container can run the handler's code.
-        log.error("result_rejected task=%s: %s", task.id, error)
-        raise Dead(f"the handler finished, but its result cannot be stored: {error}") from None
+        problem = "the handler finished, but its result cannot be stored"
+        log.error("result_rejected task=%s: %s", task.id, format_error(error))
+        kind = PublicText if isinstance(error, InvalidArgument) else str  # That message has only the size.
+        raise Dead(kind(f"{problem}: {error}")) from None

@@ -32,13 +32,13 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Self
 from weakref import WeakSet
 
-from z4sql.client.errors import HandlerVerdict, Retry, Snooze, format_error
+from z4sql.client.errors import HandlerVerdict, Snooze, format_error
 from z4sql.client.model import Task
 from z4sql.client.worker_log import log
 from z4sql.client.workers.async_middleware import async_handler_loop
 from z4sql.client.workers.attempts import Attempt, current_attempt, running_attempt
 from z4sql.client.workers.django_connections import close_pools, drop_inherited_connections
-from z4sql.client.workers.failures import copy_error, report_failure
+from z4sql.client.workers.failures import FailedAttempt, copy_error, release_frames, report_failure
 from z4sql.client.workers.handlers import (
     REPORT,
     handled_signals,
@@ -84,7 +84,7 @@ def check_fork_support() -> None:
         )
 
 
-class ProcessExited(Retry):
+class ProcessExited(FailedAttempt):
     """The handler's process exited before the handler finished."""
 
 
@@ -250,7 +250,7 @@ class ProcessCall:
             if self._is_killed:
                 error = asyncio.CancelledError()
             else:
-                log.warning("handler_process_failed task=%s: %s", task.id, error)
+                log.error("handler_process_failed task=%s: %s", task.id, error)
                 self.kill()
         with self._lock:
             self._is_running, self._is_finished = False, True
@@ -573,6 +573,7 @@ def _handle_tasks(
             os._exit(1)
         _flush_output()
         pipe.close()
+        del context  # An idle process must not retain the objects of its last task.
         connection.send((*report, _measure_memory_bytes() if measures_memory else 0))
 
 
@@ -607,6 +608,8 @@ def _handle(
         attempt = context.run(current_attempt)
         picklable = copy_error(shown := attempt.conceal(error))
         setattr(picklable, REPORT, report_failure(shown, attempt.log))
+        release_frames(error)
+        del shown  # Its traceback refers to this frame.
         return b"", picklable
 
 

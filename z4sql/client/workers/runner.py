@@ -21,16 +21,21 @@ from z4sql.client.consumer.consumer import Consumer
 from z4sql.client.consumer.leases import TIMED_OUT, Delivery, LeaseRenewer
 from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.consumer.progress import ProgressReporter
-from z4sql.client.errors import Dead, Misconfigured, Retry, Snooze, Z4Error, flatten_errors, format_error
+from z4sql.client.errors import Dead, Misconfigured, Retry, Snooze, Z4Error, format_error
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Attempt, WrappedHandler
 from z4sql.client.workers.django_connections import enlarge_pools
-from z4sql.client.workers.failures import describe_error, get_verdict_delay
+from z4sql.client.workers.failures import (
+    describe_error,
+    describe_errors,
+    find_verdict,
+    get_verdict_delay,
+    is_failure,
+)
 from z4sql.client.workers.handlers import (
     DaemonThreads,
     HandlerRun,
     LoopStarter,
-    to_task_result,
 )
 from z4sql.client.workers.health import CHECK_INTERVAL_S, HealthMonitor
 from z4sql.client.workers.prefetch import PrefetchBuffer
@@ -329,22 +334,28 @@ async def _settle(delivery: Delivery, run: HandlerRun, fault: str = "") -> str:
     if not run.ended.done() or run.is_interrupted:
         # If the lease is still valid, the interruption must not cost the task an attempt.
         await delivery.snooze(timedelta(0), run.attempt.cancel_reason)
+        _log_if_dead(delivery, run.attempt.cancel_reason)
         return "timed_out" if delivery.revocation.startswith(TIMED_OUT) else "interrupted"
     error = run.ended.result()
     if error is None:
-        try:
-            outcome = await delivery.ack(to_task_result(delivery.task, run.returned))
-        except Dead as unstorable:
-            await delivery.dead(format_error(unstorable))
-            return "dead"
+        outcome = await delivery.ack(run.result)
         if outcome is not Outcome.DONE:
             log.warning("ack_%s task=%s", outcome.value, delivery.task.id)
         return outcome.value
-    errors = flatten_errors(error)
-    verdict = next(
-        (item for kind in (Dead, Retry, Snooze) for item in errors if isinstance(item, kind)), None
-    )
-    match verdict:
+    name = await _settle_error(delivery, run, error)
+    if not is_failure(error, is_canceled=False):
+        _log_if_dead(delivery, describe_errors(error))
+    return "dead" if delivery.is_dead else name
+
+
+def _log_if_dead(delivery: Delivery, reason: str) -> None:
+    """Report a task whose attempt was not logged as an error, but has exhausted its retries or snoozes."""
+    if delivery.is_dead:
+        log.error("task_dead task=%s: it has no attempts left: %s", delivery.task.id, reason)
+
+
+async def _settle_error(delivery: Delivery, run: HandlerRun, error: BaseException) -> str:
+    match verdict := find_verdict(error):
         case Dead():
             await delivery.dead(describe_error(verdict), **run.report._asdict())
             return "dead"
@@ -359,8 +370,7 @@ async def _settle(delivery: Delivery, run: HandlerRun, fault: str = "") -> str:
             await delivery.snooze(get_verdict_delay(verdict), format_error(verdict))
             return "snoozed"
         case _ if isinstance(error, asyncio.CancelledError):
-            await delivery.nack(_CANCELLED)
+            await delivery.nack(_CANCELLED, **run.report._asdict())
         case _:
-            text = "; ".join(f"{type(item).__name__}: {describe_error(item)}" for item in errors)
-            await delivery.nack(text, **run.report._asdict())
+            await delivery.nack(describe_errors(error), **run.report._asdict())
     return "failed"

@@ -252,6 +252,10 @@ class StepRunner:
                 )
                 raise Dead(PublicText(problem)) from error
 
+    def close(self) -> None:
+        """Drop the exceptions of the attempt, whose frames refer to this object."""
+        self._errors, self._failures = [], []
+
     def _is_overridden(self, error: BaseException) -> bool:
         """Return True if the verdict takes precedence over `error`, which the handler has raised.
 
@@ -491,7 +495,10 @@ class StepRunner:
             error, is_complete = stored_errors.rebuild(failure["error"])
             if failure["next"] and not is_complete:
                 self._expected_steps[key] = failure["next"]
-        raise error
+        try:
+            raise error
+        finally:
+            del error  # Its traceback refers to this frame, and would retain the handler's objects.
 
     def _build_divergence(self, key: str) -> Dead:
         problem = (

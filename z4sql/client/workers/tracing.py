@@ -12,9 +12,10 @@ from contextvars import Context, ContextVar
 from datetime import timedelta
 from typing import Final
 
-from z4sql.client.errors import format_error
+from z4sql.client.errors import HandlerVerdict, format_error
 from z4sql.client.model import Task
 from z4sql.client.worker_log import log
+from z4sql.proto.failures import NO_REPORT, FailureReport
 
 try:
     from opentelemetry import context as telemetry
@@ -80,15 +81,19 @@ class HandlerSpan:
         )
         context.run(telemetry.attach, trace.set_span_in_context(self._span, creation))
 
-    def end(self, error: BaseException | None) -> None:
-        """End the span. `error` is the exception that the handler raised, or None if it succeeded."""
+    def end(self, error: BaseException | None, report: FailureReport = NO_REPORT) -> None:
+        """End the span. `error` is the exception with which the attempt has failed, if any."""
         if self._span is None:
             return
         if error is not None:
+            # The report also describes an exception that z4 has wrapped, or that another process has raised.
+            is_wrapper = isinstance(error, HandlerVerdict | BaseExceptionGroup)
+            name = (is_wrapper and report.error_type) or type(error).__qualname__
+            details = {"exception.stacktrace": report.traceback} if report.traceback else {}
             with _IGNORING_ERRORS:
-                self._span.set_attribute("error.type", type(error).__qualname__)
+                self._span.set_attribute("error.type", name)
                 self._span.set_status(trace.StatusCode.ERROR, format_error(error))
-                self._span.record_exception(error)
+                self._span.record_exception(error, details)
         with _IGNORING_ERRORS:
             self._span.end()
 

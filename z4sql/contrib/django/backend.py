@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import inspect
 import json
-import logging
 import re
 import sys
 import traceback
@@ -17,7 +16,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import cache, partial
 from importlib import import_module
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from asgiref.sync import async_to_sync
 from django.conf import settings
@@ -29,6 +28,7 @@ from django.utils.safestring import SafeString
 
 from z4sql.client import Client, Dead, InvalidArgument, NewTask, NotFound, Retry, Snooze
 from z4sql.client import Task as StoredTask
+from z4sql.client.errors import format_error
 from z4sql.client.model import encode_result, to_arguments
 from z4sql.client.serialization.annotations import resolve_hints
 from z4sql.client.serialization.converters import Converter
@@ -53,6 +53,9 @@ from z4sql.contrib.django.framework import (
 )
 from z4sql.contrib.django.transactions import create_on_commit
 
+if TYPE_CHECKING:
+    from z4sql.client import Attempt
+
 _DEFAULT_OPTIONS: Final[Mapping[str, Any]] = {
     "ENDPOINTS": None,
     "TOKEN": None,
@@ -68,7 +71,6 @@ _STATUSES: Final = {
     "done": TaskResultStatus.SUCCESSFUL,
 }
 _EXCEPTION_PATH: Final = re.compile(r"(\w+(?:\.\w+)+): ")
-_log = logging.getLogger("z4.django")
 _get_client = cache(Client)
 """Return a cached `Client` for the given settings, so that the backends that Django creates for each
 thread share one client.
@@ -215,30 +217,36 @@ class Z4Backend(BaseTaskBackend):
             raise postpone_incompatible(stored, error) from error
 
     def _run(self, result: TaskResult) -> bytes:
+        from z4sql.client.workers import failures
+        from z4sql.client.workers.attempts import current_attempt
+
+        attempt = current_attempt()
         signals.task_started.send_robust(type(self), task_result=result)
         context = [TaskContext(task_result=result)] if result.task.takes_context else []
         has_returned = False
         try:
-            value = _call(result.task, [*context, *result.args], result.kwargs)
+            value = _call(attempt, result.task, [*context, *result.args], result.kwargs)
             has_returned = True
             normalize_json(value)  # Accept only the types that Django's other backends accept.
             dumped, note = encode_value(_get_codec(result.task.func), value, "value")
             encoded = encode_result(join_result(_to_json(dumped), note))
-        except (Retry, Snooze):
-            raise
-        except (Exception, SystemExit) as error:
+        except BaseException as error:
+            verdict = failures.find_verdict(error)
+            if isinstance(verdict, Retry | Snooze) or attempt.is_interrupted(error):
+                raise
             if isinstance(error, TypeError) and not has_returned:
                 _check_decorated_call(result, error)
             path = f"{type(error).__module__}.{type(error).__qualname__}"
+            is_group = isinstance(error, BaseExceptionGroup)
+            text = f"{path}: {failures.describe_errors(error) if is_group else format_error(error)}"
             # A retry after an invalid return value would only repeat the task's effects.
-            if result.attempts < self._max_attempts and not (has_returned or isinstance(error, Dead)):
-                _log.exception(
-                    "Task id=%s path=%s failed and will be retried", result.id, result.task.module_path
-                )
-                raise Retry(f"{path}: {error}") from error
+            if result.attempts < self._max_attempts and not (has_returned or verdict):
+                raise failures.FailedAttempt(text) from error
             result.errors.append(TaskError(exception_class_path=path, traceback=traceback.format_exc()))
             self._finish(result, TaskResultStatus.FAILED)
-            raise Dead(f"{path}: {error}") from error
+            raise failures.FailedTask(text) from error
+        if attempt.is_interrupted(None):
+            return encoded  # The worker discards this value.
         _update(result, _return_value=value)
         self._finish(result, TaskResultStatus.SUCCESSFUL)
         return encoded
@@ -304,14 +312,14 @@ class Z4Backend(BaseTaskBackend):
         return result
 
 
-def _call(task: Task, args: Sequence[object], kwargs: Mapping[str, object]) -> object:
+def _call(attempt: Attempt, task: Task, args: Sequence[object], kwargs: Mapping[str, object]) -> object:
     """Return the result of a task's function. `Task.call` would cancel an async one's running steps."""
     from z4sql.client.workers.attempts import apply_step_verdict, await_handler
 
     async def call_async() -> object:
         return await await_handler(task.func(*args, **kwargs))
 
-    with apply_step_verdict():
+    with apply_step_verdict(attempt):
         if inspect.iscoroutinefunction(task.func):
             return async_to_sync(call_async)()
         return task.call(*args, **kwargs)

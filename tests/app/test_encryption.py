@@ -21,6 +21,7 @@ from pydantic import BaseModel, SecretStr, TypeAdapter, field_validator
 from tests.app import payments
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.app import App
+from z4sql.app.functions import PreparedTask
 from z4sql.backup.format import zstd
 from z4sql.cli import z4, z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports, is_serving_sql
@@ -146,7 +147,7 @@ def test_message_is_omitted_although_the_argument_arrived_plain(
     function = (app := App("shop", encryption_keys=OLD)).task(encrypt=["card"])(charge)
     task = App("shop").task(charge).prepare(*arguments).task
     with app.capture() as tasks, pytest.raises(ValueError):
-        app.store.create(function, task)
+        PreparedTask(function, task, app.store).enqueue()
         tasks[0].run()
     assert tasks[0].last_error == f"ValueError: {OMITTED_TEXT}"
 
@@ -203,7 +204,7 @@ def test_logged_failure_has_classes_and_frames_and_is_the_same_for_every_secret(
         caplog.clear()
         # The worker's code does not have `encrypt` yet. The test itself receives the original exception.
         with app.capture() as tasks, pytest.raises(BaseException, match=secret[:12]):
-            app.store.create(echo, build_echo(OLD, ["secret"]).prepare(secret).task)
+            PreparedTask(echo, build_echo(OLD, ["secret"]).prepare(secret).task, app.store).enqueue()
             tasks.run_all()
         worker_log.flush()
         own, failure = caplog.records

@@ -35,6 +35,8 @@ from z4sql.client.hook_checks import (
     is_generator,
     read_signature,
 )
+from z4sql.client.http_connection import run_blocking
+from z4sql.client.loops import call_in_thread
 from z4sql.client.model import to_timedelta
 from z4sql.client.origins import Parent, running_parent
 
@@ -245,11 +247,11 @@ class App:
         Raises:
             Z4Error: The cluster did not cancel the batch. See `AsyncClient.cancel_batch`.
         """
-        return self.store.cancel_batch(self.scope, batch, cancel_callbacks)
+        return run_blocking(self.store.cancel_batch(self.scope, batch, cancel_callbacks, is_blocking=True))
 
     async def cancel_batch_async(self, batch: str, *, cancel_callbacks: bool = False) -> int:
         """Return the number of tasks that were canceled. This is the async form of `cancel_batch`."""
-        return await asyncio.to_thread(self.cancel_batch, batch, cancel_callbacks=cancel_callbacks)
+        return await self.store.cancel_batch(self.scope, batch, cancel_callbacks, is_blocking=False)
 
     @contextmanager
     def capture(self) -> Iterator[CapturedTasks]:
@@ -323,7 +325,7 @@ class App:
     ) -> None:
         from z4sql.client.workers.deploys import watch_unserved
 
-        reconciler = await asyncio.to_thread(self._apply_policies) if apply_policies else None
+        reconciler = await call_in_thread(self._apply_policies) if apply_policies else None
         reconciling = None if reconciler is None else asyncio.create_task(_keep_reconciling(reconciler))
         served = {f"{self.name}.{name}" for name in only} or {*self.functions}
         served |= {alias for alias, namespace in self._aliases.items() if namespace in served}
@@ -334,7 +336,7 @@ class App:
             if reconciling is not None:
                 reconciling.cancel()
             if reconciler is not None:
-                await asyncio.to_thread(reconciler.stop)
+                await call_in_thread(reconciler.stop)
 
     def _build_worker(self, only: Sequence[str], options: WorkerOptions, **handler_options: Any) -> Worker:
         selected = {f"{self.name}.{name}" for name in only} or self.functions.keys()
@@ -414,7 +416,7 @@ async def _keep_reconciling(reconciler: PolicyReconciler) -> None:
     while True:
         await asyncio.sleep(policies.CHECK_INTERVAL_S)
         try:
-            await asyncio.to_thread(reconciler.reconcile)
+            await call_in_thread(reconciler.reconcile)
         except Z4Error as error:
             _log.warning("policies_not_applied error=%s", error)
 

@@ -32,6 +32,7 @@ from z4sql.client import (
     WaitTimeout,
 )
 from z4sql.client.errors import invalid
+from z4sql.client.loops import call_in_thread
 from z4sql.client.model import to_timedelta
 from z4sql.client.origins import add_origin
 from z4sql.proto import z4_pb2 as pb
@@ -154,7 +155,7 @@ class CapturedTask:
                     result = context.run(self._handler, task)
                 else:
                     # The function may wait for something that the lifespan runs on this loop.
-                    result = await asyncio.to_thread(context.run, self._handler, task)
+                    result = await call_in_thread(context.run, self._handler, task)
                 if inspect.iscoroutine(result):
                     started = start_awaiting(result, loop or asyncio.get_running_loop(), context)
                     result = unwrap_outcome(await asyncio.wrap_future(started))
@@ -332,7 +333,7 @@ class MemoryStore:
         self._middleware = middleware
         self._lock = threading.Lock()
 
-    def create(self, function: TaskFunction[..., Any, Any], task: NewTask) -> str:
+    async def create(self, function: TaskFunction[..., Any, Any], task: NewTask, *, is_blocking: bool) -> str:
         """Record a task unless it is a duplicate, and return its ID. Raise the errors of a cluster."""
         task.validate()
         request = (task.namespace, task.request_id)
@@ -371,18 +372,18 @@ class MemoryStore:
         self.tasks._write_count += 1
         return captured
 
-    def get(self, namespace: str, task_id: str) -> Task:
+    async def get(self, namespace: str, task_id: str, *, is_blocking: bool) -> Task:
         """Return the current state of a task."""
         return self._find(namespace, task_id).to_task()
 
-    def cancel(self, namespace: str, task_id: str) -> None:
+    async def cancel(self, namespace: str, task_id: str, *, is_blocking: bool) -> None:
         """Cancel a task that has not run yet."""
         task = self._find(namespace, task_id)
         if task.state != "scheduled":
             raise PreconditionFailed(f"cannot cancel task {task_id}, because it is {task.state}")
         task.state = "canceled"
 
-    def cancel_batch(self, scope: str, batch: str, cancel_callbacks: bool) -> int:
+    async def cancel_batch(self, scope: str, batch: str, cancel_callbacks: bool, *, is_blocking: bool) -> int:
         """Cancel the members of a batch that have not run yet, and return the number of canceled tasks."""
         if not batch:
             raise invalid("batch", "is required")
@@ -397,17 +398,16 @@ class MemoryStore:
             task.state = "canceled"
         return len(canceled)
 
-    def wait(self, namespace: str, task_id: str, timeout_s: float | None) -> bytes:
+    async def wait(
+        self, namespace: str, task_id: str, timeout_s: float | None, *, is_blocking: bool
+    ) -> bytes:
         """Run a scheduled task after the tasks that it waits for, and return its encoded result."""
         goal = self._find(namespace, task_id)
-        for task in self.tasks._iterate_runnable(goal):
-            task.run()
-        return _get_result(goal)
-
-    async def wait_async(self, namespace: str, task_id: str, timeout_s: float | None) -> bytes:
-        """Run a task like `wait`, but on the caller's event loop, and return its encoded result."""
-        goal = self._find(namespace, task_id)
-        await self.tasks._run_async(self.tasks._iterate_runnable(goal))
+        if is_blocking:
+            for task in self.tasks._iterate_runnable(goal):
+                task.run()
+        else:
+            await self.tasks._run_async(self.tasks._iterate_runnable(goal))
         return _get_result(goal)
 
     def _find(self, namespace: str, task_id: str) -> CapturedTask:

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
 import time
 from contextlib import suppress
 from dataclasses import replace
-from functools import cached_property
 from typing import Any, Final
 
 from z4sql.app.functions import TaskFunction
 from z4sql.client import AccessDenied, AsyncClient, Client, NewTask, Task, WaitTimeout, Z4Error
+from z4sql.client.async_client import WAIT_GRACE_S
+from z4sql.client.lazy_client import LazyClient
 from z4sql.client.model import to_arguments
+from z4sql.client.namespaces import AsyncNamespaces
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 
 _FIRST_CHECK_S: Final = 3.0
 """How long a caller waits for a task before the first check for a worker. Later checks are less frequent."""
@@ -27,14 +30,15 @@ class ClusterStore:
     def __init__(self, connection: dict[str, Any]) -> None:
         """Store the arguments of `Client` in `connection`."""
         self.connection = connection
+        self._clients = LazyClient(**connection)
         self._warned_namespaces: set[str] = set()
 
-    @cached_property
+    @property
     def client(self) -> Client:
         """The client of the application."""
-        return Client(**self.connection)
+        return self._clients.blocking
 
-    def create(self, function: TaskFunction[..., Any, Any], task: NewTask, /) -> str:
+    async def create(self, function: TaskFunction[..., Any, Any], task: NewTask, *, is_blocking: bool) -> str:
         """Create a task.
 
         If the caller has no access to the default scope of a group, the group is local to the function. A
@@ -43,8 +47,9 @@ class ClusterStore:
         Returns:
             The ID of the task.
         """
+        client = await self._clients.get(is_blocking=is_blocking)
         try:
-            return self._send(task)
+            return await client.create(**to_arguments(task))
         except AccessDenied as error:
             if not task.scope:
                 raise
@@ -55,7 +60,7 @@ class ClusterStore:
                     'To keep it local to this function, pass using(scope="").'
                 )
                 raise
-        task_id = self._send(replace(task, scope=""))
+        task_id = await client.create(**to_arguments(replace(task, scope="")))
         if task.namespace not in self._warned_namespaces:
             self._warned_namespaces.add(task.namespace)
             _log.warning(
@@ -66,49 +71,55 @@ class ClusterStore:
             )
         return task_id
 
-    def _send(self, task: NewTask) -> str:
-        return self.client.create(**to_arguments(task))
-
-    def get(self, namespace: str, task_id: str) -> Task:
+    async def get(self, namespace: str, task_id: str, *, is_blocking: bool) -> Task:
         """Return the current state of a task."""
-        return self.client.get(namespace, task_id)
+        client = await self._clients.get(is_blocking=is_blocking)
+        return await client.get(namespace, task_id)
 
-    def cancel(self, namespace: str, task_id: str) -> None:
+    async def cancel(self, namespace: str, task_id: str, *, is_blocking: bool) -> None:
         """Cancel a task."""
-        self.client.cancel(namespace, task_id)
+        client = await self._clients.get(is_blocking=is_blocking)
+        await client.cancel(namespace, task_id)
 
-    def cancel_batch(self, scope: str, batch: str, cancel_callbacks: bool) -> int:
+    async def cancel_batch(self, scope: str, batch: str, cancel_callbacks: bool, *, is_blocking: bool) -> int:
         """Cancel the unfinished members of a batch, and return the number of canceled tasks."""
-        return self.client.cancel_batch(scope, batch, cancel_callbacks=cancel_callbacks)
+        client = await self._clients.get(is_blocking=is_blocking)
+        return await client.cancel_batch(scope, batch, cancel_callbacks=cancel_callbacks)
 
-    def wait(self, namespace: str, task_id: str, timeout_s: float | None) -> bytes:
+    async def wait(
+        self, namespace: str, task_id: str, timeout_s: float | None, *, is_blocking: bool
+    ) -> bytes:
         """Wait until a task is done, and return its encoded result."""
-        waiting = _Wait(self.client, namespace, task_id, timeout_s)
-        while True:
-            with suppress(WaitTimeout):
-                return self.client.wait(namespace, task_id, timeout_s=waiting.next_step_s)
-            waiting.check()
-
-    async def wait_async(self, namespace: str, task_id: str, timeout_s: float | None) -> bytes:
-        """Wait asynchronously until a task is done, and return its encoded result."""
-        waiting = _Wait(self.client, namespace, task_id, timeout_s)
-        # A blocking wait would occupy a thread of the loop's executor, and could not be canceled.
-        async with AsyncClient(**self.connection) as client:
-            while True:
-                with suppress(WaitTimeout):
-                    return await client.wait(namespace, task_id, timeout_s=waiting.next_step_s)
-                await asyncio.to_thread(waiting.check)
+        client = await self._clients.get(is_blocking=is_blocking)
+        return await _Wait(client, namespace, task_id, timeout_s).run()
 
 
 class _Wait:
     """The deadline of one wait for a task, and the periodic check that a worker can run the task."""
 
-    def __init__(self, client: Client, namespace: str, task_id: str, timeout_s: float | None) -> None:
+    def __init__(self, client: AsyncClient, namespace: str, task_id: str, timeout_s: float | None) -> None:
         self._client = client
         self._namespace = namespace
         self._task_id = task_id
         self._timeout_s = math.inf if timeout_s is None else timeout_s
         self._started_s = time.monotonic()
+        self._limit_s = self._started_s + max(self._timeout_s, 0.0) + WAIT_GRACE_S
+
+    async def run(self) -> bytes:
+        """Return the encoded result once the task is done."""
+        while True:
+            try:
+                return await self._client._wait(
+                    self._namespace, self._task_id, "", self.next_step_s, self._limit_s
+                )
+            except WaitTimeout as error:
+                if error.__cause__ is not None:
+                    raise  # The cluster has not responded.
+            await self._check()
+
+    @property
+    def _call_timeout_s(self) -> float:
+        return min(self._client._timeout_s, self._limit_s - time.monotonic())
 
     @property
     def next_step_s(self) -> float:
@@ -116,13 +127,18 @@ class _Wait:
         elapsed_s = time.monotonic() - self._started_s
         return min(max(_FIRST_CHECK_S, 3 * elapsed_s), self._timeout_s - elapsed_s)
 
-    def check(self) -> None:
+    async def _check(self) -> None:
         """Raise `WaitTimeout` if the time is up. Otherwise, log a warning if the function has no worker."""
         status, is_unserved = "unfinished", False
         with suppress(Z4Error):
-            task = self._client.get(self._namespace, self._task_id)
+            connection = self._client._connection
+            request = pb.GetTaskRequest(namespace=self._namespace, task_id=self._task_id)
+            task = Task.from_message(
+                await connection.call(Rpc.GET_TASK, request, pb.Task, self._call_timeout_s)
+            )
             status = f"{task.state}: {task.blocked_by}" if task.blocked_by else task.state
-            is_unserved = task.state == "scheduled" and not self._client.namespaces.consumers(task.namespace)
+            namespaces = AsyncNamespaces(connection, self._call_timeout_s)
+            is_unserved = task.state == "scheduled" and not await namespaces.consumers(task.namespace)
         if is_unserved:
             status += f". No worker serves {self._namespace}; start one with `z4-worker MODULE:app`"
         if self.next_step_s <= 0:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
@@ -19,6 +18,7 @@ from z4sql.app.policies import TaskPolicy
 from z4sql.client import Conflict, Dead, NewTask, NotFound, Task
 from z4sql.client.errors import PublicText
 from z4sql.client.hook_checks import is_async
+from z4sql.client.http_connection import run_blocking
 from z4sql.client.model import to_timedelta
 from z4sql.client.origins import find_origin
 from z4sql.client.serialization.serializer import Serializer
@@ -55,26 +55,26 @@ class EnqueueOptions(TypedDict, total=False):
 class TaskStore(Protocol):
     """The interface through which an application creates and reads tasks.
 
-    It is backed by a cluster, or by memory during a test.
+    It is backed by a cluster, or by memory during a test. If `is_blocking` is True, a coroutine blocks
+    instead of suspending, so that `run_blocking` can run it.
     """
 
-    def create(self, function: TaskFunction[..., Any, Any], task: NewTask, /) -> str:
+    async def create(self, function: TaskFunction[..., Any, Any], task: NewTask, *, is_blocking: bool) -> str:
         """Create a task that calls `function`, and return the task's ID."""
 
-    def get(self, namespace: str, task_id: str) -> Task:
+    async def get(self, namespace: str, task_id: str, *, is_blocking: bool) -> Task:
         """Return the current state of a task."""
 
-    def cancel(self, namespace: str, task_id: str) -> None:
+    async def cancel(self, namespace: str, task_id: str, *, is_blocking: bool) -> None:
         """Cancel a task."""
 
-    def cancel_batch(self, scope: str, batch: str, cancel_callbacks: bool) -> int:
+    async def cancel_batch(self, scope: str, batch: str, cancel_callbacks: bool, *, is_blocking: bool) -> int:
         """Cancel the unfinished members of a batch, and return the number of canceled tasks."""
 
-    def wait(self, namespace: str, task_id: str, timeout_s: float | None) -> bytes:
+    async def wait(
+        self, namespace: str, task_id: str, timeout_s: float | None, *, is_blocking: bool
+    ) -> bytes:
         """Wait until a task is done, and return its encoded result."""
-
-    async def wait_async(self, namespace: str, task_id: str, timeout_s: float | None) -> bytes:
-        """Wait asynchronously until a task is done, and return its encoded result."""
 
 
 class StoreOwner(Protocol):
@@ -121,18 +121,17 @@ class TaskHandle(Generic[ResultT]):
             ValueError: The result does not match this version of the function's return annotation, or it
                 cannot be decrypted, or it was not encrypted for this call.
         """
-        return self._decode(self._store.wait(self.namespace, self.id, _to_seconds(timeout)))
+        return run_blocking(self._wait(_to_seconds(timeout), is_blocking=True))
 
     async def wait_async(self, timeout: timedelta | float | None = None) -> ResultT:  # noqa: ASYNC109
         """Return the function's return value once the task is done. This is the async form of `wait`."""
-        data = await self._store.wait_async(self.namespace, self.id, _to_seconds(timeout))
-        if data.startswith(LEGACY_PREFIX):
-            return await asyncio.to_thread(self._decode, data)
-        return self._decode(data)
+        return await self._wait(_to_seconds(timeout), is_blocking=False)
 
-    def _decode(self, data: bytes) -> ResultT:
+    async def _wait(self, timeout_s: float | None, *, is_blocking: bool) -> ResultT:
+        data = await self._store.wait(self.namespace, self.id, timeout_s, is_blocking=is_blocking)
         if data.startswith(LEGACY_PREFIX):
-            plain = self._function._app.keyring.decrypt_legacy_result(self.get(), data, self._call)
+            task = await self._store.get(self.namespace, self.id, is_blocking=is_blocking)
+            plain = self._function._app.keyring.decrypt_legacy_result(task, data, self._call)
             return cast("ResultT", self._function.serializer.decode_result(plain))
         return self._function.decode_result(self.namespace, self.id, data, self._call)
 
@@ -143,11 +142,11 @@ class TaskHandle(Generic[ResultT]):
             PreconditionFailed: The task has already finished.
             NotFound: The task does not exist.
         """
-        self._store.cancel(self.namespace, self.id)
+        run_blocking(self._store.cancel(self.namespace, self.id, is_blocking=True))
 
     async def cancel_async(self) -> None:
         """Cancel the task. This is the async form of `cancel`."""
-        await asyncio.to_thread(self.cancel)
+        await self._store.cancel(self.namespace, self.id, is_blocking=False)
 
     def get(self) -> Task:
         """Return the task, with its state, attempts, progress and last error.
@@ -155,11 +154,11 @@ class TaskHandle(Generic[ResultT]):
         Raises:
             NotFound: The task does not exist.
         """
-        return self._store.get(self.namespace, self.id)
+        return run_blocking(self._store.get(self.namespace, self.id, is_blocking=True))
 
     async def get_async(self) -> Task:
         """Return the current state of the task. This is the async form of `get`."""
-        return await asyncio.to_thread(self.get)
+        return await self._store.get(self.namespace, self.id, is_blocking=False)
 
 
 @dataclass(frozen=True)
@@ -184,21 +183,28 @@ class PreparedTask(Generic[ResultT]):
         Raises:
             Z4Error: The cluster did not create the task. See `AsyncClient.create`.
         """
-        try:
-            return self._create(self.task)
-        except Conflict as error:
-            return self._repeat_with_other_keys(error)
+        return run_blocking(self._enqueue(is_blocking=True))
 
-    def _create(self, task: NewTask) -> TaskHandle[ResultT]:
-        task_id = self._store.create(self.function, task)
+    async def enqueue_async(self) -> TaskHandle[ResultT]:
+        """Create the task, and return its handle. This is the async form of `enqueue`."""
+        return await self._enqueue(is_blocking=False)
+
+    async def _enqueue(self, *, is_blocking: bool) -> TaskHandle[ResultT]:
+        try:
+            return await self._create(self.task, is_blocking)
+        except Conflict as error:
+            return await self._repeat_with_other_keys(error, is_blocking)
+
+    async def _create(self, task: NewTask, is_blocking: bool) -> TaskHandle[ResultT]:
+        task_id = await self._store.create(self.function, task, is_blocking=is_blocking)
         call = identify_call(task) if "return" in self.function.encrypted else b""
         return TaskHandle(task.namespace, task_id, self._store, self.function, call)
 
-    def _repeat_with_other_keys(self, error: Conflict) -> TaskHandle[ResultT]:
+    async def _repeat_with_other_keys(self, error: Conflict, is_blocking: bool) -> TaskHandle[ResultT]:
         """Return the task that a process with another first key has created with the same request ID."""
         for task in self.function.reencrypt(self.task) if error.reason == "REQUEST_ID_REUSED" else ():
             with suppress(Conflict):
-                return self._create(task)
+                return await self._create(task, is_blocking)
         raise error
 
 
@@ -294,8 +300,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
 
     async def enqueue_async(self, *args: P.args, **kwargs: P.kwargs) -> TaskHandle[ResultT]:
         """Enqueue a call of the function, and return its handle. This is the async form of `enqueue`."""
-        # Encode on the event loop, so that no other coroutine can change an argument in the meantime.
-        return await asyncio.to_thread(self._prepare(args, kwargs).enqueue)
+        return await self._prepare(args, kwargs).enqueue_async()
 
     def prepare(self, *args: P.args, **kwargs: P.kwargs) -> PreparedTask[ResultT]:
         """Validate and encode a call now, so that its task can be created when a transaction commits.
@@ -366,7 +371,8 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         store = self._app.store
         for alias in self.aliases:
             with suppress(NotFound):
-                return TaskHandle(store.get(alias, task_id).namespace, task_id, store, self)
+                task = run_blocking(store.get(alias, task_id, is_blocking=True))
+                return TaskHandle(task.namespace, task_id, store, self)
         return TaskHandle(self.namespace, task_id, store, self)
 
     def handle(self, task: Task) -> bytes | Awaitable[bytes]:

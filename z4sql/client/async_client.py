@@ -22,6 +22,7 @@ from z4sql.client.batcher import Batcher, BatchSender, Created
 from z4sql.client.connection import BulkCall, ClusterConnection
 from z4sql.client.errors import (
     TaskFailed,
+    Unavailable,
     WaitTimeout,
     invalid,
 )
@@ -51,6 +52,8 @@ _LONG_POLL_S: Final = 2.0
 
 It is shorter than the timeout after which the client considers a peer unresponsive.
 """
+WAIT_GRACE_S: Final = 2.0
+"""How long `wait` waits for a response after its timeout, in seconds, so that even a timeout of 0 works."""
 ALL: Final = "all"
 """The value of `states` and `task_ids` that selects all tasks."""
 
@@ -364,7 +367,8 @@ class AsyncClient:
             namespace: The namespace of the task.
             task_id: The ID of the task.
             unique_key: Instead of `task_id`, selects the task that took this unique key most recently.
-            timeout_s: The maximum time to wait, in seconds (default: no limit).
+            timeout_s: The maximum time to wait, in seconds (default: no limit). If the cluster does not
+                respond, the call takes up to 2 s longer.
 
         Returns:
             The result that the worker stored, which may be empty.
@@ -374,7 +378,15 @@ class AsyncClient:
             WaitTimeout: The task did not finish within `timeout_s`.
             NotFound: The task does not exist, for example because its retention has expired.
         """
-        deadline_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
+        timeout_s = math.inf if timeout_s is None else timeout_s
+        limit_s = time.monotonic() + max(timeout_s, 0.0) + WAIT_GRACE_S
+        return await self._wait(namespace, task_id, unique_key, timeout_s, limit_s)
+
+    async def _wait(
+        self, namespace: str, task_id: str, unique_key: str, timeout_s: float, limit_s: float
+    ) -> bytes:
+        """Wait like `wait`. No call continues after the `time.monotonic` time `limit_s`."""
+        deadline_s = time.monotonic() + timeout_s
         while True:
             wait_s = min(max(deadline_s - time.monotonic(), 0.001), _LONG_POLL_S)
             request = build_message(
@@ -384,7 +396,13 @@ class AsyncClient:
                 unique_key=unique_key,
                 wait_ms=math.ceil(wait_s * 1000),
             )
-            task = await self._connection.call(Rpc.WAIT_TASK, request, pb.Task, self._timeout_s + wait_s)
+            usual_s, left_s = self._timeout_s + wait_s, round(max(limit_s - time.monotonic(), 0.0), 3)
+            try:
+                task = await self._connection.call(Rpc.WAIT_TASK, request, pb.Task, min(usual_s, left_s))
+            except Unavailable as error:
+                if usual_s <= left_s or time.monotonic() < deadline_s:
+                    raise
+                raise WaitTimeout(f"timed out waiting for task {task_id or unique_key}: {error}") from error
             if task.state == "done":
                 return task.result
             if task.HasField("finished_at"):

@@ -226,20 +226,23 @@ class Batcher:
 
     def _start_batches(self) -> None:
         while self._queue and len(self._in_flight) < MAX_BATCHES_IN_FLIGHT:
-            sending = asyncio.create_task(self._run(self._take_batch()))
+            if not (batch := self._take_batch()):
+                return
+            sending = asyncio.create_task(self._run(batch))
             self._in_flight.add(sending)
             sending.add_done_callback(self._on_sent)
 
     def _take_batch(self) -> list[_QueuedRequest]:
-        """Remove the next batch from the queue and return it."""
+        """Remove the next batch from the queue and return it, without the tasks of canceled callers."""
         batch: list[_QueuedRequest] = []
         size = 0
         while self._queue and len(batch) < MAX_BATCH_TASKS and size < MAX_BATCH_BYTES:
             if batch and not self._sender.can_share_call(batch[0][2], self._queue[0][2]):
                 break
             queued = self._queue.popleft()
-            batch.append(queued)
-            size += queued[1]
+            if not queued[3].cancelled():
+                batch.append(queued)
+                size += queued[1]
         return batch
 
     def _on_sent(self, sending: asyncio.Task[None]) -> None:

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from types import TracebackType
 from typing import (
     TYPE_CHECKING,
@@ -22,11 +23,12 @@ from typing import (
 
 from z4sql.client.access import Access, Tls, TokenFile
 from z4sql.client.async_client import AsyncClient
-from z4sql.client.batcher import ThreadBatcher
+from z4sql.client.batcher import Batcher, ThreadBatcher
 from z4sql.client.blocking import Blocking, LoopThread, Runner, blocking_call, blocking_iterator
 from z4sql.client.errors import Closed
-from z4sql.client.http_connection import BlockingConnection
+from z4sql.client.http_connection import AsyncHttpConnection, BlockingConnection
 from z4sql.client.keys import AsyncKeys, KeyLease, Mirror
+from z4sql.client.loops import LoopLocal
 from z4sql.client.model import KeyChange
 from z4sql.client.namespaces import AsyncNamespaces
 from z4sql.client.quotas import AsyncQuotas
@@ -41,6 +43,20 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
+class _LoopsClient(AsyncClient):
+    """An `AsyncClient` for unary calls, which uses HTTP and which any number of event loops may share."""
+
+    def __init__(self, endpoints: Sequence[str], **settings: Any) -> None:
+        super().__init__(endpoints, **settings)
+        self._batchers = LoopLocal(partial(Batcher, self._sender))
+
+    def _create_connection(self, endpoints: Sequence[str], access: Access) -> AsyncHttpConnection:
+        return AsyncHttpConnection(endpoints, access)
+
+    def _add_to_batch(self, request: pb.CreateTaskRequest) -> Awaitable[str]:
+        return self._batchers.get().add(request)
+
+
 class _InlineClient(AsyncClient):
     """An `AsyncClient` whose unary methods never suspend, so that `Runner` can run them."""
 
@@ -52,12 +68,25 @@ class _InlineClient(AsyncClient):
         self._is_closed = False
         self._threads: dict[int, tuple[GrpcConnection, LoopThread]] = {}
         """The gRPC connection and thread of each process, so that a child does not close its parent's."""
+        self._loop_clients: list[_LoopsClient] = []
 
     def _create_connection(self, endpoints: Sequence[str], access: Access) -> BlockingConnection:
         return BlockingConnection(endpoints, access)
 
     def _add_to_batch(self, request: pb.CreateTaskRequest) -> Awaitable[str]:
         return self._thread_batcher.add(request)
+
+    def create_for_loops(self) -> AsyncClient:
+        """Return a client with the same settings whose unary methods suspend. `close` also closes it."""
+        access, discovery = self._connection.access, self._connection.discovery
+        client = _LoopsClient(
+            discovery.endpoints, timeout_s=self._timeout_s, token=access.token, tls=access.tls or False
+        )
+        client._connection.discovery.cluster_id = discovery.cluster_id
+        self._loop_clients.append(client)
+        if self._is_closed:
+            raise Closed
+        return client
 
     def get_streaming(self) -> tuple[GrpcConnection, LoopThread]:
         """Return this process's gRPC connection and the thread in which it must be used."""
@@ -78,7 +107,8 @@ class _InlineClient(AsyncClient):
         if not sys.is_finalizing():
             self._thread_batcher.drain(2 * self._timeout_s)
         self._is_closed = True
-        await self._connection.close()
+        for client in (self, *self._loop_clients):
+            await client._connection.close()
         if (streaming := self._threads.get(os.getpid())) is not None:
             connection, thread = streaming
             thread.stop(connection.close)

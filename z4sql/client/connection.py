@@ -312,10 +312,21 @@ class ClusterConnection(ABC):
 
     async def send(self, address: str, path: str, data: bytes, response: type[R], timeout_s: float) -> R:
         """Send one attempt, with the token, to a verified address. Raise `AttemptFailed` if it fails."""
-        metadata = self.access.metadata(address, self.cluster_id)
+        deadline_s = time.monotonic() + timeout_s
+        metadata = await self._read_metadata(address, self.cluster_id, timeout_s)
+        timeout_s = max(0.0, deadline_s - time.monotonic())
         if (reason := current_reason.get()) and DECLARATIONS[path].audit:
             metadata = (*(metadata or ()), (REASON_HEADER, quote(reason)))
         return await self._exchange(address, path, data, response, timeout_s, metadata=metadata)
+
+    async def _read_metadata(self, address: str, cluster_id: str, timeout_s: float) -> Metadata | None:
+        """Return the headers for a call to `address`, without reading a token file on an event loop."""
+        if not isinstance(self.access.token, TokenFile):
+            return self.access.metadata(address, cluster_id)
+        try:
+            return await self._transport.read_files(timeout_s, self.access.metadata, address, cluster_id)
+        except TimeoutError as error:
+            raise AttemptFailed(Code.UNAVAILABLE, str(error), was_sent=False) from None
 
     async def _exchange(
         self,
@@ -350,8 +361,9 @@ class ClusterConnection(ABC):
         except AttemptFailed as failure:
             return replace(failure)
         if address in self._discovery.endpoints or identity.cluster_id == self.cluster_id != "":
-            metadata, timeout_s = self.access.metadata(address), max(0.0, deadline_s - time.monotonic())
             try:
+                metadata = await self._read_metadata(address, "", max(0.0, deadline_s - time.monotonic()))
+                timeout_s = max(0.0, deadline_s - time.monotonic())
                 info = await self._exchange(
                     address, Rpc.GET_CLUSTER_INFO, b"", pb.ClusterInfo, timeout_s, metadata=metadata
                 )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -16,7 +15,7 @@ from z4sql.client.connection import ClusterConnection, R
 from z4sql.client.discovery import ProbeResult, Search
 from z4sql.client.errors import Closed, ClusterMismatch
 from z4sql.client.forks import can_use_grpc, claim_grpc
-from z4sql.client.http_connection import BlockingConnection, run_blocking
+from z4sql.client.http_connection import AsyncHttpConnection
 from z4sql.client.transports.base import AttemptFailed
 from z4sql.client.transports.grpc import GrpcTransport
 
@@ -30,14 +29,14 @@ They are kept alive because destroying them in a forked child could hang.
 
 
 class GrpcConnection(ClusterConnection):
-    """A connection that uses gRPC. If gRPC cannot run in this process, threads send unary calls over HTTP."""
+    """A connection that uses gRPC. If gRPC cannot run in this process, it sends unary calls over HTTP."""
 
     _transport: GrpcTransport
 
     def __init__(self, endpoints: Sequence[str], access: Access) -> None:
         """Validate the endpoints and credentials, as `Access.check_all` does, without connecting."""
         super().__init__(endpoints, access, GrpcTransport(access.tls))
-        self._fallback = BlockingConnection(endpoints, access)
+        self._fallback = AsyncHttpConnection(endpoints, access)
         self._probes: dict[str, asyncio.Task[ProbeResult | AttemptFailed]] = {}
         """The probes in flight, by address. A slow probe may outlast the search that started it."""
         self._search_task: asyncio.Task[None] | None = None
@@ -58,15 +57,7 @@ class GrpcConnection(ClusterConnection):
         """Send a unary call. See `ClusterConnection.call`."""
         if can_use_grpc():
             return await super().call(path, request, response, timeout_s, **options)
-        started_s = time.monotonic() - options.pop("spent_s", 0.0)
-
-        def call_in_thread() -> R:
-            spent_s = time.monotonic() - started_s
-            return run_blocking(
-                self._fallback.call(path, request, response, timeout_s, spent_s=spent_s, **options)
-            )
-
-        return await asyncio.to_thread(call_in_thread)
+        return await self._fallback.call(path, request, response, timeout_s, **options)
 
     async def close(self) -> None:
         """Abort all calls in flight, and reject further calls."""
@@ -144,7 +135,7 @@ class GrpcConnection(ClusterConnection):
 
     async def _search(self, found: asyncio.Event) -> None:
         """Probe all known addresses concurrently, and set `found` once the search is decided."""
-        await self._transport.reload_credentials()
+        await self._transport.reload_credentials(_REFRESH_TIMEOUT_S)
         search, probes = Search(self.discovery), self._probes
         while not self._is_closed:
             for address in search.start_all():

@@ -1,14 +1,16 @@
-"""The blocking connections to a cluster, which use HTTP/1.1 and probe one address at a time.
+"""The connections to a cluster that use HTTP/1.1 and probe one address at a time.
 
 They work under gevent and after any kind of fork, and do not import gRPC.
 """
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
 from base64 import b64decode
 from collections.abc import Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final, TypeVar, cast
 from urllib.parse import urlencode
 
@@ -18,15 +20,20 @@ from z4sql.client.access import Access
 from z4sql.client.connection import ClusterConnection, R, Retries
 from z4sql.client.discovery import Search
 from z4sql.client.errors import ClusterMismatch
+from z4sql.client.loops import LoopLocal
 from z4sql.client.model import KeyChange
+from z4sql.client.transports.async_http import AsyncHttpTransport
 from z4sql.client.transports.base import AttemptFailed
 from z4sql.client.transports.http import HttpTransport
+from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
 T = TypeVar("T")
 
 _MIN_PROBE_TIMEOUT_S: Final = 1.0
 _MAX_PROBE_TIMEOUT_S: Final = 8.0
+_MAX_SOCKETS: Final = 32
+"""The number of sockets that one event loop may use for each of creates, long polls and other calls."""
 _WATCH_IDLE_S: Final = 20.0
 """The time without any data after which a watch reconnects. A peer reports progress every 15 s."""
 
@@ -41,14 +48,13 @@ def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
     raise RuntimeError("cannot run a coroutine that suspends without an event loop")
 
 
-class BlockingConnection(ClusterConnection):
-    """A connection whose coroutines block instead of suspending. Any thread or forked child may use it."""
+class _SequentialConnection(ClusterConnection):
+    """A connection that searches for the leader within a call, and therefore needs no background task."""
 
     _transport: HttpTransport
 
-    def __init__(self, endpoints: Sequence[str], access: Access) -> None:
-        """Validate the endpoints and credentials, as `Access.check_all` does, without connecting."""
-        super().__init__(endpoints, access, HttpTransport(access.tls))
+    def __init__(self, endpoints: Sequence[str], access: Access, transport: HttpTransport) -> None:
+        super().__init__(endpoints, access, transport)
         self._probe_timeout_s = _MIN_PROBE_TIMEOUT_S
         """The timeout of each probe. It doubles while searches find no peer."""
 
@@ -60,13 +66,13 @@ class BlockingConnection(ClusterConnection):
     async def leader(self, timeout_s: float) -> str | None:
         """Return the address to send calls to. See `ClusterConnection.leader`."""
         if (address := self.current) is None:
-            address = self.search(timeout_s, self._probe_timeout_s).choice
+            address = (await self._search(timeout_s, self._probe_timeout_s)).choice
             self._probe_timeout_s = (
                 _MIN_PROBE_TIMEOUT_S if address else min(2 * self._probe_timeout_s, _MAX_PROBE_TIMEOUT_S)
             )
         return address
 
-    def search(self, timeout_s: float, probe_timeout_s: float) -> Search:
+    async def _search(self, timeout_s: float, probe_timeout_s: float) -> Search:
         """Search for the leader for at most `timeout_s`, with probes of at most `probe_timeout_s`.
 
         Returns:
@@ -79,10 +85,86 @@ class BlockingConnection(ClusterConnection):
         while not self._is_closed and (
             step := search.start_next(probe_timeout_s, deadline_s - time.monotonic())
         ):
-            search.update({step[0]: run_blocking(self.probe(*step))})
+            search.update({step[0]: await self.probe(*step)})
         if search.is_decided and (mismatch := self.discovery.mismatch):
             raise ClusterMismatch(mismatch)
         return search
+
+
+class _LoopState:
+    """The limits that the calls of one event loop share."""
+
+    def __init__(self) -> None:
+        self.calls = asyncio.Semaphore(_MAX_SOCKETS)
+        self.creates = asyncio.Semaphore(_MAX_SOCKETS)
+        self.long_polls = asyncio.Semaphore(_MAX_SOCKETS)
+        self.search_done: asyncio.Event | None = None
+        """The event of the search in progress, if there is one."""
+
+
+class AsyncHttpConnection(_SequentialConnection):
+    """A connection that any number of event loops may use, in any thread or forked child."""
+
+    def __init__(self, endpoints: Sequence[str], access: Access) -> None:
+        """Validate the endpoints and credentials, as `Access.check_all` does, without connecting."""
+        super().__init__(endpoints, access, AsyncHttpTransport(access.tls))
+        self._loops = LoopLocal(_LoopState)
+
+    async def leader(self, timeout_s: float) -> str | None:
+        """Return the address to send calls to. Concurrent callers share one search."""
+        state = self._loops.get()
+        if state.search_done is None:
+            state.search_done = done = asyncio.Event()
+            try:
+                return await super().leader(timeout_s)
+            finally:
+                state.search_done = None
+                done.set()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await state.search_done.wait()
+        return self.current
+
+    async def call(
+        self, path: str, request: Message | bytes, response: type[R], timeout_s: float, **options: Any
+    ) -> R:
+        """Send a unary call without exhausting the process's sockets. See `ClusterConnection.call`."""
+        state, started_s = self._loops.get(), time.monotonic() - options.pop("spent_s", 0.0)
+        # Creates do not wait for a burst of other calls.
+        sockets = state.creates if path == Rpc.CREATE_TASKS else state.calls
+        has_socket = False
+        if isinstance(request, pb.WaitTaskRequest):
+            # A long poll that gets no socket waits here instead, and then reads the task once.
+            if has_socket := await _acquire(state.long_polls, request.wait_ms / 1000):
+                sockets = state.long_polls
+            request.wait_ms = max(1, request.wait_ms - int((time.monotonic() - started_s) * 1000))
+        if not (has_socket or await _acquire(sockets, started_s + timeout_s - time.monotonic())):
+            raise self.discovery.search_error(timeout_s)
+        try:
+            spent_s = time.monotonic() - started_s
+            return await super().call(path, request, response, timeout_s, spent_s=spent_s, **options)
+        finally:
+            sockets.release()
+
+
+async def _acquire(semaphore: asyncio.Semaphore, timeout_s: float) -> bool:
+    """Return True if `semaphore` was acquired within `timeout_s`."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            return await semaphore.acquire()
+    return False
+
+
+class BlockingConnection(_SequentialConnection):
+    """A connection whose coroutines block instead of suspending. Any thread or forked child may use it."""
+
+    def __init__(self, endpoints: Sequence[str], access: Access) -> None:
+        """Validate the endpoints and credentials, as `Access.check_all` does, without connecting."""
+        super().__init__(endpoints, access, HttpTransport(access.tls))
+
+    def search(self, timeout_s: float, probe_timeout_s: float) -> Search:
+        """Search for the leader for at most `timeout_s`, and return the finished search."""
+        return run_blocking(self._search(timeout_s, probe_timeout_s))
 
     def get_json(self, path: str, timeout_s: float) -> Any:
         """Return the JSON response to a GET of `path`. It is retried, and fails, like a read-only `call`."""

@@ -1,13 +1,17 @@
 """Uses Django's public task API against a z4 peer and a real ``z4_worker`` process."""
 
+import asyncio
 import json
+import socket
 import subprocess
 import sys
 import time
 import unittest
 from collections import OrderedDict, defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
@@ -18,6 +22,7 @@ HANG_TIMEOUT_S = 120  # This program cannot import `tests.waiting`.
 django.setup()
 
 import jobs  # noqa: E402
+from asgiref.sync import async_to_sync, sync_to_async  # noqa: E402
 from django.contrib.contenttypes.models import ContentType  # noqa: E402
 from django.core.management import call_command  # noqa: E402
 from django.db import transaction  # noqa: E402
@@ -144,6 +149,45 @@ def check_commit_callbacks():
     assert unittest.TextTestRunner().run(unittest.TestSuite([ApplicationTest()])).wasSuccessful()
 
 
+def check_async_calls():
+    with transaction.atomic():
+        committed = async_to_sync(jobs.add.aenqueue)(1)
+        with suppress(KeyError), transaction.atomic():
+            rolled_back = async_to_sync(jobs.add.aenqueue)(1)
+            raise KeyError
+        assert not exists(committed.id)
+    assert exists(committed.id) and not exists(rolled_back.id)
+
+    async def call(silent):
+        loop, backend = asyncio.get_running_loop(), task_backends["default"]
+        loop.set_default_executor(executor := ThreadPoolExecutor())
+        executor.shutdown()
+        result = await jobs.add.aenqueue(2, 3)
+        assert result.enqueued_at and ("enqueued", "READY") in read_signals(result)
+        while not result.is_finished:
+            await asyncio.sleep(0.05)
+            await result.arefresh()
+        assert (await jobs.add.aget_result(result.id)).return_value == 5
+        with TestCase().assertRaises(TaskResultDoesNotExist):
+            await backend.aget_result("x:default")
+
+        # Django's thread stays available while calls wait for a peer that never responds.
+        address = f"127.0.0.1:{silent.getsockname()[1]}"
+        with patch.dict(backend.connection, endpoints=address):
+            starts = partial(backend.aenqueue, jobs.add, [1], {}), partial(backend.aget_result, result.id)
+            calls = [asyncio.create_task(start()) for start in starts * 20]
+            with (await loop.sock_accept(silent))[0]:
+                assert await ContentType.objects.acount()
+                assert not any(one.done() for one in calls)
+                await sync_to_async(backend.client.close)()
+                errors = await asyncio.gather(*calls, return_exceptions=True)
+        assert all(isinstance(error, Z4Error) for error in errors), errors
+
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        silent.setblocking(False)
+        asyncio.run(call(silent))
+
+
 def check_other_versions():
     client = task_backends["default"].client
 
@@ -196,6 +240,7 @@ with subprocess.Popen(
         check_transactions()
         check_several_databases()
         check_commit_callbacks()
+        check_async_calls()
         check_other_versions()
         check_outage()
     finally:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import Callable, Hashable
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakSet
 
 import grpc
@@ -17,7 +18,10 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from z4sql.client.access import Metadata, Tls
 from z4sql.client.errors import Closed, Code
 from z4sql.client.forks import claim_grpc
+from z4sql.client.loops import read_in_thread
 from z4sql.client.transports.base import AttemptFailed
+
+T = TypeVar("T")
 
 OPTIONS = (
     # Connect to peers directly, because a proxy in the environment is meant for web traffic.
@@ -82,6 +86,10 @@ class GrpcTransport:
         """Wait between two attempts."""
         await asyncio.sleep(delay_s)
 
+    async def read_files(self, timeout_s: float, function: Callable[..., T], *args: Hashable) -> T:
+        """Return the result of a call that reads files. See `Transport.read_files`."""
+        return await read_in_thread(timeout_s, function, *args)
+
     def stream(
         self, address: str, path: str, response: type[Message], metadata: Metadata | None
     ) -> grpc.aio.StreamStreamCall:
@@ -92,11 +100,15 @@ class GrpcTransport:
         self._streams.add(call)
         return call
 
-    async def reload_credentials(self) -> None:
+    async def reload_credentials(self, timeout_s: float) -> None:
         """Reload the TLS files if they have changed. If they are unusable, keep the old credentials."""
+        if self._tls is None:
+            return
         with suppress(OSError, ValueError):
-            if self._tls is not None and (fingerprint := self._tls.fingerprint()) != self._tls_fingerprint:
-                self._pems, self._tls_fingerprint = self._tls.read_files(), fingerprint
+            fingerprint = await read_in_thread(timeout_s, self._tls.fingerprint)
+            if fingerprint != self._tls_fingerprint:
+                self._pems = await read_in_thread(timeout_s, self._tls.read_files)
+                self._tls_fingerprint = fingerprint
                 # An existing channel would reconnect with the credentials that it was created with.
                 await self._close_channels()
 

@@ -15,31 +15,32 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import lru_cache
 from http import HTTPStatus
 from http.client import BadStatusLine, HTTPException, HTTPResponse
-from typing import Any, Final, cast
+from typing import Any, Final, TypeVar, cast
 
 from z4sql.client.access import Metadata, Tls
 from z4sql.client.errors import Code
 from z4sql.client.transports.base import AttemptFailed
+
+T = TypeVar("T")
 
 _HEADERS: Final = (
     ("accept-encoding", "identity"),
     ("content-type", "application/proto"),
     ("sec-z4-client", "python"),
 )
-_USUAL_HEAD: Final = re.compile(
+USUAL_HEAD: Final = re.compile(
     rb"HTTP/1\.1 200 OK\r\ncontent-type: application/proto\r\ncontent-length: (\d{1,9})\r\n\r\n"
 )
 _PART_BYTES: Final = 16 << 10
 _CHECK_VALID_S: Final = 0.002
 """How long an idle connection counts as open after it was checked, in seconds. One call then checks once."""
 _CODES: Final = {code.name.lower(): code for code in Code} | {"canceled": Code.CANCELLED}
-_MAX_IDLE_CONNECTIONS: Final = 16
-_MAX_TIMEOUT_S: Final = 1_000_000.0
+MAX_TIMEOUT_S: Final = 1_000_000.0
 """The maximum timeout, in seconds.
 
 Larger values would exceed the range of socket timeouts and of the ``connect-timeout-ms`` header.
@@ -48,7 +49,7 @@ _HTTP2_SETTINGS: Final = "\x04\0\0\0\0\0"
 """The type, flags and stream ID of the first frame that an HTTP/2 server sends (RFC 9113 §3.4)."""
 
 
-class _Connection:
+class Connection:
     """A connection to one address, which is opened by its first request."""
 
     __slots__ = ("checked_s", "key", "sock", "was_sent")
@@ -74,12 +75,15 @@ class _Connection:
         return False
 
     def close(self) -> None:
+        """Close the socket, if there is one."""
         active, self.sock = self.sock, None
         if active is not None:
             active.close()
 
+    __del__ = close
 
-class _ResponseStream(io.RawIOBase):
+
+class ResponseStream(io.RawIOBase):
     """Presents the bytes that were already received, followed by the rest, as a socket to `HTTPResponse`."""
 
     def __init__(self, active: socket.socket, received: bytes) -> None:
@@ -87,12 +91,15 @@ class _ResponseStream(io.RawIOBase):
         self._received = io.BytesIO(received)
 
     def makefile(self, _mode: str) -> io.BufferedReader:
+        """Return the file from which `HTTPResponse` reads."""
         return io.BufferedReader(self)
 
     def readable(self) -> bool:
+        """Return True, as `io.BufferedReader` requires."""
         return True
 
     def readinto(self, buffer: Any) -> int:
+        """Fill `buffer` with the next bytes, and return their number."""
         return self._received.readinto(buffer) or self._socket.recv_into(buffer)
 
 
@@ -101,11 +108,11 @@ class _Pool:
 
     def __init__(self) -> None:
         self.pid = os.getpid()
-        self.idle: dict[tuple[str, int], list[_Connection]] = {}
+        self.idle: dict[tuple[str, int], list[Connection]] = {}
         """The connections that can be reused, by `_pool_key`."""
-        self.busy: set[_Connection] = set()
+        self.busy: set[Connection] = set()
 
-    def take(self, address: str) -> _Connection:
+    def take(self, address: str) -> Connection:
         """Return an idle connection to `address`, or a new one that is not connected yet."""
         key = _pool_key(address)
         try:
@@ -115,7 +122,7 @@ class _Pool:
                     break
                 connection.close()
         except LookupError:
-            connection = _Connection(key)
+            connection = Connection(key)
         connection.was_sent, connection.checked_s = False, 0.0
         self.busy.add(connection)
         return connection
@@ -136,6 +143,8 @@ class _Pool:
 class HttpTransport:
     """A blocking `Transport` that any thread or forked child may use."""
 
+    max_idle_connections = 16
+
     def __init__(self, tls: Tls | None) -> None:
         self._tls = tls
         self._context: tuple[object, ssl.SSLContext] | None = None
@@ -154,19 +163,14 @@ class HttpTransport:
         self, address: str, path: str, request: bytes, metadata: Metadata | None, timeout_s: float
     ) -> bytes:
         """Send one request. See `Transport.send`."""
-        timeout_s = min(timeout_s, _MAX_TIMEOUT_S)
+        timeout_s = min(timeout_s, MAX_TIMEOUT_S)
         pool, deadline_s, is_reusable = self._pool, time.monotonic() + timeout_s, False
-        data = b"%sconnect-timeout-ms: %d\r\ncontent-length: %d\r\n\r\n%s" % (
-            _format_head("POST", address, path, metadata or ()),
-            timeout_s * 1000 + 1,
-            len(request),
-            request,
-        )
+        data = format_request(address, path, request, metadata, timeout_s)
         connection = pool.take(address)
         try:
             active = self._write(connection, data, deadline_s)
             received = active.recv(_PART_BYTES)
-            head = _USUAL_HEAD.match(received)
+            head = USUAL_HEAD.match(received)
             if head is not None and len(body := received[head.end() :]) == int(head[1]):
                 is_reusable = True
                 return body
@@ -174,10 +178,10 @@ class HttpTransport:
                 body = reply.read()
             is_reusable = not reply.will_close
             if reply.status != HTTPStatus.OK:
-                raise _decode_failure(reply, body)
+                raise decode_failure(reply, body)
             return body
         except (OSError, HTTPException) as error:
-            raise _describe_failure(address, error, was_sent=connection.was_sent) from None
+            raise describe_failure(address, error, was_sent=connection.was_sent) from None
         finally:
             self._release(pool, connection, is_reusable)
 
@@ -197,6 +201,10 @@ class HttpTransport:
     async def sleep(self, delay_s: float) -> None:
         """Wait between two attempts."""
         time.sleep(delay_s)  # noqa: ASYNC251 - this transport blocks
+
+    async def read_files(self, timeout_s: float, function: Callable[..., T], *args: Hashable) -> T:
+        """Return the result of a call that reads files. See `Transport.read_files`."""
+        return function(*args)
 
     def close(self) -> None:
         """Abort this process's calls and watches in flight, and reject further ones."""
@@ -219,20 +227,20 @@ class HttpTransport:
         Yields:
             The response, whose status is 200.
         """
-        pool, deadline_s = self._pool, time.monotonic() + min(timeout_s, _MAX_TIMEOUT_S)
+        pool, deadline_s = self._pool, time.monotonic() + min(timeout_s, MAX_TIMEOUT_S)
         data = _format_head("GET", address, path, tuple(headers.items())) + b"\r\n"
         connection = pool.take(address)
         try:
             with _read_head(self._write(connection, data, deadline_s), b"", deadline_s) as reply:
                 if reply.status != HTTPStatus.OK:
-                    raise _decode_failure(reply, reply.read())
+                    raise decode_failure(reply, reply.read())
                 yield reply
         except (OSError, HTTPException) as error:
-            raise _describe_failure(address, error, was_sent=connection.was_sent) from None
+            raise describe_failure(address, error, was_sent=connection.was_sent) from None
         finally:
             self._release(pool, connection, is_reusable=False)
 
-    def _write(self, connection: _Connection, data: bytes, deadline_s: float) -> socket.socket:
+    def _write(self, connection: Connection, data: bytes, deadline_s: float) -> socket.socket:
         """Send a request, connecting first if necessary, and return the socket on which to read."""
         active = connection.sock or self._connect(connection, deadline_s)
         if self._is_closed:
@@ -244,15 +252,15 @@ class HttpTransport:
             active.settimeout(_remaining_s(deadline_s))
         return active
 
-    def _release(self, pool: _Pool, connection: _Connection, is_reusable: bool) -> None:
+    def _release(self, pool: _Pool, connection: Connection, is_reusable: bool) -> None:
         pool.busy.discard(connection)
         idle = pool.idle.setdefault(connection.key, [])
-        if is_reusable and len(idle) < _MAX_IDLE_CONNECTIONS and not self._is_closed:
+        if is_reusable and len(idle) < self.max_idle_connections and not self._is_closed:
             idle.append(connection)
         else:
             connection.close()
 
-    def _connect(self, connection: _Connection, deadline_s: float) -> socket.socket:
+    def _connect(self, connection: Connection, deadline_s: float) -> socket.socket:
         """Open the socket of `connection`. All steps share the time until `deadline_s`."""
         context = None if self._tls is None else self._load_context(self._tls)
         host, _, port = connection.key[0].rpartition(":")
@@ -294,6 +302,18 @@ def _remaining_s(deadline_s: float) -> float:
     return max(deadline_s - time.monotonic(), 0.001)
 
 
+def format_request(
+    address: str, path: str, body: bytes, metadata: Metadata | None, timeout_s: float
+) -> bytes:
+    """Return the bytes of a unary call."""
+    return b"%sconnect-timeout-ms: %d\r\ncontent-length: %d\r\n\r\n%s" % (
+        _format_head("POST", address, path, metadata or ()),
+        timeout_s * 1000 + 1,
+        len(body),
+        body,
+    )
+
+
 @lru_cache(256)
 def _format_head(method: str, address: str, path: str, headers: Metadata) -> bytes:
     """Return the request line and the headers that do not depend on the body or the deadline.
@@ -313,7 +333,7 @@ def _format_head(method: str, address: str, path: str, headers: Metadata) -> byt
 
 def _read_head(active: socket.socket, received: bytes, deadline_s: float) -> HTTPResponse:
     """Return the response that starts with the bytes `received`, once its headers have arrived."""
-    reply = HTTPResponse(cast("socket.socket", _ResponseStream(active, received)))
+    reply = HTTPResponse(cast("socket.socket", ResponseStream(active, received)))
     active.settimeout(_remaining_s(deadline_s))
     reply.begin()
     active.settimeout(_remaining_s(deadline_s))
@@ -333,7 +353,7 @@ def _pool_key(address: str) -> tuple[str, int]:
     return address, threading.get_native_id() if has_cooperative_sockets() else 0
 
 
-def _describe_failure(address: str, error: OSError | HTTPException, *, was_sent: bool) -> AttemptFailed:
+def describe_failure(address: str, error: OSError | HTTPException, *, was_sent: bool) -> AttemptFailed:
     """Return the `AttemptFailed` exception for an error of the socket or of the protocol."""
     if isinstance(error, BadStatusLine) and str(error)[3:9] == _HTTP2_SETTINGS:
         message = f"{address} accepts only HTTP/2; configure the proxy to pass HTTP/1.1 too"
@@ -342,7 +362,7 @@ def _describe_failure(address: str, error: OSError | HTTPException, *, was_sent:
     return AttemptFailed(Code.UNAVAILABLE, f"{address}: {error}", was_sent=was_sent, cause=cause)
 
 
-def _decode_failure(reply: HTTPResponse, body: bytes) -> AttemptFailed:
+def decode_failure(reply: HTTPResponse, body: bytes) -> AttemptFailed:
     """Return the `AttemptFailed` exception for an HTTP error response.
 
     If the error came from a proxy, the result records that the request may have reached a peer.

@@ -18,7 +18,7 @@ from functools import cache, partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
-from asgiref.sync import async_to_sync
+from asgiref.sync import async_to_sync, sync_to_async
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db.models import Choices
@@ -29,6 +29,8 @@ from django.utils.safestring import SafeString
 from z4sql.client import Client, Dead, InvalidArgument, NewTask, NotFound, Retry, Snooze
 from z4sql.client import Task as StoredTask
 from z4sql.client.errors import format_error
+from z4sql.client.http_connection import run_blocking
+from z4sql.client.lazy_client import LazyClient
 from z4sql.client.model import encode_result, to_arguments
 from z4sql.client.serialization.annotations import resolve_hints
 from z4sql.client.serialization.converters import Converter
@@ -51,7 +53,7 @@ from z4sql.contrib.django.framework import (
     normalize_json,
     signals,
 )
-from z4sql.contrib.django.transactions import create_on_commit
+from z4sql.contrib.django.transactions import defer_until_commit
 
 if TYPE_CHECKING:
     from z4sql.client import Attempt
@@ -71,8 +73,8 @@ _STATUSES: Final = {
     "done": TaskResultStatus.SUCCESSFUL,
 }
 _EXCEPTION_PATH: Final = re.compile(r"(\w+(?:\.\w+)+): ")
-_get_client = cache(Client)
-"""Return a cached `Client` for the given settings, so that the backends that Django creates for each
+_get_client = cache(LazyClient)
+"""Return a cached client for the given settings, so that the backends that Django creates for each
 thread share one client.
 """
 
@@ -120,7 +122,7 @@ class Z4Backend(BaseTaskBackend):
     @property
     def client(self) -> Client:
         """The `Client` that is connected to this backend's cluster."""
-        return _get_client(**self.connection)
+        return _get_client(**self.connection).blocking
 
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
         """Create a task now, or when the open transactions commit.
@@ -130,6 +132,25 @@ class Z4Backend(BaseTaskBackend):
             ValueError: The arguments are too large, or ``run_after`` is out of range.
             Z4Error: The cluster did not create the task.
         """
+        result, new_task = self._prepare(task, args, kwargs)
+        if new_task is not None:
+            self._create(result, new_task)
+        return result
+
+    async def aenqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
+        """Create a task like `enqueue`, but occupy no thread while waiting for the cluster."""
+        # Only Django's thread for synchronous code can see the caller's transactions and run receivers.
+        result, new_task = await sync_to_async(self._prepare)(task, args, kwargs)
+        if new_task is not None:
+            client = await _get_client(**self.connection).get(is_blocking=False)
+            await client.create(**to_arguments(new_task))
+            await sync_to_async(self._on_created)(result)
+        return result
+
+    def _prepare(
+        self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> tuple[TaskResult, NewTask | None]:
+        """Return the result of a call, and the task to create unless a commit will create it."""
         self.validate_task(task)
         result = self._build_result(task, f"{uuid.uuid4().hex}:{task.queue_name}", args, kwargs)
         _check_arguments(result, task.func)
@@ -158,15 +179,14 @@ class Z4Backend(BaseTaskBackend):
             new_task.validate()
         except InvalidArgument as error:
             raise ValueError(f"cannot enqueue {task.module_path}: {error}") from error
-        create = partial(self._create, result, new_task)
-        if self._waits_for_commit:
-            create_on_commit(create, f"id={result.id} path={task.module_path}")
-        else:
-            create()
-        return result
+        create, name = partial(self._create, result, new_task), f"id={result.id} path={task.module_path}"
+        return result, None if self._waits_for_commit and defer_until_commit(create, name) else new_task
 
     def _create(self, result: TaskResult, task: NewTask) -> None:
         self.client.create(**to_arguments(task))
+        self._on_created(result)
+
+    def _on_created(self, result: TaskResult) -> None:
         _update(result, enqueued_at=timezone.now())
         signals.task_enqueued.send(type(self), task_result=result)
 
@@ -178,12 +198,24 @@ class Z4Backend(BaseTaskBackend):
             ImportError: This version of the code does not have the task's function.
             ValueError: This version of the code does not have the class of an argument or of the result.
         """
+        return self._load_result(run_blocking(self._fetch(result_id, is_blocking=True)))
+
+    async def aget_result(self, result_id: str) -> TaskResult:
+        """Return the state of a task like `get_result`, but occupy no thread while waiting."""
+        stored = await self._fetch(result_id, is_blocking=False)
+        path = stored.metadata.get("task", "")
+        if self._aliases.get(path, path).rpartition(".")[0] in sys.modules:
+            return self._load_result(stored)
+        return await sync_to_async(self._load_result)(stored)  # This imports the task's module.
+
+    async def _fetch(self, result_id: str, *, is_blocking: bool) -> StoredTask:
+        client = await _get_client(**self.connection).get(is_blocking=is_blocking)
         key, _, queue = str(result_id).partition(":")
         # A task that a schedule or another program created has no unique key, so its ID is used instead.
         selector: dict[str, Any] = {"unique_key": result_id} if len(key) == 32 else {"task_id": key}
         try:
             if key and queue:
-                return self._load_result(self.client.get(self.prefix + queue, linearizable=True, **selector))
+                return await client.get(self.prefix + queue, linearizable=True, **selector)
         except (NotFound, InvalidArgument):
             pass
         raise TaskResultDoesNotExist(result_id)

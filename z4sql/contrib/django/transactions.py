@@ -14,22 +14,23 @@ from z4sql.client import OutcomeUnknown, Unavailable
 _log = logging.getLogger("z4.django")
 
 
-def create_on_commit(create: Callable[[], None], description: str) -> None:
-    """Call `create` when every open transaction has committed, or now if there is none.
+def defer_until_commit(create: Callable[[], None], description: str) -> bool:
+    """Call `create` when every open transaction of this thread has committed.
 
     Args:
         create: The function that creates the task. It is not called if a transaction is rolled back.
         description: The text that identifies the task in the log if it cannot be created.
+
+    Returns:
+        False if no transaction is open. The caller must then create the task itself.
     """
     databases = _list_open_transactions()
-    if not databases:
-        create()
-        return
     pending = _PendingTask(create, description, len(databases))
     for database in databases:
         if not isinstance(database.run_and_clear_commit_hooks, _CommitHooks):
             database.run_and_clear_commit_hooks = _CommitHooks(database)
         database.on_commit(pending)
+    return bool(databases)
 
 
 def _list_open_transactions() -> list[Any]:

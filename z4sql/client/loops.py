@@ -1,0 +1,76 @@
+"""Lets the client share event loops with an application without delaying it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from collections.abc import Callable, Hashable
+from concurrent.futures import Future
+from contextvars import copy_context
+from typing import Any, Generic, TypeVar
+
+T = TypeVar("T")
+
+_shared_calls: dict[Hashable, Future[Any]] = {}
+
+
+class LoopLocal(Generic[T]):
+    """A value that is created once for each event loop, in any thread."""
+
+    def __init__(self, create: Callable[[], T]) -> None:
+        self._create = create
+        self._thread = threading.local()
+
+    def get(self) -> T:
+        """Return the value of the running loop."""
+        loop, thread = asyncio.get_running_loop(), self._thread
+        if getattr(thread, "loop", None) is not loop:
+            thread.loop, thread.value = loop, self._create()
+        value: T = thread.value
+        return value
+
+
+async def call_in_thread(function: Callable[..., T], *args: object) -> T:
+    """Return the result of a blocking call, which runs in a new daemon thread.
+
+    Unlike `asyncio.to_thread`, this neither waits for the loop's default executor nor occupies it, and an
+    abandoned call does not delay the end of the loop or of the process.
+    """
+    return await asyncio.wrap_future(_start(function, args))
+
+
+async def read_in_thread(timeout_s: float, function: Callable[..., T], *args: Hashable) -> T:
+    """Return the result of a call that reads files. Concurrent equal calls share one thread.
+
+    Raises:
+        TimeoutError: The call did not return within `timeout_s`.
+    """
+    key = os.getpid(), function, args
+    if (future := _shared_calls.get(key)) is None or future.done():
+        future = _shared_calls[key] = _start(function, args)
+        future.add_done_callback(lambda _: _shared_calls.pop(key, None))
+    waiting: asyncio.Future[T] = asyncio.wrap_future(future)
+    try:
+        await asyncio.wait([waiting], timeout=timeout_s)
+    finally:
+        is_late = not waiting.done() and waiting.cancel()
+    if is_late:
+        raise TimeoutError("reading the token or the TLS files timed out")
+    return waiting.result()
+
+
+def _start(function: Callable[..., T], args: tuple[object, ...]) -> Future[T]:
+    future: Future[T] = Future()
+    future.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            future.set_result(function(*args))
+        except StopIteration as error:  # An asyncio future would reject it, and never finish.
+            future.set_exception(RuntimeError(f"the function raised {error!r}"))
+        except BaseException as error:
+            future.set_exception(error)
+
+    threading.Thread(target=copy_context().run, args=(run,), name="z4 blocking call", daemon=True).start()
+    return future

@@ -22,8 +22,7 @@ from tests.client.breaking_proxy import BreakingProxy
 from tests.client.test_secured import TOKENS, Secured, secured  # noqa: F401 - `secured` is a fixture.
 from tests.client.test_timeouts import failing_address
 from tests.waiting import HANG_TIMEOUT_S, until
-from z4sql.app import App, TaskFunction, TaskHandle
-from z4sql.app.functions import PreparedTask
+from z4sql.app import App, TaskHandle
 from z4sql.client import (
     AsyncClient,
     Closed,
@@ -61,8 +60,14 @@ ARGUMENTS = {
     "values": {"key": "1"},
 }
 """The values of parameters. Any other required parameter gets a string."""
-ENDLESS = {"App.run_worker", "AsyncClient.close", "AsyncKeys.watch", "AsyncKeys.watch_batches"}
-"""The coroutines that are not a single call to the cluster."""
+EXEMPT = {
+    "App.run_worker",
+    "TaskFunction.handle_async",
+    "AsyncClient.close",
+    "AsyncKeys.watch",
+    "AsyncKeys.watch_batches",
+}
+"""The coroutines that are not unary calls. The test of a worker and its streams covers them."""
 
 _watched_threads: dict[int, list[str]] = {}
 
@@ -131,14 +136,14 @@ def list_calls(*owners: object) -> Calls:
         for owner in owners
         for name, method in inspect.getmembers(type(owner))
         if inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method)
-        if not name.startswith("_") and f"{type(owner).__name__}.{name}" not in ENDLESS
+        if not name.startswith("_") and f"{type(owner).__name__}.{name}" not in EXEMPT
     }
 
 
 def list_app_calls(app: App) -> Calls:
-    function = app.task(name="run")(lambda: None)
-    owners = app, function, function.prepare(), function.get_handle(TASK_ID)
-    assert [type(owner) for owner in owners] == [App, TaskFunction, PreparedTask, TaskHandle]
+    function = app.task(name="run", aliases=["former"])(lambda: None)
+    handle = TaskHandle(function.namespace, TASK_ID, app.store, function)
+    owners = app, function, function.prepare(), handle
     return list_calls(*owners)
 
 
@@ -181,12 +186,19 @@ async def test_no_public_coroutine_blocks_the_loop_or_uses_its_executor(
             for name, call in calls.items():
                 (outcome,) = await asyncio.gather(call(), return_exceptions=True)
                 # Only the errors that the peer has reported have a reason.
-                assert not isinstance(outcome, Exception) or outcome.reason, name
+                assert not isinstance(outcome, Exception) or getattr(outcome, "reason", ""), (name, outcome)
     app.client.close()
 
 
+@pytest.mark.parametrize(
+    ("transport", "failure"),
+    [
+        *(("grpc", failure) for failure in ("refused", "frozen", "hung resolver", "hung token file")),
+        ("http", "black-holed"),
+    ],
+    indirect=["transport"],
+)
 @pytest.mark.usefixtures("transport")
-@pytest.mark.parametrize("failure", ["refused", "black-holed", "frozen", "hung resolver", "hung token file"])
 async def test_hundreds_of_calls_end_at_their_own_deadlines_in_an_outage(
     failure: str, cluster: TestCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

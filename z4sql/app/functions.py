@@ -366,12 +366,19 @@ class TaskFunction(Generic[P, CallT, ResultT]):
     def get_handle(self, task_id: str) -> TaskHandle[ResultT]:
         """Return the handle of the task with the ID `task_id`, without checking that it exists.
 
-        If the function has aliases, this call looks for the task in their namespaces first.
+        If the function has aliases, this call looks for the task in their namespaces first, which blocks.
         """
+        return run_blocking(self._find_handle(task_id, is_blocking=True))
+
+    async def get_handle_async(self, task_id: str) -> TaskHandle[ResultT]:
+        """Return the handle of the task with the ID `task_id`. This is the async form of `get_handle`."""
+        return await self._find_handle(task_id, is_blocking=False)
+
+    async def _find_handle(self, task_id: str, *, is_blocking: bool) -> TaskHandle[ResultT]:
         store = self._app.store
         for alias in self.aliases:
             with suppress(NotFound):
-                task = run_blocking(store.get(alias, task_id, is_blocking=True))
+                task = await store.get(alias, task_id, is_blocking=is_blocking)
                 return TaskHandle(task.namespace, task_id, store, self)
         return TaskHandle(self.namespace, task_id, store, self)
 

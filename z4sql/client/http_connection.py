@@ -112,6 +112,8 @@ class AsyncHttpConnection(_SequentialConnection):
 
     async def leader(self, timeout_s: float) -> str | None:
         """Return the address to send calls to. Concurrent callers share one search."""
+        if (address := self.current) is not None:
+            return address
         state = self._loops.get()
         if state.search_done is None:
             state.search_done = done = asyncio.Event()
@@ -149,6 +151,8 @@ class AsyncHttpConnection(_SequentialConnection):
 
 async def _acquire(semaphore: asyncio.Semaphore, timeout_s: float) -> bool:
     """Return True if `semaphore` was acquired within `timeout_s`."""
+    if not semaphore.locked():
+        return await semaphore.acquire()  # This saves a timer in the usual case.
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             return await semaphore.acquire()

@@ -85,6 +85,15 @@ def convert_priority(priority: int) -> int:
     return 4 + steps if priority > 0 else max(4 - steps, 0)
 
 
+def _has_project_receivers(sender: type) -> bool:
+    """Return True if ``task_enqueued`` has a receiver other than Django's own, which only logs."""
+    return any(
+        not str(getattr(receiver, "__module__", "")).startswith(("django.tasks.", "django_tasks."))
+        for receivers in signals.task_enqueued._live_receivers(sender)
+        for receiver in receivers
+    )
+
+
 class Z4Backend(BaseTaskBackend):
     """A task backend that supports ``run_after``, priorities, results and async tasks.
 
@@ -144,7 +153,10 @@ class Z4Backend(BaseTaskBackend):
         if new_task is not None:
             client = await _get_client(**self.connection).get(is_blocking=False)
             await client.create(**to_arguments(new_task))
-            await sync_to_async(self._on_created)(result)
+            if _has_project_receivers(type(self)):
+                await sync_to_async(self._on_created)(result)
+            else:
+                self._on_created(result)
         return result
 
     def _prepare(

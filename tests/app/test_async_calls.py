@@ -281,6 +281,21 @@ async def test_canceled_enqueue_is_not_sent_later(proxy: BreakingProxy, cluster:
     app.client.close()
 
 
+async def test_enqueue_creates_one_task_if_its_response_is_lost(
+    proxy: BreakingProxy, cluster: TestCluster
+) -> None:
+    app = build_app(proxy.address, timeout_s=HANG_TIMEOUT_S)
+    function = app.task(name="lost")(lambda: None)
+    first = await function.enqueue_async()
+    proxy.drops_responses = True
+    second = asyncio.create_task(function.enqueue_async())
+    await until(lambda: len(list(cluster.client.list(function.namespace))) == 2)
+    proxy.disconnect_all()
+    proxy.drops_responses = False
+    assert {first.id, (await second).id} == {task.id for task in cluster.client.list(function.namespace)}
+    app.client.close()
+
+
 async def test_closing_the_client_ends_async_calls(proxy: BreakingProxy) -> None:
     app = build_app(proxy.address, timeout_s=HANG_TIMEOUT_S)
     function = app.task(name="idle")(lambda: None)

@@ -64,7 +64,7 @@ def cluster_id(peer: PeerProcess) -> str:
 
 async def payloads(peer: PeerProcess, namespace: str) -> list[bytes]:
     async with AsyncClient(peer.service_address, timeout_s=HANG_TIMEOUT_S) as client:
-        return [task.payload async for task in client.list(namespace, with_payload=True, linearizable=True)]
+        return [task.payload async for task in client.list(namespace, with_payload=True)]
 
 
 async def z4t(endpoints: str, *argv: str | Path) -> CompletedProcess[str]:

@@ -87,11 +87,12 @@ def convert_priority(priority: int) -> int:
 
 def _has_project_receivers(sender: type) -> bool:
     """Return True if ``task_enqueued`` has a receiver other than Django's own, which only logs."""
-    return any(
-        not str(getattr(receiver, "__module__", "")).startswith(("django.tasks.", "django_tasks."))
-        for receivers in signals.task_enqueued._live_receivers(sender)
-        for receiver in receivers
-    )
+    try:
+        receivers = [one for group in signals.task_enqueued._live_receivers(sender) for one in group]
+    except (AttributeError, TypeError):  # The method is private, so another release of Django may differ.
+        return True
+    modules = (str(getattr(receiver, "__module__", "")) for receiver in receivers)
+    return any(not module.startswith(("django.tasks.", "django_tasks.")) for module in modules)
 
 
 class Z4Backend(BaseTaskBackend):

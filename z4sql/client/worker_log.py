@@ -6,12 +6,14 @@ its leases.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import threading
 import traceback
 from collections import deque
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
@@ -56,6 +58,12 @@ class _WorkerLog(logging.LoggerAdapter[logging.Logger]):
         written = threading.Event()
         if self._is_started and self._enqueue(written.set):
             written.wait(_FLUSH_TIMEOUT_S)
+
+    async def flush_async(self) -> None:
+        """Wait like `flush`, but without blocking the event loop."""
+        written: Future[None] = Future()
+        self.defer(partial(written.set_result, None))
+        await asyncio.wait([asyncio.wrap_future(written)], timeout=_FLUSH_TIMEOUT_S)
 
     def _enqueue(self, job: Callable[[], object]) -> bool:
         """Queue `job` for the log thread. Return False if the queue is full or the thread cannot start."""

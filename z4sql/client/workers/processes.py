@@ -575,6 +575,8 @@ def _handle_tasks(
         pipe.close()
         del context  # An idle process must not retain the objects of its last task.
         connection.send((*report, _measure_memory_bytes() if measures_memory else 0))
+        if report[1] is not None:
+            log.flush()  # Until then, the log retains the local variables of the failed attempt.
 
 
 def _measure_memory_bytes() -> int:

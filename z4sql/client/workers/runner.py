@@ -231,6 +231,9 @@ class HandlerRunner:
                 self._abandon(delivery, run, renewer)
                 outcome = "abandoned"
                 return
+            if (failure := run.ended.result()) is not None and is_failure(failure, is_canceled=True):
+                # A queued record retains the local variables, so failures must not outpace the log.
+                await log.flush_async()
             renewer.stop()
             if isinstance(mistake := run.ended.result(), Misconfigured):
                 self._health.fail(f"{mistake}; fix the code")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
 from grpc import StatusCode
@@ -11,12 +12,14 @@ from z4sql.delivery.consumer import Delivery
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError, invalid, namespace_not_found
+from z4sql.rpc.forwarding import time_left_s
 from z4sql.rpc.messages import encode_failures, encode_task, varint
 from z4sql.rpc.methods import Context, Methods, require_open
 from z4sql.rpc.paging import page_limit
 from z4sql.services.context import ServiceContext
 from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.archives import SET, check_archive, position_us
+from z4sql.tasks.commands import LifecycleCommands
 from z4sql.urls import strip_credentials
 
 _PAGE_SIZE: Final = 500
@@ -92,6 +95,13 @@ class Archives:
         limit = page_limit(request.page_size, _PAGE_SIZE)
         reader = require_open(self._state.reader())
         found, end = reader.finishes(request.namespace, request.after, limit)
+        if end is not None and reader.has_finishes_after(request.namespace, end):
+            # Tasks that finished in the newest command wait for a later one, which may never come.
+            with suppress(CallError):
+                commands = LifecycleCommands(self._builder)
+                await self._forwarding.execute(lambda: commands.retire((), ()), time_left_s(context))
+            reader = require_open(self._state.reader())
+            found, end = reader.finishes(request.namespace, request.after, limit)
         clock, after, day = reader.clock(), request.after, None
         parts: list[bytes] = []
         for item in found:

@@ -304,6 +304,11 @@ class TaskReader:
             size += len(data) + len(payload) + _ELEMENT_BYTES * record.metadata.count(b":")
         return found, None if len(found) == limit else max(after, end)
 
+    def has_finishes_after(self, namespace: str, position: bytes) -> bool:
+        """Return True if a task has finished after ``position``, even if `finishes` cannot return it yet."""
+        ns_prefix = namespace_prefix(validate_namespace(namespace))
+        return bool(finishes(self._store, ns_prefix, after=position, until=b"\xff", limit=1))
+
     def count(self, namespace: str, from_us: int = 0, to_us: int = _MAX_TIMESTAMP_US) -> int:
         """Count the tasks of a namespace with deliver_at in ``[from_us, to_us)``."""
         return sum(1 for _ in self._store.keys(*task_bounds(namespace, from_us, to_us)))

@@ -1315,14 +1315,16 @@ class ConsumeStart(_message.Message):
     def __init__(self, namespaces: _Optional[_Iterable[str]] = ..., consumer: _Optional[str] = ..., lease_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., report_start: _Optional[bool] = ..., session_stream: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., timeout_ms: _Optional[int] = ..., process_id: _Optional[bytes] = ...) -> None: ...
 
 class Ack(_message.Message):
-    __slots__ = ("lease_token", "result", "running_ms")
+    __slots__ = ("lease_token", "result", "error", "running_ms")
     LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     RESULT_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
     RUNNING_MS_FIELD_NUMBER: _ClassVar[int]
     lease_token: int
     result: bytes
+    error: str
     running_ms: int
-    def __init__(self, lease_token: _Optional[int] = ..., result: _Optional[bytes] = ..., running_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, lease_token: _Optional[int] = ..., result: _Optional[bytes] = ..., error: _Optional[str] = ..., running_ms: _Optional[int] = ...) -> None: ...
 
 class Nack(_message.Message):
     __slots__ = ("lease_token", "error", "delay_ms", "dead", "release", "snooze", "traceback", "log", "error_type", "fingerprint", "step", "running_ms")

@@ -153,9 +153,15 @@ class Settler:
         if len(ack.result) > MAX_RESULT_BYTES:
             problem = f"has {len(ack.result)} bytes; the limit is {MAX_RESULT_BYTES}"
             self._reject(ack.lease_token, invalid("result", problem))
-        elif ack.result or ack.running_ms:
+        elif ack.result or ack.running_ms or ack.error:
             self._settle(
-                SettleRequest(ack.lease_token, SettleKind.ACK, result=ack.result, running_ms=ack.running_ms)
+                SettleRequest(
+                    ack.lease_token,
+                    SettleKind.ACK,
+                    error=ack.error,
+                    result=ack.result,
+                    running_ms=ack.running_ms,
+                )
             )
         else:
             self._on_submitted(1)

@@ -32,7 +32,16 @@ CELERY_INTERNALS = {
     "celery.app.backends": ("BACKEND_ALIASES",),
     # `retries.py` cuts a stack at the frame with this name.
     "celery.app.trace:build_tracer": ("trace_task",),
+    # `fencing.py` wraps these methods in the class of each result backend.
+    "celery.backends.base:Backend": (
+        "mark_as_failure",
+        "mark_as_retry",
+        "on_chord_part_return",
+        "persistent",
+        "store_result",
+    ),
     "celery.backends.base:KeyValueStoreBackend": ("_get_result_meta", "_set_with_state"),
+    "celery.backends.redis:RedisBackend": ("connection_errors",),
     # `worker.py` inserts a subclass into the class of each request.
     "celery.worker.request:Request": (
         "_already_cancelled",
@@ -45,7 +54,13 @@ CELERY_INTERNALS = {
         "on_success",
         "on_timeout",
     ),
-    "celery.worker.state": ("active_requests", "reserved_requests", "revoked", "task_ready"),
+    "celery.worker.state": (
+        "active_requests",
+        "reserved_requests",
+        "revoked",
+        "should_terminate",
+        "task_ready",
+    ),
     "kombu.transport": ("TRANSPORT_ALIASES",),
     "kombu.transport.virtual:Channel": (
         "_active_queues",

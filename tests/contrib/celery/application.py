@@ -24,8 +24,8 @@ from tests.waiting import wait_for
 ROOT = Path(__file__).resolve().parents[3]
 
 
-def create_app(url: str) -> Celery:
-    created = Celery("shop", broker=url, backend=url)
+def create_app(url: str, backend: str = "") -> Celery:
+    created = Celery("shop", broker=url, backend=backend or url)
     if url.startswith("z4:"):
         created.conf.broker_transport_options = {"lease_seconds": float(os.environ.get("LEASE_SECONDS", 60))}
     created.conf.accept_content = ["json", "pickle"]
@@ -38,18 +38,19 @@ def create_app(url: str) -> Celery:
     return created
 
 
-app = create_app(os.environ.get("BROKER_URL", "z4://"))
+app = create_app(os.environ.get("BROKER_URL", "z4://"), os.environ.get("BACKEND_URL", ""))
 
 
 class Shop:
     """The producer's side of the application, under a name that no other test uses."""
 
-    def __init__(self, cluster: Any) -> None:
+    def __init__(self, cluster: Any, backend: str = "") -> None:
         self.name = f"shop{os.urandom(4).hex()}"
         self.client = cluster.client
         self.namespace = f"{self.name}.celery"
         self.url = f"z4://{cluster.address}/{self.name}"
-        self.app = create_app(self.url)
+        self.backend = backend
+        self.app = create_app(self.url, backend)
 
     def find_tasks(self, result: AsyncResult) -> list[Any]:
         tasks = self.client.list(self.namespace)
@@ -71,7 +72,7 @@ def read_lines(path: Path) -> list[str]:
 
 @contextmanager
 def run_worker(
-    url: str, log: Path, *options: str, lease_s: float = 60, source: Path = ROOT
+    url: str, log: Path, *options: str, lease_s: float = 60, source: Path = ROOT, backend: str = ""
 ) -> Iterator[subprocess.Popen[bytes]]:
     """Start a worker with the command line `options`, wait until it is ready, and kill it afterwards.
 
@@ -79,6 +80,7 @@ def run_worker(
     """
     command = [sys.executable, "-m", "celery", "-A", __name__, "worker", "--loglevel=info", *options]
     environment = os.environ | {"BROKER_URL": url, "LEASE_SECONDS": str(lease_s), "C_FORCE_ROOT": "1"}
+    environment["BACKEND_URL"] = backend
     environment["PYTHONPATH"] = os.pathsep.join([*filter(None, [os.environ.get("PYTHONPATH")]), str(ROOT)])
     with log.open("w") as output:
         worker = subprocess.Popen(
@@ -226,6 +228,49 @@ def requeue_once(path: str, crash: bool) -> int:
     if crash:
         os.kill(os.getpid(), signal.SIGKILL)
     raise Reject(requeue=True)
+
+
+@shared_task(name="reject", acks_late=True)
+def reject(requeue: bool) -> None:
+    raise Reject("unwanted", requeue=requeue)
+
+
+@shared_task(name="end_late", bind=True, acks_late=True, max_retries=None)
+def end_late(self: Any, path: str, ending: str) -> str:
+    block(path)
+    try:
+        self.update_state(state="PROGRESS")
+        if ending == "retry":
+            self.retry(queue="other")
+        if ending == "fail":
+            raise KeyError(path)
+        return ending
+    finally:
+        record(path, "ended")
+
+
+class SoldOut(Exception):
+    pass
+
+
+@shared_task(name="buy", throws=(SoldOut,), autoretry_for=[SoldOut], max_retries=0, default_retry_delay=0)
+def buy(error: str) -> None:
+    class LastSeatSold(SoldOut):
+        """A subclass that cannot be pickled."""
+
+    raise {"listed": SoldOut, "subclass": LastSeatSold, "other": KeyError}[error]("no seats")
+
+
+@shared_task(
+    name="buy_late",
+    throws=(SoldOut,),
+    acks_late=True,
+    autoretry_for=[SoldOut],
+    max_retries=2,
+    default_retry_delay=0,
+)
+def buy_late() -> None:
+    raise SoldOut("no seats")
 
 
 @shared_task(name="crash")

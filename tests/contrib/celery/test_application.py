@@ -22,6 +22,7 @@ from tests.contrib.celery.application import (
     add,
     block,
     block_late,
+    buy,
     create_app,
     fail,
     fail_late,
@@ -104,6 +105,15 @@ def test_application_runs_on_each_pool(cluster: TestCluster, shop: Shop, tmp_pat
         assert (name, json.loads(arguments)) == ("fail", ["ana"])
         assert error == "ValueError: no user ana"
         assert "application.py" in shop.client.get(dead.namespace, dead.id).traceback
+
+        expected = shop.wait_for_states(buy.delay("listed"), "done")
+        statement = (
+            "SELECT detail FROM task_events "
+            "WHERE namespace = %s AND deliver_at > '2000-01-01' AND task_id = %s AND kind = 'acked'"
+        )
+        assert wait_for(lambda: query(cluster, statement, shop.namespace, expected.id), "SQL") == (
+            ("SoldOut: no seats",),
+        )
 
         assert ping(shop.app) == [{f"celery@{socket.gethostname()}": {"ok": "pong"}}]
         with shop.app.connection() as connection:

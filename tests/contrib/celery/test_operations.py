@@ -226,7 +226,7 @@ def test_prefetched_task_is_discarded_when_its_lease_is_lost(
     with run_worker(shop.url, tmp_path / "log", f"--pool={pool}", "--concurrency=1"):
         wait_for(lambda: read_lines(path))
         shop.client.cancel(shop.namespace, shop.wait_for_states(canceled, "leased").id)
-        wait_for(lambda: "was canceled in z4" in (tmp_path / "log").read_text())
+        wait_for(lambda: "has ended in z4" in (tmp_path / "log").read_text())
         path.with_name("continue").touch()
         assert last.get(HANG_TIMEOUT_S) == 3
     assert read_lines(path) == ["started"]

@@ -9,9 +9,12 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
+from operator import contains
 from typing import Any, Final
 
 from celery import exceptions, states
+from celery._state import get_current_worker_task
 from celery.backends.base import KeyValueStoreBackend
 from kombu.utils.encoding import bytes_to_str, str_to_bytes
 
@@ -19,6 +22,7 @@ from z4sql.client.errors import InvalidArgument, PreconditionFailed, QuotaExceed
 from z4sql.contrib.celery import large_values
 from z4sql.contrib.celery.chords import Chord, Outcome
 from z4sql.contrib.celery.cluster import MAX_TTL_MS, TRANSIENT_ERRORS, Cluster
+from z4sql.contrib.celery.fencing import is_late
 from z4sql.contrib.celery.options import warn_about_ignored
 from z4sql.proto import z4_pb2 as pb
 
@@ -82,25 +86,37 @@ class Backend(KeyValueStoreBackend):
 
     def _set_with_state(self, key: bytes, value: str | bytes, state: str) -> None:
         expires = self.app.conf.get("result_failure_expires") if state == states.FAILURE else None
-        write = self.set if state == states.SUCCESS else self._set_unless_outdated
         try:
-            write(key, value, None if expires is None else self.prepare_expires(expires))
+            self._set_unless_outdated(
+                key, value, None if expires is None else self.prepare_expires(expires), state
+            )
         except QuotaExceeded as error:
             # Celery would report a task that has succeeded as failed. With `track_started`, it would not run.
             _log.error("dropped the result %s in the state %s: %s", bytes_to_str(key), state, error)
 
-    def _set_unless_outdated(self, key: bytes, value: str | bytes, expires: Any) -> None:
+    def _set_unless_outdated(self, key: bytes, value: str | bytes, expires: Any, state: str) -> None:
         """Store a state unless the stored one takes precedence.
 
         Celery's own check is not atomic, and a retry can finish before the failed attempt has stored RETRY.
         """
+        task, name = get_current_worker_task(), bytes_to_str(key)
+        is_own = task is not None and task.request.id and key == self.get_key_for_task(task.request.id)
+        if state == states.SUCCESS and not is_own:
+            self.set(key, value, expires)
+            return
+        # A success is usually the first state, so it needs no read.
+        found = None if state == states.SUCCESS and not task.track_started else self.cluster.read_key(name)
         while True:
-            found = self.cluster.read_key(bytes_to_str(key))
-            if (stored := self._unpack(found)) and _is_outdated(self.decode(value), self.decode(stored)):
+            stored = self.decode(packed) if (packed := self._unpack(found)) else {"status": states.PENDING}
+            if packed and state != states.SUCCESS and _is_outdated(self.decode(value), stored):
+                return
+            has_failed = partial(contains, states.PROPAGATE_STATES, stored["status"])
+            if is_own and is_late(task, has_failed, is_final=state in states.READY_STATES):
                 return
             with suppress(PreconditionFailed):
                 self.set(key, value, expires, 0 if found is None else found.version)
                 return
+            found = self.cluster.read_key(name)
 
     def delete(self, key: bytes) -> None:
         self.cluster.delete_key(bytes_to_str(key))

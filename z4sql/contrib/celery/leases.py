@@ -6,11 +6,13 @@ import logging
 import math
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from typing import Final
+from weakref import WeakValueDictionary
 
 from z4sql.client.access import change_reason
 from z4sql.client.errors import AccessDenied, NotFound, PreconditionFailed, Z4Error
@@ -38,6 +40,7 @@ _MAX_BATCH: Final = 1_000
 _EXTENSIONS_PER_LEASE: Final = 3
 _CANCEL_WINDOW_MS: Final = 3_600_000
 """The delay of the nack that precedes a cancellation. It matters only if the worker is killed in between."""
+_DELETED: Final = "the task was deleted"
 _INTERRUPTED: Final = "the worker disconnected while the task was running, so its outcome is unknown"
 
 _log = logging.getLogger(__name__)
@@ -60,10 +63,15 @@ class Lease:
     on_revoked: Callable[[], None] | None = None
     chunks: str = ""
     """The name of the chunks that hold the message's body. They are deleted when the task is done."""
+    task: pb.Task | None = None
 
     @property
     def is_lost(self) -> bool:
         return bool(self.revocation) or time.monotonic() >= self.expires_s
+
+
+HELD: Final = WeakValueDictionary[int, Lease]()
+"""The leases of this process, by token."""
 
 
 @dataclass(frozen=True)
@@ -91,6 +99,8 @@ class Leases:
     def __init__(self, cluster: Cluster, duration_s: float) -> None:
         self.duration_ms = int(duration_s * 1000)
         self.extension_interval_s = duration_s / _EXTENSIONS_PER_LEASE
+        self.deleted = deque[pb.Task]()
+        """The Celery tasks that were deleted during their leases, and have no result yet."""
         self._cluster = cluster
         self._duration_s = duration_s
         self._changed = threading.Condition()
@@ -110,8 +120,9 @@ class Leases:
         """
         task = delivery.task
         lease = Lease(delivery.lease_token, task.namespace, task.id, requested_s + self._duration_s)
+        lease.task = task
         with self._changed:
-            self._leases[lease.token] = lease
+            self._leases[lease.token] = HELD[lease.token] = lease
             if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name="z4 leases", daemon=True)
                 self._thread.start()
@@ -129,6 +140,9 @@ class Leases:
             if lease is None or lease.revocation:
                 return
             lease.revocation = revocation.reason
+        if lease.revocation == _DELETED and lease.task is not None and "task" in lease.task.metadata:
+            lease.task.state = "deleted"
+            self.deleted.append(lease.task)
         if lease.on_revoked is not None:
             lease.on_revoked()
         elif lease.started_s is None:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -15,14 +18,38 @@ from z4sql.proto import z4_pb2 as pb
 
 LEASE: Final = "z4_lease"
 """The key for the `Lease` in a kombu message dictionary. Broadcast messages have none."""
-_REVOKED: Final = "TaskRevokedError: "
+REVOKED: Final = "TaskRevokedError: "
 _RETRIED: Final = " (retried as a new task)"
+DISCARDED: Final = " (no result from Celery)"
+"""The end of an exception for which Celery has stored no result."""
+UNREGISTERED: Final = "the worker has not registered the task"
+_EXCEPTION: Final = re.compile(r"(?!requeued$|Reject\b)\w+(: |$)")
+"""Matches an error that Celery reports itself. The errors of z4 and of this package are sentences."""
 
 
-def is_canceled_by_worker(task: pb.Task) -> bool:
-    """Return True if `DeliveredMessage.finish` has canceled `task`, so that Celery knows its outcome."""
-    has_reason = task.last_error.startswith(_REVOKED) or task.last_error.endswith(_RETRIED)
-    return has_reason and [event.kind for event in task.events[-2:]] == ["nacked", "canceled"]
+def needs_result(task: pb.Task) -> bool:
+    """Return True if `task` has ended, and Celery has not stored its result and failed its canvas."""
+    error, kinds = task.last_error, [event.kind for event in task.events[-2:]]
+    if "task" not in task.metadata:
+        return False
+    if task.state == "dead":
+        # Release 0.4.0 does not append `DISCARDED`.
+        is_undecodable = error.startswith(("DecodeError", "ContentDisallowed")) and not task.traceback
+        return is_undecodable or error.endswith(DISCARDED) or not _EXCEPTION.match(error)
+    is_retried = error.endswith(_RETRIED) and kinds == ["nacked", "canceled"]
+    return task.state in ("canceled", "expired") and not is_retried
+
+
+def read_worker_revocation(task: pb.Task) -> str:
+    """Return Celery's reason if a worker has revoked `task`, or else an empty string."""
+    kinds = [event.kind for event in task.events[-2:]]
+    if task.last_error.startswith(REVOKED) and kinds == ["nacked", "canceled"]:
+        return task.last_error.removeprefix(REVOKED).partition(" ")[0]
+    return ""
+
+
+def _mark_as_discarded(failure: Failure) -> Failure:
+    return failure._replace(error=failure.error + DISCARDED) if _EXCEPTION.match(failure.error) else failure
 
 
 class DeliveredMessage(virtual.Message):
@@ -39,11 +66,16 @@ class DeliveredMessage(virtual.Message):
         self.is_received = False
         """True if a Celery worker has turned the message into a request, and will record its outcome."""
         self.failure: Failure | None = None
+        self.is_recorded = False
+        """True if Celery has stored `failure` as the result, and has failed the task's canvas."""
+        self.is_expected = False
+        """True if the task lists the class of `failure` in ``throws``."""
         self.is_retried = False
         """True if Celery has sent a retry after `failure`."""
         self.revocation = ""
         """The reason why Celery has revoked the task."""
         self._leases: Leases = channel.leases
+        self._holds, self._is_finished = 0, False
         if self.errors:
             self.failure = Failure.describe(self.errors[0][1])
 
@@ -67,15 +99,12 @@ class DeliveredMessage(virtual.Message):
 
     def on_reject(self, requeue: bool) -> None:
         if requeue:
-            self._leases.settle(
-                (self.failure or Failure("requeued")).build_nack(self.lease.token, delay_ms=0)
-            )
+            failure = _mark_as_discarded(self.failure or Failure("requeued"))
+            self._leases.settle(failure.build_nack(self.lease.token, delay_ms=0))
             return
         error = "the consumer rejected the message; see its log"
         if "task" in self.headers and not self.is_received:
-            error = (
-                f"the worker has not registered the task {self.headers['task']!r}, or the message is invalid"
-            )
+            error = f"{UNREGISTERED} {self.headers['task']!r}, or the message is invalid"
         self.failure = self.failure or Failure(error)
         self.finish()
 
@@ -83,12 +112,29 @@ class DeliveredMessage(virtual.Message):
         """Return the task to z4, without using up an attempt."""
         self._leases.settle(pb.Nack(lease_token=self.lease.token, release=True))
 
+    @contextmanager
+    def recording(self) -> Iterator[None]:
+        """Postpone `finish` while Celery stores an outcome, because it acks first and may then fail."""
+        self._holds += 1
+        try:
+            yield
+        except BaseException:
+            self.is_recorded = False
+            raise
+        finally:
+            self._holds -= 1
+            if self._is_finished:
+                self.finish()
+
     def finish(self) -> None:
         """Report the task's outcome to z4, which ends the lease.
 
         The task is canceled if Celery has revoked it or replaced it with a retry. Otherwise it becomes dead
-        if `failure` is set, and done if not.
+        if `failure` is set and unexpected, and done if not.
         """
+        self._is_finished = True
+        if self._holds:
+            return
         token, headers, revocation = self.lease.token, self.headers, self.revocation
         # Celery discards a task before it announces the request if the task is already revoked.
         if not self.is_received and "task" in headers and headers.get("id") in revoked:
@@ -97,10 +143,16 @@ class DeliveredMessage(virtual.Message):
             revocation = f"expired at {headers['expires']}"
         settlement: Settlement = pb.Ack(lease_token=token)
         if revocation:
-            settlement = Cancel(token, Failure(_REVOKED + revocation), revoked_id=str(headers.get("id")))
+            settlement = Cancel(token, Failure(REVOKED + revocation), revoked_id=str(headers.get("id")))
         elif self.failure is not None:
+            failure = self.failure
             if self.is_retried:
-                settlement = Cancel(token, self.failure._replace(error=self.failure.error + _RETRIED))
+                failure = failure._replace(error=failure.error + _RETRIED)
+            if self.is_expected and self.is_recorded:
+                settlement = pb.Ack(lease_token=token, error=failure.error)
+            elif self.is_retried:
+                settlement = Cancel(token, failure)
             else:
-                settlement = self.failure.build_nack(token, dead=True)
+                failure = failure if self.is_recorded else _mark_as_discarded(failure)
+                settlement = failure.build_nack(token, dead=True)
         self._leases.settle(settlement)

@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 from celery import Task
 from celery._state import get_current_worker_task
 from celery.exceptions import Retry
+from kombu.utils.functional import maybe_list
 
 from z4sql.client.access import change_reason
 from z4sql.client.errors import AccessDenied, NotFound, PreconditionFailed
@@ -34,6 +35,8 @@ from z4sql.proto.rpcs import Rpc
 
 DELIVERY: Final = "z4_delivery"
 """The message property through which the process that runs a task learns the fields of `Delivery`."""
+IS_EXPECTED: Final = "z4_is_expected"
+"""The attribute of a request or of an ``ExceptionInfo`` that holds the result of `is_expected`."""
 _PREVIOUS_ATTEMPT: Final = "z4_previous_attempt"
 """The key in a retry's payload for the number and the error of the attempt that sent the retry."""
 _UPDATE_WINDOW: Final = timedelta(seconds=30)
@@ -53,15 +56,23 @@ class Delivery(NamedTuple):
     attempts: int
     priority: int
     origin: dict[str, str]
+    leased_at_us: int
+    """The cluster's time at the start of the lease."""
+    expires_s: float
+    """The value of `time.monotonic` at which the lease ends unless it is extended."""
+
+    @classmethod
+    def find(cls, request: Any) -> Delivery | None:
+        """Return the delivery of a Celery request, or None if z4 has not delivered its message."""
+        fields = (request.get("properties") or {}).get(DELIVERY)
+        return cls(*fields) if fields else None
 
 
 def find_parent() -> Parent | None:
     """Return the z4 task whose Celery task the calling thread or greenlet is running, if any."""
     task = get_current_worker_task()
-    fields = task and (task.request.get("properties") or {}).get(DELIVERY)
-    if not fields:
+    if task is None or (delivery := Delivery.find(task.request)) is None:
         return None
-    delivery = Delivery(*fields)
     return Parent(delivery.namespace, delivery.task_id, delivery.origin)
 
 
@@ -69,6 +80,11 @@ parent_finders.append(find_parent)
 
 _retrying: ContextVar[tuple[Any, Failure] | None] = ContextVar("z4_retrying", default=None)
 """The request of the task that is calling ``retry``, and the reason."""
+
+
+def is_expected(task: Any, error: BaseException | None) -> bool:
+    """Return True if the Celery task `task` lists the class of `error`, or a base class, in ``throws``."""
+    return isinstance(error, tuple(maybe_list(task.throws) or ()))
 
 
 def observe_retries(task: Any) -> None:
@@ -90,6 +106,7 @@ def observe_retries(task: Any) -> None:
         stack = takewhile(lambda frame: frame.name != "trace_task", reversed(traceback.extract_stack()[:-1]))
         failure = Failure.capture(error, task.request, list(stack)[::-1])
         setattr(task.request, FAILURE, failure)
+        setattr(task.request, IS_EXPECTED, is_expected(task, error))
         previous = _retrying.set((task.request, failure))
         try:
             return retry(*args, **kwargs)
@@ -119,10 +136,10 @@ def reuse_task(cluster: Cluster, envelope: Envelope, namespace: str, priority: i
     if (retrying := _retrying.get()) is None:
         return False
     request, failure = retrying
-    fields = (request.get("properties") or {}).get(DELIVERY)
-    if fields is None or envelope["headers"].get("id") != request.id:
+    delivery = Delivery.find(request)
+    # z4 would count a task that waits after an expected error as failing, and raise an alert.
+    if delivery is None or envelope["headers"].get("id") != request.id or request.get(IS_EXPECTED):
         return False
-    delivery = Delivery(*fields)
     previous = {_PREVIOUS_ATTEMPT: (delivery.attempts, failure.error)}
     retry, now = envelopes.to_task(envelope | previous, namespace, priority), datetime.now(UTC)
     due_at = max(retry.deliver_at.ToDatetime(UTC), now)
@@ -168,4 +185,4 @@ def _fail_attempt(cluster: Cluster, delivery: Delivery, failure: Failure, delay:
         delivery.attempts,
         failure.error,
     )
-    return is_nacked or task.state == "canceled"
+    return is_nacked or task.state in ("canceled", "dead")

@@ -23,6 +23,8 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import MAX_REASON_BYTES
 from z4sql.proto.rpcs import Rpc
 
+REASON: Final = "revoked through Celery"
+"""The start of the reason with which `revoke` cancels a task."""
 _KEY_PREFIX: Final = "kombu/revoked/"
 _TIME_PREFIX: Final = "kombu/revoked-at/"
 """The prefix of the keys that hold the time and the reason of each revocation."""
@@ -43,9 +45,7 @@ def read_revoked_ids(exchange: str, envelope: Envelope) -> list[str]:
 
 def revoke(cluster: Cluster, task_id: str, namespaces: Collection[str]) -> None:
     """Store the revocation, and cancel the task if it is waiting with an ETA in one of `namespaces`."""
-    reason = ": ".join(
-        filter(None, (f"revoked through Celery by {build_worker_name()}", current_reason.get()))
-    )
+    reason = ": ".join(filter(None, (f"{REASON} by {build_worker_name()}", current_reason.get())))
     reason = reason.encode()[:MAX_REASON_BYTES].decode(errors="ignore")
     for namespace in namespaces:
         with suppress(InvalidArgument, NotFound, PreconditionFailed), change_reason(reason):

@@ -177,8 +177,9 @@ class Channel(virtual.Channel):
     def _purge(self, queue: str) -> int:
         if queue in self.connection.transient_queues:
             return len(self._inbox.queues.pop(queue, ()))
+        # A worker could not report a deleted task, so its result and its chord would wait forever.
         request = pb.ChangeTasksRequest(
-            namespace=self.cluster.prefix + queue, change="purge", states=["scheduled"]
+            namespace=self.cluster.prefix + queue, change="cancel", states=["scheduled"]
         )
         with suppress(NotFound):
             return self.cluster.connection.call(
@@ -353,7 +354,16 @@ class Channel(virtual.Channel):
             envelope["properties"]["delivery_tag"] = str(token)
             origin = {key: task.metadata[key] for key in ORIGIN_KEYS if key in task.metadata}
             envelope["properties"][retries.DELIVERY] = list(
-                retries.Delivery(task.namespace, task.id, token, task.attempts, task.priority, origin)
+                retries.Delivery(
+                    task.namespace,
+                    task.id,
+                    token,
+                    task.attempts,
+                    task.priority,
+                    origin,
+                    task.last_retry.ToMicroseconds(),
+                    lease.expires_s,
+                )
             )
             self._prefetched[task.namespace.removeprefix(self.cluster.prefix)].append(envelope)
         if deliveries:
@@ -462,9 +472,12 @@ class Transport(virtual.Transport):
     def driver_version(self) -> str:
         return RELEASE
 
+    def connect_to_cluster(self) -> Cluster:
+        """Return a new connection to the broker's cluster."""
+        return Cluster(self.client.hostname or "", self.client.password or "", self._peers)
+
     def establish_connection(self) -> Any:
-        client = self.client
-        self.cluster = Cluster(client.hostname or "", client.password or "", self._peers)
+        client, self.cluster = self.client, self.connect_to_cluster()
         self._warn_about_settings()
         self.cluster.call(Rpc.GET_CLUSTER_ID, b"", pb.ClusterId, client.connect_timeout or 0)
         return super().establish_connection()

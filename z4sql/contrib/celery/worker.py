@@ -3,28 +3,31 @@
 from __future__ import annotations
 
 import logging
+import sys
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any, Final
 
 from celery import bootsteps
-from celery.exceptions import Ignore, Retry, TaskRevokedError, TimeLimitExceeded
-from celery.signals import task_received, worker_shutdown
+from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError
+from celery.signals import task_failure, task_received, task_retry, worker_shutdown
 from celery.worker import state
 from celery.worker.request import Request
 
 from z4sql.contrib.celery.backend import Backend
-from z4sql.contrib.celery.cancellations import CancellationMonitor
 from z4sql.contrib.celery.chords import ChordMonitor
+from z4sql.contrib.celery.endings import EndingMonitor
 from z4sql.contrib.celery.failures import FAILURE, Failure, observe_failures
+from z4sql.contrib.celery.fencing import IS_LATE, fence_backend, fence_task
 from z4sql.contrib.celery.message import DeliveredMessage
-from z4sql.contrib.celery.retries import observe_retries
+from z4sql.contrib.celery.retries import IS_EXPECTED, is_expected, observe_retries
 from z4sql.contrib.celery.revocations import list_revoked_ids
 from z4sql.contrib.celery.transport import Channel, Transport
 from z4sql.proto.failures import FailureReport
 
 _CHECK_INTERVAL_S: Final = 3.0
-_TIMED_OUT: Final = "the attempt timed out"
 _CHORD_STAYS_FAILED: Final = (
     "\nThis task is part of a chord. After a redrive, only the z4 result backend runs the chord's callback."
 )
@@ -54,10 +57,24 @@ def extend_worker(app: Any) -> None:
             observe_failures(capture_log=app.conf.get("z4_capture_log", True))
             for task in app.tasks.values():
                 observe_retries(task)
+                fence_task(task)
+                fence_backend(type(task.backend), checks_writes=isinstance(task.backend, Backend))
+            task_failure.connect(_on_task_failure)
+            task_retry.connect(_on_task_retry)
+
+
+def _on_task_failure(sender: Any, einfo: Any, **_: Any) -> None:
+    # Only the process that runs the task has the original of an exception that cannot be pickled.
+    setattr(einfo, IS_EXPECTED, sender.request.id is not None and is_expected(sender, sys.exception()))
+
+
+def _on_task_retry(request: Any, einfo: Any, **_: Any) -> None:
+    if einfo is not None:
+        setattr(einfo, IS_EXPECTED, request.get(IS_EXPECTED, False))
 
 
 class Monitors:
-    """Runs the checks for canceled tasks and stalled chords in a thread, until the worker shuts down."""
+    """Runs the checks for ended tasks and stalled chords in a thread, until the worker shuts down."""
 
     def __init__(self, consumer: Any) -> None:
         self._consumer = consumer
@@ -70,7 +87,7 @@ class Monitors:
 
     def _run(self) -> None:
         app = self._consumer.app
-        cancellations = CancellationMonitor(app)
+        endings = EndingMonitor(app)
         chords = ChordMonitor(app.backend) if isinstance(app.backend, Backend) else None
         last_error = ""
         while not self._stopped.wait(_CHECK_INTERVAL_S):
@@ -80,12 +97,13 @@ class Monitors:
                 # The channel is replaced when the worker reconnects.
                 channel = getattr(self._consumer.task_consumer, "channel", None)
                 if channel is not None and isinstance(channel, Channel):
+                    endings.report_deleted(channel.cluster, channel.leases)
                     for namespace in channel.list_namespaces():
-                        cancellations.check(channel.cluster, namespace)
+                        endings.check(channel.cluster, namespace)
                 last_error = ""
             except Exception as error:  # The result backend can be of any kind.
                 if repr(error) != last_error:
-                    _log.warning("cannot check for canceled tasks and finished chords: %r", error)
+                    _log.warning("cannot check for ended tasks and finished chords: %r", error)
                 last_error = repr(error)
 
 
@@ -130,30 +148,26 @@ class ReportingRequest(Request):
             self._stop()
 
     def on_success(self, outcome: Any, **kwargs: Any) -> None:
-        self._on_ended()
         # Celery also calls this for failures, and it raises an error for those that are not exceptions.
         failed, value, _ = outcome if isinstance(outcome, tuple) else (True, outcome, None)
-        if failed:
-            self._record_failure(value)
-        try:
+        with self._end():
+            if failed:
+                self._record_failure(value)
             super().on_success(outcome, **kwargs)
-        finally:
-            self._finish()
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> None:
-        self._on_ended()
-        self._record_failure(exc_info)
-        try:
+        with self._end():
+            self._record_failure(exc_info)
             super().on_failure(exc_info, *args, **kwargs)
-        finally:
-            self._finish()
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
-        if not soft:
-            self._on_ended()
+        if soft:
+            super().on_timeout(soft, timeout)
+            return
+        with self._end():
             self.message.failure = Failure(f"TimeLimitExceeded: the task ran for more than {timeout} s")
-            self._finish()
-        super().on_timeout(soft, timeout)
+            self.message.is_recorded = self._can_record()
+            super().on_timeout(soft, timeout)
 
     def _announce_revoked(self, reason: str, *args: Any, **kwargs: Any) -> None:
         self.message.revocation = reason
@@ -165,6 +179,7 @@ class ReportingRequest(Request):
         self.message.failure = Failure("the worker terminated the task when it shut down or disconnected")
         if self.task.acks_late:
             self.message.release()
+        self._fence()
         super()._announce_cancelled(*args, **kwargs)
 
     def _retry_worker_lost(self, *args: Any, **kwargs: Any) -> Any:
@@ -188,6 +203,11 @@ class ReportingRequest(Request):
         if not isinstance(error, Ignore) and self.message.failure is None:
             text, report = getattr(exc_info, FAILURE, None) or Failure.describe(
                 error, FailureReport(exc_info.traceback or "")
+            )
+            # The attribute shows that the process that ran the task has sent its signal, after the result.
+            self.message.is_expected = getattr(exc_info, IS_EXPECTED, False)
+            self.message.is_recorded = hasattr(exc_info, IS_EXPECTED) or (
+                self._can_record() and not isinstance(error, Reject)
             )
             self.message.failure = Failure(
                 text, report._replace(traceback=report.traceback + self._warn_about_chord())
@@ -225,21 +245,29 @@ class ReportingRequest(Request):
                 # This keeps Celery from marking the task as revoked, although z4 may retry it.
                 self._z4_is_stopped = self._already_cancelled = True
 
-    def _on_ended(self) -> None:
+    def _fence(self) -> None:
+        """Keep Celery from storing an outcome if z4 may have ended the task. `EndingMonitor` reports that."""
+        if self.message.lease.is_lost:
+            setattr(self._context, IS_LATE, True)
+
+    def _can_record(self) -> bool:
+        """Return True if Celery is going to store a failure that it has detected in this process."""
+        return not state.should_terminate and not self._context.get(IS_LATE)
+
+    @contextmanager
+    def _end(self) -> Iterator[None]:
         with self._z4_lock:
             self.message.lease.on_revoked = None
+        self._fence()
+        with self.message.recording():
+            try:
+                yield
+            finally:
+                self._finish()
 
     def _finish(self) -> None:
         if self._z4_is_stopped:
-            self._z4_is_stopped, reason = False, self.message.lease.revocation
+            self._z4_is_stopped = False
             self.acknowledge()
-            # `CancellationMonitor` reports a cancellation, and z4 retries a task that has `acks_late`.
-            if reason.startswith(_TIMED_OUT) and not self.task.acks_late:
-                self.task.backend.mark_as_failure(
-                    self.id,
-                    TimeLimitExceeded(reason),
-                    request=self._context,
-                    store_result=self.store_errors,
-                )
         if self.message.lease.is_last_run:
             self.message.finish()

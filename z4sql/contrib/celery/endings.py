@@ -1,0 +1,132 @@
+"""Finds the tasks that have ended in z4 without a result in Celery, and reports them.
+
+Workers follow each namespace's finished tasks in the order in which they finished. A key holds the position,
+so a task that ends while no worker runs is reported later, and a lock lets one worker read at a time.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+
+from kombu.exceptions import OperationalError
+
+from z4sql.client.errors import NotFound, PreconditionFailed
+from z4sql.contrib.celery.cluster import TRANSIENT_ERRORS, Cluster
+from z4sql.contrib.celery.final_results import FinalResult
+from z4sql.contrib.celery.leases import Leases
+from z4sql.contrib.celery.message import REVOKED, needs_result
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
+
+_POSITION: Final = "kombu/endings/"
+# Release 0.4.0 reports only cancellations. These two keys keep both releases from reporting the same one.
+_LOCK: Final = "kombu/cancellations/lock/"
+_NEWEST_CANCELLATION: Final = "kombu/cancellations/reported/"
+_LOCK_MS: Final = 60_000
+_LOCK_RENEWAL_S: Final = 10.0
+_PAUSE_MS: Final = 1_000
+"""How long the lock remains after a pass, so that the load does not grow with the number of workers."""
+_MAX_INITIAL_ERRBACK_AGE: Final = timedelta(days=1)
+"""The first pass over a namespace calls no errbacks of older tasks, which users have probably dealt with."""
+
+_log = logging.getLogger(__name__)
+
+
+class EndingMonitor:
+    """Gives a final result to the Celery tasks of `app` that z4 has ended."""
+
+    def __init__(self, app: Any) -> None:
+        self._app = app
+        self._reported: set[tuple[str, int]] = set()
+        """The IDs and the times of the reports since a position was stored. An error must not repeat them."""
+        self._renewed_s = 0.0
+
+    def report_deleted(self, cluster: Cluster, leases: Leases) -> None:
+        """Report the tasks that were deleted while this worker held them. z4 has no copy of them."""
+        while leases.deleted:
+            self._report(cluster, leases.deleted[0], calls_errbacks=True)
+            leases.deleted.popleft()
+
+    def check(self, cluster: Cluster, namespace: str) -> None:
+        """Report the tasks that have ended in `namespace`, unless another worker is doing so."""
+        # A failed write would also be a log entry.
+        if cluster.read_key(_LOCK + namespace) is not None:
+            return
+        if not _read_page(cluster, namespace, _read_value(cluster, _POSITION + namespace), 1).tasks:
+            return
+        try:
+            cluster.set_key(_LOCK + namespace, b"", _LOCK_MS, expected_version=0)
+        except PreconditionFailed:
+            return
+        self._renewed_s = time.monotonic()
+        try:
+            self._catch_up(cluster, namespace)
+        finally:
+            cluster.set_key(_LOCK + namespace, b"", _PAUSE_MS)
+
+    def _catch_up(self, cluster: Cluster, namespace: str) -> None:
+        page = pb.ReadFinishedResponse(after=_read_value(cluster, _POSITION + namespace))
+        errbacks_since = None if page.after else datetime.now(UTC) - _MAX_INITIAL_ERRBACK_AGE
+        newest = reported = _read_value(cluster, _NEWEST_CANCELLATION + namespace).decode()
+        while not page.is_end:
+            page = _read_page(cluster, namespace, page.after, 1_000)
+            for task in filter(needs_result, page.tasks):
+                finished_at = task.finished_at.ToDatetime(UTC)
+                if task.state == "canceled":
+                    position = f"{finished_at.isoformat(timespec='microseconds')} {task.id}"
+                    if position <= reported and not task.last_error.startswith(REVOKED):
+                        continue
+                    newest = max(newest, position)
+                self._renew_lock(cluster, namespace)
+                self._report_unless_redriven(
+                    cluster, task, calls_errbacks=errbacks_since is None or finished_at > errbacks_since
+                )
+            self._renew_lock(cluster, namespace)
+            cluster.set_key(_POSITION + namespace, page.after)
+            self._reported.clear()
+        if newest != reported:
+            cluster.set_key(_NEWEST_CANCELLATION + namespace, newest.encode())
+
+    def _renew_lock(self, cluster: Cluster, namespace: str) -> None:
+        if time.monotonic() - self._renewed_s > _LOCK_RENEWAL_S:
+            cluster.set_key(_LOCK + namespace, b"", _LOCK_MS)
+            self._renewed_s = time.monotonic()
+
+    def _report_unless_redriven(self, cluster: Cluster, task: pb.Task, *, calls_errbacks: bool) -> None:
+        with suppress(NotFound):
+            task = cluster.get_task(task.namespace, task.id)
+        if (
+            needs_result(task)
+            and (ending := (task.id, task.finished_at.ToMicroseconds())) not in self._reported
+        ):
+            self._report(cluster, task, calls_errbacks=calls_errbacks)
+            self._reported.add(ending)
+
+    def _report(self, cluster: Cluster, task: pb.Task, *, calls_errbacks: bool) -> None:
+        result = None
+        try:
+            if (result := FinalResult.read(self._app, cluster, task)) is not None:
+                result.store(calls_errbacks=calls_errbacks)
+        except (OperationalError, *TRANSIENT_ERRORS):
+            raise
+        except Exception as error:
+            if result is not None and result.is_outage(error):
+                raise
+            # One bad message must not block the reports of all later ones.
+            _log.exception("cannot store the result of the %s task %s", task.state, task.id)
+
+
+def _read_value(cluster: Cluster, key: str) -> bytes:
+    return (cluster.read_key(key) or pb.Key()).value
+
+
+def _read_page(cluster: Cluster, namespace: str, after: bytes, size: int) -> pb.ReadFinishedResponse:
+    request = pb.ReadFinishedRequest(namespace=namespace, after=after, page_size=size)
+    try:
+        return cluster.call(Rpc.READ_FINISHED, request, pb.ReadFinishedResponse)
+    except NotFound:
+        return pb.ReadFinishedResponse(after=after, is_end=True)

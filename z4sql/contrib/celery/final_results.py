@@ -1,0 +1,178 @@
+"""Stores the result of a task that z4 has ended, and fails everything in Celery that waits for the task."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from celery import exceptions, states
+from celery.app.task import Context
+from celery.signals import task_revoked
+from kombu.compression import decompress
+from kombu.serialization import loads, prepare_accept_content
+from kombu.utils.functional import maybe_list
+
+from z4sql.client.errors import Z4Error
+from z4sql.contrib.celery import envelopes, revocations
+from z4sql.contrib.celery.backend import Backend
+from z4sql.contrib.celery.cluster import Cluster
+from z4sql.contrib.celery.fencing import is_readable
+from z4sql.contrib.celery.message import DISCARDED, UNREGISTERED, read_worker_revocation
+from z4sql.proto import z4_pb2 as pb
+
+_TIMED_OUT: Final = "the attempt timed out"
+_LOST_WORKER: Final = re.compile(
+    "WorkerLostError|the task was interrupted|the (worker|consumer) disconn|the lease "
+)
+_MEMBERSHIP: Final = ("chord", "group_id", "group_index")
+
+_log = logging.getLogger(__name__)
+
+
+class FinalResult:
+    """The result that Celery owes the z4 task `task`, whose message has the Celery request `request`."""
+
+    def __init__(self, app: Any, task: pb.Task, request: Any) -> None:
+        self._task, self._request = task, request
+        self._type = app.tasks.get(request.task)
+        self._backend = app.backend if self._type is None else self._type.backend
+        self._state = states.FAILURE if task.state == "dead" else states.REVOKED
+        self._revocation = read_worker_revocation(task)
+
+    @classmethod
+    def read(cls, app: Any, cluster: Cluster, task: pb.Task) -> FinalResult | None:
+        """Return the result for `task`, or None if its payload does not identify a Celery task."""
+        try:
+            envelope = envelopes.decode(task.payload)
+        except ValueError:
+            envelope = {"headers": {"task": task.metadata["task"], "id": task.metadata.get("task_id")}}
+        request = Context(envelope["headers"], args=(), kwargs={}, delivery_info={})
+        for name in envelope.get("properties", {}).keys() & {"reply_to", "correlation_id", "delivery_info"}:
+            setattr(request, name, envelope["properties"][name])
+        try:
+            request.update(_decode_body(app, envelopes.from_task(cluster, task)))
+        except Z4Error:
+            raise
+        except Exception as error:  # A serializer can raise anything.
+            _log.warning("cannot read the chain and the errbacks of the task %s: %r", task.id, error)
+            request.is_undecodable = True
+        return cls(app, task, request) if request.id else None
+
+    def store(self, *, calls_errbacks: bool) -> None:
+        """Store the result unless the task has succeeded. This may be repeated after an error."""
+        request, backend, error = self._request, self._backend, self._build_error()
+        stored: Any = backend.get_task_meta(request.id, cache=False) if is_readable(backend) else {}
+        # Clients may have seen a success, and its chain has continued. Release 0.4.0 reports timeouts itself.
+        if stored.get("status") == states.SUCCESS or (
+            isinstance(stored.get("result"), exceptions.TimeLimitExceeded)
+            and stored["result"].args != error.args
+            and any(str(item).startswith(_TIMED_OUT) for item in stored["result"].args)
+        ):
+            return
+        if not (self._revocation and stored.get("status") == states.REVOKED):
+            is_ignored = request.ignore_result or getattr(self._type, "ignore_result", False)
+            if not is_ignored or getattr(self._type, "store_errors_even_if_ignored", True):
+                backend.store_result(request.id, error, self._state, request=request)
+        if not self._revocation:
+            self._count_in_chord(request, error)
+        for link in [*(request.chain or ()), *(request.callbacks or ())]:
+            for options in _list_tasks(link, {}):
+                self._fail_link(options, error)
+        _log.info("Task %s[%s] has ended in z4: %r", request.task, request.id, error)
+        if self._state == states.REVOKED and not self._revocation:
+            is_expired = self._task.state == "expired"
+            task_revoked.send(self._type, request=request, terminated=False, signum=None, expired=is_expired)
+        if calls_errbacks and not self._is_revoked_by_application():
+            self._call_errbacks(error)
+
+    def is_outage(self, error: Exception) -> bool:
+        """Return True if `error` means that the result backend is unavailable."""
+        known = (OSError, *getattr(self._backend, "connection_errors", ()))
+        return isinstance(error, known) or bool(self._backend.exception_safe_to_retry(error))
+
+    def _build_error(self) -> Any:
+        reason = self._task.last_error.removesuffix(DISCARDED)
+        if self._state == states.REVOKED:
+            return exceptions.TaskRevokedError(self._revocation or f"{self._task.state} in z4")
+        if reason.startswith(UNREGISTERED) and self._type is None:
+            return exceptions.NotRegistered(self._request.task)
+        if _TIMED_OUT in reason:
+            return exceptions.TimeLimitExceeded(reason)
+        if _LOST_WORKER.match(reason):
+            return exceptions.WorkerLostError(reason)
+        return exceptions.TaskError(reason)
+
+    def _count_in_chord(self, request: Any, error: Exception) -> None:
+        if request.chord:
+            self._backend.on_chord_part_return(request, self._state, error)
+        elif request.group and request.get("is_undecodable") and not isinstance(self._backend, Backend):
+            # The callback is unknown, so this fails for the last member. z4's backend has its own copy.
+            with suppress(AttributeError):
+                self._backend.on_chord_part_return(request, self._state, error)
+
+    def _fail_link(self, options: Mapping[str, Any], error: Exception) -> None:
+        if task_id := options.get("task_id"):
+            request = Context(options, id=task_id, group=options.get("group_id"))
+            if not options.get("ignore_result"):
+                self._backend.store_result(task_id, error, self._state, request=request)
+            self._count_in_chord(request, error)
+
+    def _is_revoked_by_application(self) -> bool:
+        """Return True after Celery's ``revoke``, which calls no errbacks with any broker."""
+        if self._revocation:
+            return self._revocation != "expired"
+        return any(event.reason.startswith(revocations.REASON) for event in self._task.events[-1:])
+
+    def _call_errbacks(self, error: Exception) -> None:
+        for errback in self._request.errbacks or ():
+            request = Context(vars(self._request), errbacks=[errback], chord=None, chain=None)
+            try:
+                self._backend.mark_as_failure(request.id, error, request=request, store_result=False)
+            except exceptions.OperationalError:
+                raise
+            except Exception:  # Celery runs some errbacks in this process.
+                _log.exception("an errback of the task %s failed", request.id)
+
+
+def _decode_body(app: Any, envelope: envelopes.Envelope) -> dict[str, Any]:
+    """Return the attributes of a request that are in the body of its message."""
+    body, headers = envelope["body"], envelope["headers"]
+    if "compression" in headers:
+        body = decompress(body, headers["compression"])
+    accept = prepare_accept_content(app.conf.accept_content)
+    decoded = loads(body, envelope["content-type"], envelope["content-encoding"], accept=accept)
+    if isinstance(decoded, dict):  # Protocol 1
+        return {"group": decoded.get("taskset")} | decoded
+    args, kwargs, canvas = decoded
+    return {"args": args, "kwargs": kwargs, **(canvas or {})}
+
+
+def _list_tasks(link: Any, inherited: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield the options of each task in the signature `link`. Celery itself skips nested signatures.
+
+    Args:
+        inherited: The options that make `link` a member of a chord.
+    """
+    options, parts = {**inherited, **link["options"]}, link["kwargs"]
+    membership = {name: options[name] for name in _MEMBERSHIP if name in options}
+    match link.get("subtask_type"):
+        case "group":
+            earlier, last = [], parts["tasks"]
+        case "chain":
+            earlier, last = parts["tasks"][:-1], parts["tasks"][-1:]
+        case "chord":
+            header = parts["header"]
+            earlier, last = [header] if isinstance(header, dict) else header, [parts["body"]]
+        case _:
+            yield options
+            earlier, last = [], []
+    for part in earlier:
+        # Their own chord has not started, so it has nothing to count.
+        yield from (item | {"chord": None} for item in _list_tasks(part, {}))
+    for part in last:
+        yield from _list_tasks(part, membership)
+    for part in maybe_list(options.get("link")) or ():
+        yield from _list_tasks(part, {})

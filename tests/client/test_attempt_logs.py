@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import logging
 import subprocess
@@ -86,6 +87,11 @@ class MaskingInEmit(logging.StreamHandler):
         self.stream.write(mask(self.format(record)))
 
 
+class MaskingStream(io.StringIO):
+    def write(self, text: str) -> int:
+        return super().write(mask(text))
+
+
 def mask_record(record: logging.LogRecord) -> bool:
     record.msg, record.args, record.exc_info, record.exc_text = mask(record.getMessage()), (), None, None
     return True
@@ -113,6 +119,7 @@ HIDING_HANDLERS: dict[str, Callable[[], logging.Handler]] = {
     "dropping filter": lambda: build_handler(accept=lambda record: not (record.args or record.exc_info)),
     "format method": lambda: MaskingInFormat(io.StringIO()),
     "emit method": lambda: MaskingInEmit(io.StringIO()),
+    "stream": lambda: logging.StreamHandler(MaskingStream()),
     "buffer": lambda: MemoryHandler(1, target=build_handler(MaskingFormatter())),
 }
 
@@ -128,16 +135,21 @@ def configure(*handlers: logging.Handler) -> Iterator[logging.Logger]:
         handler.close()
 
 
-def capture(write: Callable[[], object]) -> list[str]:
-    """Return the messages that an attempt which calls `write` would store."""
+def capture_text(write: Callable[[], object]) -> str:
+    """Return the log that an attempt which calls `write` would store."""
 
     def handle(_: Task) -> str:
         write()
         return current_attempt().log.format()
 
     handler = WrappedHandler(handle, (), None, capture_log=True)
-    text = copy_context().run(handler, Task.from_message(pb.Task()))
-    return [line.partition(" shop: ")[2] or line for line in text.splitlines()]
+    return copy_context().run(handler, Task.from_message(pb.Task()))
+
+
+def capture(write: Callable[[], object]) -> list[str]:
+    """Return the messages of `capture_text`."""
+    text = capture_text(write)
+    return [line.partition(": ")[2] or line for line in text.splitlines()]
 
 
 def log_token(logger: logging.Logger) -> None:
@@ -161,6 +173,72 @@ def test_token_is_captured_only_if_no_handler_hides_it(names: list[str], propaga
 def test_masked_text_is_captured(name: str) -> None:
     with configure(HIDING_HANDLERS[name](), HIDING_HANDLERS[name](), logging.NullHandler()) as logger:
         assert capture(lambda: log_token(logger)) == ["using ***", "failed", "done"]
+
+
+@pytest.mark.parametrize(
+    ("formatter", "expected"),
+    [
+        (logging.Formatter("%(name)s %(message)s"), f"WARNING {TOKEN}: done"),
+        (MaskingFormatter("%(name)s %(message)s"), "WARNING: done"),
+        (None, "WARNING: done"),
+    ],
+)
+def test_name_of_the_logger_is_captured_only_if_it_is_written(
+    formatter: logging.Formatter | None, expected: str
+) -> None:
+    with configure(build_handler(formatter)) as logger:
+        logger.name = TOKEN
+        assert capture_text(lambda: logger.warning("done")).partition(" ")[2] == expected
+
+
+async def test_lost_exception_of_another_task_is_not_captured(caplog: pytest.LogCaptureFixture) -> None:
+    """The other task may have encrypted values."""
+    (lost := [asyncio.get_running_loop().create_future()])[0].set_exception(ValueError(TOKEN))
+    assert capture(lost.clear) == [] and TOKEN in caplog.text
+    caplog.clear()
+
+
+CONFIGURED_APP = """
+import logging
+from z4sql.app import App
+
+class Masking(logging.Formatter):
+    def format(self, record):
+        return super().format(record).replace("pin", "***")
+
+app, handler = App("shop"), logging.StreamHandler()
+handler.setFormatter(Masking())
+handler.setLevel(logging.WARNING)
+logging.getLogger("shop").addHandler(handler)
+logging.root.setLevel({level})
+"""
+CONFIGURED_WORKER = """
+import logging
+from z4sql.app import command
+from z4sql.client.workers.attempt_logs import AttemptLog, capture_logs
+
+command._load_app(command.build_parser().parse_args(["shop"]), ".")
+captured = AttemptLog()
+capture_logs(lambda: captured)
+logging.getLogger("shop").info("omitted pin")
+logging.getLogger("shop").error("my pin")
+logging.getLogger("other").info("unconfigured")
+print(captured.format())
+"""
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("level", "expected"), [(logging.WARNING, ["my ***", "unconfigured"]), (logging.ERROR, ["my ***"])]
+)
+def test_worker_command_does_not_bypass_the_levels_and_handlers_of_the_application(
+    tmp_path: Path, level: int, expected: list[str]
+) -> None:
+    (tmp_path / "shop.py").write_text(CONFIGURED_APP.format(level=level))
+    command = [sys.executable, "-c", CONFIGURED_WORKER]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert [line.partition(": ")[2] for line in done.stdout.splitlines()] == expected
+    assert [line.rpartition("other ")[2] for line in done.stderr.splitlines()] == expected
 
 
 def test_structlog_event_is_captured_as_it_is_rendered(tmp_path: Path) -> None:

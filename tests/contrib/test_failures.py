@@ -60,8 +60,8 @@ def check_failures(peer: TestCluster, namespace: str, name: str) -> None:
         for row, expected in ((first, ("KeyError", 1, 1)), (second, ("GatewayError", 2, 2))):
             assert (row["error_type"], row["first_attempt"], row["occurrences"]) == expected
             assert [line.partition(" ")[2] for line in row["log"].splitlines()] == [
-                "INFO shop: using ***",
-                f"INFO shop: charging {customer} in attempt {expected[1]}",
+                "INFO: using ***",
+                f"INFO: charging {customer} in attempt {expected[1]}",
             ]
             assert "in charge\n" in row["traceback"] and "local variable" not in str(row)
             assert "\n" not in row["error"] and row["worker"].endswith("/v7")

@@ -14,6 +14,7 @@ from typing import NoReturn
 
 from z4sql.app.application import App
 from z4sql.client import Worker, Z4Error
+from z4sql.client.workers.attempt_logs import FallbackHandler
 from z4sql.client.workers.options import (
     LOG_FORMAT,
     add_worker_arguments,
@@ -110,8 +111,11 @@ def _build_worker(app: App, options: argparse.Namespace, program: Program | None
 def _load_app(options: argparse.Namespace, directory: str) -> App:
     sys.path.insert(0, directory)
     app = _import_app(options.target)
-    # This has no effect if the application has configured logging itself.
-    logging.basicConfig(level=(options.log_level or "info").upper(), format=LOG_FORMAT)
+    level = logging.INFO if logging.root.level == logging.WARNING else logging.root.level
+    # This has no effect if the application has given the root logger a handler.
+    logging.basicConfig(
+        level=(options.log_level or "").upper() or level, format=LOG_FORMAT, handlers=[FallbackHandler()]
+    )
     show_worker_log(options.log_level)
     return app
 

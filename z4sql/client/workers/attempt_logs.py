@@ -10,10 +10,11 @@ disable both `logging.basicConfig` and the fallback output to standard error.
 
 from __future__ import annotations
 
+import inspect
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import wraps
@@ -23,8 +24,11 @@ from z4sql.client.errors import format_error
 
 _MAX_LINES: Final = 64
 _MAX_LINE_CHARACTERS: Final = 500
-_FRAMEWORK_LOGGERS: Final = ("z4.", "z4sql.", "celery.app.trace", "django.tasks", "django_tasks")
-"""The loggers that report the start and the outcome of an attempt, which the task stores anyway."""
+_FRAMEWORK_LOGGERS: Final = ("z4.", "z4sql.", "celery.app.trace", "django.tasks", "django_tasks", "asyncio")
+"""The loggers that report the start and the outcome of an attempt, which the task stores anyway.
+
+asyncio logs a lost exception when it is garbage collected, which may be during the attempt of another task.
+"""
 _written: ContextVar[dict[logging.Handler, str] | None] = ContextVar("written", default=None)
 """The text that each handler has written for the record that is being captured."""
 
@@ -37,16 +41,25 @@ class AttemptLog:
     def __init__(self) -> None:
         self._lines: deque[tuple[float, str, str, str]] = deque(maxlen=_MAX_LINES)
 
-    def add(self, record: logging.LogRecord, text: str) -> None:
-        """Add `text` with the time, the level and the logger's name of `record`."""
-        self._lines.append((record.created, record.levelname, record.name, text[:_MAX_LINE_CHARACTERS]))
+    def add(self, record: logging.LogRecord, text: str, written: Collection[str]) -> None:
+        """Add `text` with the time and level of `record`, and its logger's name if all `written` have it."""
+        name = f" {record.name}" if written and all(record.name in one for one in written) else ""
+        self._lines.append((record.created, record.levelname, name, text[:_MAX_LINE_CHARACTERS]))
 
     def format(self) -> str:
         """Return the lines with their times in UTC."""
         return "\n".join(
-            f"{time.strftime('%H:%M:%S', time.gmtime(at_s))}.{int(at_s % 1 * 1000):03} {level} {name}: {text}"
+            f"{time.strftime('%H:%M:%S', time.gmtime(at_s))}.{int(at_s % 1 * 1000):03} {level}{name}: {text}"
             for at_s, level, name, text in self._lines.copy()
         )
+
+
+class FallbackHandler(logging.StreamHandler):  # type: ignore[type-arg]  # The stream is standard error.
+    """A root handler for the records without another handler, so that it bypasses no level or mask."""
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Return True if the application has no handler for `record`."""
+        return self in _list_handlers(logging.getLogger(record.name)) and bool(super().filter(record))
 
 
 class _ObservedHandler:
@@ -60,7 +73,10 @@ class _ObservedHandler:
         return getattr(self._handler, name)
 
     def format(self, record: logging.LogRecord) -> str:
-        text = self._written[self._handler] = self._handler.format(record)
+        text = self._handler.format(record)
+        # A stream that is written in Python may mask the text.
+        is_unchanged = inspect.isbuiltin(self.stream.write)
+        self._written[self._handler] = text if is_unchanged else _describe_unseen(self.stream)
         return text
 
 
@@ -95,24 +111,33 @@ def _wrap_logging() -> None:
         with suppress(Exception):  # Formatting an exception runs the application's code.
             for find in () if record.name.startswith(_FRAMEWORK_LOGGERS) else _log_finders:
                 if (log := find()) is not None and (text := _select_text(logger, record, written)):
-                    log.add(record, text)
+                    log.add(record, text, written.values())
 
     logging.StreamHandler.emit = emit_and_observe  # type: ignore[method-assign,assignment]  # see above
     logging.Logger.callHandlers = call_and_capture  # type: ignore[method-assign,assignment]  # see above
+
+
+def _list_handlers(logger: logging.Logger) -> list[logging.Handler]:
+    """Return the handlers that are responsible for the records of `logger`."""
+    handlers = list(logger.handlers)
+    while logger.propagate and logger.parent is not None:
+        logger = logger.parent
+        handlers += logger.handlers
+    handlers = [handler for handler in handlers if not isinstance(handler, logging.NullHandler)]
+    return [handler for handler in handlers if not isinstance(handler, FallbackHandler)] or handlers
+
+
+def _describe_unseen(writer: object) -> str:
+    return f"(omitted because z4 cannot see what {type(writer).__name__} writes)"
 
 
 def _select_text(
     logger: logging.Logger, record: logging.LogRecord, written: Mapping[logging.Handler, str]
 ) -> str:
     """Return a text that every handler of the record's level has written, or an empty string."""
-    handlers = list(logger.handlers)
-    while logger.propagate and logger.parent is not None:
-        logger = logger.parent
-        handlers += logger.handlers
-    selected = (handler for handler in handlers if record.levelno >= handler.level)
-    silent = [one for one in selected if one not in written and not isinstance(one, logging.NullHandler)]
+    silent = [one for one in _list_handlers(logger) if record.levelno >= one.level and one not in written]
     if silent and not any(isinstance(handler, logging.StreamHandler) for handler in silent):
-        return f"(omitted because z4 cannot see what {type(silent[0]).__name__} writes)"
+        return _describe_unseen(silent[0])
     if silent or not (texts := set(written.values())):
         return ""
     message: str = getattr(record, "message", "")

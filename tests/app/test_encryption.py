@@ -8,13 +8,18 @@ import subprocess
 import sys
 import traceback
 from base64 import b64encode
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import datetime
 from pathlib import Path
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import httpx
 import pyarrow.parquet
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from pydantic import BaseModel, SecretStr, TypeAdapter, field_validator
 
@@ -25,7 +30,8 @@ from z4sql.app.functions import PreparedTask
 from z4sql.backup.format import zstd
 from z4sql.cli import z4, z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports, is_serving_sql
-from z4sql.client import Conflict, Dead, Retry, Snooze, Task, TaskFailed, current_attempt
+from z4sql.client import Attempt, Conflict, Dead, Retry, Snooze, Task, TaskFailed, current_attempt
+from z4sql.client.serialization.equality import ValueChanged, check_equal
 from z4sql.client.worker_log import log as worker_log
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.failures import OMITTED_TEXT
@@ -69,6 +75,7 @@ def deliver(task: Any) -> Task:
     return Task.from_message(pb.Task(namespace=task.namespace, payload=task.payload))
 
 
+@example(secret={":types": None, "value": 1}, public=None, before=False, after=True)
 @given(secret=JSON, public=JSON, before=st.booleans(), after=st.booleans())
 def test_values_survive_a_deploy_that_rotates_keys_renames_or_changes_encrypt(
     secret: Any, public: Any, before: bool, after: bool
@@ -81,6 +88,68 @@ def test_values_survive_a_deploy_that_rotates_keys_renames_or_changes_encrypt(
     result = worker.handle(deliver(task))
     assert result.startswith(b"z4enc:2:new:") == (before or after)
     assert producer.decode_result(task.namespace, "", result) == [secret, public]
+
+
+@dataclass
+class Paid:
+    at: datetime | SecretStr
+
+
+@dataclass
+class Declined:
+    at: datetime | SecretStr
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        Paid(SecretStr(MARK)),
+        Declined(datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))),
+    ],
+)
+def test_notes_about_types_are_encrypted_with_their_values(value: Paid | Declined) -> None:
+    @(app := App("shop", encryption_keys=OLD)).task(encrypt=["secret", "return"])
+    def echo(secret: Paid | Declined) -> Paid | Declined:
+        def load() -> Paid | Declined:
+            return secret
+
+        return current_attempt().step("load", load)
+
+    with app.capture():
+        handle = echo.enqueue(value)
+        check_equal(value, handle.wait())
+        task = handle.get()
+    stored = repr((task.payload, task.result, [step.value for step in task.steps]))
+    assert not any(part in stored for part in (MARK, ":types", "types:", "Declined", "Europe/Berlin"))
+
+
+def test_error_omits_the_attribute_names_of_an_object_without_fields() -> None:
+    class Bag:
+        def __init__(self, value: object) -> None:
+            setattr(self, MARK, value)
+
+    with pytest.raises(ValueChanged) as raised:
+        check_equal(Bag(()), Bag([]))
+    assert raised.value.describe("value", True) == "value[*] would arrive as list instead of tuple"
+
+
+def test_steps_and_failures_of_middleware_are_protected() -> None:
+    @contextmanager
+    def review(attempt: Attempt) -> Iterator[None]:
+        secret = attempt.step("review", str, MARK)
+        attempt.sleep("cool down", 0)
+        raise PermissionError(secret)
+        yield
+
+    @(app := App("shop", encryption_keys=OLD, middleware=[review])).task(encrypt=["card"])
+    def charge(card: str) -> None: ...
+
+    with app.capture() as tasks, pytest.raises(PermissionError, match=MARK):
+        charge.enqueue(MARK)
+        tasks.run_all()
+    assert tasks[0].last_error == f"PermissionError: {OMITTED_TEXT}"
+    step, sleep = tasks[0].steps
+    assert step.value.startswith("z4enc:2:") and sleep.name.startswith("cool down #")
 
 
 def test_task_is_postponed_unless_the_worker_can_decrypt_and_encrypt() -> None:

@@ -143,6 +143,7 @@ class App:
         self._release = release
         self._lifespan = None if lifespan is None else partial(lifespan, self)
         self._inherited_keys = tuple(inherit_metadata)
+        middleware = (self._authenticate, *middleware) if middleware else ()
         self._middleware = (self._inherit_metadata, *middleware) if inherit_metadata else middleware
         self._cluster = ClusterStore({"endpoints": endpoints, "token": token, "tls": tls})
         self.store: TaskStore = self._cluster
@@ -369,6 +370,11 @@ class App:
                 register = worker.handler(served, process=process, declared=served, **handler_options)
                 register(self._handle_async if is_async else self._handle)
         return worker
+
+    def _authenticate(self, attempt: Attempt) -> AbstractContextManager[None]:
+        """Protect the application's middleware, which may read the arguments, use steps and raise."""
+        self._find_function(attempt.task).authenticate(attempt.task)
+        return nullcontext()
 
     def _inherit_metadata(self, attempt: Attempt) -> AbstractContextManager[None]:
         task = attempt.task

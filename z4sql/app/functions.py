@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field, replace
@@ -15,7 +15,7 @@ from z4sql.app.encryption import LEGACY_PREFIX, Keyring, TaskCipher, identify_ca
 from z4sql.app.enqueue_hooks import EnqueueHook, apply_enqueue_hooks
 from z4sql.app.injection import QueuedCall
 from z4sql.app.policies import TaskPolicy
-from z4sql.client import Conflict, Dead, NewTask, NotFound, Task
+from z4sql.client import Conflict, Dead, NewTask, NotFound, Snooze, Task
 from z4sql.client.errors import PublicText
 from z4sql.client.hook_checks import is_async
 from z4sql.client.http_connection import run_blocking
@@ -421,25 +421,44 @@ class TaskFunction(Generic[P, CallT, ResultT]):
             raise Dead(PublicText(problem) if names else problem) from error
         return self._app.keyring.encrypt_result(task, data) if "return" in names else data
 
-    def _decode(self, task: Task) -> tuple[inspect.BoundArguments, frozenset[str]]:
-        """Authenticate `task`, and return its arguments and the names of its encrypted values."""
+    def authenticate(self, task: Task) -> tuple[bytes, Collection[str]]:
+        """Authenticate `task`, and protect the steps and failures of the running attempt.
+
+        Returns:
+            The plain payload, and the names that the producer has selected for encryption.
+
+        Raises:
+            Snooze: The payload or a step of `task` cannot be decrypted.
+        """
         try:
             payload, selected = self._app.keyring.unseal(task)
             # During a deploy, the producer or an earlier attempt may encrypt more than this code does.
-            names = self.encrypted.union(selected) if selected else self.encrypted
-            if names or (task.steps and any(is_encrypted(step.value.encode()) for step in task.steps)):
+            has_encrypted_step = task.steps and any(is_encrypted(step.value.encode()) for step in task.steps)
+            if self.encrypted or selected or has_encrypted_step:
                 from z4sql.client.workers.attempts import running_attempt
 
-                cipher = TaskCipher(self._app.keyring, task)
                 if (attempt := running_attempt.get()) is not None:
-                    attempt.step_cipher = cipher
                     attempt.conceal_failures()
-            return self.serializer.decode_arguments(payload, names), names
-        except Exception as error:  # A validator may raise anything for data that it does not expect.
-            from z4sql.client.workers.deploys import postpone_incompatible
+                cipher = TaskCipher(self._app.keyring, task)
+                if attempt is not None:
+                    attempt.step_cipher = cipher
+        except Exception as error:
+            raise _postpone(task, error) from error
+        return payload, selected
 
-            problem = error if isinstance(error, TypeError | ValueError) else repr(error)
-            raise postpone_incompatible(task, problem) from error
+    def _decode(self, task: Task) -> tuple[inspect.BoundArguments, frozenset[str]]:
+        """Authenticate `task`, and return its arguments and the names of its encrypted values."""
+        payload, selected = self.authenticate(task)
+        try:
+            return self.serializer.decode_arguments(payload, selected), self.encrypted.union(selected)
+        except Exception as error:  # A validator may raise anything for data that it does not expect.
+            raise _postpone(task, error) from error
+
+
+def _postpone(task: Task, error: Exception) -> Snooze:
+    from z4sql.client.workers.deploys import postpone_incompatible
+
+    return postpone_incompatible(task, error if isinstance(error, TypeError | ValueError) else repr(error))
 
 
 def _to_seconds(timeout: timedelta | float | None) -> float | None:

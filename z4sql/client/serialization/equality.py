@@ -174,5 +174,6 @@ def _list_parts(value: Any) -> list[tuple[str, Any]] | None:
 
 
 def label_field(value: Any, name: str) -> str:
-    """Return the part of a `Path` for an attribute. The name of a model's extra field counts as a key."""
-    return f"[{name!r}]" if name in (getattr(value, "__pydantic_extra__", None) or ()) else f".{name}"
+    """Return the part of a `Path` for an attribute. A name that may come from data counts as a key."""
+    is_key = not is_record(value) or name in (getattr(value, "__pydantic_extra__", None) or ())
+    return f"[{name!r}]" if is_key else f".{name}"

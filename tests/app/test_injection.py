@@ -9,9 +9,10 @@ from typing import Annotated, Any
 
 import pytest
 from fast_depends import Depends, inject
-from pydantic import BaseModel, SecretStr
+from pydantic import BaseModel, SecretStr, validate_call
 
 from z4sql.app import App
+from z4sql.client.errors import Misconfigured
 
 pytestmark = pytest.mark.fast
 
@@ -109,6 +110,58 @@ def test_scheduled_function_may_have_injected_parameters() -> None:
 
     with app.capture():
         assert report.enqueue().wait() == "EUR"
+
+
+def pass_nothing(function: Callable[..., Any]) -> Callable[..., Any]:
+    return functools.wraps(function)(lambda *args, **kwargs: function(*args, **kwargs))
+
+
+def await_only(function: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(function)
+    async def call(*args: Any, **kwargs: Any) -> Any:
+        return await function(*args, **kwargs)
+
+    return call
+
+
+async def await_session(order: int, *, session: Session) -> None: ...
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        pass_nothing(with_session),
+        pass_nothing(await_session),
+        await_only(await_session),
+        inject(with_session),
+        inject(await_session),
+        validate_call(config={"arbitrary_types_allowed": True})(with_session),
+    ],
+)
+def test_parameter_that_no_decorator_supplies_is_a_mistake_that_stops_the_worker(function: Any) -> None:
+    task = (app := App("shop")).task(function)
+    with app.capture(), pytest.raises(Misconfigured, match="its parameter session"):
+        task.enqueue(7).wait()
+
+
+@pass_by_name
+def call_again(session: Session) -> None:
+    call_again.__wrapped__()
+
+
+def fail_to_open() -> Session:
+    raise TypeError("missing 'session'")
+
+
+@inject
+def with_failing_dependency(session: Annotated[Session, Depends(fail_to_open)]) -> None: ...
+
+
+@pytest.mark.parametrize("function", [call_again, with_failing_dependency])
+def test_error_of_the_body_or_of_a_dependency_is_an_ordinary_failure(function: Any) -> None:
+    task = (app := App("shop")).task(function)
+    with app.capture(), pytest.raises(TypeError, match="session"):
+        task.enqueue().wait()
 
 
 class Incomplete(BaseModel):

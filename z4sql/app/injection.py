@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+import traceback
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import partial, update_wrapper
 from typing import Any, get_type_hints
 
+from z4sql.client.errors import Misconfigured, PublicText
 from z4sql.client.hook_checks import read_signature
 
 
@@ -25,6 +27,7 @@ class QueuedCall:
         self.stand_in = self._function = function
         self._first_keyword: int | None = None
         """The position of the first injected parameter, from which the arguments are passed by name."""
+        self._injected: list[str] = []
         inner, is_decorated = function, False
         while isinstance(inner, partial) or hasattr(inner, "__wrapped__"):
             is_decorated |= hasattr(inner, "__wrapped__")
@@ -37,21 +40,61 @@ class QueuedCall:
         with suppress(Exception):  # The serializer reports annotations that cannot be resolved.
             hints = get_type_hints(inner, include_extras=True) if is_decorated else {}
         parameters = list(signature.parameters.values())
-        stored = [item for item in parameters if not _is_injected(item, hints)]
+        self._inner, self._injected = inner, [item.name for item in parameters if _is_injected(item, hints)]
+        stored = [item for item in parameters if item.name not in self._injected]
         can_name_all = all(item.kind not in (item.POSITIONAL_ONLY, item.VAR_POSITIONAL) for item in stored)
-        if len(stored) < len(parameters) and can_name_all:
-            self._first_keyword = next(at for at, item in enumerate(parameters) if _is_injected(item, hints))
-        if len(stored) < len(parameters) or not inspect.isroutine(inspect.unwrap(function)):
+        if self._injected and can_name_all:
+            self._first_keyword = list(signature.parameters).index(self._injected[0])
+        if self._injected or not inspect.isroutine(inspect.unwrap(function)):
             self.stand_in = update_wrapper(lambda: None, inner)
             vars(self.stand_in)["__signature__"] = signature.replace(parameters=stored)
 
     def __call__(self, bound: inspect.BoundArguments) -> Any:
-        """Call the function with arguments that are bound to the signature of `stand_in`."""
+        """Call the function with arguments that are bound to the signature of `stand_in`.
+
+        Raises:
+            Misconfigured: The decorators have not supplied a parameter that the task does not store.
+        """
         args, at = bound.args, self._first_keyword
-        if at is None:
+        if not self._injected:
             return self._function(*args, **bound.kwargs)
-        named = dict(list(zip(bound.signature.parameters, args, strict=False))[at:])
-        return self._function(*args[:at], **named, **bound.kwargs)
+        named = {} if at is None else dict(list(zip(bound.signature.parameters, args, strict=False))[at:])
+        with self._check_injection():
+            result = self._function(*args[:at], **named, **bound.kwargs)
+        return self._await(result) if inspect.iscoroutine(result) else result
+
+    async def _await(self, running: Awaitable[object]) -> object:
+        with self._check_injection():
+            return await running
+
+    @contextmanager
+    def _check_injection(self) -> Iterator[None]:
+        """Detect a parameter that was not injected. Only a call can reveal what a decorator supplies."""
+        try:
+            yield
+        except (TypeError, ValueError) as error:
+            codes = [frame.f_code for frame, _ in traceback.walk_tb(error.__traceback__)]
+            if getattr(self._inner, "__code__", None) in codes:
+                raise
+            for name in self._injected:
+                if _is_missing(name, self._inner, error):
+                    problem = (
+                        f"no decorator of {self._inner.__name__} supplies its parameter {name}, which a task "
+                        "does not store"
+                    )
+                    raise Misconfigured(reason=PublicText(problem)) from error
+            raise
+
+
+def _is_missing(name: str, function: Callable[..., Any], error: BaseException) -> bool:
+    """Return True if `error` reports that a call of `function` has no argument for the parameter `name`."""
+    if isinstance(error, TypeError):
+        return str(error).startswith(f"{function.__qualname__}() missing") and repr(name) in str(error)
+    # FastDepends and `validate_call` check the arguments with pydantic first.
+    cause: Any = getattr(error, "original_error", error)
+    if getattr(cause, "title", None) not in (function.__name__, function.__qualname__):
+        return False
+    return any(item["type"].startswith("missing") and item["loc"] == (name,) for item in cause.errors())
 
 
 def _is_injected(parameter: inspect.Parameter, hints: Mapping[str, Any]) -> bool:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.app.hosting import HOSTED, Host
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.testing import TestCluster
 
@@ -59,3 +60,23 @@ def test_reloading_worker_survives_a_syntax_error(tmp_path: Path) -> None:
             assert any("Running the tasks" in line for line in worker.stdout)
         finally:
             os.killpg(worker.pid, signal.SIGKILL)
+
+
+@pytest.mark.parametrize(
+    ("flags", "generator"), [((), "wrapped_generator"), (("--processes",), "wrapped_async_generator")]
+)
+def test_decorated_coroutine_runs_and_generator_is_an_error(
+    cluster: TestCluster, tmp_path: Path, flags: tuple[str, ...], generator: str
+) -> None:
+    host = Host(cluster, tmp_path)
+    with host.run(str(HOSTED / "manage.py"), "z4_worker", "--concurrency=1", *flags):
+        for name in ("wrapped_coroutine", "unawaited_coroutine"):
+            assert host.wait(host.enqueue("default", f"decorated.{name}")) == "finished"
+        rejections = host.wait(host.enqueue("default", "decorated.list_rejections"))
+        assert [text.split()[0] for text in rejections] == [
+            "decorated.generator",
+            "decorated.async_generator",
+        ]
+        task = host.enqueue("default", f"decorated.{generator}")
+        assert "is a generator function" in host.wait_for_error()
+    assert (host.get(task).state, host.get(task).attempts) == ("scheduled", 0)

@@ -13,6 +13,7 @@ if __name__ == "__main__":
         INSTALLED_APPS=["z4sql.contrib.django"],
         TASKS={"default": {"BACKEND": "z4sql.contrib.django.backend.Z4Backend", "OPTIONS": options}},
     )
-    import connected  # noqa: F401 - Opens the connections.
+    if "ECHO_PORT" in os.environ:
+        import connected  # noqa: F401 - Opens the connections.
 
     execute_from_command_line(sys.argv)

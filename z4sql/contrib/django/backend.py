@@ -29,6 +29,7 @@ from django.utils.safestring import SafeString
 from z4sql.client import Client, Dead, InvalidArgument, NewTask, NotFound, Retry, Snooze
 from z4sql.client import Task as StoredTask
 from z4sql.client.errors import format_error
+from z4sql.client.hook_checks import is_generator
 from z4sql.client.http_connection import run_blocking
 from z4sql.client.lazy_client import LazyClient
 from z4sql.client.model import encode_result, to_arguments
@@ -133,6 +134,14 @@ class Z4Backend(BaseTaskBackend):
     def client(self) -> Client:
         """The `Client` that is connected to this backend's cluster."""
         return _get_client(**self.connection).blocking
+
+    def validate_task(self, task: Task) -> None:
+        """Apply Django's checks, and raise `TypeError` if the task's function is a generator."""
+        super().validate_task(task)
+        if is_generator(task.func):
+            raise TypeError(
+                f"{task.module_path} must not be a generator function, because its body would never run"
+            )
 
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
         """Create a task now, or when the open transactions commit.
@@ -359,15 +368,24 @@ class Z4Backend(BaseTaskBackend):
 
 def _call(attempt: Attempt, task: Task, args: Sequence[object], kwargs: Mapping[str, object]) -> object:
     """Return the result of a task's function. `Task.call` would cancel an async one's running steps."""
-    from z4sql.client.workers.attempts import apply_step_verdict, await_handler
+    from z4sql.client.workers.attempts import apply_step_verdict, await_handler, check_has_run
 
-    async def call_async() -> object:
-        return await await_handler(task.func(*args, **kwargs))
+    async def call_async(call: Callable[[], Any]) -> object:
+        running = call()
+        while inspect.iscoroutine(result := await await_handler(running)):
+            running = result  # An async decorator has returned the call without awaiting it.
+        return result
 
     with apply_step_verdict(attempt):
         if inspect.iscoroutinefunction(task.func):
-            return async_to_sync(call_async)()
-        return task.call(*args, **kwargs)
+            value = async_to_sync(call_async)(partial(task.func, *args, **kwargs))
+        elif inspect.isawaitable(returned := task.call(*args, **kwargs)):
+            # A synchronous decorator around an async function returns before that function has run.
+            value = async_to_sync(call_async)(lambda: returned)
+        else:
+            value = returned
+        check_has_run(task.func, value)
+        return value
 
 
 class _SignatureMismatch(TypeError):

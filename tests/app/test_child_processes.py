@@ -7,10 +7,13 @@ import shutil
 import signal
 import socket
 import socketserver
+import sqlite3
+import subprocess
 import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -25,6 +28,7 @@ pytestmark = pytest.mark.system
 
 TYPED, DJANGO = (*COMMAND, "connected"), (str(HOSTED / "manage.py"), "z4_worker", "--processes")
 STAGED = (*COMMAND, "staged", "--concurrency=1")
+OPENED = (*COMMAND, "opened", "--preload", "--concurrency=1", "--max-tasks-per-process=1")
 
 
 class Echo(socketserver.BaseRequestHandler):
@@ -103,6 +107,20 @@ def test_preloaded_child_fails_on_an_inherited_connection_that_still_works_in_th
             assert host.stop() == 0
 
 
+def test_preloaded_child_has_its_own_read_position(host: Host) -> None:
+    with host.run(*OPENED):
+        assert [host.call(name) for name in ("read_in_child", "read_in_child", "read")] == ["1"] * 3
+
+
+def test_sqlite_commit_of_a_preloaded_child_survives_when_the_worker_has_closed_the_file(host: Host) -> None:
+    with host.run(*OPENED):
+        # The last user of a write-ahead log deletes it.
+        host.call("close")
+        host.call("insert")
+        with closing(sqlite3.connect(host.directory / "rows")) as database:
+            assert database.execute("SELECT * FROM rows").fetchall() == [(1,)]
+
+
 def test_task_is_not_leased_until_a_child_has_started(host: Host) -> None:
     """Both the first child and its replacement need longer to start than the task's timeout allows."""
     gate = host.directory / "import.child"
@@ -148,6 +166,32 @@ def test_sigterm_stops_a_worker_whose_child_hangs_in_the_import(host: Host) -> N
         assert host.stop() == 0
     for process in host.read_stages():
         wait_for(lambda process=process: not is_running(process))
+
+
+@pytest.mark.parametrize("victim", ["worker", "template", "template worker"])
+def test_busy_child_does_not_outlive_a_killed_ancestor(host: Host, victim: str) -> None:
+    (host.directory / "task.child").write_text("block")
+    host.enqueue("child_function")
+    with host.run(*STAGED, "--only", "child_function", "--grace=0") as worker:
+        wait_for(lambda: host.count_stage("task"))
+        (child,) = host.read_stages().keys() - {worker.pid}
+        template = int(Path(f"/proc/{child}/stat").read_text().split()[3])
+        for name in victim.split():
+            os.kill(worker.pid if name == "worker" else template, signal.SIGKILL)
+        worker.wait(HANG_TIMEOUT_S)
+        wait_for(lambda: not is_running(child))
+
+
+def test_sigterm_stops_the_first_process_of_a_container_during_the_import(host: Host) -> None:
+    container = ["unshare", "--map-root-user", "--pid", "--kill-child"]
+    if not shutil.which("unshare") or subprocess.run([*container, "true"], check=False).returncode:
+        pytest.skip("this system does not allow PID namespaces")
+    (host.directory / "import.child").write_text("block")
+    launch = f"import os, sys; os.execvp('unshare', [*{container}, sys.executable, *{STAGED}])"
+    with host.run("-c", launch) as parent:
+        wait_for(lambda: host.count_stage("import"))
+        os.kill(int(Path(f"/proc/{parent.pid}/task/{parent.pid}/children").read_text()), signal.SIGTERM)
+        assert parent.wait(HANG_TIMEOUT_S) == 128 + signal.SIGTERM
 
 
 def is_running(process: int) -> bool:

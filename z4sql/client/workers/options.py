@@ -7,6 +7,7 @@ import logging
 import math
 import os
 import re
+import signal
 import sys
 import threading
 import time
@@ -88,9 +89,7 @@ def add_worker_arguments(parser: ArgumentParser) -> None:
     add("--max-abandoned", "max_abandoned", "number of abandoned tasks whose slots are replaced")
     add("--stall", "stall_s", "time for which hung tasks may impair the worker before it exits")
     add("--rpc-timeout", "timeout_s", "time limit of the worker's calls to the cluster")
-    add(
-        "--startup-timeout", "startup_s", "time limit for a process to import the code and enter the lifespan"
-    )
+    add("--startup-timeout", "startup_s", "time limit for entering the lifespan and for a child's import")
     replaced = "after which a child process is replaced"
     add("--max-tasks-per-process", "max_tasks_per_process", f"number of tasks {replaced}", "no limit")
     add("--max-memory-per-process", "max_memory_per_process", f"memory use {replaced}, as in 2GB", "no limit")
@@ -163,6 +162,9 @@ def ensure_exit() -> Iterator[None]:
 
     Python waits for non-daemon threads before it exits, and a hung handler may have started some.
     """
+    if os.getpid() == 1 and threading.current_thread() is threading.main_thread():
+        # The first process of a container would ignore SIGTERM until the worker has installed its handler.
+        signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
     status = 1
     try:
         yield

@@ -26,6 +26,7 @@ from concurrent.futures import Future, wait
 from contextlib import nullcontext, suppress
 from contextvars import Context, copy_context
 from dataclasses import dataclass
+from io import FileIO
 from itertools import count
 from pathlib import Path
 from types import TracebackType
@@ -48,6 +49,7 @@ from z4sql.client.workers.handlers import (
     to_task_result,
     unwrap_outcome,
 )
+from z4sql.client.workers.inherited_files import separate_files
 from z4sql.client.workers.inherited_sockets import disconnect_sockets
 from z4sql.client.workers.lifespans import EXIT_TIMEOUT_S, LifespanRun
 from z4sql.client.workers.programs import ChildHandler, Program
@@ -138,7 +140,9 @@ class Template:
         self._control, child_end = socket.socketpair()
         self._control.setblocking(True)
         child_end.setblocking(True)
-        _controls.add(self._control)
+        self._lifeline = [FileIO(end, mode) for end, mode in zip(os.pipe(), "rw", strict=True)]
+        """The ends of a pipe that is never written to. See `_die_with_worker`."""
+        _controls.update([self._control, *self._lifeline])
         # Otherwise every child would write the buffered output again.
         _flush_output()
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
@@ -167,6 +171,8 @@ class Template:
         with self._control, suppress(OSError):
             self._control.shutdown(socket.SHUT_WR)
             self._control.recv(1)
+        for end in self._lifeline:
+            end.close()
         with suppress(ProcessLookupError, ChildProcessError):
             os.kill(self._pid, signal.SIGKILL)
             os.waitpid(self._pid, 0)
@@ -201,7 +207,8 @@ class Template:
                 for end in (parent_end, child_end):
                     # gevent creates non-blocking sockets.
                     os.set_blocking(end.fileno(), True)
-                socket.send_fds(self._control, [number.to_bytes(_NUMBER_BYTES)], [child_end.fileno()])
+                descriptors = [child_end.fileno(), self._lifeline[0].fileno()]
+                socket.send_fds(self._control, [number.to_bytes(_NUMBER_BYTES)], descriptors)
                 return Process(number, _open_connection(parent_end.detach()))
         except OSError as error:
             raise _build_start_error(error) from error
@@ -280,8 +287,8 @@ def _forward(message: str | NewStep | None, connection: Connection) -> None:
         connection.send(verdict)
 
 
-_controls: WeakSet[socket.socket] = WeakSet()
-"""The worker's sockets to its template processes, which fork the handler processes.
+_controls: WeakSet[socket.socket | FileIO] = WeakSet()
+"""The worker's sockets and pipes to its template processes, which fork the handler processes.
 
 A template detects that the worker has exited only when every inherited copy of its socket is closed.
 """
@@ -346,6 +353,7 @@ class _Template:
         """Fork and kill handler processes as the worker requests, until the worker disconnects."""
         os.setsid()
         disconnect_sockets([self._control.fileno()])
+        separate_files()
         drop_inherited_connections()
         # A garbage collection would write to every object, and so copy the memory that the children share.
         gc.freeze()
@@ -365,11 +373,12 @@ class _Template:
                 self._reap()
             if self._control.fileno() not in ready:
                 continue
-            message, descriptors, *_ = socket.recv_fds(self._control, _NUMBER_BYTES, 1)
+            message, descriptors, *_ = socket.recv_fds(self._control, _NUMBER_BYTES, 2)
             number = int.from_bytes(message)
             if descriptors:
                 os.set_inheritable(descriptors[0], False)
-                self._start(Process(number, _open_connection(descriptors[0])))
+                self._start(Process(number, _open_connection(descriptors[0])), descriptors[1])
+                os.close(descriptors[1])
             elif number:
                 self._kill(number)
             else:
@@ -377,19 +386,20 @@ class _Template:
         for child in self._children.values():
             self._kill(child.number)
 
-    def _start(self, process: Process) -> None:
+    def _start(self, process: Process, lifeline: int) -> None:
         try:
             child = os.fork()
         except OSError as error:
             _send_final_error(process.connection, _build_start_error(error))
             return
         if child == 0:
-            _exit_after(lambda: self._run_child(process.connection))
+            _exit_after(lambda: self._run_child(process.connection, lifeline))
         self._children[child] = process
 
-    def _run_child(self, connection: Connection) -> None:
+    def _run_child(self, connection: Connection, lifeline: int) -> None:
         """Reset the inherited signal handlers and sockets in a forked child, and then handle tasks."""
         os.setpgid(0, 0)
+        _die_with_worker(lifeline)
         self._control.close()
         for other in self._children.values():
             other.connection.close()
@@ -399,6 +409,7 @@ class _Template:
         signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
         # The children must not share the template's replacements either.
         disconnect_sockets([connection.fileno()])
+        separate_files()
         try:
             with suppress(EOFError, ConnectionError):  # The worker has exited.
                 _serve(connection, self._load)
@@ -433,6 +444,22 @@ def _ignore_stop_signals() -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: None)
         handled_signals.add(number)
+
+
+def _die_with_worker(lifeline: int) -> None:
+    """Make Linux kill this process group when the worker's end of the pipe `lifeline` is closed.
+
+    The template normally does that, but it may have been killed too.
+    """
+    import fcntl  # Windows lacks this module.
+
+    with suppress(OSError):
+        # The recipient of the signal belongs to the open file, which all children would share.
+        reopened = os.open(f"/proc/self/fd/{lifeline}", os.O_RDONLY | os.O_NONBLOCK)
+        fcntl.fcntl(reopened, fcntl.F_SETOWN, -os.getpid())
+        fcntl.fcntl(reopened, fcntl.F_SETSIG, signal.SIGKILL)
+        fcntl.fcntl(reopened, fcntl.F_SETFL, os.O_ASYNC)
+    os.close(lifeline)
 
 
 def _adopt_orphans() -> None:

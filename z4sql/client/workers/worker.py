@@ -116,8 +116,8 @@ class Worker:
             lifespan: A function without arguments that returns a context manager (default: none). Each
                 process that runs handlers enters it on the loop of the async handlers before its first task,
                 and exits it after the last.
-            startup_s: How long a process may take to import the application and to enter `lifespan`, in
-                seconds (default: 60).
+            startup_s: How long a process may take to enter `lifespan`, including a handler process's import
+                of the application, in seconds (default: 60).
             max_tasks_per_process: The number of tasks after which a handler process is replaced (default: no
                 limit).
             max_memory_per_process: The resident memory in bytes above which a handler process is replaced

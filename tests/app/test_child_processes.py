@@ -112,6 +112,11 @@ def test_preloaded_child_has_its_own_read_position(host: Host) -> None:
         assert [host.call(name) for name in ("read_in_child", "read_in_child", "read")] == ["1"] * 3
 
 
+def test_preloaded_child_can_use_a_thread_pool_whose_threads_it_lacks(host: Host) -> None:
+    with host.run(*OPENED):
+        assert host.call("submit") == 7
+
+
 def test_sqlite_commit_of_a_preloaded_child_survives_when_the_worker_has_closed_the_file(host: Host) -> None:
     with host.run(*OPENED):
         # The last user of a write-ahead log deletes it.

@@ -50,7 +50,7 @@ class QueuedCall:
             vars(self.stand_in)["__signature__"] = signature.replace(parameters=stored)
 
     def __call__(self, bound: inspect.BoundArguments) -> Any:
-        """Call the function with arguments that are bound to the signature of `stand_in`.
+        """Return the result of the function for arguments that are bound to the signature of `stand_in`.
 
         Raises:
             Misconfigured: The decorators have not supplied a parameter that the task does not store.

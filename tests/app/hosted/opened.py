@@ -1,7 +1,8 @@
-"""Typed tasks that use files which were opened at import."""
+"""Typed tasks that use files and threads which were created at import."""
 
 import os
 import sqlite3
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from z4sql.app import App
@@ -12,6 +13,8 @@ digits = os.open("digits", os.O_RDONLY)
 os.read(digits, 1)
 database = sqlite3.connect("rows", isolation_level=None, check_same_thread=False)
 database.executescript("PRAGMA journal_mode = WAL; CREATE TABLE rows (number)")
+executor = ThreadPoolExecutor(1)
+executor.submit(int).result()
 
 
 @app.task
@@ -32,3 +35,8 @@ def close() -> None:
 @app.task(process=True, max_attempts=1)
 def insert() -> None:
     database.execute("INSERT INTO rows VALUES (1)")
+
+
+@app.task(process=True)
+def submit() -> int:
+    return executor.submit(int, "7").result()

@@ -22,13 +22,14 @@ import sys
 import threading
 import traceback
 from collections.abc import Awaitable, Callable, Mapping
-from concurrent.futures import Future, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import nullcontext, suppress
 from contextvars import Context, copy_context
 from dataclasses import dataclass
 from io import FileIO
 from itertools import count
 from pathlib import Path
+from queue import SimpleQueue
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Self
 from weakref import WeakSet
@@ -355,6 +356,7 @@ class _Template:
         disconnect_sockets([self._control.fileno()])
         separate_files()
         drop_inherited_connections()
+        _reset_executors()
         # A garbage collection would write to every object, and so copy the memory that the children share.
         gc.freeze()
         _adopt_orphans()
@@ -460,6 +462,15 @@ def _die_with_worker(lifeline: int) -> None:
         fcntl.fcntl(reopened, fcntl.F_SETSIG, signal.SIGKILL)
         fcntl.fcntl(reopened, fcntl.F_SETFL, os.O_ASYNC)
     os.close(lifeline)
+
+
+def _reset_executors() -> None:
+    """Make each inherited `ThreadPoolExecutor` start new threads, instead of waiting for its parent's."""
+    for item in gc.get_referrers(ThreadPoolExecutor, *ThreadPoolExecutor.__subclasses__()):
+        if issubclass(type(item), ThreadPoolExecutor):  # `isinstance` would evaluate a lazy proxy.
+            vars(item).update(
+                _threads=set(), _idle_semaphore=threading.Semaphore(0), _work_queue=SimpleQueue()
+            )
 
 
 def _adopt_orphans() -> None:

@@ -4,8 +4,9 @@ import json
 import math
 import os
 import sys
+import typing
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
@@ -214,6 +215,11 @@ class Upload(BaseModel):
     score: float = 0
 
 
+class Settings(BaseModel, use_enum_values=True):
+    color: Color = Color.RED
+    tags: list[str] = None
+
+
 @dataclass
 class Line:
     name: str
@@ -237,6 +243,8 @@ class Line:
         ),
         (tuple[AnyUrl, IPv4Address, Path, datetime], (AnyUrl("a://b"), IPv4Address(1), Path("a"), REPEATED)),
         (Upload, Upload(content=b"/w==", url="a://b", at=REPEATED, score=1)),
+        (Settings, Settings()),
+        (list[Settings], [Settings(color=Color.RED), Settings(tags=[])]),
         (Iterable[datetime], [REPEATED]),
         (defaultdict[str, list[int]], defaultdict(list, a=[1])),
         (dict, {":types": ["tuple", []], "value": []}),
@@ -247,6 +255,21 @@ class Line:
 def test_common_value_arrives_unchanged(use: str, annotation: Any, value: Any, encrypts: bool) -> None:
     transfer(use, annotation, value, seen := [], encrypts=encrypts)
     assert snapshot(seen[-1]) == snapshot(value)
+
+
+class Receipt(typing.TypedDict):
+    total: Decimal
+
+
+@pytest.mark.parametrize(("annotation", "value"), [(Receipt, {"total": Decimal(1)}), (Collection[int], {1})])
+def test_step_stores_a_standard_type_that_pydantic_rejects(annotation: Any, value: Any) -> None:
+    transfer("step", annotation, value, seen := [])
+    assert snapshot(seen[-1]) == snapshot(value)
+
+
+@pytest.mark.parametrize(("annotation", "value"), [(tuple[str], ("red",)), (list[Color], [Color.RED])])
+def test_result_that_its_annotation_restores_is_plain_json(annotation: Any, value: Any) -> None:
+    assert json.loads(build(annotation).encode_result(value)) == ["red"]
 
 
 @pytest.mark.parametrize(

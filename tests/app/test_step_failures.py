@@ -162,6 +162,7 @@ def test_local_class_is_caught_again() -> None:
     [
         (lambda error: error.response.status_code == 402, True),
         (lambda error: error.response.text == "no", False),
+        (lambda error: f"{error.response}", False),
         (lambda error: isinstance(error.response, SimpleNamespace), False),
     ],
 )
@@ -353,6 +354,113 @@ def test_failure_that_another_branch_handles_does_not_run_again(style: str, is_i
         task.run()
     task.run()
     assert (task.state, shop.calls) == ("done", ["primary", "fallback"])
+
+
+def test_text_of_an_attribute_is_the_same_in_later_attempts() -> None:
+    def body(attempt: Attempt) -> str:
+        try:
+            attempt.step("pay", throw, Declined(code="", response=Decimal("1.50")))
+        except Declined as error:
+            text = f"{error.response} is due"
+        attempt.sleep("pause", 1)
+        return text
+
+    task = capture(body)
+    assert [task.run(), task.run()] == [None, "1.50 is due"]
+
+
+@pytest.mark.parametrize("failing", ["", "a", "b", "c", "abc"])
+@pytest.mark.parametrize("order", ["abc", "bca", "cba"])
+def test_concurrent_steps_finish_in_their_original_order(order: str, failing: str) -> None:
+    seen: list[list[str]] = []
+
+    async def body(attempt: Attempt) -> None:
+        gates = {name: asyncio.Event() for name in order}
+
+        async def call(name: str) -> str:
+            await gates[name].wait()
+            return throw(KeyError(name)) if name in failing else name
+
+        pending = {asyncio.create_task(attempt.step_async(name, call, name), name=name) for name in "abc"}
+        seen.append([])
+        for name in order:
+            gates[name].set()
+            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.gather(*done, return_exceptions=True)
+            seen[-1].append("".join(task.get_name() for task in done))
+        attempt.sleep("pause", 1)
+
+    task = capture_async(body)
+    task.run()
+    task.run()
+    assert seen == [list(order)] * 2
+
+
+def test_task_group_gets_all_of_its_simultaneous_failures_again() -> None:
+    seen = []
+
+    async def body(attempt: Attempt) -> None:
+        try:
+            async with asyncio.TaskGroup() as group:
+                for name in "abc":
+                    group.create_task(attempt.step_async(name, throw, KeyError(name)))
+        except* KeyError as errors:
+            seen.append(sorted(error.args[0] for error in errors.exceptions))
+        attempt.sleep("pause", 1)
+
+    task = capture_async(body)
+    task.run()
+    task.run()
+    assert seen == [["a", "b", "c"]] * 2
+
+
+@pytest.mark.parametrize("slow_write", ["primary", "quote"])
+def test_timeout_during_a_write_recurs(slow_write: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The timeout expires while the previous failure, or the step's own value, is being stored."""
+    shop, paths, wait = Shop(), [], steps.StepRunner._wait_async
+    delayed = [slow_write]
+
+    async def wait_slowly(runner: steps.StepRunner, write: Any) -> None:
+        if delayed and slow_write in runner._values:
+            delayed.clear()
+            await asyncio.Event().wait()
+        await wait(runner, write)
+
+    async def body(attempt: Attempt) -> None:
+        with suppress(Declined):
+            await shop.step_async("primary")
+        try:
+            async with asyncio.timeout(0.2):
+                paths.append(await shop.step_async("quote"))
+        except TimeoutError:
+            paths.append(await shop.step_async("fallback"))
+        attempt.sleep("pause", 1)
+
+    monkeypatch.setattr(steps.StepRunner, "_wait_async", wait_slowly)
+    task = capture_async(body)
+    task.run()
+    task.run()
+    assert paths == ["fallback"] * 2
+
+
+@pytest.mark.parametrize("fallback", ["fallback", None])
+def test_timeout_never_hides_a_stored_step(fallback: str | None) -> None:
+    shop, timeouts = Shop(), iter([None, 0, None])
+
+    async def body(attempt: Attempt) -> str | None:
+        try:
+            async with asyncio.timeout(next(timeouts)):
+                provider = await shop.step_async("quote")
+        except TimeoutError:
+            return fallback and await shop.step_async(fallback)
+        attempt.sleep("pause", 1)
+        return provider
+
+    task = capture_async(body)
+    task.run()
+    with pytest.raises(Retry, match="another path"):
+        task.run()
+    assert (task.run(), shop.calls) == ("quote", ["quote"])
 
 
 def test_cancellation_that_does_not_recur_fails_the_task(monkeypatch: pytest.MonkeyPatch) -> None:

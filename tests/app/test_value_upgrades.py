@@ -1,11 +1,15 @@
 """Exchanges arguments, results, steps and progress with the real workers and producers of release 0.4.0."""
 
 import json
+import math
 import os
+import pickle
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from http import HTTPMethod, HTTPStatus
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +20,7 @@ from tests.app.upgraded_shop import NOTED, OLD, PLAIN
 from tests.app.values import snapshot
 from tests.system.releases import ROOT, source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
+from z4sql.client.serialization.serializer import Serializer
 from z4sql.proto.fields import INCOMPATIBLE_PREFIX
 from z4sql.testing import TestCluster
 
@@ -77,3 +82,44 @@ def test_releases_exchange_values_exactly_or_not_at_all(cluster: TestCluster, tm
             assert handle.wait(HANG_TIMEOUT_S).replace("TzInfo(0)", "datetime.timezone.utc") == expected
     outcomes = run_old_producer("wait", *(handle.id for handle in (old_arguments[0], *noted)))
     assert outcomes == [repr(PLAIN[0])] + ["rejected"] * len(NOTED)
+
+
+OLD_READER = """
+import pickle, sys
+sys.modules["pydantic"] = None
+from z4sql.client.serialization import Serializer
+
+def echo(value): ...
+
+for annotation, payload, step in pickle.load(sys.stdin.buffer):
+    echo.__annotations__ = {"value": annotation, "return": annotation}
+    for read, data in (Serializer(echo).decode_arguments, payload), (Serializer(echo).load_result, step):
+        try:
+            print(annotation, read(data))
+        except (TypeError, ValueError):
+            print("rejected")
+"""
+
+
+def test_old_worker_without_pydantic_rejects_what_it_would_pass_as_json(tmp_path: Path) -> None:
+    def echo(value: Any) -> None: ...
+
+    stored = []
+    for annotation, value in [
+        (tuple[int, str], (1, "a")),
+        (dict[str, list[tuple[int, ...]]], {"a": [(1,)]}),
+        (HTTPMethod, HTTPMethod.GET),
+        (HTTPStatus | None, HTTPStatus.OK),
+        (dict[HTTPMethod, int], {HTTPMethod.GET: 1}),
+        (Counter[str], Counter("a")),
+        (float, math.inf),
+    ]:
+        echo.__annotations__ = {"value": annotation, "return": annotation}
+        new = Serializer(echo)
+        stored.append(
+            (annotation, new.encode_arguments((value,), {}), new.encode_result(value, is_step=True))
+        )
+    output = subprocess.check_output(
+        [sys.executable, "-c", OLD_READER], input=pickle.dumps(stored), cwd=source_of("0.4.0", tmp_path)
+    )
+    assert output.decode().splitlines() == ["rejected"] * 2 * len(stored)

@@ -119,8 +119,12 @@ def read_fields(value: Any) -> dict[str, Any]:
     They get the types of their annotations, because a default such as ``price: float = 0`` is not validated.
     """
     fields = {}
+    # Validation turns the enums of such a model into their values, but a default remains an enum.
+    has_enum_values = getattr(type(value), "model_config", {}).get("use_enum_values")
     for name, annotation in resolve_fields(value.__class__).items():
         fields[name] = getattr(value, name, None)
+        if has_enum_values and name not in value.model_fields_set:
+            continue
         with suppress(NeedsPydantic):
             fields[name] = convert(fields[name], annotation)
     return fields | (getattr(value, "__pydantic_extra__", None) or {})

@@ -7,6 +7,7 @@ A note is a list. It is empty for a plain value, and otherwise starts with the n
 - ``["Quote", {"discount": NOTE}, SET]`` has notes for the fields that the class's own JSON would change,
   and the names of the fields that a model has set.
 - ``["Color", NOTE]`` stands for a class that wraps one value, such as an enum.
+- ``["as annotated"]`` marks JSON that only needs the conversion that its annotation asks for.
 
 Notes are untrusted. They can name only a standard type, or a class that the annotation leads to.
 """
@@ -48,6 +49,7 @@ from z4sql.client.serialization.equality import (
     check_equal,
     identify_zone,
     is_equal,
+    is_identical,
     is_plain,
     is_record,
     label_field,
@@ -71,6 +73,8 @@ _STANDARD: Final = {kind.__name__: kind for kind in (*_SEQUENCES, *_MAPPINGS, *_
 _ABSTRACT: Final = ("collections", "typing")
 _QUOTED: Final = "json key"
 """The name in the note of a key that is stored as JSON text, because its JSON is not a string."""
+AS_ANNOTATED: Final[Note] = ["as annotated"]
+"""The note of a value such as a tuple, which a 0.4.0 worker without pydantic would pass on as JSON."""
 _NEEDS_ENCRYPTION: Final = "is a secret, which requires the task option encrypt"
 
 
@@ -103,11 +107,12 @@ class Codec:
             with suppress(Exception):
                 dumped = json.loads(to_json(converter.dump(valid)))
                 check_equal(valid, converter.load(dumped))
-                with suppress(
-                    NeedsPydantic
-                ):  # A receiver without pydantic must not get another value either.
+                try:  # A receiver without pydantic must not get another value either.
                     check_equal(valid, convert(dumped, converter.annotation))
-                return dumped, None
+                except NeedsPydantic as error:
+                    if not issubclass(error.args[0], str | float | int | dict):
+                        return dumped, None
+                return dumped, None if is_identical(valid, dumped) else AS_ANNOTATED
         text = to_json(_Translator(self).describe(valid, ()))
         check_equal(valid, self.decode(*json.loads(text)))
         dumped, note = json.loads(text)
@@ -119,9 +124,9 @@ class Codec:
         Raises:
             Exception: The value is invalid, or would change. A validator may raise anything.
         """
-        if note is None:
+        if note in (None, AS_ANNOTATED):
             return self.converter.load(dumped)
-        built = _Translator(self).build(dumped, note)
+        built = _Translator(self).build(dumped, note or [])
         check_equal(built, valid := self.converter.validate(built))
         return valid
 
@@ -225,10 +230,10 @@ class _Translator:
 
     def _describe_record(self, value: Any, path: Path) -> tuple[Any, Note]:
         kind, fields, converter = value.__class__, read_fields(value), self._get_converter(type(value))
-        dumped, loaded = {}, {}
+        dumped, loaded, set_names = {}, {}, sorted(getattr(value, "__pydantic_fields_set__", ()))
         with suppress(Exception):  # Then every field gets a note.
             dumped = json.loads(to_json(converter.dump(value)))
-            loaded = read_fields(converter.load(dumped))
+            loaded = read_fields(_mark_set(converter.load(dumped), set_names))
         notes = {}
         for name, field in fields.items():
             key = _get_key(kind, name, "serialization_alias")
@@ -237,7 +242,7 @@ class _Translator:
                 continue
             dumped = dumped if isinstance(dumped, dict) else {}
             dumped[key], notes[key] = self.describe(field, (*path, label_field(value, name)))
-        return dumped, [notes, sorted(getattr(value, "__pydantic_fields_set__", ()))]
+        return dumped, [notes, set_names]
 
     def build(self, dumped: Any, note: Note) -> Any:
         """Return the value for a result of `describe`."""
@@ -276,12 +281,12 @@ class _Translator:
 
     def _build_record(self, kind: Any, dumped: Any, notes: dict[str, Note], set_names: list[str]) -> Any:
         load = self._get_converter(kind).load
-        value = self._build_fields(kind, dumped, notes) if notes or dumped == {} else load(dumped)
-        if hasattr(value, "__pydantic_fields_set__"):
-            object.__setattr__(value, "__pydantic_fields_set__", read_fields(value).keys() & set_names)
-        return value
+        value = self._build_fields(kind, dumped, notes, set_names) if notes or dumped == {} else load(dumped)
+        return _mark_set(value, set_names)
 
-    def _build_fields(self, kind: Any, dumped: dict[str, Any], notes: dict[str, Note]) -> Any:
+    def _build_fields(
+        self, kind: Any, dumped: dict[str, Any], notes: dict[str, Note], set_names: list[str]
+    ) -> Any:
         """Return a record, some of whose fields have notes, after checking that it has all of them."""
         converter = self._get_converter(kind)
         names = {_get_key(kind, name, "serialization_alias"): name for name in resolve_fields(kind)}
@@ -289,7 +294,15 @@ class _Translator:
         late = [
             field.name for field in _list_dataclass_fields(kind) if not field.init and field.name in given
         ]
-        inputs = {_get_key(kind, name, "validation_alias"): given[name] for name in given if name not in late}
+        # A model does not validate its defaults, so it may reject or change one that it is given.
+        omitted = late + [
+            name
+            for name, field in getattr(kind, "model_fields", {}).items()
+            if name in given and name not in set_names and is_equal(given[name], field.default)
+        ]
+        inputs = {
+            _get_key(kind, name, "validation_alias"): given[name] for name in given if name not in omitted
+        }
         has_pydantic = converter.adapter is not None
         others = {key: item for key, item in dumped.items() if key not in notes}
         if others and not has_pydantic:
@@ -308,6 +321,13 @@ class _Translator:
         ):
             raise ValueError(f"a field of {kind.__name__} is unknown or has another type")
         return value
+
+
+def _mark_set(value: Any, names: list[str]) -> Any:
+    """Return a record. If it is a model, only the fields `names` count as set."""
+    if hasattr(value, "__pydantic_fields_set__"):
+        object.__setattr__(value, "__pydantic_fields_set__", read_fields(value).keys() & names)
+    return value
 
 
 def _list_dataclass_fields(kind: Any) -> tuple[Any, ...]:

@@ -12,6 +12,7 @@ import json
 import sys
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
+from contextlib import suppress
 from functools import lru_cache, partial
 from types import GenericAlias, SimpleNamespace
 from typing import Any, Final, Self, get_args, get_origin, get_type_hints
@@ -20,7 +21,7 @@ from z4sql.client.errors import PublicText
 from z4sql.client.serialization.annotations import walk
 from z4sql.client.serialization.converters import Converter, describe_error, list_errors, select_converter
 from z4sql.client.serialization.equality import ValueChanged, is_record, to_json
-from z4sql.client.serialization.notes import Codec
+from z4sql.client.serialization.notes import AS_ANNOTATED, Codec
 
 NOTE_SUFFIX: Final = ":types"
 _NOTE_LINE: Final = b"\ntypes:"
@@ -33,13 +34,19 @@ class Serializer:
     The arguments are encoded as a JSON object whose keys are the parameter names.
     """
 
-    def __init__(self, function: Callable[..., object], confidential: Collection[str] = ()) -> None:
+    def __init__(
+        self,
+        function: Callable[..., object],
+        confidential: Collection[str] = (),
+        converter_class: type[Converter] | None = None,
+    ) -> None:
         """Prepare the converters for the annotations of `function`.
 
         Args:
             function: The task function.
             confidential: The parameters, or ``return``, whose values the caller encrypts. They may contain
                 pydantic's secret types, and errors never quote them.
+            converter_class: The class of the converters (default: pydantic's, if it is installed).
 
         Raises:
             NameError: An annotation names a type that is not defined at run time.
@@ -47,7 +54,7 @@ class Serializer:
         """
         self._signature = inspect.signature(function)
         self._confidential = confidential
-        self._converter_class = select_converter()
+        self._converter_class = converter_class or select_converter()
         try:
             hints = get_type_hints(function, include_extras=True)
         except (NameError, TypeError, AttributeError, SyntaxError) as error:
@@ -165,8 +172,10 @@ class Serializer:
         except TypeError as error:
             raise TypeError(PublicText(f"cannot store the value: {error}. {_REMEDY}")) from None
 
-    def encode_result(self, result: object) -> bytes:
+    def encode_result(self, result: object, *, is_step: bool = False) -> bytes:
         """Return a result as JSON, or as empty bytes if it is None.
+
+        Only workers need the note `AS_ANNOTATED`, so a result that is not a step stays plain JSON.
 
         Raises:
             ValueError: The result does not match the return annotation, or cannot be stored unchanged.
@@ -174,6 +183,7 @@ class Serializer:
         if self._is_plain_scalar("return", result):
             return b"" if result is None else to_json(result)
         dumped, note = encode_value(self._codecs["return"], result, "value")
+        note = None if note == AS_ANNOTATED and not is_step else note
         return join_result(b"" if dumped is None else to_json(dumped), note)
 
     def load_result(self, data: bytes) -> Any:
@@ -255,11 +265,12 @@ def build_result_serializer(function: Callable[..., object], *, is_confidential:
     hint: Any = function if inspect.isclass(function) else _resolve_return(function, name)
     if get_origin(hint) in (Awaitable, Coroutine):
         hint = (Any, *get_args(hint))[-1]
+    converter_class: Any = select_converter()
     try:
         hash(hint)
     except TypeError:
-        return _build_for_hint.__wrapped__(name, hint, is_confidential, "")
-    return _build_for_hint(name, hint, is_confidential, select_converter().__name__)
+        return _build_for_hint.__wrapped__(name, hint, is_confidential, converter_class)
+    return _build_for_hint(name, hint, is_confidential, converter_class)
 
 
 def _resolve_return(function: Callable[..., object], name: str) -> Any:
@@ -279,13 +290,20 @@ def _resolve_return(function: Callable[..., object], name: str) -> Any:
 
 
 @lru_cache(1024)
-def _build_for_hint(name: str, hint: Any, is_confidential: bool, _converter_name: str) -> Serializer:
+def _build_for_hint(
+    name: str, hint: Any, is_confidential: bool, converter_class: type[Converter]
+) -> Serializer:
     def stand_in() -> None: ...
 
     stand_in.__qualname__, stand_in.__annotations__ = name, {"return": hint}
+    confidential = ("return",) if is_confidential else ()
     try:
-        return Serializer(stand_in, ("return",) if is_confidential else ())
+        return Serializer(stand_in, confidential, converter_class)
     except Exception as error:  # The class of pydantic's errors depends on its version.
+        # pydantic rejects some types that need no help, such as `typing.TypedDict` before Python 3.12.
+        with suppress(TypeError):
+            (plain := Serializer(stand_in, confidential, Converter)).check_result_storable()
+            return plain
         raise TypeError(
             f"cannot store the value of {name} as JSON: it returns {inspect.formatannotation(hint)}. Use a "
             "function that returns an ID, such as lambda: send.enqueue(user).id"

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
+import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -22,6 +23,9 @@ Branch = asyncio.Task[Any] | threading.Thread
 _CARRIERS: Final = ("asyncio.", "concurrent.futures.", "z4sql.")
 """The packages that pass an exception from one branch to another."""
 _JOINS: Final = ("wait", "wait_for", "_wait_for_one", "__aexit__")
+_REACTION_ITERATIONS: Final = 16
+"""The loop iterations in which a task reacts to a step. Each level of ``gather`` or ``wait`` takes two."""
+_MAX_REACTION_S: Final = 1.0
 
 
 def current_branch() -> Branch:
@@ -43,6 +47,49 @@ def cancel_branch(branch: Branch | None) -> bool:
 def count_cancellations(branch: Branch) -> int:
     """Return the number of pending requests to cancel `branch`."""
     return branch.cancelling() if isinstance(branch, asyncio.Task) else 0
+
+
+class ReplayOrder:
+    """Lets the stored steps of concurrent branches finish in their original order, which a race depends on.
+
+    A step waits only for steps that have been called, because new code may never call a stored step.
+    """
+
+    def __init__(self) -> None:
+        self.has_timed_out = False
+        """Whether a stored step was canceled by something other than the outcome of an earlier step."""
+        self._finished_count = 0
+        self._waiting: dict[asyncio.AbstractEventLoop, dict[tuple[int, int], asyncio.Event]] = {}
+
+    async def wait(self, rank: tuple[int, int], *, defers_cancel: bool = False) -> None:
+        """Wait until the task has reacted to the steps with a lower `rank`.
+
+        With `defers_cancel`, a cancellation ends the wait, and is raised by the caller's next ``await``. A
+        task group then still collects all the steps that failed before it could cancel them.
+        """
+        waiting = self._waiting.setdefault(asyncio.get_running_loop(), {})
+        waiting[rank] = finished = asyncio.Event()
+        started_at_s, first_count = time.monotonic(), self._finished_count
+        try:
+            while True:
+                count = self._finished_count
+                for _ in range(_REACTION_ITERATIONS):
+                    await asyncio.sleep(0)
+                if earlier := [other for other in waiting if other < rank]:
+                    await waiting[max(earlier)].wait()
+                elif count == self._finished_count:
+                    self._finished_count += 1
+                    return
+        except asyncio.CancelledError:
+            if not (defers_cancel and (task := asyncio.current_task())):
+                is_late = time.monotonic() - started_at_s > _MAX_REACTION_S
+                self.has_timed_out |= is_late or self._finished_count == first_count
+                raise
+            task.uncancel()
+            task.cancel()
+        finally:
+            del waiting[rank]
+            finished.set()
 
 
 class RaisedError:

@@ -27,12 +27,27 @@ from typing import Any, Final, NamedTuple, NoReturn, Protocol
 
 from z4sql.client.consumer.leases import INTERRUPTED, Delivery
 from z4sql.client.consumer.outbox import Outcome
-from z4sql.client.errors import MAX_DELAY_S, Dead, HandlerVerdict, PublicText, Snooze, Z4Error, flatten_errors
+from z4sql.client.errors import (
+    MAX_DELAY_S,
+    Dead,
+    HandlerVerdict,
+    PublicText,
+    Retry,
+    Snooze,
+    Z4Error,
+    flatten_errors,
+)
 from z4sql.client.model import Task, to_timedelta
 from z4sql.client.serialization.equality import to_json
 from z4sql.client.serialization.serializer import Serializer, build_result_serializer
 from z4sql.client.workers import stored_errors
-from z4sql.client.workers.branches import Branch, RaisedError, count_cancellations, current_branch
+from z4sql.client.workers.branches import (
+    Branch,
+    RaisedError,
+    ReplayOrder,
+    count_cancellations,
+    current_branch,
+)
 from z4sql.client.workers.deploys import postpone_incompatible
 from z4sql.proto.fields import MAX_NAME_BYTES, MAX_STEP_BYTES, MAX_STEPS, find_step_name_problem
 
@@ -40,9 +55,14 @@ STEP_NOTE_PREFIX: Final = "in step "
 """The start of the note that names the step in which an exception was raised."""
 _RETRY_S: Final = 0.05
 _STOPPING: Final = PublicText("the worker is stopping, so another one runs the next step")
+_REPLAY_TIMED_OUT: Final = PublicText(
+    "the task has canceled a step that an earlier attempt had finished, so it would take another path"
+)
 _FAILURE_PREFIX: Final = b"z4failed:"
 """The start of a stored failure. It is not JSON, so a worker of release 0.4.0 postpones the task."""
 _INNER_STEPS: Final = "inner steps"
+_CANCELED: Final = "canceled"
+"""The suffix of the record of a cancellation that arrived while the step's value was being stored."""
 _CANCELLATION_MARGIN_S: Final = 5.0
 """How much later than in the original attempt a task may cancel a step whose cancellation is stored."""
 _enclosing_steps: ContextVar[tuple[str, ...]] = ContextVar("enclosing_steps", default=())
@@ -173,6 +193,8 @@ class _Failure:
     call: _Call
     raised: RaisedError
     elapsed_s: float
+    position: int
+    """The number of records that the task had at that time. The failure itself is stored later."""
     is_passed: bool = False
 
 
@@ -224,6 +246,7 @@ class StepRunner:
         self._expected_steps: dict[str, str] = {}
         """The step that must follow each failure that was rebuilt without some of its details."""
         self._unawaited: set[_StepCoroutine] = set()
+        self._replay_order = ReplayOrder()
         self._started_at_s = time.monotonic()
         self._running: set[Future[None]] = set()
         """A future for the end of each running step."""
@@ -239,6 +262,8 @@ class StepRunner:
         if self.verdict is not None and all(map(self._is_overridden, errors)):
             raise self.verdict from None
         if error is None:
+            if self._replay_order.has_timed_out:
+                raise Retry(_REPLAY_TIMED_OUT)
             self._check_awaited(None)
             for key in self._expected_steps:
                 raise self._build_divergence(key)
@@ -320,18 +345,14 @@ class StepRunner:
 
     async def _run_async(self, name: str, function: Callable[..., Any], call: Callable[[], Any]) -> Any:
         with self._claim(name) as key:
-            for write in self._failure_writes.copy():
-                await self._wait_async(write)
+            canceled_key = _add_suffix(key, _CANCELED)
             if key in self._values:
-                if (failure := self._load_failure(key)) is not None:
-                    with self._record_failure(name, key):
-                        if "canceled_after_s" in failure:
-                            # The timeout or the race that has canceled the step does so again.
-                            await asyncio.sleep(failure["canceled_after_s"] + _CANCELLATION_MARGIN_S)
-                        self._raise_again(key, failure)
-                return self._load(key, function)
+                return await self._replay(
+                    name, canceled_key if canceled_key in self._values else key, function
+                )
             serializer = self._prepare(key, function)
             with self._record_failure(name, key):
+                await self._wait_for_failures_async()
                 await self._submit_async(None)
                 if isinstance(returned := call(), Awaitable):
                     returned = await returned
@@ -339,9 +360,27 @@ class StepRunner:
                 # The function has caught a cancellation, which matters if the worker requested it.
                 self._check_canceled(None)
             steps, value = self._encode(name, key, returned, serializer)
-            for write in [self._sink.submit(step) for step in steps]:
-                await self._wait_async(write)
+            with self._record_failure(name, canceled_key):
+                for write in [self._sink.submit(step) for step in steps]:
+                    await self._wait_async(write)
             return value
+
+    async def _replay(self, name: str, key: str, function: Callable[..., Any]) -> Any:
+        """Return or raise the stored outcome of a step, after the steps that finished before it."""
+        index = list(self._values).index(key)
+        if (failure := self._load_failure(key)) is not None:
+            with self._record_failure(name, key):
+                await self._wait_for_failures_async()
+                if "canceled_after_s" in failure:
+                    # The timeout or the race that has canceled the step does so again.
+                    await asyncio.sleep(failure["canceled_after_s"] + _CANCELLATION_MARGIN_S)
+                else:
+                    rank = failure.get("position", index), index + 1
+                    await self._replay_order.wait(rank, defers_cancel=True)
+                self._raise_again(key, failure)
+        await self._replay_order.wait((index + 1, 0))
+        await self._wait_for_failures_async()
+        return self._load(key, function)
 
     def sleep(self, name: str, duration: timedelta | float) -> None:
         """Suspend the attempt for `duration`, unless the step `name` is stored."""
@@ -373,6 +412,8 @@ class StepRunner:
         if self._attempt.has_ended:
             raise Suspended(f"cannot start step {name!r}, because its attempt has ended")
         self._end_if(self.verdict)
+        if self._replay_order.has_timed_out:
+            self._end_if(Retry(_REPLAY_TIMED_OUT))
         with self._lock:
             # A task may cancel a step and continue without waiting for it.
             for call, count in self._calls.copy().items():
@@ -447,7 +488,8 @@ class StepRunner:
         with self._lock:
             del self._calls[call]
             self._release(call.name, call.key)
-            self._failures.append(_Failure(call, raised, time.monotonic() - self._started_at_s))
+            elapsed_s = time.monotonic() - self._started_at_s
+            self._failures.append(_Failure(call, raised, elapsed_s, len(self._values)))
 
     def _pass_failures(self, next_name: str) -> None:
         """Start to store the failures that the task leaves behind by starting the step `next_name`."""
@@ -469,13 +511,19 @@ class StepRunner:
         for write in self._failure_writes.copy():
             self._wait(write)
 
+    async def _wait_for_failures_async(self) -> None:
+        for write in self._failure_writes.copy():
+            await self._wait_async(write)
+
     def _encode_failure(self, failure: _Failure, follower: str) -> bytes:
         error = failure.raised.error
         if isinstance(error, asyncio.CancelledError):
             return _FAILURE_PREFIX + to_json({"canceled_after_s": round(failure.elapsed_s, 3)})
         try:
             stored_errors.rebuild(stored := stored_errors.describe(error))
-            return _FAILURE_PREFIX + to_json({"error": stored, "next": follower})
+            return _FAILURE_PREFIX + to_json(
+                {"error": stored, "next": follower, "position": failure.position}
+            )
         except Exception:  # Both functions run code of the exception's class.
             problem = f"cannot store the {type(error).__name__} that step {failure.call.name!r} has raised"
             self._end(Dead(PublicText(f"{problem}. {stored_errors.REMEDY}")))
@@ -559,7 +607,7 @@ class StepRunner:
         if name in self._interrupted_names:
             self._end_if(self.verdict)
         try:
-            value = serializer.load_result(data := serializer.encode_result(returned))
+            value = serializer.load_result(data := serializer.encode_result(returned, is_step=True))
         except Exception as error:  # A retry would repeat the step's effects and fail again.
             # Only the serializer of an encrypted step never quotes the value.
             problem = f"step {name!r} finished, but its value cannot be stored: {error}"

@@ -10,8 +10,13 @@ import ast
 import math
 import sys
 from contextlib import suppress
+from datetime import date, timedelta
+from decimal import Decimal
+from enum import Enum
+from pathlib import PurePath
 from types import MemberDescriptorType
 from typing import Any, Final, NoReturn, TypedDict
+from uuid import UUID
 
 from z4sql.client.errors import Dead, PublicText, format_error
 
@@ -21,7 +26,9 @@ _MAX_VALUE_CHARACTERS: Final = 1_000
 """The space for the arguments and attributes of one exception."""
 
 _Value = str | dict[str, str]
-"""A literal, or the integer attributes of any other object, such as the status code of a response."""
+"""A literal, or the text and the integer attributes of any other object, such as a response's status code."""
+_TEXT: Final = "_text"
+_PRINTABLE: Final = (Decimal, UUID, date, timedelta, Enum, PurePath, OSError)
 
 
 class StoredError(TypedDict):
@@ -52,6 +59,12 @@ class _Remnant:
 
     __bool__ = __eq__ = __hash__ = __iter__ = __getitem__ = __len__ = __call__ = _fail
 
+    def __str__(self) -> str:
+        return str(getattr(self, _TEXT))
+
+    def __format__(self, specification: str) -> str:
+        return self._fail() if specification else str(self)
+
     def __repr__(self) -> str:
         return "<not stored>"
 
@@ -67,7 +80,11 @@ def describe(error: BaseException) -> StoredError:
                 space -= len(text)
                 return text
         fields = getattr(value, "__dict__", {}).items()
-        return {name: repr(item) for name, item in fields if type(item) is int and not name.startswith("_")}
+        parts = {name: repr(item) for name, item in fields if type(item) is int and not name.startswith("_")}
+        # The text of other objects may have credentials that the exception's message omits.
+        if isinstance(value, _PRINTABLE) and isinstance(stored := convert(str(value)), str):
+            parts[_TEXT] = stored
+        return parts
 
     kind, message = type(error), format_error(error)
     members = list(map(describe, error.exceptions)) if isinstance(error, BaseExceptionGroup) else []
@@ -141,7 +158,7 @@ def _load(value: _Value) -> object:
     if isinstance(value, str):
         return ast.literal_eval(value)
     remnant = _Remnant()
-    vars(remnant).update({name: int(text) for name, text in value.items()})
+    vars(remnant).update({name: ast.literal_eval(text) for name, text in value.items()})
     return remnant
 
 

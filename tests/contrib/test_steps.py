@@ -138,7 +138,7 @@ def test_stored_steps_survive_a_kill_and_a_deploy(cluster: TestCluster, tmp_path
 
     with run_worker(cluster.address, *TYPED):
         wait_for_runs("create", "gate")
-    with run_worker(cluster.address, *TYPED) as stopping:
+    with run_worker(cluster.address, *TYPED, WORKER="stopping") as stopping:
         wait_for_runs("create", "gate", "gate")
         stopping.send_signal(signal.SIGTERM)
         for name in paths:
@@ -147,13 +147,13 @@ def test_stored_steps_survive_a_kill_and_a_deploy(cluster: TestCluster, tmp_path
                 "the worker to start stopping",
             )
         for path in paths.values():
-            Path(f"{path}.{stopping.pid}").touch()
+            Path(f"{path}.stopping").touch()
         assert stopping.wait(HANG_TIMEOUT_S) == 0
     for name, task_id in ids.items():
         task = cluster.client.get(name, task_id)
         assert (task.state, task.events[-1].kind, task.last_step) == ("scheduled", "snoozed", "gate")
-    with run_worker(cluster.address, *TYPED) as last:
-        wait_for_runs("create", "gate", "gate", f"last in {last.pid}")
+    with run_worker(cluster.address, *TYPED, WORKER="third"):
+        wait_for_runs("create", "gate", "gate", "last in third")
 
 
 def test_steps_are_exported_and_a_redrive_can_discard_them(

@@ -99,8 +99,8 @@ app.task(name="pay_process", process=True)(pay)
 app.task(name="pay_coroutine")(pay_async)
 
 
-def wait_at_gate(path: str) -> int:
-    """Block until the test creates a file that is named after the worker's process ID."""
+def wait_at_gate(path: str) -> str:
+    """Block until the test creates a file that is named after the worker."""
     record(path, "gate")
     while not Path(f"{path}.{WORKER}").exists():
         time.sleep(0.02)
@@ -114,7 +114,7 @@ def interrupted(path: str) -> None:
     attempt.step("last", record, path, f"last in {WORKER}")
 
 
-WORKER = os.getpid()
+WORKER = os.environ.get("WORKER", "")
 app.task(name="interrupted", **OPTIONS)(interrupted)
 app.task(name="interrupted_process", process=True, **OPTIONS)(interrupted)
 

@@ -102,6 +102,7 @@ def test_client_imports_only_its_own_files_grpcio_and_protobuf() -> None:
         name
         for name, file in files.items()
         if name.partition(".")[0] not in sys.stdlib_module_names
+        and not name.startswith("_sysconfigdata")  # Python generates this module for each platform.
         and not re.match(third_party, name)
         and not any(Path(file).is_relative_to(path) for path in shipped)
     ]

@@ -12,7 +12,7 @@ import pytest
 
 from tests.app.hosted.outcomes import build_app
 from tests.app.hosting import COMMAND, HOSTED, Host
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -109,6 +109,18 @@ def test_resumed_attempt_is_freed(host: ObservedHost) -> None:
     wait_for(lambda: len(host.find("freed", task)) == 4, "the objects of both attempts to be freed")
 
 
+def test_repeated_delivery_after_a_timeout_stores_no_other_failure(host: ObservedHost) -> None:
+    """Django's worker ends such a task without running it, because the leader does not know MAX_ATTEMPTS."""
+    if not host.kind.startswith("django"):
+        pytest.skip("only Django's worker has its own limit of one attempt")
+    task = host.start("timeout")
+    host.client.namespaces.set(task[0], attempt_timeout=1, max_attempts=2, min_backoff=0.01)
+    stored = wait_for(lambda: (found := host.get(task)).state == "dead" and found, "the task to be dead")
+    host.client.namespaces.set(task[0], attempt_timeout=HANG_TIMEOUT_S, max_attempts=1)
+    assert [failure.error_type for failure in stored.failures] == ["Timeout"]
+    assert "run_attempt" not in stored.traceback
+
+
 @pytest.mark.parametrize("outcome", OUTCOMES)
 def test_outcome_is_the_same_in_every_host(host: ObservedHost, outcome: str) -> None:
     expected, task, is_child = OUTCOMES[outcome], host.start(outcome), "process" in host.kind
@@ -140,6 +152,7 @@ def test_outcome_is_the_same_in_every_host(host: ObservedHost, outcome: str) -> 
         assert spans[0]["error"]
     if outcome in ("exception", "exception group", "dead", "retry"):
         assert "in finish\n" in stored.traceback and "in finish" in spans[0]["whole"]
+        assert "FailedTask" not in stored.traceback and "FailedAttempt" not in stored.traceback
         assert (host.message in stored.last_error) != ("encrypted" in host.kind)
     if "encrypted" in host.kind:
         assert host.message not in str([stored, errors, reports, spans])

@@ -94,6 +94,9 @@ def report_failure(
         callers: The frames that called the first frame of the exception's traceback, outermost first.
     """
     report = FailureReport(log="" if log is None else log.format())
+    if isinstance(error, FailedAttempt | FailedTask):
+        # z4 has raised these itself, so only their cause has frames of the application.
+        return report.truncate() if error.__cause__ is None else report_failure(error.__cause__, log, callers)
     with suppress(BaseException):  # Formatting runs the exception's own code.
         stack, chain = list(callers), [error]
         while len(chain) < _MAX_CAUSES and (cause := _find_cause(chain[-1])) is not None:

@@ -26,7 +26,7 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 from django.utils.safestring import SafeString
 
-from z4sql.client import Client, Dead, InvalidArgument, NewTask, NotFound, Retry, Snooze
+from z4sql.client import Client, InvalidArgument, NewTask, NotFound, Retry, Snooze
 from z4sql.client import Task as StoredTask
 from z4sql.client.errors import format_error
 from z4sql.client.hook_checks import is_generator
@@ -254,6 +254,7 @@ class Z4Backend(BaseTaskBackend):
         """
         from z4sql.client.consumer.leases import TIMED_OUT
         from z4sql.client.workers.deploys import postpone_incompatible
+        from z4sql.client.workers.failures import FailedTask
 
         try:
             result = self._load_result(stored)
@@ -264,7 +265,7 @@ class Z4Backend(BaseTaskBackend):
         # The leader retries an attempt that timed out, because it does not know MAX_ATTEMPTS.
         if stored.attempts > self._max_attempts and stored.last_error.startswith(TIMED_OUT):
             self._finish(result, TaskResultStatus.FAILED)
-            raise Dead(stored.last_error)
+            raise FailedTask(stored.last_error)
         try:
             return self._run(result)
         except _SignatureMismatch as error:

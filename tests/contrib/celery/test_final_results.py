@@ -111,6 +111,8 @@ def test_tasks_that_end_while_no_worker_runs_fail_their_canvases(
         killed.wait_for_end("dead", "FAILURE WorkerLostError")
         for canvas in (canceled, purged):
             canvas.wait_for_end("canceled", "REVOKED TaskRevokedError")
+        reports = [line for line in (tmp_path / "log2").read_text().splitlines() if "has ended in z4" in line]
+        assert [killed.first.id in line for line in reports if "ERROR" in line] == [True]
         path.with_name("continue").touch()
         shop.client.redrive(shop.namespace, killed.task_id)
         for result in (killed.first, killed.link):

@@ -81,7 +81,9 @@ class FinalResult:
         for link in [*(request.chain or ()), *(request.callbacks or ())]:
             for options in _list_tasks(link, {}):
                 self._fail_link(options, error)
-        _log.info("Task %s[%s] has ended in z4: %r", request.task, request.id, error)
+        # Error trackers learn of a lost worker's task only from this record. Old tasks must not flood them.
+        level = logging.ERROR if self._state == states.FAILURE and calls_errbacks else logging.INFO
+        _log.log(level, "Task %s[%s] has ended in z4: %r", request.task, request.id, error)
         if self._state == states.REVOKED and not self._revocation:
             is_expired = self._task.state == "expired"
             task_revoked.send(self._type, request=request, terminated=False, signum=None, expired=is_expired)

@@ -117,6 +117,7 @@ class TaskHandle(Generic[ResultT]):
         Raises:
             TaskFailed: The task is dead, canceled or expired.
             WaitTimeout: The task did not finish within `timeout`.
+            Unavailable: The cluster was unreachable for longer than the client's timeout. Wait again.
             NotFound: The task does not exist, for example because its retention has expired.
             ValueError: The result does not match this version of the function's return annotation, or it
                 cannot be decrypted, or it was not encrypted for this call.

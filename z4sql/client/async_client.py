@@ -376,6 +376,7 @@ class AsyncClient:
         Raises:
             TaskFailed: The task finished in a state other than ``done``.
             WaitTimeout: The task did not finish within `timeout_s`.
+            Unavailable: The cluster was unreachable for longer than the client's timeout. Wait again.
             NotFound: The task does not exist, for example because its retention has expired.
         """
         timeout_s = math.inf if timeout_s is None else timeout_s

@@ -57,6 +57,7 @@ class Stream:
         except grpc.RpcError as error:
             self.error = error
         finally:
+            self._outgoing.put(None)  # Otherwise gRPC's thread would wait for the next request forever.
             self.ended.set()
 
     def take(self, at_s: float, message: bytes) -> None:

@@ -13,7 +13,8 @@ from z4sql.app import App
 from z4sql.client import current_attempt
 
 SLEEP_S = 0.3
-WORKER = os.getpid()
+WORKER = os.environ.get("STEP_JOBS_WORKER", "")
+"""The name that the test has given to this worker. Its child processes inherit it."""
 
 
 class Event(NamedTuple):
@@ -23,7 +24,7 @@ class Event(NamedTuple):
     name: str
     task_id: str
     lease_s: float
-    worker: int
+    worker: str
     value: float | None
     at_s: float
 

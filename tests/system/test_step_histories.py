@@ -65,6 +65,8 @@ def observe(cluster: FaultyCluster, directory: Path) -> list[str]:
     path.touch()
     handles = [function.enqueue(holds) for function in app.functions.values() for holds in (True, False)]
 
+    names: dict[subprocess.Popen[bytes], str] = {}
+
     def read_history() -> list[Event]:
         return [Event(*json.loads(line)) for line in path.read_text().split("\n")[:-1]]
 
@@ -74,22 +76,26 @@ def observe(cluster: FaultyCluster, directory: Path) -> list[str]:
         """Wait until the first `count` tasks are at an event. The rules hold even if they never are."""
 
         def has_arrived() -> bool:
-            last = {one.task_id: (one.kind, one.name) for one in read_history() if one.worker == worker.pid}
+            last = {
+                one.task_id: (one.kind, one.name) for one in read_history() if one.worker == names[worker]
+            }
             return all(last.get(handle.id) == (kind, name) for handle in handles[:count])
 
         with suppress(AssertionError):
             wait_for(has_arrived, timeout_s=ARRIVAL_TIMEOUT_S)
 
     def open_gate(worker: subprocess.Popen[bytes], gate: str) -> None:
-        (directory / f"{gate}.{worker.pid}").touch()
+        (directory / f"{gate}.{names[worker]}").touch()
 
     with ExitStack() as stack:
 
         def start_worker() -> subprocess.Popen[bytes]:
             command = [sys.executable, "-m", "z4sql.app", "tests.system.step_jobs:app", "--lease=3"]
             variables = {"Z4_ENDPOINT": ",".join(addresses), "PYTHONPATH": str(Path(__file__).parents[2])}
+            variables["STEP_JOBS_WORKER"] = name = f"worker{len(names)}"
             worker = stack.enter_context(subprocess.Popen(command, cwd=directory, env=os.environ | variables))
             stack.callback(worker.kill)
+            names[worker] = name
             return worker
 
         frozen = start_worker()

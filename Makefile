@@ -21,7 +21,7 @@ PYTEST_PARALLEL := $(BIN)/pytest -q -n 3 --dist loadfile --no-loadscope-reorder 
 TYPESCRIPT := clients/typescript/node_modules
 SYSTEM_TOOLS := $(SYSTEM_STAMP) $(MYSQL) .tools $(TYPESCRIPT)
 
-.PHONY: help setup accelerator fuzz-accelerator upgrade-deps demo test test-system test-compose test-fast test-long coverage lint sim sql-corpus test-clients \
+.PHONY: help setup accelerator fuzz-accelerator upgrade-deps demo test test-main test-system test-compose test-fast test-long coverage lint sim sql-corpus test-clients \
 	test-console fuzz bench bench-reads bench-queues bench-apps rivals bench-consensus bench-backups bench-stalls screenshots proto \
 	soak bench-bytecodes bench-archive bench-failures test-celery test-apps test-engines bench-celery dist docs settings-doc compose_up compose_down clean
 
@@ -82,7 +82,9 @@ demo: $(DEMO_STAMP)
 
 ## Run lint, type checks, the quick tests of every package and an end-to-end test of each guarantee.
 test:
-	$(MAKE) --no-print-directory --jobs lint $(TYPESCRIPT)
+	$(MAKE) --no-print-directory --jobs lint test-main
+
+test-main: $(STAMP) $(TYPESCRIPT)
 	$(PYTEST_PARALLEL) --tier main -m 'not long and not client' $(ARGS)
 
 # Many of these tests wait for timers, so a fourth process keeps two cores busy.

@@ -43,6 +43,12 @@ settings.load_profile("any machine")
 pytest_plugins = ["tests.leaks"]
 
 RAFT_TESTS = Path(__file__).with_name("raftcore")
+STARTED_FIRST = (
+    "tests/web/console/test_scenarios.py",
+    "tests/system/test_upgrades.py",
+    "tests/system/test_ledger_histories.py",
+    "tests/documents/test_quickstart.py",
+)
 PROCESS_EVENTS = frozenset({"os.fork", "os.forkpty", "os.posix_spawn", "os.system", "subprocess.Popen"})
 
 
@@ -218,8 +224,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if hasattr(config, "workerinput"):
         # In this order, modules that start many processes seldom run at the same time.
         items.sort(key=lambda item: crc32(item.nodeid.partition("::")[0].encode()))
-        # This module takes several minutes, mostly waiting. If it started late, the run would wait for it.
-        items.sort(key=lambda item: not item.nodeid.startswith("tests/web/console/test_scenarios.py"))
+        # These tests take longest, mostly waiting. If they started late, the run would wait for them.
+        items.sort(key=lambda item: not item.nodeid.startswith(STARTED_FIRST))
 
 
 def pytest_configure(config: pytest.Config) -> None:

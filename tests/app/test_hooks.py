@@ -19,6 +19,8 @@ from z4sql.app import App
 from z4sql.client import Attempt, InvalidArgument, Task, TaskFailed, Worker, without_origin
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 tenant: ContextVar[Any] = ContextVar("tenant", default="none")
 
 

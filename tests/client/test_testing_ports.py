@@ -12,6 +12,8 @@ import pytest
 from z4sql.cli.dev.local_cluster import PeerPorts, reserve_ports
 from z4sql.testing import ports
 
+pytestmark = pytest.mark.system
+
 
 def test_ports_are_free_distinct_and_not_ephemeral() -> None:
     found = ports.free_ports(50) + ports.free_ports(50)

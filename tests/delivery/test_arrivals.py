@@ -14,6 +14,8 @@ from tests.tasks.task_log import opened
 from z4sql.tasks.keys import AT_TIME, DUE, SUFFIX_BYTES, TIME_BYTES
 from z4sql.tasks.machine import TaskMachine
 
+pytestmark = pytest.mark.system
+
 ENTRIES = 80
 
 

@@ -27,7 +27,7 @@ from z4sql.tasks.model import MAX_DELIVER_AT_US, NewTask, task_key_range
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.record import State
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.fast, pytest.mark.system]
 
 SMALL, LARGE = 300, 900
 ROUNDS = 10

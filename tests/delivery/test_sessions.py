@@ -17,7 +17,7 @@ from z4sql.delivery.consumer import MAX_AUTO_RENEWAL_S, CloseReason, Consumer, S
 from z4sql.delivery.sessions import FAILOVER_RECONNECT_TIMEOUT_S, RECONNECT_TIMEOUT_S, SessionTakenOver
 from z4sql.tasks.model import NewTask
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.fast, pytest.mark.system]
 
 LEASE_MS = 300_000
 

@@ -26,7 +26,7 @@ from z4sql.tasks.record import State
 from z4sql.tasks.requests import WINDOW_US
 from z4sql.versions import NEWEST
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.fast, pytest.mark.system]
 
 SESSION = b"s" * 16
 SLACK_S = 1.0

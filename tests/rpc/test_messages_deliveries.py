@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -12,6 +13,8 @@ from z4sql.rpc.messages import encode_deliveries, encode_repeated, encode_succes
 from z4sql.tasks.keys import encode_suffix, namespace_prefix
 from z4sql.tasks.model import Task
 from z4sql.tasks.record import decode_task_id
+
+pytestmark = pytest.mark.system
 
 NAMESPACES = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=60)
 SEQUENCES = st.integers(0, (1 << 64) - 1)

@@ -19,6 +19,8 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.tasks import accelerator, model, record
 from z4sql.tasks.accelerator import Loops, build, load
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module")
 def library(tmp_path_factory: pytest.TempPathFactory) -> Path:

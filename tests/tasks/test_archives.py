@@ -32,7 +32,7 @@ from z4sql.tasks.model import NewTask, Task, id_key, task_key_range
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FINISHED, Record
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.fast, pytest.mark.system]
 
 Finished = tuple[str, int]
 """A task's ID and finish time."""

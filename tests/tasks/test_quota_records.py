@@ -20,6 +20,8 @@ from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.schedules import ScheduleCommands, schedules_in, validate_plan
 
+pytestmark = pytest.mark.system
+
 NAMESPACES = ("a", "a.x", "a.y", "a.long", "b")
 
 

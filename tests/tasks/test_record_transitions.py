@@ -22,7 +22,7 @@ from z4sql.tasks.record import (
     apply_lease,
 )
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.fast, pytest.mark.system]
 
 OWNERS = st.binary(max_size=MAX_LEASE_OWNER_BYTES) | st.text(max_size=85).map(str.encode)
 

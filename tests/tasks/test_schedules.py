@@ -33,7 +33,7 @@ from z4sql.tasks.schedules import (
     validate_plan,
 )
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.fast, pytest.mark.system]
 
 ZONES = (
     *("UTC", "Europe/Berlin", "America/New_York", "Asia/Kolkata", "Australia/Lord_Howe", "Africa/Casablanca"),

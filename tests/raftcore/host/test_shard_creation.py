@@ -36,6 +36,8 @@ from tests.raftcore.host.parent_shard import (
 from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.testing.ports import free_address
 
+pytestmark = pytest.mark.system
+
 
 async def test_all_members_get_a_working_replica_of_a_new_shard(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as hosts:

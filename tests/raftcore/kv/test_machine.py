@@ -21,6 +21,8 @@ from raftcore.storage.kv import Store
 from raftcore.storage.tables import MemoryTable, RocksTable
 from tests.samples import examples
 
+pytestmark = pytest.mark.system
+
 TABLES = {"memory": MemoryTable, "rocksdb": RocksTable}
 BOUNDS = HistoryBounds(requests=3, changes=5, changes_bytes=200)
 

@@ -24,6 +24,8 @@ from raftcore.sim.linearizability import CallKind, Operation, check
 from tests.raftcore.host.led_host import config_of, led
 from tests.waiting import HANG_TIMEOUT_S
 
+pytestmark = pytest.mark.system
+
 NEVER_S = 0.7
 """How long to wait, in seconds, before concluding that an event will not happen."""
 

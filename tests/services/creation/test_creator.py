@@ -28,7 +28,7 @@ from z4sql.tasks.keys import parse_id
 from z4sql.tasks.record import State
 from z4sql.tasks.requests import WINDOW_US
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.fast, pytest.mark.system]
 
 Task = pb.CreateTaskRequest
 TASKS = (

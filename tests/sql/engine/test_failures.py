@@ -15,7 +15,7 @@ from z4sql.sql.executor.query_run import ScannedRelation
 from z4sql.sql.planner.requests import ScanRequest
 from z4sql.sql.scan.store_scan import TaskSource
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.fast, pytest.mark.system]
 
 OVERFLOW = "select 9223372036854770000 + range as n from range({rows})"
 

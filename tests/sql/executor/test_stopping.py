@@ -25,6 +25,8 @@ from z4sql.sql.executor import compiled_query
 from z4sql.sql.executor.executor import QueryService, QuerySettings
 from z4sql.sql.supervisor import ALLOCATOR_ENVIRONMENT
 
+pytestmark = pytest.mark.system
+
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -173,7 +175,6 @@ async def test_query_releases_its_slot_when_no_thread_can_start(
     assert copy.readers == 0
 
 
-@pytest.mark.system
 def test_engine_releases_memory_after_a_query() -> None:
     """The engine returns its memory to the operating system after a query.
 

@@ -15,6 +15,8 @@ import pytest
 from tests.sql.reference.comparison import MySqlRunner, QueryResult, Z4Runner, rows_of_corpus, same
 from z4sql.sql.values.types import Kind
 
+pytestmark = pytest.mark.system
+
 LINES = (Path(__file__).resolve().parents[2] / "corpus" / "queries.jsonl").read_text().splitlines()
 ROWS = rows_of_corpus(150)
 
@@ -48,7 +50,6 @@ def test_queries_match_recorded_results(ours: Z4Runner) -> None:
     assert wrong == []
 
 
-@pytest.mark.system
 def test_recorded_results_match_mysql(ours: Z4Runner, theirs: MySqlRunner) -> None:
     wrong = []
     for case in map(json.loads, LINES):

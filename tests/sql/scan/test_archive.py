@@ -38,7 +38,7 @@ from z4sql.sql.values.temporal import EPOCH, MICROSECOND
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.fast, pytest.mark.system]
 
 Row = dict[str, Any]
 START = datetime(2026, 3, 1)

@@ -51,6 +51,8 @@ from z4sql.tasks.clock_steps import CLOCK_KEY, ClockSteps
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 
+pytestmark = pytest.mark.system
+
 KEYS = ("k", "x", "é", "none")
 VALUES = ("", "v", "vv", "1", "2")
 COLUMNS = (

@@ -30,7 +30,7 @@ from z4sql.tasks.record import (
     encode_extras,
 )
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.fast, pytest.mark.system]
 
 INSTANT = st.integers(-(1 << 62), 1 << 62)
 INSTANT_OR_NONE = st.one_of(st.just(NONE), INSTANT)

@@ -39,6 +39,8 @@ from z4sql.tasks import keys
 from z4sql.tasks.clock_steps import read_clock
 from z4sql.tasks.model import NewTask
 
+pytestmark = pytest.mark.system
+
 DAY_US = 86_400 * SECOND_US
 TASKS = "tasks WHERE namespace = 'n' AND deliver_at BETWEEN '2000-01-01' AND '2100-01-01'"
 COUNT = f"SELECT COUNT(*) FROM {TASKS}"
@@ -173,7 +175,6 @@ async def test_query_is_fresh_when_it_arrives_before_the_pause_is_confirmed(worl
             await asyncio.sleep(0)
 
 
-@pytest.mark.system
 async def test_unfinished_query_keeps_the_replica_awake(world: World) -> None:
     for day in range(20):
         world.add(5_000, day)

@@ -28,6 +28,8 @@ from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.lifecycle import ChangeKind, TaskChange
 from z4sql.tasks.model import NewTask, id_key
 
+pytestmark = pytest.mark.system
+
 PAYLOAD = b"p" * 5_000
 WHERE = "WHERE namespace = 'a' AND deliver_at >= '1970-01-01'"
 QUERIES = {

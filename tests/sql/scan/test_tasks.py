@@ -38,7 +38,7 @@ from z4sql.tasks.record import NONE, RECORD_VERSION, Header, Record, State
 from z4sql.tasks.schedules import ScheduleCommands, validate_plan
 from z4sql.versions import NEWEST
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.fast, pytest.mark.system]
 
 EVERY = tuple(TYPES)
 

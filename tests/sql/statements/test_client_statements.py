@@ -6,7 +6,7 @@ import pytest
 
 from tests.sql.front_driver import FrontDriver
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.fast, pytest.mark.system]
 
 STATEMENTS = [
     # The mysql and mariadb command-line clients and their dump tools

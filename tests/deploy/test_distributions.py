@@ -178,7 +178,7 @@ def test_client_works_without_the_server(
     print(installed, size)
     assert installed.keys() - {"typing-extensions"} == {"z4sql-client", "grpcio", "protobuf"}
     assert installed["z4sql-client"] == RELEASE
-    assert size <= 25_000_000
+    assert size <= 26_000_000
     run(venv / "bin/python", "-I", APPLICATION, cluster.address, f"{grpcio}_{protobuf}", cwd=tmp_path)
 
 

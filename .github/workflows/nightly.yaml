@@ -36,3 +36,4 @@ jobs:
           cache: pip
           cache-dependency-path: constraints.txt
       - run: make test-apps
+      - run: make dist

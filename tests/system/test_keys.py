@@ -60,7 +60,6 @@ def balancers(cluster: LocalCluster, directory: Path) -> Iterator[list[Balancer]
             one.process.wait()
 
 
-@pytest.mark.long
 def test_balancers_share_flows_without_loss_when_a_peer_or_balancer_is_killed(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(3), sql=False) as cluster:
         cluster.form()

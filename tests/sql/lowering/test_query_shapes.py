@@ -69,8 +69,8 @@ async def z4_outcome(directory: Path, statements: list[str]) -> list[dict[str, A
         machine.close()
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("file", ["query_shapes.jsonl", "session_shapes.jsonl"])
-@pytest.mark.long
 async def test_statements_match_recorded_results(tmp_path: Path, file: str) -> None:
     cases = [json.loads(line) for line in (CORPUS / file).read_text().splitlines()]
     responses = await z4_outcome(tmp_path / "state", [case["sql"] for case in cases])

@@ -1130,7 +1130,6 @@ def test_schedules_can_be_run_and_paused_from_namespace_view(
     wait_for(lambda: not env.client.schedules.get("weekly").paused, "the schedule to resume")
 
 
-@pytest.mark.long
 def test_view_on_a_follower_reloads_with_the_change(env: ConsoleCluster, console: ConsoleBrowser) -> None:
     env.client.schedule("yearly", cron="0 9 1 1 *")
     leader = env.addresses.index(env.client.cluster_info().leader_service_address)

@@ -35,8 +35,9 @@ FIELDS_SINCE: Final[Mapping[str, Mapping[str, int]]] = {
 }
 """The first cluster version of each new request field, keyed by message name and then by field name.
 
-The message may be nested in a request at any depth. An entry can be deleted once its version is the oldest
-that the release supports. The first version of an RPC is in its `z4sql.proto.rpcs.Declaration`.
+The message may be nested in a request at any depth. The entries of older versions keep a client from sending
+an option that a peer of an unsupported release would ignore. The first version of an RPC is in its
+`z4sql.proto.rpcs.Declaration`.
 """
 
 

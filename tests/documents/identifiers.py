@@ -24,7 +24,7 @@ from tests.documents.command_lines import FLAG, build_parsers, collect_all_flags
 from tests.documents.pages import ROOT, Page
 from tests.documents.reference_pages import find_metrics
 from z4sql.server.config import PREFIX, Settings
-from z4sql.sql.catalog.z4_tables import TABLES
+from z4sql.sql.catalog.catalog import Z4Catalog
 
 _PACKAGES = ("z4sql", "raftcore", "h2rpc")
 _PRODUCT = (*_PACKAGES, "proto", "deploy", "examples", "clients/typescript/src")
@@ -302,7 +302,7 @@ class IdentifierCheck:
 
     def _has_member(self, owner: str, member: str) -> bool | None:
         """Return whether a table or class has a member, or None if `owner` is neither."""
-        for table in TABLES:
+        for table in Z4Catalog().tables("z4"):
             if table.name == owner:
                 if member in {column.name for column in (*table.columns, *table.computed)}:
                     return True

@@ -24,7 +24,9 @@ import z4sql.testing
 from z4sql.cli import z4, z4t
 from z4sql.cli.base.parser import create_common_flags
 from z4sql.proto.rpcs import Idempotency, Rpc
-from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, TABLES, VIEWS
+from z4sql.sql.catalog.views import build_views
+from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, TABLES
+from z4sql.sql.options import DEFAULT_RECENT_HOURS
 
 # isort: split
 from google.protobuf.descriptor_pb2 import (
@@ -245,8 +247,6 @@ def _link_type(full_name: str) -> str:
 
 def _render_sql_tables() -> Iterator[str]:
     for table in TABLES:
-        if table.view:
-            continue
         yield f"## `{table.name}`"
         yield _escape(_capitalize(table.comment.removesuffix(" (read-only)"))) + "."
         if table.bounded:
@@ -262,7 +262,7 @@ def _render_sql_tables() -> Iterator[str]:
         ]
         yield _render_table(("Column", "Type", "Nullable", "Description"), rows)
         if table.computed:
-            yield "A query can also name these computed columns, which `SELECT *` and `DESCRIBE` omit."
+            yield "A query can also name these computed columns, which `SELECT *` omits."
             computed = [(f"`{one.name}`", one.column_type, _escape(one.comment)) for one in table.computed]
             yield _render_table(("Column", "Type", "Description"), computed)
     yield f"## `{ARCHIVED_TASKS.name}`"
@@ -272,12 +272,11 @@ def _render_sql_tables() -> Iterator[str]:
         "[Search archived tasks](../how-to/search-archived-tasks.md)."
     )
     yield "## Views"
-    yield "The views have the columns of `tasks`, cover all namespaces and need no bounds."
+    yield "A view has all columns of its table, covers all namespaces and needs no bounds."
     rows = [
-        (f"`{name}`", ", ".join(view.names), _escape(_capitalize(view.comment)))
-        for name, view in VIEWS.items()
+        (f"`{view.name}`", f"`{view.base.name}`", view.comment) for view in build_views(DEFAULT_RECENT_HOURS)
     ]
-    yield _render_table(("View", "States", "Description"), rows)
+    yield _render_table(("View", "Table", "Description"), rows)
 
 
 class Metric(NamedTuple):

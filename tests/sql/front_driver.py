@@ -12,7 +12,6 @@ import pytest
 from sqlglot import exp
 
 from z4sql.sql.catalog.catalog import Z4Catalog
-from z4sql.sql.catalog.z4_tables import TABLES
 from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import ReplicaUnavailable, SqlError, mysql_error
@@ -68,7 +67,8 @@ def engine() -> Engine:
 
 def reads_tasks(query: exp.Expression) -> bool:
     return any(
-        table.name.lower() in {"task", *(known.name for known in TABLES)} and table.db.lower() in ("", "z4")
+        table.name.lower() in {"task", *(known.name for known in Z4Catalog().tables("z4"))}
+        and table.db.lower() in ("", "z4")
         for table in query.find_all(exp.Table)
     )
 

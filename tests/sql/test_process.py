@@ -17,7 +17,7 @@ import pytest
 from tests.sql.feeding_peer import FeedingPeer, sql_process
 from tests.sql.planner_tables import us
 from tests.waiting import HANG_TIMEOUT_S, until
-from z4sql.sql.catalog.z4_tables import TABLES
+from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.options import OPTIONS_VARIABLE, ProcessOptions
 from z4sql.tasks.model import NewTask
 
@@ -113,7 +113,7 @@ async def test_information_schema_lists_the_z4_tables(tmp_path: Path) -> None:
             supervisor.port,
             "SELECT TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA = 'z4' ORDER BY TABLE_NAME",
         )
-        assert [name for (name,) in found] == sorted(table.name for table in TABLES)
+        assert [name for (name,) in found] == sorted(table.name for table in Z4Catalog().tables("z4"))
 
 
 async def test_json_search_with_a_costly_pattern_does_not_block_other_queries(tmp_path: Path) -> None:

@@ -26,10 +26,12 @@ from z4sql.runtime.budget import (
     MIN_QUERY_BYTES,
     read_available_bytes,
 )
+from z4sql.sql.options import DEFAULT_RECENT_HOURS
 from z4sql.times import parse_duration
 from z4sql.urls import Redactor, is_ambiguous
 
 PREFIX: Final = "Z4_"
+_MAX_RECENT_HOURS: Final = 87_600
 _MAX_PREVIEW_ROWS: Final = 2_000
 _MAX_QUERIES: Final = 64
 _PEER_PORT: Final = 6356
@@ -130,6 +132,12 @@ def _parse_port(text: object) -> int:
 def _parse_seconds(text: object) -> int:
     if not str(text).isdecimal():
         raise ValueError("must be a whole number of seconds, 0 or greater")
+    return int(str(text))
+
+
+def _parse_recent_hours(text: object) -> int:
+    if not str(text).isdecimal() or not 1 <= int(str(text)) <= _MAX_RECENT_HOURS:
+        raise ValueError(f"must be a number of hours from 1 to {_MAX_RECENT_HOURS}")
     return int(str(text))
 
 
@@ -425,6 +433,12 @@ class Settings:
         "peer deletes the replica to release its disk space. The next query must wait while the peer creates "
         "a new replica. The query's results are as up to date as those of any other "
         "query.",
+    )
+    sql_recent_hours: int = _setting(
+        _parse_recent_hours,
+        str(DEFAULT_RECENT_HOURS),
+        "number of hours before and after now that the views `recent_tasks` and `recent_failures` cover",
+        details="The views select tasks by `deliver_at`. See [Views](sql.md#views-and-row-limits).",
     )
     sql_preview_rows: int = _setting(
         _parse_preview_rows,

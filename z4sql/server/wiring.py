@@ -203,6 +203,7 @@ def _build_sql_options(settings: Settings, budget_bytes: int) -> ProcessOptions:
         memory_limit_mb=(settings.sql_query_memory or choose_query_bytes(budget_bytes)) // 1_000_000,
         max_queries=settings.sql_max_queries,
         idle_s=settings.sql_idle_seconds,
+        recent_hours=settings.sql_recent_hours,
         preview_rows=settings.sql_preview_rows,
         archive_location=settings.archive_location,
         debug=settings.debug_logging_enabled,

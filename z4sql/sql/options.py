@@ -15,6 +15,7 @@ OPTIONS_VARIABLE: Final = "Z4_SQL_PROCESS_OPTIONS"
 
 They may contain credentials, so they are not passed on the command line, which other users can read.
 """
+DEFAULT_RECENT_HOURS: Final = 24
 _DEFAULT_CACHES: Final = CacheSizes.of(MAX_DEFAULT_BUDGET_BYTES)
 
 
@@ -28,6 +29,7 @@ class ProcessOptions:
         memory_limit_mb: The engine's memory limit, shared by all running queries.
         idle_s: The time without queries after which replication from the peer is paused, or 0 for never.
         preview_rows: The largest LIMIT allowed in a query that reads tasks without a filter.
+        recent_hours: The reach of ``recent_tasks`` and ``recent_failures`` before and after now.
         archive_location: The directory or URL of the archive to serve as ``archived_tasks``, if any.
         tls_required: Whether to reject logins without TLS.
         tls_required_remotely: Whether to reject logins without TLS, except from loopback.
@@ -41,6 +43,7 @@ class ProcessOptions:
     max_queries: int = 8
     idle_s: int = 0
     preview_rows: int = 0
+    recent_hours: int = DEFAULT_RECENT_HOURS
     archive_location: str | None = None
     debug: bool = False
     access_file: Path | None = None

@@ -109,7 +109,7 @@ async def _serve(options: ProcessOptions) -> int:
         from z4sql.archive.reader import ArchiveReader
 
         archive = ArchiveReader(options.archive_location)
-    catalog = Z4Catalog(has_archive=archive is not None)
+    catalog = Z4Catalog(has_archive=archive is not None, recent_hours=options.recent_hours)
     query_settings = QuerySettings(max_concurrency=options.max_queries, cached_statements=caches.statements)
     queries = QueryService(replica, engine, catalog, query_settings, archive)
     connections = ConnectionRegistry()

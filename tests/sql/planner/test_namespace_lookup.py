@@ -22,7 +22,6 @@ from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import ResourceLimits
 from z4sql.sql.errors import SqlError, Unbounded
 from z4sql.sql.executor.result import ResultSet
-from z4sql.sql.scan import nearest
 from z4sql.sql.statements.server import Front
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.tasks.machine import TaskMachine
@@ -238,16 +237,3 @@ async def test_documented_query_finds_a_task_of_the_current_second(server: Serve
 async def test_query_that_is_not_a_small_preview_is_rejected(server: Server, sql: str) -> None:
     with pytest.raises(Unbounded):
         await server.rows(sql)
-
-
-@pytest.mark.parametrize(
-    ("source", "count", "codes"),
-    [("due_next", 6, [1265]), ("due_next WHERE namespace LIKE 'shop.%'", 6, []), ("failing", 0, [])],
-)
-async def test_view_warns_if_it_omits_tasks(
-    server: Server, monkeypatch: pytest.MonkeyPatch, source: str, count: int, codes: list[int]
-) -> None:
-    monkeypatch.setattr(nearest, "MAX_VIEW_ROWS", 6)
-    result = await server.run(f"SELECT COUNT(*) FROM {source}")
-    assert await rows_of(result) == [(count,)]
-    assert [warning.code for warning in result.warnings.conditions] == codes

@@ -25,7 +25,7 @@ from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql import changefeed
 from z4sql.changefeed import ChangeFeed
 from z4sql.sql.catalog.catalog import Z4Catalog
-from z4sql.sql.catalog.z4_tables import VIEWS
+from z4sql.sql.catalog.views import STATE_VIEWS
 from z4sql.sql.context import Consistency, StatementContext
 from z4sql.sql.errors import ReplicaUnavailable
 from z4sql.sql.executor.executor import QueryService
@@ -288,7 +288,7 @@ async def test_scans_and_views_match_the_peer_after_random_changes_while_idle(
                         finish(begin(TaskSource(peer.machine.store), cached, request, needles))
                     if choose.random() < 0.8:
                         assert_same_state_index(view, history.log.now_us)
-                await assert_same_view(world, choose.choice(sorted(VIEWS)), history.log.now_us)
+                await assert_same_view(world, choose.choice(sorted(STATE_VIEWS)), history.log.now_us)
                 grow(choose.choice((0, 1)))
             while not copy.is_idle:
                 await asyncio.sleep(0)
@@ -305,7 +305,7 @@ def assert_same_state_index(copy: ReplicaView, now_us: int) -> None:
     while fresh.read(copy.store) | reused.read(copy.store):
         continue
     spaces = [keys.namespace_prefix(name.encode()) for name in NAMESPACES]
-    for view in VIEWS.values():
+    for view in STATE_VIEWS.values():
         (found, done), (expected, expected_done) = (
             index.nearest(view, now_us, read_clock(copy.store), spaces) for index in (reused, fresh)
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.tasks.task_log import START_US
-from z4sql.sql.catalog.z4_tables import VIEWS
+from z4sql.sql.catalog.views import STATE_VIEWS
 from z4sql.sql.scan import state_index
 from z4sql.sql.scan.state_index import StateIndex
 from z4sql.tasks.clock_steps import NEVER_SET
@@ -32,7 +32,7 @@ def found(index: StateIndex, view: str, *spaces: bytes) -> list[int]:
 
     The tasks whose times are closest to the current time come first.
     """
-    task_keys, done = index.nearest(VIEWS[view], START_US + 1_000, NEVER_SET, spaces or (MAIL,))
+    task_keys, done = index.nearest(STATE_VIEWS[view], START_US + 1_000, NEVER_SET, spaces or (MAIL,))
     return [int.from_bytes(one[-8:], "big") for one in (*task_keys, *done)]
 
 

@@ -16,8 +16,7 @@ from tests.tasks.life_history import History
 from tests.tasks.stores import add_tasks
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.access.users import Grant
-from z4sql.sql.catalog import z4_tables
-from z4sql.sql.catalog.z4_tables import VIEWS
+from z4sql.sql.catalog.views import STATE_VIEWS, build_views
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import Unbounded
 from z4sql.sql.scan import nearest, state_index
@@ -49,8 +48,7 @@ async def test_view_matches_its_query_over_all_namespaces(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, max_rows: int, observed: bool
 ) -> None:
     monkeypatch.setattr(nearest, "_MAX_INDEX_CHUNKS", 10_000)
-    for module in (z4_tables, nearest, state_index):
-        monkeypatch.setattr(module, "MAX_VIEW_ROWS", max_rows)
+    monkeypatch.setattr(nearest, "NEAREST_ROWS", max_rows)
     monkeypatch.setattr(state_index, "_READ_CHUNK_ROWS", 7)
     witness = opened(tmp_path / "witness")
     history = History(seed, witness)
@@ -71,20 +69,20 @@ async def test_view_matches_its_query_over_all_namespaces(
         await run_query(service, "SELECT * FROM due_next", StatementContext(witness.clock_us))
     context = StatementContext(witness.clock_us)
     row_count = 0
-    for (name, view), (naming, bounds) in product(VIEWS.items(), NAMING.items()):
+    for (name, view), (naming, bounds) in product(STATE_VIEWS.items(), NAMING.items()):
         columns = "v.*" if " n " in naming else "*"
         found = await run_query(service, f"SELECT {columns} FROM {name} {naming}", context)
         bounded = view.select.replace("where", f"where {bounds}")
         expected = await run_query(service, bounded, context)
-        at = [column.name for column in z4_tables.TASKS.columns].index(view.time)
+        at = [column.name for column in view.columns].index(view.time)
         now = context.now_us
 
         def distance(row: tuple[object, ...], at: int = at, now: int = now) -> float:
             return abs(row[at].timestamp() * 1e6 - now)  # type: ignore[attr-defined]
 
-        assert sorted(map(distance, found)) == [distance(row) for row in expected], (name, naming, seed)
-        everything = await run_query(service, bounded.partition(" limit ")[0], context)
-        assert set(map(repr, found)) <= set(map(repr, everything)), (name, seed)
+        assert sorted(map(repr, found)) == sorted(map(repr, expected)), (name, naming, seed)
+        if "JOIN" not in naming:
+            assert list(map(distance, found[:max_rows])) == sorted(map(distance, expected))[:max_rows], name
         row_count += len(found)
     assert row_count > 10, "the history says something"
     service.close()
@@ -104,7 +102,7 @@ async def test_view_is_correct_before_the_state_index_is_built(
     machine.apply(history.log.entries)
     service, _ = create_service(machine)
     context = StatementContext(witness.clock_us)
-    for name, view in VIEWS.items():
+    for name, view in STATE_VIEWS.items():
         bounded = view.select.replace("where", f"where {BOUNDS}")
         found, expected = [
             await run_query(service, sql, context) for sql in (f"SELECT * FROM {name}", bounded)
@@ -132,13 +130,15 @@ def cursor_moves(monkeypatch: pytest.MonkeyPatch) -> list[object]:
 async def test_due_next_reads_only_tasks_near_the_current_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cursor_moves: list[object]
 ) -> None:
-    monkeypatch.setattr(nearest, "MAX_VIEW_ROWS", 3)
+    monkeypatch.setattr(nearest, "NEAREST_ROWS", 3)
     segments = SegmentCache()
     machine = TaskMachine(tmp_path / "state", with_due_index=False, observer=segments)
     machine.open()
     add_tasks(machine, [NewTask("a", {"n": str(n)}, b"", NOW_US + n * 1_000_000) for n in range(-999, 999)])
     service, _ = create_service(machine)
-    found = await run_query(service, "SELECT metadata->>'$.n' FROM due_next", StatementContext(NOW_US + 1))
+    found = await run_query(
+        service, "SELECT metadata->>'$.n' FROM due_next LIMIT 3", StatementContext(NOW_US + 1)
+    )
     assert {row[0] for row in found} == {"-1", "0", "1"}
     assert len(cursor_moves) < 10
     service.close()
@@ -148,7 +148,7 @@ async def test_due_next_reads_only_tasks_near_the_current_time(
 async def test_due_next_skips_distant_namespaces_until_they_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cursor_moves: list[object]
 ) -> None:
-    monkeypatch.setattr(nearest, "MAX_VIEW_ROWS", 3)
+    monkeypatch.setattr(nearest, "NEAREST_ROWS", 3)
     machine = TaskMachine(tmp_path / "state", with_due_index=False, observer=SegmentCache())
     machine.open()
     minute_us = 60_000_000
@@ -158,7 +158,7 @@ async def test_due_next_skips_distant_namespaces_until_they_change(
     async def due_next(after_us: int) -> list[str]:
         cursor_moves.clear()
         found = await run_query(
-            service, "SELECT namespace FROM due_next", StatementContext(NOW_US + after_us)
+            service, "SELECT namespace FROM due_next LIMIT 3", StatementContext(NOW_US + after_us)
         )
         return sorted(str(name) for (name,) in found)
 
@@ -177,7 +177,7 @@ async def test_due_next_skips_distant_namespaces_until_they_change(
 async def test_retried_tasks_do_not_hide_tasks_that_are_due_earlier(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(nearest, "MAX_VIEW_ROWS", 3)
+    monkeypatch.setattr(nearest, "NEAREST_ROWS", 3)
     machine = TaskMachine(tmp_path / "state", with_due_index=False, observer=SegmentCache())
     machine.open()
     log, minute_us = TaskLog(), 60_000_000
@@ -187,7 +187,9 @@ async def test_retried_tasks_do_not_hide_tasks_that_are_due_earlier(
     service, _ = create_service(machine)
 
     async def due_next() -> list[str]:
-        found = await run_query(service, "SELECT namespace FROM due_next", StatementContext(log.now_us))
+        found = await run_query(
+            service, "SELECT namespace FROM due_next LIMIT 3", StatementContext(log.now_us)
+        )
         return sorted(str(name) for (name,) in found)
 
     assert await due_next() == ["failing"] * 3
@@ -222,6 +224,52 @@ async def test_a_view_shows_nothing_of_namespaces_that_are_not_granted(tmp_path:
     machine.close()
 
 
+QUERIES = (
+    "SELECT * FROM {}",
+    "SELECT COUNT(*) FROM {}",
+    "SELECT MIN(deliver_at), MAX(deliver_at) FROM {}",
+    "SELECT namespace, state, COUNT(*) FROM {} GROUP BY 1, 2",
+    "SELECT DISTINCT task_name FROM {} WHERE namespace <> 'a'",
+    "SELECT deliver_at, state FROM {} WHERE namespace = 'aa'",
+    "SELECT state FROM {} WHERE namespace = 'a' OR deliver_at < NOW() - INTERVAL 1 HOUR",
+    "SELECT deliver_at FROM {} WHERE deliver_at > NOW() - INTERVAL 1 HOUR",
+    "SELECT deliver_at FROM {} ORDER BY deliver_at DESC LIMIT 3",
+    "SELECT deliver_at FROM {} WHERE namespace = 'a' ORDER BY deliver_at LIMIT 2, 3",
+    "SELECT namespace FROM {} ORDER BY namespace DESC LIMIT 2, 9",
+    "SELECT arguments, state FROM {} ORDER BY 2, deliver_at DESC, task_name, arguments LIMIT 1, 5",
+    "SELECT arguments FROM {} WHERE 7 MEMBER OF (argument_values)",
+    "SELECT deliver_at FROM {} WHERE metadata->'$.k' = '7'",
+    "SELECT n.name, v.state FROM namespaces n LEFT JOIN {} ON v.namespace = n.name",
+)
+
+
+@pytest.mark.parametrize("index_chunks", [0, 32])
+async def test_query_on_a_view_matches_the_query_on_its_definition(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, index_chunks: int
+) -> None:
+    monkeypatch.setattr(nearest, "NEAREST_ROWS", 2)
+    monkeypatch.setattr(nearest, "_MAX_INDEX_CHUNKS", index_chunks)
+    machine = opened(tmp_path / "state")
+    history = History(3, machine)
+    history.grow(200)
+    now_us = machine.clock_us // 1_000_000 * 1_000_000
+    edges = [now_us + days * 86_400_000_000 + step for days in (-1, 1) for step in (-1, 0, 1)]
+    history.log.create(machine, [NewTask("b", {"k": "7"}, b"[7]", at_us) for at_us in edges])
+    service, _ = create_service(machine)
+    context = StatementContext(now_us + 5, grant=Grant(("a*", "b")))
+    for view, query in product(build_views(24), QUERIES):
+        # The limit prevents the planner from combining the query with the definition.
+        bounded = view.select.replace("where", "where namespace LIKE '%' AND deliver_at > '1000-01-01' AND")
+        found, expected = [
+            await run_query(service, query.format(f"{source} v"), context)
+            for source in (view.name, f"({bounded} LIMIT 99999)")
+        ]
+        assert sorted(map(repr, found)) == sorted(map(repr, expected)), (view.name, query)
+    assert await run_query(service, "SELECT COUNT(*) FROM recent_tasks WHERE queue = 'b'", context) == [(4,)]
+    service.close()
+    machine.close()
+
+
 BROWSING = (
     "SELECT * FROM {0} LIMIT 200",
     "SELECT * FROM z4.{0} LIMIT 0, 1000",
@@ -246,9 +294,9 @@ async def test_gui_browse_query_works_on_views_and_suggests_them_for_tasks(tmp_p
     machine = opened(tmp_path / "state")
     add_tasks(machine, [NewTask("a", {"k": "v"}, b"x", NOW_US + 1)])
     service, _ = create_service(machine)
-    for name in VIEWS:
+    for name in STATE_VIEWS:
         assert len(await run_query(service, sql.format(name))) == (name == "due_next" or "COUNT(*)" in sql)
-    with pytest.raises(Unbounded, match="require no filter: due_next, running, failing, dead, finished_last"):
+    with pytest.raises(Unbounded, match="recent_tasks"):
         await run_query(service, sql.format("tasks"))
     service.close()
     machine.close()

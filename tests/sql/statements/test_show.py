@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.sql.front_driver import FrontDriver, rows_of
-from z4sql.sql.catalog.z4_tables import TABLES, TASKS, VIEWS
+from z4sql.sql.catalog.catalog import Z4Catalog
+from z4sql.sql.catalog.z4_tables import TASKS
 from z4sql.sql.errors import SqlError
 from z4sql.sql.executor.result import ResultSet
 from z4sql.sql.statements.session import SSL_CIPHER, SSL_VERSION
@@ -25,8 +26,7 @@ async def test_show_tables_lists_the_tables_of_the_database() -> None:
     driver = FrontDriver()
     assert await headers(driver, "SHOW FULL TABLES") == ["Tables_in_z4", "Table_type"]
     assert await driver.rows("SHOW FULL TABLES") == [
-        (table.name, "VIEW" if table.name in VIEWS else "BASE TABLE")
-        for table in sorted(TABLES, key=lambda table: table.name)
+        (table.name, "VIEW" if table.view else "BASE TABLE") for table in Z4Catalog().tables("z4")
     ]
     assert await driver.rows("SHOW TABLES FROM information_schema LIKE 'tab%\\_priv%'") == [
         ("TABLE_PRIVILEGES",)

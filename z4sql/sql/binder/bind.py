@@ -17,6 +17,7 @@ from typing import Final, Self, TypeAlias, TypeVar
 
 from sqlglot import exp
 
+from z4sql.sql.catalog.views import View
 from z4sql.sql.context import Catalog
 from z4sql.sql.errors import (
     NoDatabase,
@@ -141,6 +142,8 @@ class TableReference(_Shared):
     arms: Sequence[QueryBlock] = ()
     relation: str = ""
     """For a catalog table, the unique name of its relation in the engine."""
+    view: View | None = None
+    """The view that the query names, if any. `definition` is then the view's base table."""
     optional: bool = False
     """Whether the table is on the nullable side of an outer join."""
     engine_alias: str = ""
@@ -160,7 +163,7 @@ class TableReference(_Shared):
 
     @property
     def computed(self) -> list[BoundColumn]:
-        """The columns that a query can name although ``*`` omits them."""
+        """The columns that are derived at query time. A query can name them even if ``*`` omits them."""
         return [BoundColumn(self, one.name) for one in self.definition.computed] if self.definition else []
 
     def column(self, name: str) -> BoundColumn | None:
@@ -717,8 +720,13 @@ class _Binder:
             return reference
         definition = self._definition(node)
         columns = tuple(column.name for column in definition.columns)
+        view = None
+        if isinstance(definition, View):
+            view, definition = definition, definition.base
         relation = f"{definition.name.lower()}_{len(self.tables) + 1}"
-        self.tables.append(TableReference(alias, node, block, columns, definition, relation=relation))
+        self.tables.append(
+            TableReference(alias, node, block, columns, definition, relation=relation, view=view)
+        )
         return self.tables[-1]
 
     def _definition(self, node: exp.Table) -> TableDefinition:

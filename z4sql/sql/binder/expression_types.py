@@ -289,13 +289,14 @@ class Types:
         return [INT if type_.kind is Kind.BOOL else type_ for type_ in found]
 
     def of_column(self, column: BoundColumn) -> SqlType:
-        for computed in column.table.definition.computed if column.table.definition else ():
-            if computed.name == column.name:
-                return _of_column(computed.type, flat=False)
+        table = column.table.definition
+        if table is not None and (declared := table.column(column.name)) is not None:
+            is_stored = table.database == DATABASE and column not in column.table.computed
+            return _of_column(declared.type, flat=is_stored)
         return self.of_table(column.table)[column.table.columns.index(column.name)]
 
     def of_table(self, table: TableReference | CommonTable) -> Sequence[SqlType]:
-        """Return the types of a table's columns, in order."""
+        """Return the types of the columns of a table that is not in the catalog, in order."""
         found = self._tables.get(table)
         if found is None:
             found = self._tables[table] = self._get_column_types(table)
@@ -304,9 +305,6 @@ class Types:
     def _get_column_types(self, table: TableReference | CommonTable) -> Sequence[SqlType]:
         if isinstance(table, CommonTable):
             return self._recursive(table) if table.recursive else self.columns(table.node.this)
-        if table.definition is not None:
-            is_own = table.definition.database == DATABASE
-            return [_of_column(column.type, flat=is_own) for column in table.definition.columns]
         if table.with_table is not None:
             return self.of_table(table.with_table)
         if isinstance(table.node.this, exp.JSONTable):
@@ -353,7 +351,8 @@ class Types:
         table, name, type_ = column.table, column.name, self.of_column(column)
         declared = None if table.definition is None else table.definition.column(name)
         if table.definition is not None and declared is not None:
-            original = table.definition.name, name, table.definition.database, declared.key
+            source = table.view or table.definition
+            original = source.name, name, source.database, "" if table.view else declared.key
             return ResultColumn(name, type_, declared.nullable or table.optional, table.alias, *original)
         is_recursive = table.with_table is not None and table.with_table.recursive
         inner = self._column_metadata(() if is_recursive else table.result_blocks, table.columns.index(name))

@@ -9,7 +9,9 @@ from operator import attrgetter
 from typing import Final
 
 from z4sql.sql.catalog.definitions import read_tables
+from z4sql.sql.catalog.views import build_views
 from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, DATABASE, TABLE_ALIASES, TABLES
+from z4sql.sql.options import DEFAULT_RECENT_HOURS
 from z4sql.sql.values.types import TableDefinition
 
 _VIEWS: Final = ("information_schema", "sys")
@@ -49,9 +51,10 @@ class Z4Catalog:
     Database and table names are case-insensitive.
     """
 
-    def __init__(self, *, has_archive: bool = False) -> None:
+    def __init__(self, *, has_archive: bool = False, recent_hours: int = DEFAULT_RECENT_HOURS) -> None:
         """Build the catalog. It includes the table ``archived_tasks`` only if ``has_archive`` is true."""
-        self._tables = {**SYSTEM_TABLES, DATABASE: (*TABLES, ARCHIVED_TASKS) if has_archive else TABLES}
+        own = (*TABLES, *build_views(recent_hours), *[ARCHIVED_TASKS] * has_archive)
+        self._tables = {**SYSTEM_TABLES, DATABASE: own}
         self._by_name = {
             (database, table.name.lower()): table
             for database, tables in self._tables.items()

@@ -1,14 +1,13 @@
-"""Defines the tables and views of the `z4` database, and the indexes reported to clients."""
+"""Defines the tables of the `z4` database, and the indexes reported to clients."""
 
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Final, NamedTuple
+from typing import Final
 
 from z4sql.proto.fields import SETTINGS, TASK_FIELDS, FieldType
 from z4sql.sql.catalog.definitions import read_tables
 from z4sql.sql.values.types import ColumnDefinition, Kind
-from z4sql.tasks.record import STATE_NAMES, State
 
 DATABASE = "z4"
 MAX_LANES = 100_000
@@ -109,61 +108,11 @@ LIVE = tuple(
 )
 
 
-class View(NamedTuple):
-    """The definition of a view of tasks from all namespaces, which needs no namespace or time filter.
+WITH_ROW_LIMIT: Final = frozenset({"lanes", "batches", "consumers", "leases", "changes"})
+"""The tables whose row limit applies after the user's grants and the query's namespace filter."""
 
-    The view contains at most `MAX_VIEW_ROWS` tasks, choosing the tasks whose ``time`` column is closest to
-    the current time.
-
-    Attributes:
-        states: The task states that the view includes.
-        time: The name of the timestamp column by which tasks are chosen.
-        comment: The table comment shown to clients.
-        failed: Whether to include only tasks that have had at least one attempt.
-    """
-
-    states: tuple[State, ...]
-    time: str
-    comment: str
-    failed: bool = False
-
-    @property
-    def names(self) -> tuple[str, ...]:
-        """The names of the task states that the view includes."""
-        return tuple(STATE_NAMES[state] for state in self.states)
-
-    @property
-    def select(self) -> str:
-        """The view's defining query, in the format in which MySQL displays view definitions."""
-        table = f"`{DATABASE}`.`{TASKS.name}`"
-        columns = ",".join(f"{table}.`{one.name}` AS `{one.name}`" for one in TASKS.columns)
-        names = ",".join(map(repr, self.names))
-        condition = f"({table}.`state` {f'in ({names})' if len(self.names) > 1 else f'= {names}'})"
-        if self.failed:
-            condition = f"({condition} and ({table}.`attempts` > 0))"
-        nearness = f"abs(timestampdiff(MICROSECOND,{table}.`{self.time}`,now(6)))"
-        return f"select {columns} from {table} where {condition} order by {nearness} limit {MAX_VIEW_ROWS}"  # noqa: S608 - shown
-
-
-MAX_VIEW_ROWS = 2_000
-VIEW_DEFINER = "`z4`@`localhost`"
-_FINISHED_STATES = (State.DONE, State.DEAD, State.CANCELED, State.EXPIRED)
-VIEWS = {
-    "due_next": View((State.SCHEDULED,), "next_attempt_at", "Waiting tasks, ordered by their next attempt"),
-    "running": View((State.LEASED,), "last_attempt_at", "Tasks that are leased to consumers"),
-    "failing": View((State.SCHEDULED,), "last_attempt_at", "Failed tasks that will be retried", failed=True),
-    "dead": View((State.DEAD,), "finished_at", "Tasks that failed permanently"),
-    "finished_last": View(_FINISHED_STATES, "finished_at", "Finished tasks, regardless of their outcome"),
-}
-WITH_ROW_LIMIT: Final = frozenset({*VIEWS, "lanes", "batches", "consumers", "leases", "changes"})
-"""The views and tables whose row limit applies after the user's grants and the query's namespace filter."""
-
-_VIEW_TABLES = replace(
-    TASKS, bounded=False, view=True, columns=tuple(replace(column, key="") for column in TASKS.columns)
-)
 TABLES = (
     *(TASKS, TASK_EVENTS, TASK_FAILURES, TASK_STEPS, NAMESPACES, LANES, BATCHES, SCHEDULES, *LIVE),
     *(CHANGES, TASK_EXPLANATIONS, ALERTS),
-    *(replace(_VIEW_TABLES, name=name, comment=view.comment) for name, view in VIEWS.items()),
 )
 TABLE_ALIASES = {"task": "tasks"}

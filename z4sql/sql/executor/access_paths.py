@@ -13,7 +13,7 @@ from typing import Final
 
 from sqlglot import exp
 
-from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, DATABASE, TASKS, VIEWS
+from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, TASKS
 from z4sql.sql.context import StatementContext
 from z4sql.sql.executor.projection import Projection, projection
 from z4sql.sql.lowering.rewriting import (
@@ -63,8 +63,6 @@ def choose_access(
     for name, use in lowered.sources.items():
         table = plan.references.get(name)
         if table is None:
-            if use.table.database == DATABASE and use.table.name in VIEWS:
-                scans[name] = ScanRequest((), use.columns or ("namespace",)).using(AccessPath.STATE_INDEX)
             continue
         scan = table.request(use.columns or ("deliver_at",)) if picked is None else picked.request
         paths = {
@@ -74,6 +72,8 @@ def choose_access(
         }
         if table.table is ARCHIVED_TASKS:
             paths = {AccessPath.ARCHIVE_SCAN: True}
+        elif table.state_view is not None and AccessPath.STATE_INDEX not in disabled:
+            paths = {AccessPath.STATE_INDEX: True}
         elif table.lists_namespaces and AccessPath.NAMESPACE_LIST not in disabled:
             paths[AccessPath.NAMESPACE_LIST] = True
         elif scan.ids is not None:

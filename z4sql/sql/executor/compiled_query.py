@@ -260,5 +260,8 @@ def _structure(plan: Plan) -> object:
 
     If this function returns equal values for two plans, the plans can share the generated SQL.
     """
-    tables = [(name, one.implied, one.exact, one.ids is None) for name, one in plan.references.items()]
+    tables = [
+        (name, one.implied, one.exact, one.ids is None, one.state_view)
+        for name, one in plan.references.items()
+    ]
     return tables, plan.shortcut, plan.sorted, plan.sorted_by_id

@@ -24,7 +24,6 @@ from z4sql.sql.catalog.z4_tables import (
     LANES,
     NAMESPACES,
     SCHEDULES,
-    VIEWS,
 )
 from z4sql.sql.context import Catalog, Consistency, StatementContext
 from z4sql.sql.engine.engine import Engine
@@ -526,16 +525,18 @@ class QueryService:
                 if is_truncated:
                     truncated.append(use.table.name)
                 continue
-            if ranged := planned.references.get(name):
-                scan = replace(scan, ranges=ranged.ranges, ids=ranged.ids)
+            ranged = planned.references[name]
+            scan = replace(scan, ranges=ranged.ranges, ids=ranged.ids)
             reads: TableSource
-            if AccessPath.STATE_INDEX in scan.paths:
-                reads = NearestSource(VIEWS[use.table.name], view, limits, context, planned.views.get(name))
-            elif AccessPath.ARCHIVE_SCAN in scan.paths:
+            if AccessPath.ARCHIVE_SCAN in scan.paths:
                 assert self._archive is not None
                 reads = ArchiveSource(self._archive, limits)
             else:
-                tasks = self._source(scan, view, limits)
+                tasks = (
+                    NearestSource(ranged.state_view, view, limits, context.now_us)
+                    if ranged.state_view is not None and AccessPath.STATE_INDEX in scan.paths
+                    else self._source(scan, view, limits)
+                )
                 reads = tasks if use.table.name == "tasks" else _EXPANSIONS[use.table.name](tasks)
             relation = relations[name] = ScannedRelation(reads, scan, failures)
             held.callback(relation.close)

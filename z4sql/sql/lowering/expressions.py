@@ -309,7 +309,7 @@ class Lowering:
             return self.columns[column]
         node: Node = Column(column.table.engine_alias, column.name)
         if column in column.table.computed:
-            node = compute_column(column.name, partial(self._read_stored, column.table))
+            node = compute_column(column.name, partial(self.read_stored, column.table))
         found, zone = Typed(node, self.types.of_column(column)), self.context.time_zone
         if found.kind is Kind.TIMESTAMP and column.table.definition is not None:
             # Catalog tables store timestamps in UTC.
@@ -318,7 +318,8 @@ class Lowering:
         self.columns[column] = found
         return found
 
-    def _read_stored(self, table: TableReference, name: str) -> Node:
+    def read_stored(self, table: TableReference, name: str) -> Node:
+        """Return the stored column ``name`` without any conversion, and add it to the scan of ``table``."""
         self.stored_inputs.append(BoundColumn(table, name))
         return Column(table.engine_alias, name)
 

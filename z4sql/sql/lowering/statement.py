@@ -119,7 +119,8 @@ def lower(bound: BoundQuery, context: StatementContext, *, in_order: bool = Fals
     sources = {}
     for table in lowering.tables:
         if table.definition is not None:
-            used = [column for column in table.visible if column in lowering.columns]
+            stored = lowering.columns.keys() - table.computed
+            used = [column for column in table.visible if column in stored]
             used += [column for column in lowering.stored_inputs if column.table is table]
             columns = tuple(dict.fromkeys(column.name for column in used))
             sources[table.relation] = SourceUse(table.relation, table.definition, columns)
@@ -786,6 +787,14 @@ def _table(lowering: Lowering, table: TableReference) -> Node:
     if table.definition is not None:
         lowering.tables.append(table)
         rows: Operand = quote_identifier(table.relation)
+        if table.view is not None and table.view.states:
+            states = comma_list(map(Constant, table.view.names))
+            condition = sql("{}::varchar in ({})", lowering.read_stored(table, "state"), states)
+            if table.view.failed:
+                condition = sql("{} and {} > 0", condition, lowering.read_stored(table, "attempts"))
+            rows = clause(
+                "(select * from {} as {} where {})", rows, quote_identifier(table.engine_alias), condition
+            )
     elif table.with_table is not None:
         rows = quote_identifier(lowering.with_tables[table.with_table].source)
     elif isinstance(node.this, exp.JSONTable):

@@ -27,10 +27,11 @@ from z4sql.sql.binder.bind import (
     table_column,
 )
 from z4sql.sql.binder.expression_types import Types
+from z4sql.sql.catalog.views import View
 from z4sql.sql.catalog.z4_tables import ALERTS, ARCHIVED_TASKS, DATABASE, TASK_EXPLANATIONS, WITH_ROW_LIMIT
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import Unbounded
-from z4sql.sql.parser.nodes import conjuncts, function_name, strip_parentheses
+from z4sql.sql.parser.nodes import aggregates, conjuncts, function_name, strip_parentheses
 from z4sql.sql.planner.enclosure import Values
 from z4sql.sql.planner.exemptions import is_preview, lists_namespaces
 from z4sql.sql.planner.fold import NO_ENGINE, ConstantFolder, Evaluator
@@ -44,6 +45,7 @@ from z4sql.sql.planner.predicates import (
     Bounds,
     Predicates,
     Region,
+    interval,
     resolve_pending,
 )
 from z4sql.sql.planner.requests import (
@@ -107,6 +109,8 @@ class TablePlan:
     """The clauses to look up in the search index. A row that the query selects matches all of them."""
     lists_namespaces: bool = False
     """Whether one task from each range is enough to compute the query's result."""
+    state_view: View | None = None
+    """A view by state that has all tasks that the query needs, if the state index should find them."""
 
     @property
     def has_both_ends(self) -> bool:
@@ -148,7 +152,7 @@ class Plan:
     sorted: bool = False
     sorted_by_id: bool = False
     views: Mapping[str, frozenset[str]] = field(default_factory=dict)
-    """The namespaces to which the query restricts each view or table with a row limit, by source name."""
+    """The namespaces to which the query restricts each table with a row limit, by source name."""
     live: Mapping[str, str] = field(default_factory=dict)
     """The names of the tables whose rows are fetched from the peer when the query runs, by source name."""
     explained: Mapping[str, Sequence[tuple[str, str]]] = field(default_factory=dict)
@@ -233,6 +237,7 @@ class Planner:
 
         Only the values of literals in comparisons may have changed since that call.
         """
+        self._context = context
         self._folder = ConstantFolder(context, NO_ENGINE)
         return self._build_plan()
 
@@ -353,9 +358,12 @@ class Planner:
         values = {at: [literal.this for literal in literals] for at, literals in self._literals.items()}
         known = {at: analysis for at, (old, analysis) in self._analyses.items() if old == values[at]}
         _, found, whole = self._analyze(table, table_conditions, roles, known)
+        if table.view is not None:
+            whole &= self._bound_view(table.view, whole)
         bounds = resolve_pending(whole, self._folder)
-        if not bounds.has_namespace or not bounds.has_deliver_at:
+        if table.view is None and not (bounds.has_namespace and bounds.has_deliver_at):
             return None
+        state_view = table.view if table.view is not None and table.view.states else None
         ranges = () if bounds.ids == frozenset() else bounds.region.ranges()
         if bounds.ids is None:
             self._read[table] = ranges
@@ -375,11 +383,23 @@ class Planner:
             tuple(dict.fromkeys([item.needle for item in analyses if item.needle is not None])),
             bounds.ids,
             exact=bounds.exact and bounds.ids is None,
-            exact_with_needles=all(item.bounds.exact or item.needle is not None for item in analyses),
+            exact_with_needles=state_view is None
+            and all(item.bounds.exact or item.needle is not None for item in analyses),
             implied=tuple([at for at, item in enumerate(found) if item.exact and item.ids != frozenset()]),
             finished_us=self._bound_finished_at(table, table_conditions),
             search=tuple(dict.fromkeys(search))[:MAX_SEARCH_CLAUSES],
+            state_view=state_view if bounds.ids is None and _prefers_state_index(table, search) else None,
         )
+
+    def _bound_view(self, view: View, own: Bounds) -> Bounds:
+        """Return the bounds that ``view`` adds to ``own``, which are those of the query's conditions."""
+        # Reading the time also prevents the caching of a view by state, whose order depends on it.
+        now_us, reach_us = self._context.now_us // 1_000_000 * 1_000_000, view.window_hours * 3_600_000_000
+        times = interval(now_us - reach_us, now_us + reach_us + 1) if reach_us else ALL_TIME
+        if own.has_namespace:
+            return Bounds(Region({}, times), exact=not view.states)
+        names = self._folder.find_namespaces(exp.true()) or ()
+        return Bounds(Region(dict.fromkeys(names, times), NEVER), exact=not view.states)
 
     def _bound_finished_at(
         self, table: TableReference, table_conditions: list[exp.Expression]
@@ -399,7 +419,7 @@ class Planner:
     def _namespaces(
         self, table: TableReference, table_conditions: list[exp.Expression], roles: _Roles
     ) -> frozenset[str] | None:
-        """Return the namespaces to which the conditions restrict a view, or None if there is no limit."""
+        """Return the namespaces to which the conditions restrict a table, or None if there is no limit."""
         assert table.definition is not None
         # A consumer can subscribe to a pattern, and both tables can name a namespace that does not exist.
         may_list = table.definition.name not in ("consumers", "changes")
@@ -481,7 +501,7 @@ class Planner:
         ((name, table),) = plans.items()
         if table.exact and single.facts:
             return Plan(plans, Shortcut(name, single.facts))
-        if not single.streams:
+        if not single.streams or table.state_view is not None:
             return Plan(plans)
         namespaces = {time_range.namespace for time_range in table.ranges}
         if single.key_order is not None and len(namespaces) == 1 and table.ids is None:
@@ -507,6 +527,16 @@ class Planner:
         definition = block.tables[0].definition
         is_bounded = definition is not None and definition.bounded and definition.one_row_per_key
         return _SingleTableQuery(block) if is_bounded else None
+
+
+def _prefers_state_index(table: TableReference, search: Sequence[SearchClause]) -> bool:
+    """Return whether the state index is the best way to read ``table``, if it is a view by state.
+
+    The index has only the first tasks of some views. It does not help to search, sort or aggregate those.
+    """
+    select = table.block.select
+    reads_all = search or aggregates(select) or select.args.get("order") or select.args.get("distinct")
+    return table.view is not None and (table.view.is_indexed or not reads_all)
 
 
 def _is_self_contained(node: exp.Expr) -> bool:

@@ -10,7 +10,7 @@ from typing import Final
 from sqlglot import exp
 
 from z4sql.sql.binder.bind import Join, TableReference
-from z4sql.sql.catalog.z4_tables import MAX_VIEW_ROWS, TASKS, VIEWS
+from z4sql.sql.catalog.z4_tables import TASKS
 from z4sql.sql.errors import Unbounded
 from z4sql.sql.parser.nodes import SOURCE_SPAN
 from z4sql.sql.planner.predicates import DELIVER_AT, NAMESPACE
@@ -96,7 +96,7 @@ def unbounded(
             f". Without a filter, LIMIT must not exceed {allowed_preview_rows} (set by Z4_SQL_PREVIEW_ROWS)"
         )
     if first.table.definition is TASKS and len(first.missing) > 1:
-        message += f". These views hold up to {MAX_VIEW_ROWS} tasks and require no filter: {', '.join(VIEWS)}"
+        message += ". The view recent_tasks requires no filter"
     if len(references) > _MAX_REPORTED_REFERENCES:
         return Unbounded(message)
     corrected, display_name = _correct_statement(references, text)

@@ -1,35 +1,34 @@
-"""Serves the task views that can be queried without time bounds.
+"""Serves the views of tasks by state.
 
-A view returns the tasks that are closest to now by one timestamp column, across some or all namespaces. Most
+A view starts with the tasks that are closest to now by one timestamp column, across its namespaces. Most
 are found in the `StateIndex`. Tasks that are waiting for their first attempt are not indexed, so each
 namespace is searched in the store, forward and backward from now, until its tasks are farther away than those
 already found. If a search finds nothing, the empty time range is remembered and skipped until a task is
-written to it.
+written to it. The view's other tasks are read only if the query consumes the closest ones.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Generator, Iterator, Mapping
+from collections import Counter
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from heapq import heapify, heappush, heappushpop
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
 import numpy as np
 import pyarrow as pa
 
 from raftcore import Item, StoreCursor, StoreSnapshot
-from z4sql.sql.catalog.z4_tables import MAX_VIEW_ROWS, View
-from z4sql.sql.context import StatementContext
+from z4sql.sql.catalog.views import NEAREST_ROWS, View
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, ScanRequest
 from z4sql.sql.scan.column_cache import ReplicaView
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.state_index import NEVER, Gap, compute_distances, decode_headers
 from z4sql.sql.scan.store_scan import TaskSource
-from z4sql.sql.values.warnings import TRUNCATED, warn_once
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.keys import SUFFIX_BYTES, TASK, decode_suffix, namespace_prefix, time_bytes
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import HEADER_BYTES, STATE_AT, State, read_header
+from z4sql.tasks.reader import TaskReader, task_bounds
+from z4sql.tasks.record import HEADER_BYTES, STATE_AT, read_header
 
 _MAX_INDEX_CHUNKS: Final = 32
 """The maximum number of chunks of tasks that one query loads into the in-memory index of tasks by state.
@@ -40,155 +39,135 @@ _MAX_SKIPPED_TASKS: Final = 100_000
 """The total number of non-matching tasks that a store search may skip, shared by all namespaces."""
 _MIN_SKIPPED_TASKS: Final = 32
 """The number of non-matching tasks that a search may always skip, per namespace and direction."""
-_TRUNCATED_MESSAGE: Final = (
-    "The result may be incomplete, because the view contains only the {} tasks whose {} is closest to the "
-    "current time. To search all tasks, query the table 'tasks'"
-)
+_Bounds = Mapping[bytes, list[tuple[bytes, bytes]]]
+"""The ranges ``[lo, hi)`` of store keys that a scan reads, by key-encoded namespace."""
 
 
-class NearestSource:
-    """A `TableSource` for one task view, which returns the tasks whose timestamps are closest to now.
+class NearestSource(TaskSource):
+    """A `TableSource` for one view by state, which starts with the `NEAREST_ROWS` tasks closest to now."""
 
-    The view determines which timestamp column is used. The time ranges of a scan request are ignored.
-    """
-
-    def __init__(
-        self,
-        view: View,
-        replica_view: ReplicaView,
-        limits: QueryLimits,
-        context: StatementContext,
-        names: Collection[str] | None = None,
-    ) -> None:
-        """Create a source that covers the namespaces in `names`, or all namespaces if it is None.
-
-        Namespaces that the user is not permitted to read are excluded.
-        """
+    def __init__(self, view: View, replica_view: ReplicaView, limits: QueryLimits, now_us: int) -> None:
+        super().__init__(replica_view.store, limits, replica_view.segments)
         self._view = view
-        self._store = replica_view.store
-        self._limits = limits
-        self._covers_all_namespaces = names is None
-        self._tasks = TaskSource(replica_view.store, limits, replica_view.segments)
         self._segments = replica_view.segments
-        self._now_us = context.now_us
-        self._is_cut_short = False
-        counts, allows = TaskReader(replica_view.store).counts_of_namespaces(), context.grant.allows
-        wanted = {name: sum(states[state] for state in view.states) for name, states in counts.items()}
-        # Search the largest namespaces first, because their results narrow the search in the others.
-        largest = sorted(wanted, key=lambda name: (-wanted[name], name))
-        self._spaces = {
-            namespace_prefix(name.encode()): wanted[name]
-            for name in largest
-            if wanted[name] and allows(name) and (names is None or name in names)
-        }
-        """The number of tasks in the view's states, by key-encoded namespace."""
+        self._now_us = now_us
 
-    def schema(self, columns: tuple[str, ...]) -> pa.Schema:
-        return self._tasks.schema(columns)
-
-    def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
-        """Return the view's rows as Arrow batches, starting with the task closest to the current time.
-
-        A view returns at most `MAX_VIEW_ROWS` tasks. If it omits any matching tasks, the query receives MySQL
-        warning 1265 (data truncated).
+    def scan_and_clock(self, request: ScanRequest) -> tuple[Iterator[pa.RecordBatch], ClockSteps]:
+        """Return the batches of all of the view's tasks in the request's ranges, and the clock adjustments.
 
         Raises:
             SqlError: If a query limit is reached or the store cannot be read.
         """
-        return self._tasks.with_translated_errors(self._rows(request))
+        with self.translate_errors():
+            return self.with_translated_errors(self._read_view(request)), read_clock(self._store)
 
-    def _rows(self, request: ScanRequest) -> Generator[pa.RecordBatch, None, None]:
-        if not self._spaces:
+    def _read_view(self, request: ScanRequest) -> Generator[pa.RecordBatch, None, None]:
+        bounds: dict[bytes, list[tuple[bytes, bytes]]] = {}
+        for one in request.ranges:
+            space = namespace_prefix(one.namespace.encode())
+            bounds.setdefault(space, []).append(task_bounds(one.namespace, one.from_us, one.to_us))
+        if self._count_tasks().keys().isdisjoint(bounds):
             return
-        found, clock, snapshot = self._nearest()
-        # The task counts are per state and do not show how many tasks have failed. A view of failed tasks is
-        # therefore considered truncated only if it is full, or if the search was cut short.
-        may_omit = len(found) == MAX_VIEW_ROWS or not self._view.failed or self._is_cut_short
-        if may_omit and len(found) < sum(self._spaces.values()):
-            warn_once(TRUNCATED, _TRUNCATED_MESSAGE.format(len(found), self._view.time))
-        yield from self._tasks.to_batches(request, found, clock, snapshot)
+        items, clock, snapshot = self._find_tasks(bounds)
+        while found := list(islice(items, NEAREST_ROWS)):
+            yield from self.to_batches(request, found, clock, snapshot)
 
-    def _nearest(self) -> tuple[list[Item], ClockSteps, StoreSnapshot]:
-        """Find the tasks that the view returns.
+    def _count_tasks(self) -> dict[bytes, int]:
+        """Return the number of tasks in the view's states, for each key-encoded namespace that has any."""
+        counts = Counter(
+            {
+                namespace_prefix(name.encode()): sum(states[state] for state in self._view.states)
+                for name, states in TaskReader(self._store).counts_of_namespaces().items()
+            }
+        )
+        # Search the largest namespaces first, because their results narrow the search in the others.
+        return dict((+counts).most_common())
 
-        Returns:
-            A tuple ``(tasks, clock, snapshot)``, all read at the same moment:
-
-            - ``tasks``: The (key, record) pairs, starting with the task closest to the current time.
-            - ``clock``: The history of clock changes, for converting stored times to wall-clock time.
-            - ``snapshot``: A snapshot of the store.
-        """
+    def _find_tasks(self, bounds: _Bounds) -> tuple[Iterator[Item], ClockSteps, StoreSnapshot]:
+        """Return the view's tasks, the clock adjustments and a snapshot, all as of the same moment."""
         parts = 0
         while parts < _MAX_INDEX_CHUNKS and self._segments.load_state_index(self._store):
             self._limits.check(0)
             parts += 1
+        is_waiting_view = self._view.time == "next_attempt_at"
         with self._segments.reading():
             clock, snapshot, states = read_clock(self._store), self._store.snapshot(), self._segments.states
-            suffixes, done = states.nearest(self._view, self._now_us, clock, self._spaces)
-            known = self._records(iter(suffixes)) | self._records(done)
-            is_short = len(known) < min(MAX_VIEW_ROWS, sum(self._spaces.values()))
-            is_partly_known = states.is_truncated or State.DONE in self._view.states
-            needs_store_search = (
-                self._view.time == "next_attempt_at"
-                or parts == _MAX_INDEX_CHUNKS
-                or (is_short and is_partly_known)
-            )
-            cursor = self._store.cursor() if needs_store_search else None
-            is_waiting_view = self._view.time == "next_attempt_at"
-            gaps = (
-                dict(states.gaps)
-                if is_waiting_view and parts < _MAX_INDEX_CHUNKS and not states.is_truncated
-                else {}
-            )
+            counts = self._count_tasks()
+            spaces = {space: count for space, count in counts.items() if space in bounds}
+            suffixes, done = states.nearest(self._view, self._now_us, clock, spaces)
+            if states.is_complete and self._view.is_indexed:
+                wanted = (one for one in suffixes if _is_within(TASK + one, bounds))
+                return self._fetch(wanted, snapshot), clock, snapshot
+            cursor = self._store.cursor()
+            gaps = dict(states.gaps) if is_waiting_view and states.is_complete else {}
             changes, within_us = self._segments.changes, states.due_within_us
+        known = dict(chain(*(islice(self._fetch(keys, snapshot), NEAREST_ROWS) for keys in (suffixes, done))))
         found, distances = self._sorted(known, clock)
-        if cursor is None:
-            return found, clock, snapshot
-        # Try the radius from the previous query first. Without it, the first namespaces would yield many
-        # tasks that do not end up in the result.
-        for reach_us in (within_us, MAX_TIMESTAMP_US) if is_waiting_view else (MAX_TIMESTAMP_US,):
-            searcher = NearestSearch(
-                self._view, self._now_us, clock.reach_us, known, distances, gaps=gaps, within_us=reach_us
-            )
-            skipped = _MAX_SKIPPED_TASKS
-            for number, (space, count) in enumerate(self._spaces.items()):
-                self._limits.check(0)
-                share = max(_MIN_SKIPPED_TASKS, skipped // (len(self._spaces) - number))
-                skipped -= searcher.search(cursor, space, count, share)
-            if searcher.farthest_us <= reach_us:
-                break
-        self._is_cut_short = searcher.is_cut_short
-        if is_waiting_view and self._covers_all_namespaces:
-            self._segments.cache_gaps(searcher.gaps, changes, searcher.farthest_us)
-        return self._sorted(known | searcher.found, clock)[0], clock, snapshot
-
-    def _records(self, suffixes: Iterator[bytes]) -> dict[bytes, bytes]:
-        """Fetch task records, and return the records whose state the view shows, by store key.
-
-        `suffixes` yields task keys without their first byte. Fetching stops once at least `MAX_VIEW_ROWS`
-        records have been found.
-        """
-        found: dict[bytes, bytes] = {}
-        while len(found) < MAX_VIEW_ROWS and (
-            keys := [TASK + one for one in islice(suffixes, MAX_VIEW_ROWS)]
+        if (
+            is_waiting_view
+            or parts == _MAX_INDEX_CHUNKS
+            or len(known) < min(NEAREST_ROWS, sum(spaces.values()))
         ):
-            records = zip(keys, self._store.get_many(keys), strict=True)
-            found |= {
-                key: record for key, record in records if record and record[STATE_AT] in self._view.states
-            }
-        return found
+            # Try the radius from the previous query first. Without it, the first namespaces would yield many
+            # tasks that are not among the closest.
+            for reach_us in (within_us, MAX_TIMESTAMP_US) if is_waiting_view else (MAX_TIMESTAMP_US,):
+                searcher = NearestSearch(
+                    self._view, self._now_us, clock.reach_us, known, distances, gaps=gaps, within_us=reach_us
+                )
+                skipped = _MAX_SKIPPED_TASKS
+                for number, (space, count) in enumerate(spaces.items()):
+                    self._limits.check(0)
+                    share = max(_MIN_SKIPPED_TASKS, skipped // (len(spaces) - number))
+                    skipped -= searcher.search(cursor, space, count, share)
+                if searcher.farthest_us <= reach_us:
+                    break
+            if is_waiting_view and spaces == counts:
+                self._segments.cache_gaps(searcher.gaps, changes, searcher.farthest_us)
+            found, _ = self._sorted(known | searcher.found, clock)
+        others = self._find_others(cursor, bounds, spaces, {key for key, _ in found})
+        return chain((item for item in found if _is_within(item[0], bounds)), others), clock, snapshot
+
+    def _fetch(self, suffixes: Iterable[bytes], snapshot: StoreSnapshot) -> Iterator[Item]:
+        """Yield the tasks that are in the view's states. `suffixes` has their keys without the first byte."""
+        for suffix in suffixes:
+            record = snapshot.get(TASK + suffix)
+            if record and record[STATE_AT] in self._view.states:
+                yield TASK + suffix, record
+
+    def _find_others(
+        self, cursor: StoreCursor, bounds: _Bounds, counts: Mapping[bytes, int], known: Collection[bytes]
+    ) -> Iterator[Item]:
+        """Yield the tasks in the view's states whose keys are not in `known`.
+
+        A namespace is read only until the number of tasks in `counts` has been found.
+        """
+        missing = Counter(counts) - Counter(key[len(TASK) : -SUFFIX_BYTES] for key in known)
+        for space in missing:
+            for lo, hi in bounds[space]:
+                item = cursor.seek(lo)
+                while missing[space] and item is not None and item[0] < hi:
+                    if item[1][STATE_AT] in self._view.states and item[0] not in known:
+                        missing[space] -= 1
+                        yield item
+                    else:
+                        self._limits.check(1)
+                    item = cursor.next()
 
     def _sorted(self, items: Mapping[bytes, bytes], clock: ClockSteps) -> tuple[list[Item], list[int]]:
-        """Return the `MAX_VIEW_ROWS` tasks in `items` whose timestamps are closest to now, closest first.
+        """Return the `NEAREST_ROWS` tasks in `items` whose timestamps are closest to now, closest first.
 
         The result is a list of (key, record) pairs and a list of their distances from now, in microseconds.
         """
         headers = decode_headers([record[:HEADER_BYTES] for record in items.values()])
         distances = compute_distances(self._view, headers, self._now_us, clock)
-        order = np.argsort(distances, kind="stable")[:MAX_VIEW_ROWS]
+        order = np.argsort(distances, kind="stable")[:NEAREST_ROWS]
         order = order[distances[order] < NEVER]
         all_items = list(items.items())
         return [all_items[row] for row in order.tolist()], distances[order].tolist()
+
+
+def _is_within(key: bytes, bounds: _Bounds) -> bool:
+    return any(lo <= key < hi for lo, hi in bounds[key[len(TASK) : -SUFFIX_BYTES]])
 
 
 class NearestSearch:
@@ -228,8 +207,6 @@ class NearestSearch:
         self.gaps: dict[bytes, Gap] = {}
         """The searched time range of each namespace in which no matching task was found."""
         self.found: dict[bytes, bytes] = {}
-        self.is_cut_short = False
-        """Whether the search of a namespace stopped because it had skipped too many tasks."""
 
     def search(self, cursor: StoreCursor, space: bytes, count: int, max_skipped: int) -> int:
         """Search one namespace, and add its matching tasks to `found`.
@@ -263,14 +240,14 @@ class NearestSearch:
 
     @property
     def is_full(self) -> bool:
-        """Whether `MAX_VIEW_ROWS` tasks have been found."""
-        return len(self._nearest) == MAX_VIEW_ROWS
+        """Whether `NEAREST_ROWS` tasks have been found."""
+        return len(self._nearest) == NEAREST_ROWS
 
     @property
     def farthest_us(self) -> int:
         """How far from now the timestamp of the farthest task in the result is, in microseconds.
 
-        The value is `MAX_TIMESTAMP_US` while fewer than `MAX_VIEW_ROWS` tasks have been found.
+        The value is `MAX_TIMESTAMP_US` while fewer than `NEAREST_ROWS` tasks have been found.
         """
         return -self._nearest[0] if self.is_full else MAX_TIMESTAMP_US
 
@@ -307,7 +284,6 @@ class NearestSearch:
             time_us = decode_suffix(key[-SUFFIX_BYTES:])[0]
             offset_us = abs(time_us - self._now_us)
             if found == count or skipped == max_skipped or self._is_beyond(offset_us):
-                self.is_cut_short |= skipped == max_skipped
                 return found, skipped, time_us
             if record[STATE_AT] in self._view.states and (
                 not self._view.failed or read_header(record).attempts

@@ -22,7 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raftcore import Item, Store
-from z4sql.sql.catalog.z4_tables import MAX_VIEW_ROWS, View
+from z4sql.sql.catalog.views import View
 from z4sql.sql.scan.record_columns import decode_timestamps
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.keys import BUCKET_BYTES, SUFFIX_BYTES, TASK, decode_suffix, get_buckets
@@ -97,6 +97,11 @@ class StateIndex:
     def size_bytes(self) -> int:
         """The approximate memory usage. This property may be read without holding the cache's lock."""
         return _TASK_BYTES * (len(self._headers) + len(self._done) + len(self._done_before))
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the index has every task that is neither done nor waiting for its first attempt."""
+        return not self._unread and not self.is_truncated
 
     def changing(self, task_keys: Collection[bytes]) -> None:
         """Discard the cached information that a write to the tasks in `task_keys` may make incorrect.
@@ -179,14 +184,14 @@ class StateIndex:
 
     def nearest(
         self, view: View, now_us: int, clock: ClockSteps, spaces: Collection[bytes]
-    ) -> tuple[list[bytes], Iterator[bytes]]:
+    ) -> tuple[Iterator[bytes], Iterator[bytes]]:
         """Return the keys, without their first byte, of the indexed tasks that belong to `view`.
 
         Args:
             spaces: The key-encoded namespaces to include.
 
         Returns:
-            A list of up to `MAX_VIEW_ROWS` tasks that are not done, closest to now first, and an iterator
+            An iterator over the tasks that are not done, closest to now first, and an iterator
             over completed tasks, most recent first. The iterator is empty unless the view includes done
             tasks. The caller must recheck its tasks, as they may have changed or been deleted.
         """
@@ -195,7 +200,7 @@ class StateIndex:
         wanted = np.flatnonzero(distances < NEVER)
         order = wanted[np.argsort(distances[wanted], kind="stable")]
         ordered = (task_keys[row] for row in order.tolist())
-        found = list(islice((entry for entry in ordered if entry[:-SUFFIX_BYTES] in spaces), MAX_VIEW_ROWS))
+        found = (entry for entry in ordered if entry[:-SUFFIX_BYTES] in spaces)
         if State.DONE not in view.states:
             return found, iter(())
         before = (key for _, key in sorted(self._done_before, reverse=True))
@@ -262,7 +267,7 @@ def compute_distances(
     times = clock.to_wall_clock_array(counts)
     if view.time == "next_attempt_at":
         times = np.where(headers["flags"] & FLAG_BY_CLOCK, counts, times)
-    wanted = np.isin(headers["state"], view.states) & (counts != NONE)
+    wanted = np.isin(headers["state"], view.states)
     if view.failed:
         wanted &= headers["attempts"] > 0
-    return np.where(wanted, np.abs(times - now_us), NEVER)
+    return np.where(wanted, np.where(counts == NONE, NEVER - 1, np.abs(times - now_us)), NEVER)

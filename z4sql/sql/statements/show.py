@@ -21,7 +21,8 @@ from sqlglot import exp
 
 from z4sql.access.users import UserRole
 from z4sql.sql.catalog.catalog import Z4Catalog
-from z4sql.sql.catalog.z4_tables import DATABASE, KEYS, VIEW_DEFINER, VIEWS
+from z4sql.sql.catalog.views import VIEW_DEFINER, View
+from z4sql.sql.catalog.z4_tables import DATABASE, KEYS
 from z4sql.sql.errors import (
     NoDatabase,
     SqlError,
@@ -370,8 +371,8 @@ class Show:
         if kind in NO_SUCH_PROGRAM:
             raise NO_SUCH_PROGRAM[kind](name)
         table = self.table(database, name)
-        if table.database == DATABASE and table.name in VIEWS:
-            return _create_view(table.name)
+        if isinstance(table, View):
+            return _create_view(table)
         if kind == "VIEW":
             raise mysql_error(1347, table.database, table.name)
         return definition("Table", table.name, create_table(table))
@@ -439,11 +440,11 @@ NO_SUCH_PROGRAM: dict[str, Callable[[str], SqlError]] = {
 """MySQL's "does not exist" error for each kind of stored program. z4 has no stored programs."""
 
 
-def _create_view(name: str) -> ResultSet:
+def _create_view(view: View) -> ResultSet:
     """Return the result of SHOW CREATE VIEW. See "SHOW CREATE VIEW Statement" in the MySQL manual."""
-    text = f"CREATE ALGORITHM=UNDEFINED DEFINER={VIEW_DEFINER} SQL SECURITY INVOKER VIEW {quoted(name)} AS "
+    text = f"CREATE ALGORITHM=UNDEFINED DEFINER={VIEW_DEFINER} SQL SECURITY INVOKER VIEW {quoted(view.name)}"
     columns = text_columns("View", "Create View", "character_set_client", "collation_connection")
-    return result_set(columns, [(name, text + VIEWS[name].select, "utf8mb4", "utf8mb4_0900_ai_ci")])
+    return result_set(columns, [(view.name, f"{text} AS {view.select}", "utf8mb4", "utf8mb4_0900_ai_ci")])
 
 
 def quoted(name: str) -> str:
@@ -454,7 +455,9 @@ def quoted(name: str) -> str:
 
 def create_table(table: TableDefinition) -> str:
     """Return the CREATE TABLE statement for `table`, as MySQL's SHOW CREATE TABLE formats it."""
-    lines = [_column(column) for column in table.columns]
+    lines = [
+        _column(column, is_invisible=column in table.computed) for column in (*table.columns, *table.computed)
+    ]
     for name, unique, columns in KEYS.get(table.name, ()) if table.database == DATABASE else ():
         names = ",".join(quoted(column) for column in columns)
         if name == "PRIMARY":
@@ -472,14 +475,18 @@ def _text(value: str) -> str:
     return f"'{doubled}'"
 
 
-def _column(column: ColumnDefinition) -> str:
+def _column(column: ColumnDefinition, *, is_invisible: bool) -> str:
     parts = [f"  {quoted(column.name)} {column.column_type}"]
     if column.type.kind is Kind.STRING and column.type.collation is not Collation.AI_CI:
         parts.append(f"CHARACTER SET utf8mb4 COLLATE {column.type.collation.value}")
     if not column.nullable:
         parts.append("NOT NULL")
+    elif column.type.kind is Kind.TIMESTAMP:
+        parts.append("NULL DEFAULT NULL")
     elif column.column_type not in ("text", "longtext", "longblob"):
         parts.append("DEFAULT NULL")
+    if is_invisible:
+        parts.append("/*!80023 INVISIBLE */")
     if column.comment:
         parts.append(f"COMMENT {_text(column.comment)}")
     return " ".join(parts)

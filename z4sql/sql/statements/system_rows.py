@@ -14,7 +14,8 @@ import pyarrow as pa
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.charsets import CHARACTER_SETS, COLLATIONS
 from z4sql.sql.catalog.system_variables import VARIABLES
-from z4sql.sql.catalog.z4_tables import DATABASE, KEYS, VIEW_DEFINER, VIEWS
+from z4sql.sql.catalog.views import VIEW_DEFINER, View
+from z4sql.sql.catalog.z4_tables import DATABASE, KEYS
 from z4sql.sql.parser.tokens import ALL_KEYWORDS, RESERVED_KEYWORDS
 from z4sql.sql.statements.process_list import ConnectionInfo, ProcessList
 from z4sql.sql.statements.session import SSL_CIPHER, SSL_VERSION, Session
@@ -139,7 +140,7 @@ def _column_row(table: TableDefinition, column: ColumnDefinition, position: int)
         *("def", table.database, table.name, column.name, position, None),
         *("YES" if column.nullable else "NO", data_type, characters, octets, digits, scale, fraction),
         *(None if collation is None else collation.partition("_")[0], collation, column.column_type),
-        *(column.key, "", "select", column.comment, "", None),
+        *(column.key, "INVISIBLE" if column in table.computed else "", "select", column.comment, "", None),
     )
 
 
@@ -173,10 +174,11 @@ def _plugins(_: Z4Catalog) -> Iterator[Row]:
         yield name, "1.0", "ACTIVE", "AUTHENTICATION", "2.1", None, None, "z4", "", "GPL", "FORCE"
 
 
-def _views(_: Z4Catalog) -> Iterator[Row]:
-    for name, view in sorted(VIEWS.items()):
-        named = ("def", DATABASE, name, view.select, "NONE", "NO", VIEW_DEFINER.replace("`", ""), "INVOKER")
-        yield *named, "utf8mb4", Collation.AI_CI.value
+def _views(catalog: Z4Catalog) -> Iterator[Row]:
+    for view in catalog.tables(DATABASE):
+        if isinstance(view, View):
+            named = ("def", DATABASE, view.name, view.select, "NONE", "NO", VIEW_DEFINER.replace("`", ""))
+            yield *named, "INVOKER", "utf8mb4", Collation.AI_CI.value
 
 
 def _processlist(view: ServerState) -> Iterator[Row]:
@@ -226,7 +228,7 @@ _FIXED: dict[tuple[str, str], Callable[[Z4Catalog], Iterable[Row]]] = {
     ("information_schema", "columns"): lambda catalog: (
         _column_row(table, column, position)
         for table in _all_tables(catalog)
-        for position, column in enumerate(table.columns, 1)
+        for position, column in enumerate((*table.columns, *table.computed), 1)
     ),
     ("information_schema", "engines"): lambda _: [
         ("InnoDB", "DEFAULT", "z4 task store (read-only)", "NO", "NO", "NO")
@@ -243,7 +245,7 @@ _FIXED: dict[tuple[str, str], Callable[[Z4Catalog], Iterable[Row]]] = {
     ("information_schema", "columns_extensions"): lambda catalog: (
         ("def", table.database, table.name, column.name)
         for table in _all_tables(catalog)
-        for column in table.columns
+        for column in (*table.columns, *table.computed)
     ),
     ("information_schema", "schemata_extensions"): lambda catalog: (
         ("def", database, "") for database in catalog.databases()

@@ -141,7 +141,7 @@ class TableDefinition:
     computed: tuple[ColumnDefinition, ...] = ()
     """The columns whose values are derived from other columns at query time.
 
-    They are omitted from ``SELECT *`` and from the information_schema tables.
+    Like MySQL's invisible columns, they are listed in the catalog but omitted from ``SELECT *``.
     """
 
     def column(self, name: str) -> ColumnDefinition | None:

@@ -1,0 +1,100 @@
+"""Defines the views of the `z4` database, which cover all namespaces and need no bounds.
+
+The binder merges a view into the query, which then reads the view's base table. The planner adds the view's
+bounds to those of the query.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Final
+
+from z4sql.sql.catalog.z4_tables import DATABASE, TASK_FAILURES, TASKS
+from z4sql.sql.values.types import TableDefinition
+from z4sql.tasks.record import STATE_NAMES, State
+
+VIEW_DEFINER: Final = "`z4`@`localhost`"
+NEAREST_ROWS: Final = 2_000
+"""The number of tasks that a view by state returns in order of their distance from now, before the others."""
+_FIRST_COLUMNS: Final = (
+    *("namespace", "id", "task_id", "arguments", "state", "last_error", "error", "deliver_at"),
+)
+_LAST_COLUMNS: Final = ("argument_values", "payload_json", "payload")
+
+
+@dataclass(slots=True, frozen=True, kw_only=True)
+class View(TableDefinition):
+    """A view that selects the rows of ``base`` either by their delivery time or by their state.
+
+    Attributes:
+        window_hours: The maximum distance between ``deliver_at`` and now, or 0 for a view by state.
+        states: The task states that a view by state includes.
+        time: The timestamp column by which a view by state chooses its first `NEAREST_ROWS` tasks.
+        failed: Whether to include only tasks that have had at least one attempt.
+    """
+
+    base: TableDefinition
+    window_hours: int = 0
+    states: tuple[State, ...] = ()
+    time: str = ""
+    failed: bool = False
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names of the task states that the view includes."""
+        return tuple(STATE_NAMES[state] for state in self.states)
+
+    @property
+    def is_indexed(self) -> bool:
+        """Whether the state index normally holds all of the view's tasks."""
+        return self.failed or {State.SCHEDULED, State.DONE}.isdisjoint(self.states)
+
+    @property
+    def select(self) -> str:
+        """The view's defining query, in the format in which MySQL displays view definitions."""
+        table = f"`{DATABASE}`.`{self.base.name}`"
+        columns = ",".join(f"{table}.`{one.name}` AS `{one.name}`" for one in self.columns)
+        if self.window_hours:
+            interval = f"interval {self.window_hours} hour"
+            terms = [
+                "`namespace` like '%'",
+                f"`deliver_at` between (now() - {interval}) and (now() + {interval})",
+            ]
+        else:
+            names = ",".join(map(repr, self.names))
+            terms = [f"`state` in ({names})" if len(self.names) > 1 else f"`state` = {names}"]
+            terms += ["`attempts` > 0"] * self.failed
+        condition = " and ".join(f"({table}.{term})" for term in terms)
+        return f"select {columns} from {table} where {f'({condition})' if terms[1:] else condition}"  # noqa: S608 - shown
+
+
+def _define(name: str, comment: str, base: TableDefinition = TASKS) -> View:
+    """Return a view with the stored and computed columns of ``base``, starting with the most readable."""
+    columns = {column.name: replace(column, key="") for column in (*base.columns, *base.computed)}
+    others = (name for name in columns if name not in _FIRST_COLUMNS + _LAST_COLUMNS)
+    ordered = tuple(columns[name] for name in (*_FIRST_COLUMNS, *others, *_LAST_COLUMNS) if name in columns)
+    return View(DATABASE, name, ordered, view=True, comment=comment, base=base)
+
+
+_FINISHED: Final = (State.DONE, State.DEAD, State.CANCELED, State.EXPIRED)
+STATE_VIEWS: Final = {
+    name: replace(_define(name, comment), states=states, time=time, failed=name == "failing")
+    for name, states, time, comment in (
+        ("due_next", (State.SCHEDULED,), "next_attempt_at", "Tasks that are waiting for their next attempt"),
+        ("running", (State.LEASED,), "last_attempt_at", "Tasks that are leased to consumers"),
+        ("failing", (State.SCHEDULED,), "last_attempt_at", "Failed tasks that will be retried"),
+        ("dead", (State.DEAD,), "finished_at", "Tasks that failed permanently"),
+        ("finished_last", _FINISHED, "finished_at", "Finished tasks, regardless of their outcome"),
+    )
+}
+RECENT_VIEWS: Final = {TASKS.name: "recent_tasks", TASK_FAILURES.name: "recent_failures"}
+"""The names of the views by delivery time, keyed by the name of their base table."""
+
+
+def build_views(recent_hours: int) -> list[View]:
+    """Return all views. Those by delivery time reach ``recent_hours`` into the past and the future."""
+    recent = (
+        _define(RECENT_VIEWS[base.name], f"{rows} that are due within {recent_hours} hours of now", base)
+        for base, rows in ((TASKS, "Tasks"), (TASK_FAILURES, "Failures of the tasks"))
+    )
+    return [*(replace(view, window_hours=recent_hours) for view in recent), *STATE_VIEWS.values()]

@@ -6,6 +6,7 @@ import os
 import socket
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
 _IDLE_TIMEOUT_S = 180.0
@@ -43,8 +44,18 @@ class CpuMeter:
 
 
 def _read_cpu_s(pid: int) -> float:
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    # This is Linux's clock_getcpuclockid. The times in /proc have a resolution of only 10 ms.
+    return time.clock_gettime(~pid << 3 | 2)
+
+
+def read_tree_cpu_s(pid: int) -> dict[int, float]:
+    """Return the CPU seconds of a process and of each of its live descendants, by process ID."""
+    used_s = {}
+    with suppress(OSError):
+        used_s[pid] = _read_cpu_s(pid)
+        for child in list_children(pid):
+            used_s |= read_tree_cpu_s(child)
+    return used_s
 
 
 def read_resident_mib(pid: int) -> float:
@@ -54,8 +65,11 @@ def read_resident_mib(pid: int) -> float:
 
 def list_children(pid: int) -> list[int]:
     """Return the IDs of a process's children."""
-    paths = Path(f"/proc/{pid}/task").glob("*/children")
-    return [int(child) for path in paths for child in path.read_text().split()]
+    children: list[int] = []
+    for path in Path(f"/proc/{pid}/task").glob("*/children"):
+        with suppress(FileNotFoundError, ProcessLookupError):  # The thread has exited.
+            children += map(int, path.read_text().split())
+    return children
 
 
 def connect_when_listening(port: int) -> socket.socket:

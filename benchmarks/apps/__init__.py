@@ -4,7 +4,7 @@
 module named ``on_*`` is the application for one library. It has these functions:
 
 - ``connect()`` returns a function that enqueues one task, whose argument is the current time.
-- ``work(arguments)`` runs a worker with a concurrency of 10 until it receives SIGTERM.
+- ``work(concurrency)`` runs a worker, with the best settings for that concurrency, until it receives SIGTERM.
 
 This module is imported by the producers and workers, which may run an earlier release of z4.
 """
@@ -13,7 +13,9 @@ import os
 import struct
 import time
 
-CONCURRENCY = 10
+HANDLER_S = 0.01
+"""The time for which each handler waits, as it would for a database or another service."""
+RESULT = {"status": "sent", "id": 12345}
 PAYLOAD = "x" * 180
 URL_VARIABLE = "BENCHMARK_URL"
 INSTANCE_VARIABLE = "BENCHMARK_INSTANCE"

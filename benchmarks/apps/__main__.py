@@ -1,6 +1,6 @@
 """Compares typed tasks and Celery on z4 with PgQueuer, Procrastinate, and Celery on RabbitMQ.
 
-Blocking producers enqueue one task at a time, and one worker with a concurrency of 10 runs an empty handler.
+Blocking producers enqueue one task at a time, and one worker runs handlers that take 10 ms.
 All servers of one cluster size run for the whole comparison, and each pass measures one system at a time.
 """
 
@@ -15,24 +15,27 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from benchmarks.apps import servers
-from benchmarks.apps.deployment import Application, Deployment, Sizes
+from benchmarks.apps.deployment import Application, Deployment, Load, Servers
 from benchmarks.cluster import start_cluster
 from benchmarks.releases import CURRENT, Release, add_release_argument
 from benchmarks.report import Report, alternate, print_environment
 
 TYPED = Application("z4", "z4")
-PREFETCHING = Application("z4 with prefetch", "z4", worker_arguments=("--prefetch", "30"))
 CELERY = Application("Celery on z4", "celery")
 PGQUEUER = Application("PgQueuer", "pgqueuer")
 PROCRASTINATE = Application("Procrastinate", "procrastinate")
 RABBITMQ = Application("Celery on RabbitMQ", "celery")
 SYSTEMS = {
     "typed": TYPED,
-    "prefetch": PREFETCHING,
     "celery": CELERY,
     "pgqueuer": PGQUEUER,
     "procrastinate": PROCRASTINATE,
     "rabbitmq": RABBITMQ,
+}
+LOADS = {
+    "light": Load(producers=1, concurrency=10, pause_s=0.02),
+    "medium": Load(producers=8, concurrency=10),
+    "peak": Load(producers=64, concurrency=200),
 }
 _PROGRAMS = {PGQUEUER: "postgres", PROCRASTINATE: "postgres", RABBITMQ: "rabbitmq-server"}
 """The server of each system that does not run on z4."""
@@ -59,7 +62,7 @@ def _use_release(application: Application, release: Release) -> Application:
 
 
 def _list_comparisons(releases: list[Release]) -> list[tuple[str, str]]:
-    pairs = [(TYPED, PGQUEUER), (TYPED, PROCRASTINATE), (PREFETCHING, PGQUEUER), (CELERY, RABBITMQ)]
+    pairs = [(TYPED, PGQUEUER), (TYPED, PROCRASTINATE), (CELERY, RABBITMQ)]
     for release in releases:
         for own, rival in ((TYPED, PGQUEUER), (CELERY, RABBITMQ)):
             pairs += [(own, _use_release(own, release)), (_use_release(own, release), rival)]
@@ -67,31 +70,42 @@ def _list_comparisons(releases: list[Release]) -> list[tuple[str, str]]:
 
 
 @contextmanager
-def _start_servers(kind: str | Release, size: int) -> Iterator[str]:
+def _start_servers(kind: str | Release, size: int) -> Iterator[Servers]:
     if isinstance(kind, Release):
         with start_cluster(release=kind, size=size) as cluster:
-            yield cluster.address
+            yield Servers(cluster.address, [pid for name, pid in cluster.pids.items() if "SQL" not in name])
     else:
-        with (servers.start_postgresql if kind == "postgres" else servers.start_rabbitmq)(size) as url:
-            yield url
+        with (servers.start_postgresql if kind == "postgres" else servers.start_rabbitmq)(size) as running:
+            yield running
 
 
-def _compare(report: Report, applications: list[Application], size: int, sizes: Sizes, passes: int) -> None:
-    load = "One server" if size == 1 else "Three servers"
+@contextmanager
+def _deploy(clusters: dict[Application, Servers], load: Load) -> Iterator[list[Deployment]]:
     with ExitStack() as stack:
-        urls: dict[str | Release, str] = {}
-        deployments = []
-        for application in applications:
-            kind = _PROGRAMS.get(application, application.release)
-            if kind not in urls:
-                urls[kind] = stack.enter_context(_start_servers(kind, size))
-            deployments.append(stack.enter_context(closing(Deployment(application, urls[kind], sizes))))
+        deployments = [stack.enter_context(closing(Deployment(*pair, load))) for pair in clusters.items()]
         for deployment in deployments:
-            deployment.wait_for_producers()
-        for deployment in alternate(deployments, passes):
-            name, figures = deployment.application.name, deployment.measure()
-            report.record(load, name, figures)
-            print(f"{load:<14} {name:<28}", *(f"{value:8.1f}" for value in figures.values()), flush=True)
+            deployment.start_worker()
+        for deployment in deployments:
+            deployment.drain()
+        yield deployments
+
+
+def _compare(report: Report, applications: list[Application], size: int, options: argparse.Namespace) -> None:
+    kinds = {application: _PROGRAMS.get(application, application.release) for application in applications}
+    with ExitStack() as stack:
+        running = {kind: stack.enter_context(_start_servers(kind, size)) for kind in set(kinds.values())}
+        clusters = {application: running[kind] for application, kind in kinds.items()}
+        for load in options.loads:
+            title = f"{'One server' if size == 1 else 'Three servers'}, {load} load"
+            with _deploy(clusters, LOADS[load]) as deployments:
+                for deployment in alternate(deployments, options.passes):
+                    name, figures = deployment.application.name, deployment.measure(options.seconds)
+                    report.record(title, name, figures)
+                    print(
+                        f"{title:<27} {name:<28}",
+                        *(f"{value:8.1f}" for value in figures.values()),
+                        flush=True,
+                    )
 
 
 def main() -> None:
@@ -101,9 +115,8 @@ def main() -> None:
         "--servers", type=int, nargs="+", choices=(1, 3), default=[3, 1], help="cluster sizes (default: both)"
     )
     add("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), help="systems to run (default: all)")
-    add("--tasks", type=int, default=1_000, help="size of the backlog (default: 1000)")
-    add("--seconds", type=float, default=1.5, help="duration of the sustained load (default: 1.5)")
-    add("--producers", type=int, default=8, help="producer processes in the sustained load (default: 8)")
+    add("--loads", nargs="+", choices=LOADS, default=list(LOADS), help="loads to run (default: all)")
+    add("--seconds", type=float, default=2, help="duration of one system's pass (default: 2)")
     add("--passes", type=int, default=3, help="number of passes (default: 3)")
     add("--json", type=Path, metavar="FILE", help="file to which all samples are written")
     add_release_argument(parser)
@@ -116,10 +129,10 @@ def main() -> None:
     packages = (path.name.rsplit("-", 2)[:2] for path in servers.PROGRAMS.parent.glob("conda-meta/*.json"))
     versions = [f"{name} {number}" for name, number in packages if name in ("postgresql", "rabbitmq-server")]
     print(", ".join([*(f"{library} {version(library)}" for library in libraries), *versions]))
-    report, sizes = Report(), Sizes(options.tasks, options.seconds, options.producers)
+    report = Report()
     try:
         for size in options.servers:
-            _compare(report, applications, size, sizes, options.passes)
+            _compare(report, applications, size, options)
     finally:
         report.save(options.json)
     report.print_summary(pairs=_list_comparisons(options.releases))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import select
 import signal
@@ -10,21 +11,23 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import closing, suppress
+from collections import ChainMap
+from contextlib import suppress
 from dataclasses import dataclass
 
 from benchmarks.apps import DESCRIPTOR_VARIABLE, INSTANCE_VARIABLE, START, URL_VARIABLE
 from benchmarks.apps.roles import LATENCY, ORDER, WARM_UP_TASKS
+from benchmarks.processes import read_tree_cpu_s
 from benchmarks.releases import CURRENT, Release
 from benchmarks.report import describe_latencies
 from z4sql.server.config import without_settings
 
 _TIMEOUT_S = 120.0
-_PAUSE_S = 0.015
-"""The mean pause between the tasks whose time to the handler is measured. Each finds an idle worker."""
 _MAX_BACKLOG = 200
 """The number of tasks that may be ordered but not started while the sustained rate is measured."""
-_PERCENTS = (50, 95, 99)
+_SETTLE_S = 0.15
+"""The time in which the last tasks of a pass finish. Their CPU time is part of the pass."""
+_PERCENTS = (50, 95)
 
 
 class ProcessFailed(Exception):
@@ -39,42 +42,48 @@ class Application:
         name: The name under which the results are reported.
         library: The suffix of the ``on_*`` module.
         release: The release of z4 that the producers and the worker import.
-        worker_arguments: Further arguments for the worker's command.
     """
 
     name: str
     library: str
     release: Release = CURRENT
-    worker_arguments: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
-class Sizes:
-    """The sizes of the loads.
+class Servers:
+    """The URL of a running cluster's leader, and the process ID of each server, starting with the leader."""
+
+    url: str
+    pids: list[int]
+
+
+@dataclass(frozen=True)
+class Load:
+    """The traffic of an application.
 
     Attributes:
-        tasks: The size of the backlog. One producer enqueues half of it, and a tenth as many tasks are used
-            for the time to the handler.
-        seconds: The duration of the measurement of the sustained rate.
         producers: The number of producer processes.
+        concurrency: The number of tasks that the worker may run concurrently.
+        pause_s: The mean pause between tasks. With 0, tasks are enqueued as fast as the worker starts them.
     """
 
-    tasks: int
-    seconds: float
     producers: int
+    concurrency: int
+    pause_s: float = 0
 
 
 class _Process:
     """A process group that runs `benchmarks.apps.roles`, and the pipe on which it reports."""
 
-    def __init__(self, application: Application, url: str, report: struct.Struct, *arguments: str) -> None:
+    def __init__(
+        self, application: Application, variables: dict[str, str], report: struct.Struct, *arguments: str
+    ) -> None:
         self._name = f"{application.name}: {arguments[0]}"
         self._report = report
         self._output = tempfile.TemporaryFile()  # noqa: SIM115 - closed by `close`
         self._reports, writing = os.pipe()
         environment = without_settings(os.environ) | application.release.environment
-        environment |= {URL_VARIABLE: url, DESCRIPTOR_VARIABLE: str(writing), "C_FORCE_ROOT": "1"}
-        environment[INSTANCE_VARIABLE] = str(abs(hash(application)))
+        environment |= {**variables, DESCRIPTOR_VARIABLE: str(writing), "C_FORCE_ROOT": "1"}
         self._process = subprocess.Popen(
             [sys.executable, "-m", "benchmarks.apps.roles", application.library, *arguments],
             env=environment,
@@ -86,6 +95,7 @@ class _Process:
             pass_fds=[writing],
             process_group=0,
         )
+        self.pid = self._process.pid
         os.close(writing)
 
     def write(self, data: bytes) -> None:
@@ -114,85 +124,82 @@ class _Process:
 
 
 class Deployment:
-    """The blocking producers of an application, which stay connected between passes."""
+    """The blocking producers and the worker of an application, which stay connected between passes."""
 
-    def __init__(self, application: Application, url: str, sizes: Sizes) -> None:
+    def __init__(self, application: Application, servers: Servers, load: Load) -> None:
         self.application = application
-        self._url = url
-        self._sizes = sizes
-        self._producers = _Process(application, url, LATENCY, "produce", str(sizes.producers))
-        self._backlog = WARM_UP_TASKS * sizes.producers
+        self._servers = servers
+        self._load = load
+        self._variables = {URL_VARIABLE: servers.url, INSTANCE_VARIABLE: str(abs(hash((application, load))))}
+        self._producers = _Process(application, self._variables, LATENCY, "produce", str(load.producers))
+        self._worker: _Process | None = None
+        self._backlog = WARM_UP_TASKS * load.producers
         """The number of tasks that were ordered and have not started."""
-        self._unreported = self._backlog
-        """The number of enqueues whose latency is still to be read."""
+
+    def start_worker(self) -> None:
+        """Wait until the producers have installed the schema and connected, and start the worker."""
+        self._read_latencies_s(self._backlog)
+        self._worker = _Process(self.application, self._variables, START, "work", str(self._load.concurrency))
 
     def close(self) -> None:
         self._producers.close()
+        if self._worker:
+            self._worker.close()
 
-    def wait_for_producers(self) -> list[float]:
-        """Wait until all reported orders are finished, and return the latencies of their enqueues."""
-        latencies_s: list[float] = []
-        while len(latencies_s) < self._unreported:
-            latencies_s += (latency_s for (latency_s,) in self._producers.read())
-        self._unreported = 0
-        return latencies_s
-
-    def measure(self) -> dict[str, float]:
-        """Run all loads once, with a new worker, and return the figures for `Report.record`."""
-        tasks, producers = self._sizes.tasks, self._sizes.producers
-        self.wait_for_producers()
-        self._order(tasks // 2)
-        figures = describe_latencies("Enqueue", self.wait_for_producers(), *_PERCENTS)
-        for _ in range(producers):
-            self._order(tasks // 2 // producers)
-        self.wait_for_producers()
-        arguments = self.application.worker_arguments
-        with closing(_Process(self.application, self._url, START, "work", *arguments)) as worker:
-            backlog_per_second = compute_rate([started_s for _, started_s in self._drain(worker)])
-            sustained_per_second = self._sustain(worker)
-            self._order(tasks // 10, pause_s=_PAUSE_S)
-            delays_s = [started_s - enqueued_s for enqueued_s, started_s in self._drain(worker)]
-        figures |= describe_latencies("To handler", delays_s, *_PERCENTS)
-        return figures | {
-            "Worker, per second": backlog_per_second,
-            "Sustained, per second": sustained_per_second,
-        }
-
-    def _order(self, count: int, *, pause_s: float = 0, is_reported: bool = True) -> None:
-        self._producers.write(ORDER.pack(count, pause_s, is_reported))
-        self._backlog += count
-        self._unreported += count * is_reported
-
-    def _read_starts(self, worker: _Process) -> list[tuple[float, ...]]:
-        starts = worker.read()
-        self._backlog -= len(starts)
-        return starts
-
-    def _drain(self, worker: _Process) -> list[tuple[float, ...]]:
+    def drain(self) -> list[tuple[float, ...]]:
         """Wait until all ordered tasks have started, and return their reports."""
         starts = []
         while self._backlog > 0:
-            starts += self._read_starts(worker)
+            starts += self._read_starts()
         assert self._backlog == 0 and len(dict(starts)) == len(starts), "a task ran twice"
         return starts
 
-    def _sustain(self, worker: _Process) -> float:
-        """Return the rate of tasks that are enqueued singly and run, while the backlog is bounded.
+    def measure(self, duration_s: float) -> dict[str, float]:
+        """Run the load for about `duration_s`, and return the figures for `Report.record`."""
+        self.drain()
+        before_s = self._read_cpu_s()
+        count, figures = (self._measure_latency if self._load.pause_s else self._measure_rate)(duration_s)
+        time.sleep(_SETTLE_S)
+        for name, after_s in self._read_cpu_s().items():
+            used_s = sum(total_s - before_s[name].get(pid, 0) for pid, total_s in after_s.items())
+            figures[f"{name} CPU, us"] = used_s / count * 1e6
+        return figures
 
-        Without the bound, the producers would take the CPU from the worker, and build a backlog.
+    def _read_cpu_s(self) -> dict[str, dict[int, float]]:
+        assert self._worker is not None
+        trees = [read_tree_cpu_s(pid) for pid in (*self._servers.pids, self._producers.pid, self._worker.pid)]
+        return {"Leader": trees[0], "Worker": trees[-1], "Total": dict(ChainMap(*trees))}
+
+    def _measure_latency(self, duration_s: float) -> tuple[int, dict[str, float]]:
+        count = math.ceil(duration_s / self._load.pause_s)
+        self._producers.write(ORDER.pack(count, self._load.pause_s, True))
+        self._backlog += count
+        delays_s = [started_s - enqueued_s for enqueued_s, started_s in self.drain()]
+        figures = describe_latencies("Enqueue", self._read_latencies_s(count), *_PERCENTS)
+        return count, figures | describe_latencies("To handler", delays_s, *_PERCENTS)
+
+    def _measure_rate(self, duration_s: float) -> tuple[int, dict[str, float]]:
+        """Measure the rate of tasks that are enqueued singly and run, while the backlog is bounded.
+
+        Without the bound, the producers would take the CPU from the worker, and build a backlog. The time
+        includes filling and draining the backlog, because a fixed window would cut through large batches.
         """
-        seconds = self._sizes.seconds
-        from_s = time.monotonic() + seconds / 4
-        starts = []
-        while time.monotonic() < from_s + seconds:
-            while self._backlog < min(_MAX_BACKLOG, self._sizes.tasks):
-                self._order(1, is_reported=False)
-            starts += self._read_starts(worker)
-        starts += self._drain(worker)
-        return sum(from_s <= started_s < from_s + seconds for _, started_s in starts) / seconds
+        from_s, count = time.monotonic(), 0
+        while not count or time.monotonic() < from_s + duration_s:
+            self._producers.write(ORDER.pack(1, 0, False) * (_MAX_BACKLOG - self._backlog))
+            self._backlog = _MAX_BACKLOG
+            count += len(self._read_starts())
+        count += len(self.drain())
+        return count, {"Tasks per second": count / (time.monotonic() - from_s)}
 
+    def _read_latencies_s(self, count: int) -> list[float]:
+        latencies_s: list[float] = []
+        while len(latencies_s) < count:
+            latencies_s += (latency_s for (latency_s,) in self._producers.read())
+        return latencies_s
 
-def compute_rate(starts_s: list[float]) -> float:
-    """Return the starts per second, without the first tenth, during which the worker warms up."""
-    steady_s = sorted(starts_s)[len(starts_s) // 10 :]
-    return (len(steady_s) - 1) / (steady_s[-1] - steady_s[0])
+    def _read_starts(self) -> list[tuple[float, ...]]:
+        assert self._worker is not None
+        starts = self._worker.read()
+        self._backlog -= len(starts)
+        return starts

@@ -1,15 +1,19 @@
 """The application on Celery with the prefork pool. Only the settings of the broker differ between systems."""
 
 import os
+import time
 from collections.abc import Callable
 
 from celery import Celery
 
-from benchmarks.apps import CONCURRENCY, PAYLOAD, URL_VARIABLE, report_start
+from benchmarks.apps import HANDLER_S, INSTANCE_VARIABLE, PAYLOAD, RESULT, URL_VARIABLE, report_start
 
 _URL = os.environ[URL_VARIABLE]
+_MAX_PROCESSES = 16
+"""Enough for 1,600 tasks per second. A higher concurrency only increases the prefetch."""
 
 app = Celery("benchmark")
+app.conf.task_default_queue = f"benchmark{os.environ[INSTANCE_VARIABLE]}"
 # RabbitMQ 4 deprecates the transient queues that remote control uses.
 app.conf.update(task_acks_late=True, task_ignore_result=True, worker_enable_remote_control=False)
 if _URL.startswith("amqp://"):
@@ -22,14 +26,18 @@ else:
 
 
 @app.task(name="job")
-def job(enqueued_s: float, payload: str) -> None:
+def job(enqueued_s: float, payload: str) -> object:
     report_start(enqueued_s)
+    time.sleep(HANDLER_S)
+    return RESULT
 
 
 def connect() -> Callable[[float], object]:
     return lambda now_s: job.delay(now_s, PAYLOAD)
 
 
-def work(arguments: list[str]) -> None:
+def work(concurrency: int) -> None:
+    processes = min(concurrency, _MAX_PROCESSES)
+    app.conf.worker_prefetch_multiplier = max(4, concurrency // processes)
     alone = ["--without-mingle", "--without-gossip", "--without-heartbeat"]
-    app.start(["--quiet", "worker", f"--concurrency={CONCURRENCY}", *alone, *arguments])
+    app.start(["--quiet", "worker", f"--concurrency={processes}", *alone])

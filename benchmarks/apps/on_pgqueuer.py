@@ -12,14 +12,16 @@ from pgqueuer import AsyncpgDriver, Job, PgQueuer, Queries
 from pgqueuer.db import SyncPsycopgDriver
 from pgqueuer.queries import SyncQueries
 
-from benchmarks.apps import CONCURRENCY, PAYLOAD, URL_VARIABLE, report_start
+from benchmarks.apps import HANDLER_S, PAYLOAD, RESULT, URL_VARIABLE, report_start
 
 _URL = os.environ[URL_VARIABLE]
 
 
 def install() -> None:
     async def create_tables() -> None:
-        await Queries(AsyncpgDriver(await asyncpg.connect(_URL))).install()
+        connection = await asyncpg.connect(_URL)
+        if not await connection.fetchval("SELECT to_regclass('pgqueuer')"):
+            await Queries(AsyncpgDriver(connection)).install()
 
     uvloop.run(create_tables())
 
@@ -29,16 +31,17 @@ def connect() -> Callable[[float], object]:
     return lambda now_s: queries.enqueue("job", f"{now_s!r} {PAYLOAD}".encode())
 
 
-def work(_arguments: list[str]) -> None:
+def work(concurrency: int) -> None:
     async def serve() -> None:
         queue = PgQueuer.from_asyncpg_connection(await asyncpg.connect(_URL))
 
         @queue.entrypoint("job")
-        async def job(task: Job) -> None:
+        async def job(task: Job) -> object:
             report_start(float(task.payload.split()[0]))
+            return await asyncio.sleep(HANDLER_S, RESULT)
 
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, queue.shutdown.set)
         # This is the largest batch that the library allows for this concurrency.
-        await queue.run(batch_size=CONCURRENCY // 2, max_concurrent_tasks=CONCURRENCY)
+        await queue.run(batch_size=concurrency // 2, max_concurrent_tasks=concurrency)
 
     uvloop.run(serve())

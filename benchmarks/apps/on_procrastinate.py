@@ -1,23 +1,26 @@
-"""The application on Procrastinate, with its default connectors."""
+"""The application on Procrastinate, whose connection pools grow on demand."""
 
+import asyncio
 import os
 from collections.abc import Callable
 
 from procrastinate import App, PsycopgConnector
 
-from benchmarks.apps import CONCURRENCY, PAYLOAD, URL_VARIABLE, report_start
+from benchmarks.apps import HANDLER_S, PAYLOAD, RESULT, URL_VARIABLE, report_start
 
-app = App(connector=PsycopgConnector(conninfo=os.environ[URL_VARIABLE]))
+app = App(connector=PsycopgConnector(conninfo=os.environ[URL_VARIABLE], min_size=1, max_size=10))
 
 
 @app.task(name="job")
-async def job(enqueued_s: float, payload: str) -> None:
+async def job(enqueued_s: float, payload: str) -> object:
     report_start(enqueued_s)
+    return await asyncio.sleep(HANDLER_S, RESULT)
 
 
 def install() -> None:
     with app.open():
-        app.schema_manager.apply_schema()
+        if not app.check_connection():
+            app.schema_manager.apply_schema()
 
 
 def connect() -> Callable[[float], object]:
@@ -25,5 +28,5 @@ def connect() -> Callable[[float], object]:
     return lambda now_s: job.defer(enqueued_s=now_s, payload=PAYLOAD)
 
 
-def work(_arguments: list[str]) -> None:
-    app.run_worker(concurrency=CONCURRENCY)
+def work(concurrency: int) -> None:
+    app.run_worker(concurrency=concurrency)

@@ -1,22 +1,25 @@
-"""The application as a typed task. The worker is ``z4-worker`` with its defaults."""
+"""The application as a typed task. The worker is ``z4-worker``."""
 
+import asyncio
 import os
 from collections.abc import Callable
+from typing import Any
 
-from benchmarks.apps import INSTANCE_VARIABLE, PAYLOAD, URL_VARIABLE, report_start
+from benchmarks.apps import HANDLER_S, INSTANCE_VARIABLE, PAYLOAD, RESULT, URL_VARIABLE, report_start
 from z4sql.app import App, command
 
 app = App(f"benchmark{os.environ[INSTANCE_VARIABLE]}", os.environ[URL_VARIABLE])
 
 
 @app.task
-async def job(enqueued_s: float, payload: str) -> None:
+async def job(enqueued_s: float, payload: str) -> dict[str, Any]:
     report_start(enqueued_s)
+    return await asyncio.sleep(HANDLER_S, RESULT)
 
 
 def connect() -> Callable[[float], object]:
     return lambda now_s: job.enqueue(now_s, PAYLOAD)
 
 
-def work(arguments: list[str]) -> None:
-    command.main([f"{__name__}:app", *arguments])
+def work(concurrency: int) -> None:
+    command.main([f"{__name__}:app", f"--concurrency={concurrency}", "--prefetch=30"])

@@ -1,4 +1,4 @@
-"""The program of the producers and the workers: ``LIBRARY produce COUNT`` or ``LIBRARY work [ARGUMENTS]``."""
+"""The program of the producers and the workers: ``LIBRARY produce COUNT`` or ``LIBRARY work CONCURRENCY``."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ def _produce(library: ModuleType) -> None:
         order = os.read(0, ORDER.size)
 
 
-def main(name: str, role: str, *arguments: str) -> None:
+def main(name: str, role: str, count: str) -> None:
     library = import_module(f"benchmarks.apps.on_{name}")
     if role == "work":
-        library.work(list(arguments))
+        library.work(int(count))
         return
     if hasattr(library, "install"):
         library.install()
-    for _ in range(int(arguments[0])):
+    for _ in range(int(count)):
         if os.fork() == 0:
             _produce(library)
             return

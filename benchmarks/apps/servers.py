@@ -15,6 +15,7 @@ from typing import Any
 
 import psycopg
 
+from benchmarks.apps.deployment import Servers
 from benchmarks.releases import RIVALS
 from z4sql.testing.ports import free_ports
 
@@ -23,8 +24,8 @@ _TIMEOUT_S = 180.0
 
 
 @contextmanager
-def start_postgresql(size: int) -> Iterator[str]:
-    """Run a primary with `size` - 1 standbys, of which any one must sync each commit. Yield its URL."""
+def start_postgresql(size: int) -> Iterator[Servers]:
+    """Run a primary with `size` - 1 standbys, of which any one must sync each commit."""
     ports = free_ports(size)
     url = f"postgresql://postgres@127.0.0.1:{ports[0]}/postgres"
 
@@ -35,7 +36,7 @@ def start_postgresql(size: int) -> Iterator[str]:
         return False
 
     with tempfile.TemporaryDirectory(prefix="z4-bench-") as name, ExitStack() as stack:
-        directory = Path(name)
+        directory, pids = Path(name), []
         options: dict[str, Any] = {"cwd": directory}
         if os.geteuid() == 0:
             # PostgreSQL refuses to run as root.
@@ -47,20 +48,21 @@ def start_postgresql(size: int) -> Iterator[str]:
             else:
                 create = [PROGRAMS / "pg_basebackup", "-d", url, "--write-recovery-conf", "--checkpoint=fast"]
             subprocess.run([*create, "-D", str(number)], check=True, stdout=subprocess.DEVNULL, **options)
-            command = [PROGRAMS / "postgres", "-D", str(number), "-p", str(port), "-k", ""]
+            command = [PROGRAMS / "postgres", "-D", str(number), "-p", str(port), "-k", "", "-N", "200"]
             command += ["-c", "synchronous_standby_names=ANY 1 (*)"] if size > 1 else []
             log = directory / f"{number}.log"
             process = stack.enter_context(_run_server(command, log, signal.SIGQUIT, **options))
+            pids.append(process.pid)
             _wait_until(lambda: has_standbys(number), process, log)  # noqa: B023 - called immediately
-        yield url
+        yield Servers(url, pids)
 
 
 @contextmanager
-def start_rabbitmq(size: int) -> Iterator[str]:
-    """Run a cluster of `size` nodes, and yield the URL of the first. A quorum queue has a member on each."""
+def start_rabbitmq(size: int) -> Iterator[Servers]:
+    """Run a cluster of `size` nodes. A quorum queue has a member on each."""
     mapper_port, *ports = free_ports(1 + 2 * size)
     with tempfile.TemporaryDirectory(prefix="z4-bench-") as name, ExitStack() as stack:
-        directory = Path(name)
+        directory, pids = Path(name), []
         shared = os.environ | {
             "HOME": name,
             "PATH": f"{PROGRAMS}:{os.environ['PATH']}",
@@ -94,9 +96,10 @@ def start_rabbitmq(size: int) -> Iterator[str]:
                 [PROGRAMS / "rabbitmq-server"], log, signal.SIGKILL, env=environment, cwd=name
             )
             process = stack.enter_context(server)
+            pids.append(process.pid)
             _wait_until(lambda: "startup complete" in log.read_text(), process, log)  # noqa: B023
-        yield f"amqp://127.0.0.1:{ports[0]}//"
-        assert all("queue 'celery'" in log.read_text() for log in logs), "the queue was not replicated"
+        yield Servers(f"amqp://127.0.0.1:{ports[0]}//", pids)
+        assert all("queue 'benchmark" in log.read_text() for log in logs), "the queue was not replicated"
 
 
 @contextmanager

@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from benchmarks.apps.deployment import Application, Deployment, ProcessFailed, Sizes
+from benchmarks.apps.deployment import Application, Deployment, Load, ProcessFailed, Servers
 from benchmarks.blocking_load import GrpcCaller, HttpCaller, run_blocking_load
 from benchmarks.cluster import BenchmarkCluster, start_cluster
 from benchmarks.http2 import CallFailed
@@ -17,8 +17,6 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
 pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay]
-
-SIZES = Sizes(tasks=20, seconds=0.1, producers=2)
 
 
 @pytest.fixture(scope="module")
@@ -43,15 +41,19 @@ async def test_blocking_load_counts_only_stored_tasks(
     assert failure.group_contains(CallFailed)
 
 
-def test_application_runs_all_loads(cluster: BenchmarkCluster) -> None:
-    with closing(Deployment(Application("z4", "z4"), cluster.address, SIZES)) as deployment:
-        figures = deployment.measure()
-    assert min(figures["Enqueue p50, ms"], figures["To handler p50, ms"], figures["Worker, per second"]) > 0
+@pytest.mark.parametrize("load", [Load(1, 10, pause_s=0.01), Load(2, 50)], ids=["paced", "saturated"])
+def test_application_reports_the_cpu_time_of_each_role(cluster: BenchmarkCluster, load: Load) -> None:
+    servers = Servers(cluster.address, [cluster.pids["leader"]])
+    with closing(Deployment(Application("z4", "z4"), servers, load)) as deployment:
+        deployment.start_worker()
+        figures = deployment.measure(0.1)
+    assert min(figures.values()) > 0
+    assert figures["Total CPU, us"] > figures["Leader CPU, us"] + figures["Worker CPU, us"]
 
 
 def test_failure_of_a_producer_is_reported_with_its_output() -> None:
     with (
-        closing(Deployment(Application("missing", "missing"), "", SIZES)) as deployment,
+        closing(Deployment(Application("missing", "missing"), Servers("", []), Load(1, 1))) as deployment,
         pytest.raises(ProcessFailed, match="ModuleNotFoundError"),
     ):
-        deployment.measure()
+        deployment.start_worker()

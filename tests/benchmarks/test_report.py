@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.apps.deployment import compute_rate
 from benchmarks.report import Report, alternate, describe_latencies
 
 pytestmark = pytest.mark.fast
@@ -33,8 +32,3 @@ def test_every_second_pass_is_reversed() -> None:
 def test_percentiles_are_in_milliseconds() -> None:
     latencies_s = [number / 1000 for number in reversed(range(100))]
     assert describe_latencies("X", latencies_s, 50, 99) == pytest.approx({"X p50, ms": 50, "X p99, ms": 99})
-
-
-def test_worker_rate_excludes_the_warm_up() -> None:
-    starts_s = [*range(10), *(20 + number / 500 for number in range(90))]
-    assert compute_rate(starts_s[::-1]) == pytest.approx(500)

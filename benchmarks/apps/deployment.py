@@ -115,7 +115,7 @@ class _Process:
     def close(self) -> None:
         self._process.terminate()
         with suppress(subprocess.TimeoutExpired):
-            self._process.wait(_TIMEOUT_S)
+            self._process.wait(1)
         with suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.communicate()

@@ -1,5 +1,5 @@
 # Unlike the slim image, this one has a compiler for the C accelerator.
-FROM python:3.11 AS build
+FROM python:3.14 AS build
 COPY . /source
 # If the wheels/ directory is not empty, install from it, so that the image can be built offline.
 RUN python3 -m venv --without-pip /z4 \
@@ -12,7 +12,7 @@ RUN /z4/bin/z4 --version | grep -x 'task loops: C accelerator'
 # Remove the parts of Arrow that z4 never loads, which make up a seventh of the image.
 RUN cd /z4/lib/python3*/site-packages/pyarrow && rm -r include tests *flight*
 
-FROM python:3.11-slim
+FROM python:3.14-slim
 RUN useradd --system --uid 6355 --home-dir /var/lib/z4 --create-home z4
 COPY --from=build /z4 /z4
 ENV PATH=/z4/bin:$PATH \

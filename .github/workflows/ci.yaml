@@ -21,6 +21,14 @@ jobs:
       matrix:
         # These are the targets of .ci/run, and the test of the container image.
         target: [test, test-system, test-compose]
+        # The oldest supported version, and the version of the container image.
+        python: ["3.11", "3.14"]
+        exclude:
+          - {target: test-compose, python: "3.11"}
+          # mypy checks against 3.11, so it needs the packages of that version.
+          - {target: test, python: "3.14"}
+        include:
+          - {target: test-main, python: "3.14"}
     steps:
       - uses: actions/checkout@v4
         with:
@@ -28,10 +36,10 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: ${{ matrix.python }}
           cache: pip
           cache-dependency-path: constraints.txt
-      - run: make ${{ matrix.target }}
+      - run: make ${{ matrix.target }} PYTHON=python${{ matrix.python }}
 
   docs:
     runs-on: ubuntu-latest
@@ -48,13 +56,3 @@ jobs:
         with:
           name: documentation
           path: build/site
-
-  newest-python:
-    runs-on: ubuntu-latest
-    timeout-minutes: 15
-    steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
-        with:
-          python-version: "3.14"
-      - run: make test-fast PYTHON=python3

@@ -301,6 +301,14 @@ def test_restore_job_restores_the_file_from_the_backup_job(cluster: LocalCluster
     assert (data / "peer").is_dir() and list((data / "db").glob("state-*"))
 
 
+def test_ci_runs_the_system_tests_on_the_python_of_the_docker_image() -> None:
+    (version,) = set(re.findall(r"FROM python:([\d.]+)", (ROOT / "Dockerfile").read_text()))
+    workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yaml").read_text())
+    matrix = workflow["jobs"]["test"]["strategy"]["matrix"]
+    assert version in matrix["python"] and "test-system" in matrix["target"]
+    assert {"target": "test-system", "python": version} not in matrix["exclude"]
+
+
 def test_docker_image_includes_the_extra_for_delta_lake_archives() -> None:
     assert "'/source[delta]'" in (ROOT / "Dockerfile").read_text()
 

@@ -89,7 +89,7 @@ def program(cluster: TestCluster, tmp_path: Path) -> Iterator[Program]:
 
 
 def test_other_functions_run_after_hung_ones_have_used_their_attempts(program: Program) -> None:
-    program.start_command("--concurrency=1")
+    program.start_command("--concurrency=1", "--log-level=debug")
     hung = {name: program.enqueue(name) for name in ("thread", "heedless", "process", "executor")}
     for name, task in hung.items():
         program.wait_for_state(task, "dead")

@@ -97,7 +97,7 @@ def test_child_processes_share_no_connections(
     project: Project, command: tuple[str, ...], namespace: str
 ) -> None:
     customers = [f"customer-{number}" for number in range(24)]
-    with project.run_worker(*command, "--concurrency=4"):
+    with project.run_worker(*command, "--concurrency=4", "--log-level=debug"):
         wait_for(lambda: "worker_started" in project.read_log())
         results = project.run(namespace, *customers[:12], "crash", *customers[12:])
         (project.directory / "check").touch()

@@ -56,7 +56,7 @@ def observe():
     gc.disable()
     logger = logging.getLogger("z4.worker")
     logger.addHandler(Log())
-    logger.setLevel(logging.INFO)
+    logger.setLevel(logging.DEBUG)
     trace.set_tracer_provider(provider := TracerProvider())
     provider.add_span_processor(SimpleSpanProcessor(Spans()))
     sentry_sdk.init(

@@ -309,10 +309,12 @@ async def _fail_interrupted(delivery: Delivery, run: HandlerRun, reason: str) ->
 
 def _log_outcome(delivery: Delivery, outcome: str, started_s: float) -> None:
     """Log the end of an attempt. The error is omitted, because its text may contain the task's arguments."""
-    if log.isEnabledFor(logging.INFO):
+    level = logging.DEBUG if outcome == "done" else logging.INFO
+    if log.isEnabledFor(level):
         task = delivery.task
         function = task.metadata.get("task", "")
-        log.info(
+        log.log(
+            level,
             "task_finished namespace=%s%s task=%s attempt=%d outcome=%s duration_ms=%.0f",
             task.namespace,
             f" function={function}" if function.replace(".", "_").isidentifier() else "",

@@ -57,6 +57,10 @@ class HandlerSpan:
                 self._start(task, context)
 
     def _start(self, task: Task, context: Context) -> None:
+        # Without a provider, a span would only pass on the context that is in the metadata.
+        if not task.metadata and isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):
+            context.run(telemetry.attach, telemetry.Context())
+            return
         creation = telemetry.Context()
         if task.metadata:
             creation = propagate.extract(task.metadata, creation)

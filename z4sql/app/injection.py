@@ -45,7 +45,7 @@ class QueuedCall:
         can_name_all = all(item.kind not in (item.POSITIONAL_ONLY, item.VAR_POSITIONAL) for item in stored)
         if self._injected and can_name_all:
             self._first_keyword = list(signature.parameters).index(self._injected[0])
-        if self._injected or not inspect.isroutine(inspect.unwrap(function)):
+        if self._injected or inspect.unwrap(function) is not inner:
             self.stand_in = update_wrapper(lambda: None, inner)
             vars(self.stand_in)["__signature__"] = signature.replace(parameters=stored)
 

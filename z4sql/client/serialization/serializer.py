@@ -18,6 +18,7 @@ from types import GenericAlias, SimpleNamespace
 from typing import Any, Final, Self, get_args, get_origin, get_type_hints
 
 from z4sql.client.errors import PublicText
+from z4sql.client.hook_checks import read_signature
 from z4sql.client.serialization.annotations import walk
 from z4sql.client.serialization.converters import Converter, describe_error, list_errors, select_converter
 from z4sql.client.serialization.equality import ValueChanged, is_record, to_json
@@ -52,7 +53,7 @@ class Serializer:
             NameError: An annotation names a type that is not defined at run time.
             TypeError: pydantic cannot convert an annotated type.
         """
-        self._signature = inspect.signature(function)
+        self._signature = read_signature(function)
         self._confidential = confidential
         self._converter_class = converter_class or select_converter()
         try:

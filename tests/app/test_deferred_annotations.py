@@ -1,0 +1,25 @@
+"""From Python 3.14 on, an annotation may name a type that only a type checker imports."""
+
+import sys
+from typing import TYPE_CHECKING
+
+import pytest
+
+from z4sql.client.serialization.converters import Converter
+from z4sql.client.serialization.serializer import Serializer
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+pytestmark = [pytest.mark.fast, pytest.mark.skipif(sys.version_info < (3, 14), reason="needs Python 3.14")]
+
+
+def test_deferred_annotation_behaves_like_a_quoted_one() -> None:
+    def deferred(ids: Sequence[int]) -> None: ...
+
+    def quoted(ids: "Sequence[int]") -> None: ...
+
+    for function in (quoted, deferred):
+        assert Serializer(function, (), Converter).encode_arguments(([1],), {}) == b'{"ids":[1]}'
+        with pytest.raises(NameError, match=function.__name__):
+            Serializer(function)

@@ -444,9 +444,8 @@ async def test_peer_is_ready_once_it_has_caught_up_with_leader() -> None:
     host = LaggingHost()
     health = Health(host, SimpleNamespace(draining=tuple), NAMES)  # type: ignore[arg-type]  # see there
     health.mark_started()
-    assert (
-        await health.check_ready() == "joining: this peer is catching up with the leader (applied index: 17)"
-    )
+    reason, _remedy = (await health.check_ready()).split(". ", 1)
+    assert reason == "joining: this peer is catching up with the leader (applied index: 17)"
     host.lacks = False
     assert await health.check_ready() == ""
     host.lacks = True

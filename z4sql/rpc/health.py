@@ -33,6 +33,9 @@ On a slow network, an attempt can take longer than the readiness check that star
 continues, and a later check uses its result.
 """
 _POLL_S: Final = 1.0
+_LOG_INTERVAL_S: Final = 30.0
+_USUAL_S: Final = 5.0
+"""How long a peer may be unready before it logs warnings. Starts and elections usually take less time."""
 _SHARDS_TIMEOUT_S: Final = 60.0
 """How long a new peer's first readiness waits for the built-in shards, in seconds.
 
@@ -61,6 +64,20 @@ class Readiness(StrEnum):
     DRAINING = "draining"
     STOPPING = "stopping"
     REMOVED = "removed"
+
+
+_REMEDIES: Final = {
+    Readiness.STARTING: "Wait. If this lasts, check the peer's disk and CPU",
+    Readiness.JOINING: "If this lasts, check that the peers in Z4_JOIN are running and reach each other's "
+    "peer ports. Without Z4_JOIN, add a new peer with `z4t add-peer`",
+    Readiness.REPAIRING: "Start all other members so that they elect a leader, and check this peer's disk",
+    Readiness.LEADERLESS: "Start a majority of the voters, and check their disks, their credentials and the "
+    "network between them. If a majority is permanently lost, run `z4 recover`",
+    Readiness.DAMAGED: "Start a peer that has an intact state. If there is none, restore a backup",
+    Readiness.DRAINING: "Stop it, or return it to service with `z4t drain NAME --undo`",
+    Readiness.STOPPING: "Use another peer",
+    Readiness.REMOVED: "If it is no longer needed, stop it",
+}
 
 
 class HealthService(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # grpc carries no types
@@ -151,6 +168,9 @@ class Health:
         """The fixed readiness and reason that are reported during startup and shutdown, or None at other
         times.
         """
+        self._ready_at_s = time.monotonic()
+        self._logged: tuple[Readiness, bool] | None = None
+        self._log_due_s = 0.0
         self._caught_up = False
         self._catching_up: asyncio.Task[None] | None = None
         host.on_role_change(self._on_role_change)
@@ -158,19 +178,17 @@ class Health:
     def mark_started(self) -> None:
         """Mark startup as complete, so that readiness now follows the state of the cluster."""
         self._phase = None
+        self._changed.set()
 
     def mark_stopping(self) -> None:
         """Switch to `Readiness.STOPPING` for the rest of the process's life."""
-        self._phase = self.state, _ = Readiness.STOPPING, "this peer is finishing its calls in flight"
+        self._phase = Readiness.STOPPING, "this peer is finishing its calls in flight"
+        self._publish(*self._phase)
 
     async def run(self) -> None:
         """Update the readiness every second and after each role change, until cancelled."""
         while True:
-            try:
-                await self.check_ready()
-            except Exception as error:
-                # A snapshot may be replacing the registry. No error may stop this loop.
-                _log.debug("readiness_check_failed", reason=f"{type(error).__name__}: {error}")
+            await self.check_ready()
             with suppress(TimeoutError):
                 async with asyncio.timeout(_POLL_S):
                     await self._changed.wait()
@@ -180,13 +198,43 @@ class Health:
         """Update `state`, and return why this peer is not ready.
 
         Returns:
-            A string of the form ``STATE: REASON``, or an empty string if the peer is ready.
+            A string of the form ``STATE: REASON. REMEDY``, or an empty string if the peer is ready.
         """
-        state, reason = self._phase or await self._check_readiness()
+        try:
+            found = self._phase or await self._check_readiness()
+        except Exception as error:
+            # A snapshot may be replacing the registry, which does not change the readiness.
+            _log.debug("readiness_check_failed", reason=f"{type(error).__name__}: {error}")
+            found = self.state, "this peer cannot read its state"
+        # The peer may have started to stop during the check.
+        state, reason = self._phase or found
+        self._publish(state, reason)
+        return "" if state is Readiness.READY else f"{state}: {reason}. {_REMEDIES[state]}"
+
+    def _publish(self, state: Readiness, reason: str) -> None:
+        """Set `state`. Log each change, and repeat the message for as long as the peer is not ready."""
+        now_s = time.monotonic()
+        if Readiness.READY in (state, self.state):
+            self._ready_at_s = now_s
         if state is not self.state:
             self.state = state
             self.on_change(state)
-        return "" if state is Readiness.READY else f"{state}: {reason}"
+        duration_s = round(now_s - self._ready_at_s)
+        is_lasting = duration_s >= _USUAL_S
+        if state is Readiness.READY:
+            if self._logged is not None:
+                self._logged = None
+                _log.info("peer_ready")
+        elif self._logged != (state, is_lasting) or now_s >= self._log_due_s:
+            self._logged, self._log_due_s = (state, is_lasting), now_s + _LOG_INTERVAL_S
+            log = _log.warning if is_lasting else _log.info
+            log(
+                "peer_not_ready",
+                state=state.value,
+                reason=reason,
+                remedy=_REMEDIES[state],
+                duration_s=duration_s,
+            )
 
     async def _check_readiness(self) -> tuple[Readiness, str]:
         """Return this peer's readiness in its cluster, and the reason if it is not ready.
@@ -206,7 +254,9 @@ class Health:
         if self._host.is_halted():
             return Readiness.DAMAGED, "this peer is waiting for an intact copy of the state from another peer"
         if status.leader_member is None:
-            return Readiness.LEADERLESS, "this peer has no known leader"
+            voters = describe_placement(status.membership).voters
+            quorum = f"an election needs {len(voters) // 2 + 1} of the voters {', '.join(sorted(voters))}"
+            return Readiness.LEADERLESS, f"this peer has no known leader{f', and {quorum}' if voters else ''}"
         name = self._host.config.name
         # A draining leader stays ready until another peer has taken over.
         if status.leader_member.name != name and name in self._registry.draining():

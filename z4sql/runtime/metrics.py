@@ -97,6 +97,11 @@ class Metrics:
 
     def __init__(self) -> None:
         self._is_leader = Gauge("z4_is_leader", "1 if this peer is the leader")
+        self._peer_state = Gauge(
+            "z4_peer_state",
+            "1 for the state that /readyz reports with its cause and remedy, else 0",
+            ["state"],
+        )
         self._term = Gauge("z4_raft_term", "current Raft term")
         self._commit = Gauge("z4_raft_commit_index", "index of the last entry known to be committed")
         self._applied = Gauge("z4_raft_applied_index", "index of the last applied entry")
@@ -365,6 +370,10 @@ class Metrics:
         """Record the state's size on disk and the number of failed flushes and compactions."""
         self._background_errors.set(errors)
         self._state_bytes.set(state_bytes)
+
+    def record_peer_state(self, current: str, states: Sequence[str]) -> None:
+        for state in states:
+            self._peer_state.labels(state).set(state == current)
 
     def record_disk_space(self, directory: str, free_bytes: int, reserve_bytes: int) -> None:
         """Record the free disk space and the configured reserve for one of the peer's data directories.

@@ -75,6 +75,7 @@ class Peer:
         )
         self._service_listener: Listener | None = None
         self._metrics_listener: Listener | None = None
+        self._health_task: asyncio.Task[None] | None = None
         self._background_tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
@@ -97,10 +98,10 @@ class Peer:
             self._metrics_listener = self._bind_metrics_port()
         self._subscribe_to_host()
         # Opening the state can take long, so the listeners start first and respond to probes in the meantime.
+        self._health_task = asyncio.create_task(cluster.health.run())
         await self._metrics_listener.start()
         methods.find_rejection = peer_starting
         methods.cluster_id = lambda: self.host.cluster_id
-        self._web.grpc_services.set_serving(False)
         await self._service_listener.start()
         with _using("peer_port", of=CannotListen):
             await self.host.start(settings.bootstrap_cluster)
@@ -152,6 +153,8 @@ class Peer:
         await self.host.stop()
         if self._metrics_listener is not None:
             await self._metrics_listener.stop(0)
+        if self._health_task is not None:
+            self._health_task.cancel()
         await cluster.leadership.close()
         _log.info("peer_stopped", peer=self._settings.peer_id)
 
@@ -223,7 +226,6 @@ class Peer:
         }
         record = HostRecord(addresses, settings.tags, RELEASE)
         jobs = (
-            cluster.health.run(),
             self._clock_watch.run(),
             Registration(own, cluster.state, cluster.forwarding, self._services.admin).run(),
             cluster.upgrade.run(),

@@ -278,7 +278,13 @@ def build_web(
     methods, bodies = services.methods, BodyReader()
     grpc, grpc_services = GrpcApp(admit=make_admission_check(methods)), Services(methods)
     grpc_services.add_to(grpc)
-    cluster.health.on_change = lambda state: grpc_services.set_serving(state is Readiness.READY)
+
+    def on_readiness(state: Readiness) -> None:
+        grpc_services.set_serving(state is Readiness.READY)
+        cluster.metrics.record_peer_state(state, list(Readiness))
+
+    cluster.health.on_change = on_readiness
+    on_readiness(cluster.health.state)
     queries = SqlQueries(cluster.sql.options.json_socket if settings.sql_enabled else None, guard, bodies)
     history = ClusterHistory(cluster, services.admin, guard)
     overview = Overview(cluster, services.live, queries, history, guard)

@@ -117,9 +117,9 @@ class Request:
             case "http.response.start":
                 self._started = True
                 self._with_trailers = event.get("trailers", False)
-                connection.engine.respond(
-                    stream_id, ((b":status", b"%d" % event["status"]), *event.get("headers", ()))
-                )
+                # HTTP/2 forbids this header (RFC 9113 §8.2.2).
+                headers = (field for field in event.get("headers", ()) if field[0] != b"connection")
+                connection.engine.respond(stream_id, ((b":status", b"%d" % event["status"]), *headers))
             case "http.response.body":
                 data = b"" if self._without_body else event.get("body", b"")
                 ends = not (event.get("more_body", False) or self._with_trailers)

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.client.breaking_proxy import BreakingProxy
+from tests.client.typescript_package import install_package
 from tests.system.releases import LAST, run_source, source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
@@ -23,7 +24,6 @@ from z4sql.testing import TestCluster
 pytestmark = pytest.mark.system
 
 ROOT = Path(__file__).resolve().parents[2]
-TYPESCRIPT = ROOT / "clients" / "typescript"
 
 
 def wait_for_outcome(client: Client, namespace: str, task_id: str) -> str:
@@ -36,19 +36,8 @@ def wait_for_outcome(client: Client, namespace: str, task_id: str) -> str:
 
 @pytest.fixture(scope="module")
 def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Pack the TypeScript package, install it in a temporary directory, and return that directory."""
-    compiler = TYPESCRIPT / "node_modules" / ".bin" / "tsc"
-    # An interrupted download can leave an incomplete compiler.
-    if not compiler.exists() or subprocess.run([compiler, "--version"], capture_output=True).returncode:
-        pytest.skip("node, or the compiler in clients/typescript/node_modules, is not installed")
     directory = tmp_path_factory.mktemp("typescript")
-    pack = ["npm", "pack", "--silent", "--pack-destination", str(directory)]
-    name = subprocess.run(pack, cwd=TYPESCRIPT, check=True, capture_output=True, text=True).stdout.split()[-1]
-    installed = directory / "node_modules" / "z4-worker"
-    installed.mkdir(parents=True)
-    subprocess.run(
-        ["tar", "-xzf", str(directory / name), "--strip-components=1", "-C", str(installed)], check=True
-    )
+    install_package(directory)
     shutil.copy(Path(__file__).with_name("typescript_worker.mjs"), directory)
     return directory
 

@@ -401,7 +401,10 @@ class AsyncClient:
             try:
                 task = await self._connection.call(Rpc.WAIT_TASK, request, pb.Task, min(usual_s, left_s))
             except Unavailable as error:
-                if usual_s <= left_s or time.monotonic() < deadline_s:
+                is_leaderless, has_time = error.reason == "NO_LEADER", time.monotonic() < deadline_s
+                if is_leaderless and has_time:
+                    continue
+                if not is_leaderless and (usual_s <= left_s or has_time):
                     raise
                 raise WaitTimeout(f"timed out waiting for task {task_id or unique_key}: {error}") from error
             if task.state == "done":

@@ -50,6 +50,8 @@ _OUTCOME_UNKNOWN = (
 _FIRST_ATTEMPT_TIMEOUT_S = 3.0
 _INITIAL_BACKOFF_S = 0.02
 _MAX_BACKOFF_S = 0.5
+_MAX_SKIPPED_PEERS = 4
+"""The number of consecutive unusable peers behind a load balancer after which any response is accepted."""
 
 
 class Retries:
@@ -102,8 +104,10 @@ class Retries:
     def on_failure(self, failure: AttemptFailed) -> None:
         """Record a failed attempt, and raise the call's `Z4Error` if it must not be retried."""
         self._is_uncertain = self._is_uncertain or (self._is_write and failure.may_have_executed)
-        self._attempt_timeout_s *= 2
-        waited_s = min(time.monotonic() - self._attempt_start_s, self._unused_wait_s)
+        elapsed_s = time.monotonic() - self._attempt_start_s
+        if elapsed_s > self._attempt_timeout_s / 2:
+            self._attempt_timeout_s *= 2
+        waited_s = min(elapsed_s, self._unused_wait_s)
         self._unused_wait_s -= waited_s
         self._deadline_s += waited_s
         self._error = failure.to_error()
@@ -174,6 +178,13 @@ class BulkCall:
         return error
 
 
+def _parse(address: str, response: type[R], data: bytes) -> R:
+    try:
+        return response.FromString(data)
+    except DecodeError as error:
+        raise AttemptFailed(Code.UNAVAILABLE, f"{address}: {error}") from None
+
+
 class ClusterConnection(ABC):
     """Sends calls to the leader, or to another peer if necessary, through a `Transport`.
 
@@ -187,7 +198,8 @@ class ClusterConnection(ABC):
         self._transport = transport
         self._discovery = Discovery(endpoints)
         self._versions: dict[str, int] = {}
-        """The newest cluster version that the peer at each address supports."""
+        """The newest cluster version that every peer at each address supports."""
+        self._skipped_peers = 0
         self._is_closed = False
 
     @property
@@ -242,7 +254,7 @@ class ClusterConnection(ABC):
         """Send a unary call, and retry it with the same bytes until a peer responds or the timeout expires.
 
         The request must be safe to send twice, unless its RPC is declared as unsafe. The first attempt times
-        out after 3 seconds, and that limit doubles with each retry.
+        out after 3 seconds, and that limit doubles after each slow attempt.
 
         Args:
             path: The gRPC method path.
@@ -303,10 +315,8 @@ class ClusterConnection(ABC):
         """Raise the call's error if the peer at `address` would ignore an option of `request`."""
         if find_upgrade_error(path, request, self._versions.get(address, 0)):
             # The peer may have been upgraded since the last probe.
-            try:
-                await self._identify(address, retries.start_attempt())
-            except AttemptFailed as failure:
-                raise AttemptFailed(failure.code, failure.message, was_sent=False) from None
+            if isinstance(outcome := await self._probe_peer(address, retries.start_attempt()), AttemptFailed):
+                raise AttemptFailed(outcome.code, outcome.message, was_sent=False)
             if error := find_upgrade_error(path, request, self._versions[address]):
                 raise retries.error(error)
 
@@ -317,7 +327,7 @@ class ClusterConnection(ABC):
         timeout_s = max(0.0, deadline_s - time.monotonic())
         if (reason := current_reason.get()) and DECLARATIONS[path].audit:
             metadata = (*(metadata or ()), (REASON_HEADER, quote(reason)))
-        return await self._exchange(address, path, data, response, timeout_s, metadata=metadata)
+        return _parse(address, response, await self._transport.send(address, path, data, metadata, timeout_s))
 
     async def _read_metadata(self, address: str, cluster_id: str, timeout_s: float) -> Metadata | None:
         """Return the headers for a call to `address`, without reading a token file on an event loop."""
@@ -328,28 +338,44 @@ class ClusterConnection(ABC):
         except TimeoutError as error:
             raise AttemptFailed(Code.UNAVAILABLE, str(error), was_sent=False) from None
 
-    async def _exchange(
-        self,
-        address: str,
-        path: str,
-        data: bytes,
-        response: type[R],
-        timeout_s: float,
-        *,
-        metadata: Metadata | None = None,
-    ) -> R:
-        try:
-            return response.FromString(await self._transport.send(address, path, data, metadata, timeout_s))
-        except DecodeError as error:
-            raise AttemptFailed(Code.UNAVAILABLE, f"{address}: {error}") from None
-
-    async def _identify(self, address: str, timeout_s: float) -> pb.ClusterId:
-        identity = await self._exchange(address, Rpc.GET_CLUSTER_ID, b"", pb.ClusterId, timeout_s)
-        self._versions[address] = identity.max_cluster_version
-        return identity
+    async def _request_identity(self, address: str, timeout_s: float) -> bytes:
+        return await self._transport.send(address, Rpc.GET_CLUSTER_ID, b"", None, timeout_s)
 
     async def probe(self, address: str, timeout_s: float) -> ProbeResult | AttemptFailed:
         """Return the cluster ID and the cluster information that the peer at `address` reports.
+
+        If the client's only endpoint may be a load balancer, the probe reconnects a few times to find a peer
+        that has a leader.
+        """
+        discovery, deadline_s = self.discovery, time.monotonic() + timeout_s
+        while True:
+            outcome = await self._probe_peer(address, max(0.0, deadline_s - time.monotonic()))
+            if len(discovery.endpoints) > 1 or not discovery.may_be_balanced(address):
+                return outcome
+            is_last = (
+                self._skipped_peers >= _MAX_SKIPPED_PEERS or deadline_s - time.monotonic() < timeout_s / 2
+            )
+            self._skipped_peers += 1
+            if isinstance(outcome, ProbeResult):
+                if is_last or await self._has_leader(address, outcome.info, timeout_s / 2):
+                    self._skipped_peers = 0
+                    return outcome
+                self._transport.disconnect(address)
+            elif is_last:
+                return outcome
+
+    async def _has_leader(self, address: str, info: pb.ClusterInfo, timeout_s: float) -> bool:
+        if info.server_id:
+            return bool(info.leader_id)
+        try:
+            # The caller lacks the `read` role, which this call does not need.
+            await self._transport.send(address, Rpc.CHECK_HEALTH, b"", None, timeout_s)
+        except AttemptFailed as failure:
+            return failure.reason != "NO_LEADER"
+        return True
+
+    async def _probe_peer(self, address: str, timeout_s: float) -> ProbeResult | AttemptFailed:
+        """Return the report of the peer to which the current connection to `address` leads.
 
         If the address was advertised by a peer instead of being configured, the token is sent only after the
         address has reported the expected cluster ID. A failure is returned as a copy without its traceback,
@@ -357,20 +383,25 @@ class ClusterConnection(ABC):
         """
         deadline_s, info = time.monotonic() + timeout_s, pb.ClusterInfo()
         try:
-            identity = await self._identify(address, timeout_s)
+            identity = _parse(address, pb.ClusterId, await self._request_identity(address, timeout_s))
         except AttemptFailed as failure:
             return replace(failure)
         if address in self._discovery.endpoints or identity.cluster_id == self.cluster_id != "":
             try:
                 metadata = await self._read_metadata(address, "", max(0.0, deadline_s - time.monotonic()))
                 timeout_s = max(0.0, deadline_s - time.monotonic())
-                info = await self._exchange(
-                    address, Rpc.GET_CLUSTER_INFO, b"", pb.ClusterInfo, timeout_s, metadata=metadata
-                )
+                reply = await self._transport.send(address, Rpc.GET_CLUSTER_INFO, b"", metadata, timeout_s)
+                info = _parse(address, pb.ClusterInfo, reply)
+                if any(one.id == info.server_id and one.service_address == address for one in info.members):
+                    self.discovery.direct.add(address)
             except AttemptFailed as failure:
                 # A caller without the `read` role can still make other calls.
                 if failure.is_retryable:
                     return replace(failure)
+        self._versions[address] = identity.max_cluster_version
+        if info.cluster_version and self.discovery.may_be_balanced(address):
+            # The next connection may lead to a peer that has not been upgraded yet.
+            self._versions[address] = info.cluster_version
         return ProbeResult(
             identity.cluster_id, identity.former_cluster_ids, info, identity.replaced_cluster_ids
         )

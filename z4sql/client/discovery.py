@@ -71,6 +71,8 @@ class Discovery:
         """The address at which a call failed most recently, until it responds to a probe again."""
         self.leader = ""
         """The leader's address, as of the most recent search that chose the leader."""
+        self.direct: set[str] = set()
+        """The addresses at which a peer has responded that advertises the same address."""
         self._advertised: set[str] = set()
         self._verified: set[str] = set()
         """Addresses at which the client's cluster responded to the most recent probe."""
@@ -89,6 +91,10 @@ class Discovery:
     def trusted(self, addresses: Iterable[str]) -> set[str]:
         """Return the `addresses` that the user configured or at which the client's cluster has responded."""
         return {item for item in addresses if item in self.endpoints or item in self._verified}
+
+    def may_be_balanced(self, address: str) -> bool:
+        """Return True if each connection to `address` may lead to a different peer."""
+        return address in self.endpoints and address not in self.direct
 
     def on_probe_failed(self, address: str, failure: AttemptFailed) -> None:
         """Record that a probe of `address` failed.
@@ -297,13 +303,17 @@ class Search:
         address = min(
             pending,
             key=lambda one: (
-                one == discovery.failed,
+                one == discovery.failed and not discovery.may_be_balanced(one),
                 one not in trusted,
+                one == discovery.failed,
                 one not in leaders,
                 one in failures,
             ),
         )
         self._started.add(address)
+        if not (self.results or address in trusted or discovery.direct):
+            # Behind a load balancer, all advertised addresses may be unreachable, so they share one timeout.
+            timeout_s /= len(discovery.addresses)
         return address, min(timeout_s, remaining_s / (len(trusted | {address}) + bool(self.results)))
 
     def update(self, outcomes: Mapping[str, ProbeResult | AttemptFailed]) -> None:

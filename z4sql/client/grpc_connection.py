@@ -18,6 +18,7 @@ from z4sql.client.forks import can_use_grpc, claim_grpc
 from z4sql.client.http_connection import AsyncHttpConnection
 from z4sql.client.transports.base import AttemptFailed
 from z4sql.client.transports.grpc import GrpcTransport
+from z4sql.proto.rpcs import Rpc
 
 _PROBE_TIMEOUT_S: Final = 10.0
 _REFRESH_TIMEOUT_S: Final = 2.0
@@ -99,13 +100,26 @@ class GrpcConnection(ClusterConnection):
         """Search for the leader again and return its address, even if the address in use still works."""
         return await self._find_leader(_REFRESH_TIMEOUT_S)
 
-    async def ping(self, endpoint: str) -> bool:
-        """Return True if the peer at `endpoint` responds. Streams to that peer use the same connection."""
-        try:
-            await self._identify(endpoint, _PROBE_TIMEOUT_S)
-        except AttemptFailed:
-            return False
-        return True
+    async def ping(self, stream: grpc.aio.StreamStreamCall) -> bool:
+        """Return True if the peer of `stream` responds on the same connection."""
+        return await self._transport.ping(stream, Rpc.GET_CLUSTER_ID, _PROBE_TIMEOUT_S)
+
+    def has_moved(self, endpoint: str, stream: grpc.aio.StreamStreamCall) -> bool:
+        """Return True if new calls to `endpoint` may reach another peer than `stream` does."""
+        return self.discovery.may_be_balanced(endpoint) and self._transport.is_retired(stream)
+
+    def on_stream_failed(
+        self, endpoint: str, stream: grpc.aio.StreamStreamCall, failure: AttemptFailed, *, has_response: bool
+    ) -> bool:
+        """Record that `stream` failed, and return True if it may be opened again. See `on_call_failed`."""
+        if failure.is_retryable and not has_response:
+            self._transport.retire(stream)
+        return self.on_call_failed(endpoint, failure, has_response=has_response)
+
+    async def _request_identity(self, address: str, timeout_s: float) -> bytes:
+        if self.discovery.may_be_balanced(address):
+            return await self._transport.race(address, Rpc.GET_CLUSTER_ID, timeout_s)
+        return await super()._request_identity(address, timeout_s)
 
     def stream(self, endpoint: str, path: str, response: type[Message]) -> grpc.aio.StreamStreamCall:
         """Open a bidirectional stream to the address that `leader` returned."""
@@ -138,6 +152,7 @@ class GrpcConnection(ClusterConnection):
         await self._transport.reload_credentials(_REFRESH_TIMEOUT_S)
         search, probes = Search(self.discovery), self._probes
         while not self._is_closed:
+            await self._transport.close_retired()
             for address in search.start_all():
                 if address not in probes:
                     probes[address] = asyncio.create_task(self.probe(address, _PROBE_TIMEOUT_S))

@@ -56,7 +56,7 @@ class _SequentialConnection(ClusterConnection):
     def __init__(self, endpoints: Sequence[str], access: Access, transport: HttpTransport) -> None:
         super().__init__(endpoints, access, transport)
         self._probe_timeout_s = _MIN_PROBE_TIMEOUT_S
-        """The timeout of each probe. It doubles while searches find no peer."""
+        """The timeout of each probe. It grows while searches find no peer."""
 
     async def close(self) -> None:
         """Abort this process's calls and watches in flight, and reject further ones."""
@@ -66,10 +66,9 @@ class _SequentialConnection(ClusterConnection):
     async def leader(self, timeout_s: float) -> str | None:
         """Return the address to send calls to. See `ClusterConnection.leader`."""
         if (address := self.current) is None:
+            longer_s = min(1.5 * self._probe_timeout_s, _MAX_PROBE_TIMEOUT_S)
             address = (await self._search(timeout_s, self._probe_timeout_s)).choice
-            self._probe_timeout_s = (
-                _MIN_PROBE_TIMEOUT_S if address else min(2 * self._probe_timeout_s, _MAX_PROBE_TIMEOUT_S)
-            )
+            self._probe_timeout_s = _MIN_PROBE_TIMEOUT_S if address else longer_s
         return address
 
     async def _search(self, timeout_s: float, probe_timeout_s: float) -> Search:
@@ -199,7 +198,9 @@ class BlockingConnection(_SequentialConnection):
                 headers = dict(self.access.metadata(endpoint, self.cluster_id) or ())
                 headers["last-event-id"] = last_id
                 try:
-                    with self._transport.get(endpoint, path, headers, _WATCH_IDLE_S) as lines:
+                    with self._transport.get(
+                        endpoint, path, headers, retries.start_attempt(), _WATCH_IDLE_S
+                    ) as lines:
                         for event in _read_events(lines):
                             has_response, last_id = True, event.get("id", last_id)
                             if event.get("event", "error") != "error":

@@ -344,7 +344,7 @@ class AsyncKeys:
                 raise self._connection.discovery.timeout_error(self._timeout_s) from None
             except grpc.aio.AioRpcError as error:
                 failure = decode_failure(error)
-                if not self._connection.on_call_failed(endpoint, failure, has_response=has_response):
+                if not self._connection.on_stream_failed(endpoint, call, failure, has_response=has_response):
                     raise failure.to_error() from None
             except asyncio.CancelledError:
                 # gRPC also raises this error if the channel was closed, for example to reload certificates.

@@ -15,6 +15,7 @@ from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import (
     CallError,
     invalid,
+    no_leader,
 )
 from z4sql.rpc.messages import task_message, timestamp_us
 from z4sql.rpc.methods import CallHeaders, Context, Methods, reject_pattern, require_open
@@ -34,6 +35,8 @@ from z4sql.tasks.record import FINISHED, STATE_NAMES, State
 from z4sql.times import format_rate, format_timestamp
 
 MAX_PAYLOADS_PER_PAGE: Final = 64
+_LEADERLESS_WAIT_S: Final = 1.0
+"""How long WaitTask waits without a leader. A partitioned peer would never see the task finish."""
 MAX_WAIT_MS: Final = 60_000
 """Maximum duration of a long poll, in milliseconds. Proxies tend to close calls that take longer."""
 RESPONSE_MARGIN_S: Final = 0.25
@@ -52,6 +55,7 @@ class TaskReads:
 
     def __init__(self, context: ServiceContext) -> None:
         self._state = context.state
+        self._host = context.host
         self._clock = context.clock
         self._forwarding = context.forwarding
         self._waiting = 0
@@ -103,6 +107,8 @@ class TaskReads:
                 task = require_open(self._state.reader()).get(found.namespace, found.id, with_payload=False)
                 if task is None or task.state in FINISHED:
                     break
+                if waited_s > _LEADERLESS_WAIT_S and self._host.leader() is None:
+                    raise no_leader()
         finally:
             self._waiting -= 1
         return task_message(await self.find(wanted, context))

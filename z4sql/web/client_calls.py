@@ -21,6 +21,7 @@ from z4sql.web.gateway import PROTOBUF, deadline_exceeded, error_response, get_t
 
 _OK: Final = int(HTTPStatus.OK)
 _CONTENT_TYPE: Final = b"content-type: %s\r\n" % PROTOBUF.encode()
+_SET_BY_SERVER: Final = (b"content-length", b"connection")
 _CHECKED_BY_APPLICATION: Final = frozenset({"origin", "sec-fetch-site", "content-encoding", "expect"})
 
 
@@ -79,5 +80,6 @@ def _respond(request: Http1Request, result: bytes | CallError) -> None:
         request.respond(_OK, _CONTENT_TYPE, result)
         return
     response = error_response(result)
-    fields = [b"%s: %s\r\n" % field for field in response.raw_headers if field[0] != b"content-length"]
+    request.keep_alive &= "connection" not in response.headers
+    fields = [b"%s: %s\r\n" % field for field in response.raw_headers if field[0] not in _SET_BY_SERVER]
     request.respond(response.status_code, b"".join(fields), bytes(response.body))

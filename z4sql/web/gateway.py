@@ -359,6 +359,9 @@ def error_response(
     }
     if status == HTTPStatus.UNAUTHORIZED:
         headers = {"www-authenticate": "Bearer"}
+    elif code in (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED):
+        # A load balancer can then choose another peer. Clients such as `fetch` cannot reconnect on their own.
+        headers = {**(headers or {}), "connection": "close"}
     if error.field:
         content["field"] = error.field
     content["details"] = [_encode_detail(detail) for detail in error.as_message().details]

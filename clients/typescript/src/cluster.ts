@@ -3,8 +3,11 @@
 import { Rejected } from "./errors.js";
 
 const INITIAL_BACKOFF_MS = 50,
-  MAX_BACKOFF_MS = 2_000,
-  PROBE_TIMEOUT_MS = 5_000,
+  MAX_BACKOFF_MS = 500,
+  /** The first timeouts are short, because a load balancer may have chosen a frozen peer. Slow attempts raise them. */
+  PROBE_TIMEOUT_MS = 1_000,
+  CALL_TIMEOUT_MS = 3_000,
+  MAX_TIMEOUT_FACTOR = 5,
   /** How long to wait for the other endpoints after one has reported its cluster. */
   PROBE_GRACE_MS = 1_000,
   /** The error codes of calls that may succeed if they are retried, possibly on another peer. */
@@ -45,39 +48,43 @@ export class Cluster {
   /**
    * Send a call, and retry it until a peer responds, `signal` aborts or `performance.now()` reaches `deadlineMs`.
    *
-   * `request` builds the message for each attempt.
+   * `request` builds the message for each attempt. `waitMs` is how long a peer may hold the request.
    *
    * @throws {Rejected} If the cluster rejects the call permanently.
    */
   async call<Result>(
     method: string,
     request: () => object,
-    { timeoutMs, deadlineMs = Infinity, signal }: { timeoutMs: number; deadlineMs?: number; signal?: AbortSignal },
+    { waitMs = 0, deadlineMs = Infinity, signal }: { waitMs?: number; deadlineMs?: number; signal?: AbortSignal },
   ): Promise<Result> {
+    let factor = 1;
     for (let backoffMs = INITIAL_BACKOFF_MS; ; backoffMs = Math.min(2 * backoffMs, MAX_BACKOFF_MS)) {
+      const startedMs = performance.now(),
+        timeoutMs = waitMs + factor * CALL_TIMEOUT_MS;
       let url: string | undefined;
       try {
-        if (!this.usable.length) await (this.probing ??= this.probe().finally(() => (this.probing = undefined)));
+        if (!this.usable.length) await (this.probing ??= this.probe(factor).finally(() => (this.probing = undefined)));
         signal?.throwIfAborted();
         url = this.usable[0];
         if (url) return await this.callOnce<Result>(url, method, request(), timeoutMs, signal, this.id);
       } catch (error) {
         if (error instanceof Rejected || signal?.aborted || performance.now() + backoffMs >= deadlineMs) throw error;
         this.usable = this.usable.filter((item) => item !== url);
+        if (performance.now() - startedMs > PROBE_TIMEOUT_MS / 2) factor = Math.min(1.5 * factor, MAX_TIMEOUT_FACTOR);
       }
       await sleep(backoffMs, signal);
     }
   }
 
   /** Find the endpoints that belong to the worker's cluster. Throws `Rejected` if they belong to several. */
-  private async probe(): Promise<void> {
+  private async probe(timeoutFactor: number): Promise<void> {
     const found = new Map<string, Identity>(),
       finished = new AbortController();
     let grace: ReturnType<typeof setTimeout> | undefined,
       failure: unknown = new Error(`no response from ${this.urls.join(", ")}`);
     const probeOne = async (url: string) => {
       try {
-        found.set(url, await this.identify(url, finished.signal));
+        found.set(url, await this.identify(url, timeoutFactor * PROBE_TIMEOUT_MS, finished.signal));
         grace ??= setTimeout(() => finished.abort(), PROBE_GRACE_MS);
       } catch (error) {
         failure = error;
@@ -106,9 +113,11 @@ export class Cluster {
     this.id = clusterId;
   }
 
-  private async identify(url: string, signal: AbortSignal): Promise<Identity> {
+  private async identify(url: string, timeoutMs: number, signal: AbortSignal): Promise<Identity> {
     try {
-      return await this.callOnce<Identity>(url, "Admin/GetClusterId", {}, PROBE_TIMEOUT_MS, signal, "");
+      // A peer without a leader fails this check and closes the connection, so a load balancer can choose again.
+      if (this.urls.length === 1) await this.callOnce(url, "Admin/CheckHealth", {}, timeoutMs, signal, "");
+      return await this.callOnce<Identity>(url, "Admin/GetClusterId", {}, timeoutMs, signal, "");
     } catch (error) {
       // The call itself then reports why the endpoint rejects this worker.
       if (error instanceof Rejected) return {};
@@ -126,7 +135,7 @@ export class Cluster {
   ): Promise<Result> {
     const controller = new AbortController(),
       end = () => controller.abort(),
-      timer = setTimeout(end, timeoutMs);
+      timer = setTimeout(() => controller.abort(new Error(`no response from ${url}`)), timeoutMs);
     signal?.addEventListener("abort", end);
     try {
       const token = typeof this.token === "string" ? this.token : await this.token();
@@ -148,6 +157,8 @@ export class Cluster {
     } finally {
       clearTimeout(timer);
       signal?.removeEventListener("abort", end);
+      // `fetch` frees a connection only in the next loop iteration, and the next call should use the probed one.
+      if (!clusterId) await sleep(1);
     }
   }
 }

@@ -2,9 +2,8 @@
 
 import type { Cluster } from "./cluster.js";
 
-const SETTLE_TIMEOUT_MS = 10_000,
-  /** How long a call is retried. If it still fails, the lease expires and the task is redelivered. */
-  RETRY_TIMEOUT_MS = 60_000,
+/** How long a call is retried. If it still fails, the lease expires and the task is redelivered. */
+const RETRY_TIMEOUT_MS = 60_000,
   MAX_CHANGES_PER_CALL = 1_000,
   /** The total length of results at which a call ends. */
   RESULT_CHARACTERS_PER_CALL = 1 << 20;
@@ -83,7 +82,6 @@ export class Leases {
       };
       try {
         const { settled } = await this.cluster.call<{ settled: Settlement[] }>("Queue/Settle", request, {
-          timeoutMs: SETTLE_TIMEOUT_MS,
           deadlineMs: performance.now() + RETRY_TIMEOUT_MS,
         });
         const settlements = new Map(settled.map((item) => [item.leaseToken, item]));

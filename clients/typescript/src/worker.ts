@@ -11,8 +11,6 @@ import { MAX_RESULT_BYTES, toBase64, decodeTask } from "./task.js";
 import type { Result, Task, TaskMessage } from "./task.js";
 
 const LONG_POLL_MS = 10_000,
-  /** How long after a long poll should have returned the worker tries another peer, in case the machine is down. */
-  RESPONSE_GRACE_MS = 5_000,
   CONNECT_TIMEOUT_MS = 10_000,
   MAX_CONCURRENCY = 1_000,
   MAX_ERROR_CHARACTERS = 2_000,
@@ -218,6 +216,7 @@ class HandlerRunner {
   }
 
   private async lease(maxTasks: number, signal?: AbortSignal): Promise<Delivery[]> {
+    const waitMs = maxTasks ? LONG_POLL_MS : 0;
     let clusterId = "";
     const request = () => {
       const { timeoutMs, processId } = this.options;
@@ -230,14 +229,14 @@ class HandlerRunner {
         maxTasks,
         timeoutMs,
         processId,
-        waitMs: maxTasks ? LONG_POLL_MS : 0,
+        waitMs,
         session: this.session,
         sessionCall: ++this.calls,
         ...(held.length && { held: held.map((item) => item.leaseToken) }),
       };
     };
     const { deliveries, revoked = [] } = await this.cluster.call<LeaseResponse>("Queue/Lease", request, {
-      timeoutMs: LONG_POLL_MS + RESPONSE_GRACE_MS,
+      waitMs,
       // After the first successful call, retry indefinitely, so that the worker survives an outage.
       ...(!(signal && this.hasConnected) && { deadlineMs: performance.now() + CONNECT_TIMEOUT_MS }),
       ...(signal && { signal }),

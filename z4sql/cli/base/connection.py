@@ -43,6 +43,8 @@ TIMEOUT_S: Final = 10.0
 RESPONSE_TIMEOUT_S: Final = 3.0
 """Maximum time to wait for the first response from a peer."""
 _PROBE_TIMEOUT_S: Final = 1.0
+_MAX_RECONNECTS: Final = 6
+"""How often a failed search is repeated, because a load balancer may choose another peer."""
 _RETRY_INTERVAL_S: Final = 0.2
 _ELECTION_WAIT_S: Final = 2.0
 """Default time to wait for the election of a new leader, in seconds."""
@@ -190,8 +192,13 @@ def probe_endpoints(options: argparse.Namespace) -> tuple[str, pb.ClusterInfo | 
     connection, sent_at = get_connection(options), datetime.now(UTC)
     discovery, cluster_id = connection.discovery, connection.cluster_id
     timeout_s = RESPONSE_TIMEOUT_S + _PROBE_TIMEOUT_S * (len(discovery.endpoints) - 1)
+    deadline_s = time.monotonic() + (options.timeout_s or timeout_s + RESPONSE_TIMEOUT_S)
     try:
         search = connection.search(min(options.timeout_s or timeout_s, timeout_s), RESPONSE_TIMEOUT_S)
+        for _ in range(_MAX_RECONNECTS):
+            if search.results or not any(map(discovery.may_be_balanced, discovery.endpoints)):
+                break
+            search = connection.search(deadline_s - time.monotonic(), _PROBE_TIMEOUT_S)
     except ClusterMismatch as error:
         raise CommandError(str(error), USAGE) from None
     if discovery.problem or cluster_id not in ("", connection.cluster_id):

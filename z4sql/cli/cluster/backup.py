@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from z4sql.proto import z4_pb2 as pb
 
 
+_HEALTH_TIMEOUTS_S: Final = (1, 1, 1, 1, 2, 2, 2, 4, 4, 8)
+"""The timeouts of the connections with which a backup looks for a healthy peer behind a load balancer."""
 _RETRY_PERIOD_S: Final = 5.0
 """How long to retry if a peer is stopping or is receiving a snapshot. Downloading does not count."""
 
@@ -108,14 +110,12 @@ def _download(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo
     retains only the newest files would replace good backups with stale ones.
     """
     from z4sql.backup.format import BackupInfo, write_backup
-    from z4sql.client.transports.grpc import dial_blocking
     from z4sql.proto import z4_pb2 as pb
 
     peer, cluster = probe_endpoints(options)
-    if cluster is not None and cluster.members and not cluster.leader_address:
-        report(f"{cluster.server_id} has no contact with a leader, so this backup may lack recent writes")
     access = read_access(options)
-    with dial_blocking(peer, access.tls) as channel:
+    channel, has_leader = _dial(options, peer, cluster)
+    with channel:
         call = channel.unary_stream(Rpc.BACKUP)
         parts = (
             pb.BackupPart.FromString(data)
@@ -126,6 +126,8 @@ def _download(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo
             )
         )
         header = next(parts).info
+        if not has_leader:
+            report(f"{header.server_id} has no contact with a leader, so this backup may lack recent writes")
         info = BackupInfo(
             version=header.version,
             cluster_id=header.cluster_id,
@@ -136,6 +138,29 @@ def _download(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo
             former_cluster_ids=list(header.former_cluster_ids),
         )
         return info, write_backup(target, info, _iter_files(parts))
+
+
+def _dial(options: argparse.Namespace, address: str, cluster: pb.ClusterInfo | None) -> tuple[Any, bool]:
+    """Return a gRPC channel to `address`, and whether its peer has a leader.
+
+    Behind a load balancer, the channel may lead to another peer than the one that reported `cluster`.
+    """
+    import grpc
+
+    from z4sql.client.transports.grpc import dial_blocking
+
+    tls = read_access(options).tls
+    if not get_connection(options).discovery.may_be_balanced(address):
+        return dial_blocking(address, tls), cluster is None or bool(cluster.leader_address)
+    for timeout_s in _HEALTH_TIMEOUTS_S:
+        channel = dial_blocking(address, tls)
+        try:
+            channel.unary_unary(Rpc.CHECK_HEALTH)(b"", timeout=timeout_s)
+        except grpc.RpcError:
+            channel.close()
+        else:
+            return channel, True
+    return dial_blocking(address, tls), False
 
 
 def _iter_files(parts: Iterator[pb.BackupPart]) -> Iterator[StateFile]:

@@ -23,7 +23,6 @@ from z4sql.cli.base.connection import (
     describe_unreachable,
     get_connection,
     probe_endpoints,
-    read_access,
     read_endpoints,
     wait_for_leader,
 )
@@ -281,7 +280,7 @@ def _remove_member(options: argparse.Namespace, member_id: str) -> None:
 
 
 def _check(options: argparse.Namespace) -> int:
-    return check(choose_endpoint(options), options.timeout_s or _TIMEOUT_S, read_access(options))
+    return check(choose_endpoint(options), options.timeout_s or _TIMEOUT_S, get_connection(options))
 
 
 def _require_flags(options: argparse.Namespace, *flags: tuple[str, str | None]) -> None:
@@ -369,7 +368,7 @@ class MemberState:
     """
 
 
-def check(target: str, timeout_s: float, access: Access | None = None) -> int:
+def check(target: str, timeout_s: float, connection: BlockingConnection | None = None) -> int:
     """Compare the state hashes of all members of the cluster at `target`, and print them as a table.
 
     The members are polled until all of them report the same applied index.
@@ -380,7 +379,7 @@ def check(target: str, timeout_s: float, access: Access | None = None) -> int:
     """
     from z4sql.client.http_connection import BlockingConnection
 
-    connection = BlockingConnection([target], access or Access())
+    connection = connection or BlockingConnection([target], Access())
     deadline = time.monotonic() + timeout_s
     while True:
         responses = _fetch_all_states(target, deadline, connection)
@@ -507,6 +506,8 @@ def _find_obstacle(connection: BlockingConnection, member: str, address: str, de
         return f"{member} is not a cluster member: {found.info.not_member_reason or 'it has no data'}"
     if found.cluster_id != connection.cluster_id:
         return f"{member}: {address} belongs to cluster {found.cluster_id}, not {connection.cluster_id}"
+    if found.info.server_id not in ("", member):
+        return f"{member}: {address} leads to {found.info.server_id}"
     return ""
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import json
 import re
 import sys
 import time
@@ -16,7 +15,6 @@ from z4sql.cli.base.connection import (
     TIMEOUT_S,
     get_connection,
     order_endpoints,
-    read_access,
 )
 from z4sql.cli.base.errors import DENIED, OK, UNAVAILABLE, CommandError
 from z4sql.cli.base.output import clean, format_count, print_json
@@ -29,7 +27,6 @@ if TYPE_CHECKING:
     from rich.table import Table
     from rich.text import Text
 
-    from z4sql.client.access import Access
 
 _REFRESH_INTERVAL_S: Final = 5.0
 _POLL_INTERVAL_S: Final = 0.5
@@ -61,8 +58,7 @@ def add(commands: Commands) -> None:
 
 
 def _top(options: argparse.Namespace) -> int:
-    access = read_access(options)
-    overview = _wait_for_overview(options, access)
+    overview = _wait_for_overview(options)
     if options.output == "json":
         print_json(overview)
         return OK
@@ -78,14 +74,14 @@ def _top(options: argparse.Namespace) -> int:
         while True:
             time.sleep(_REFRESH_INTERVAL_S)
             try:
-                overview = _fetch_overview(options, access)
+                overview = _fetch_overview(options)
                 page = _render_page(overview)
             except CommandError as problem:
                 page = _render_page(overview, str(problem))
             live.update(page, refresh=True)
 
 
-def _wait_for_overview(options: argparse.Namespace, access: Access) -> Overview:
+def _wait_for_overview(options: argparse.Namespace) -> Overview:
     """Fetch the initial overview, waiting a limited time for it to be complete.
 
     The peer computes the charts in the background, which takes a while just after it starts.
@@ -94,7 +90,7 @@ def _wait_for_overview(options: argparse.Namespace, access: Access) -> Overview:
     while True:
         elapsed_s = time.monotonic() - started_s
         try:
-            overview = _fetch_overview(options, access)
+            overview = _fetch_overview(options)
             timeout_s = TIMEOUT_S if overview["chart_error"] else _READY_TIMEOUT_S
             if overview["is_complete"] or elapsed_s >= (options.timeout_s or timeout_s):
                 return overview
@@ -104,23 +100,18 @@ def _wait_for_overview(options: argparse.Namespace, access: Access) -> Overview:
         time.sleep(_POLL_INTERVAL_S)
 
 
-def _fetch_overview(options: argparse.Namespace, access: Access) -> Overview:
-    """Fetch ``/v1/overview`` from the preferred endpoint.
+def _fetch_overview(options: argparse.Namespace) -> Overview:
+    """Fetch ``/v1/overview`` from the cluster.
 
     Raises:
         CommandError: If no peer returns the overview or access is denied.
     """
-    from z4sql.client.errors import AccessDenied
-    from z4sql.client.transports.base import AttemptFailed
-    from z4sql.client.transports.http import HttpTransport
+    from z4sql.client.errors import AccessDenied, Z4Error
 
-    address = order_endpoints(options)[0]
-    headers = dict(access.metadata(address, get_connection(options).cluster_id) or ())
+    order_endpoints(options)
     try:
-        with HttpTransport(access.tls).get(address, "/v1/overview", headers, RESPONSE_TIMEOUT_S) as reply:
-            body = json.loads(reply.read())
-    except (AttemptFailed, ValueError) as problem:
-        error = problem.to_error() if isinstance(problem, AttemptFailed) else problem
+        body = get_connection(options).get_json("/v1/overview", RESPONSE_TIMEOUT_S)
+    except (Z4Error, ValueError) as error:
         if isinstance(error, AccessDenied):
             raise CommandError(str(error), DENIED) from None
         raise _OverviewNotReady(f"cannot fetch the overview: {error}", UNAVAILABLE) from None

@@ -127,7 +127,9 @@ class ConsumeStream:
             await self._serve(call)
         except grpc.aio.AioRpcError as error:
             failure = decode_failure(error)
-            if not self._connection.on_call_failed(endpoint, failure, has_response=self._has_response):
+            if not self._connection.on_stream_failed(
+                endpoint, call, failure, has_response=self._has_response
+            ):
                 raise failure.to_error() from None
             self.problem = failure.message
             is_broken = failure.reason not in ("LEADERSHIP_MOVED", "STOPPING")
@@ -243,7 +245,7 @@ class ConsumeStream:
     async def _ping(self, current: tuple[str, grpc.aio.StreamStreamCall]) -> None:
         sent_s = lease_clock_s()
         with contextlib.suppress(Z4Error):  # The client was closed, which also ends the stream.
-            if await self._connection.ping(current[0]) and current is self._current and not current[1].done():
+            if await self._connection.ping(current[1]) and current is self._current and not current[1].done():
                 self._leases.session_loss.deadline_s = sent_s + _CONTACT_S
 
     def _is_unresponsive(self, now_s: float) -> bool:
@@ -264,7 +266,7 @@ class ConsumeStream:
             self._current[1].cancel()
 
     async def _leave_former_leader(self) -> None:
-        """Search for the leader, and close the stream if another peer has become the leader.
+        """Search for the leader, and close the stream if calls now go to another peer.
 
         The consumer must check this itself, because an unreachable former leader cannot report the change.
         """
@@ -273,5 +275,6 @@ class ConsumeStream:
             return
         with contextlib.suppress(Z4Error):  # The next search in `run` raises the error again.
             leader = await self._connection.refresh_leader()
-            if current is self._current and leader not in (None, current[0]):
+            has_moved = leader != current[0] or self._connection.has_moved(*current)
+            if current is self._current and leader is not None and has_moved:
                 current[1].cancel()

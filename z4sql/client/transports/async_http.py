@@ -53,11 +53,11 @@ class AsyncHttpTransport(http.HttpTransport):
                 body, reply = await _read_response(active)
             is_reusable = reply is None or not reply.will_close
             if reply is not None and reply.status != HTTPStatus.OK:
-                raise http.decode_failure(reply, body)
+                raise self._on_failure(connection, http.decode_failure(reply, body))
             return body
         except (OSError, HTTPException) as error:
             cause = error if error.args else TimeoutError("timed out")
-            raise http.describe_failure(address, cause, was_sent=connection.was_sent) from None
+            raise self._on_failure(connection, cause) from None
         finally:
             self._release(pool, connection, is_reusable)
 

@@ -23,7 +23,13 @@ class Transport(Protocol):
     async def send(
         self, address: str, path: str, request: bytes, metadata: Metadata | None, timeout_s: float
     ) -> bytes:
-        """Send one request, and return the response within `timeout_s` or raise `AttemptFailed`."""
+        """Send one request, and return the response within `timeout_s` or raise `AttemptFailed`.
+
+        After a retryable failure, the connection is not reused, so that a load balancer can choose again.
+        """
+
+    def disconnect(self, address: str) -> None:
+        """Use a new connection for the next request to `address`. Calls in flight continue."""
 
     def is_connected(self, address: str) -> bool:
         """Return False if the connection to `address` was lost. Another server may now use the port."""

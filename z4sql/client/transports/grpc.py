@@ -7,7 +7,7 @@ import json
 from collections.abc import Callable, Hashable
 from contextlib import suppress
 from typing import Any, TypeVar
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 import grpc
 from google.protobuf.any_pb2 import Any as AnyMessage
@@ -37,8 +37,14 @@ OPTIONS = (
     ("grpc.max_reconnect_backoff_ms", 1_000),
     # Resolve names again quickly, so that a peer is found soon after its address changes.
     ("grpc.dns_min_time_between_resolutions_ms", 1_000),
-    ("grpc.service_config", json.dumps({"methodConfig": []})),
+    # A new channel must be able to reach another peer behind the same load balancer or name.
+    ("grpc.use_local_subchannel_pool", 1),
+    (
+        "grpc.service_config",
+        json.dumps({"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": True}}]}),
+    ),
 )
+_RACE_INTERVAL_S = 1.0
 _DETAILS_KEY = "grpc-status-details-bin"
 """The trailer that is present in errors from a peer, and absent in errors that gRPC generates."""
 _STATUS_DETAILS_FIELD = 3
@@ -54,21 +60,80 @@ class GrpcTransport:
         self._tls_fingerprint = None if tls is None else tls.fingerprint()
         self._pems = None if tls is None else tls.read_files()
         self._channels: dict[str, grpc.aio.Channel] = {}
-        self._streams: WeakSet[grpc.aio.StreamStreamCall] = WeakSet()
+        self._retired: set[grpc.aio.Channel] = set()
+        """The channels that get no new calls, but may have calls in flight."""
+        self._calls: WeakKeyDictionary[grpc.aio.Call, grpc.aio.Channel] = WeakKeyDictionary()
         self._is_closed = False
 
     async def send(
         self, address: str, path: str, request: bytes, metadata: Metadata | None, timeout_s: float
     ) -> bytes:
         """Send one request. See `Transport.send`."""
+        if self._is_closed:
+            raise AttemptFailed(Code.CANCELLED, str(Closed()), was_sent=False)
+        return await self._finish(self._start(self._channel(address), path, request, metadata, timeout_s))
+
+    async def race(self, address: str, path: str, timeout_s: float) -> bytes:
+        """Return the first response to an empty request, which is repeated on a new connection each second.
+
+        Later calls use the fastest connection. This avoids a frozen peer behind a load balancer, and unlike a
+        short timeout, it also works on a slow network.
+        """
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + timeout_s
+        calls: list[grpc.aio.UnaryUnaryCall] = []
+        finished = asyncio.Event()
         try:
-            reply: bytes = await self._channel(address).unary_unary(path)(
-                request, timeout=timeout_s, metadata=metadata
-            )
+            while (winner := next((call for call in calls if call.done()), None)) is None:
+                if self._is_closed:
+                    raise AttemptFailed(Code.CANCELLED, str(Closed()), was_sent=False)
+                channel = self._dial(address) if calls else self._channel(address)
+                if calls:
+                    self._retired.add(channel)
+                calls.append(self._start(channel, path, b"", None, max(0.0, deadline_s - loop.time())))
+                calls[-1].add_done_callback(lambda _: finished.set())
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_RACE_INTERVAL_S):
+                        await finished.wait()
+        finally:
+            for call in calls:
+                call.cancel()
+        if (channel := self._calls.get(winner)) in self._retired:
+            self._retired.remove(channel)
+            self.disconnect(address)
+            self._channels[address] = channel
+        return await self._finish(winner)
+
+    async def ping(self, stream: grpc.aio.StreamStreamCall, path: str, timeout_s: float) -> bool:
+        """Return True if the peer of the open `stream` responds to an empty request on the same channel."""
+        if stream.done():
+            return False
+        try:
+            await self._finish(self._start(self._calls[stream], path, b"", None, timeout_s))
+        except AttemptFailed as failure:
+            # A removed peer rejects calls, but continues to relay its streams.
+            return bool(failure.reason)
+        return True
+
+    def _start(
+        self,
+        channel: grpc.aio.Channel,
+        path: str,
+        request: bytes,
+        metadata: Metadata | None,
+        timeout_s: float,
+    ) -> grpc.aio.UnaryUnaryCall:
+        call = channel.unary_unary(path)(request, timeout=timeout_s, metadata=metadata)
+        self._calls[call] = channel
+        return call
+
+    async def _finish(self, call: grpc.aio.UnaryUnaryCall) -> bytes:
+        try:
+            reply: bytes = await call
         except grpc.aio.AioRpcError as error:
+            if decode_failure(error).is_retryable:
+                self.retire(call)
             raise decode_failure(error) from None
-        except Closed as error:
-            raise AttemptFailed(Code.CANCELLED, str(error), was_sent=False) from None
         except asyncio.CancelledError:
             # gRPC also raises this error if the channel was closed during the call.
             task = asyncio.current_task()
@@ -76,6 +141,28 @@ class GrpcTransport:
                 raise
             raise AttemptFailed(Code.CANCELLED, "the connection was closed") from None
         return reply
+
+    def disconnect(self, address: str) -> None:
+        """Use a new channel for the next request to `address`."""
+        if (channel := self._channels.pop(address, None)) is not None:
+            self._retired.add(channel)
+
+    def retire(self, call: grpc.aio.Call) -> None:
+        """Start no further calls on the channel of `call`."""
+        for address, channel in list(self._channels.items()):
+            if channel is self._calls.get(call):
+                self.disconnect(address)
+
+    def is_retired(self, call: grpc.aio.Call) -> bool:
+        """Return True if new calls no longer use the channel of `call`."""
+        return self._calls.get(call) in self._retired
+
+    async def close_retired(self) -> None:
+        """Close the retired channels that have no call in flight."""
+        unused = self._retired - {channel for call, channel in self._calls.items() if not call.done()}
+        self._retired -= unused
+        for channel in unused:
+            await channel.close()
 
     def is_connected(self, address: str) -> bool:
         """Return True if the channel to `address` is connected. gRPC would reconnect silently."""
@@ -94,10 +181,9 @@ class GrpcTransport:
         self, address: str, path: str, response: type[Message], metadata: Metadata | None
     ) -> grpc.aio.StreamStreamCall:
         """Open a bidirectional stream to `address`. The caller writes serialized requests to it."""
-        call = self._channel(address).stream_stream(path, response_deserializer=response.FromString)(
-            metadata=metadata
-        )
-        self._streams.add(call)
+        channel = self._channel(address)
+        call = channel.stream_stream(path, response_deserializer=response.FromString)(metadata=metadata)
+        self._calls[call] = channel
         return call
 
     async def reload_credentials(self, timeout_s: float) -> None:
@@ -114,7 +200,8 @@ class GrpcTransport:
 
     def detach_channels(self) -> object:
         """Stop using the channels without closing them, and return them."""
-        channels, self._channels, self._streams = self._channels, {}, WeakSet()
+        channels = self._channels, self._retired, self._calls
+        self._channels, self._retired, self._calls = {}, set(), WeakKeyDictionary()
         return channels
 
     async def close(self) -> None:
@@ -124,25 +211,26 @@ class GrpcTransport:
 
     async def _close_channels(self) -> None:
         # Older releases of grpcio leave streams open when their channel is closed.
-        while self._streams:
-            self._streams.pop().cancel()
-        while self._channels:
-            _, channel = self._channels.popitem()
-            await channel.close()
+        for call in list(self._calls):
+            call.cancel()
+        for address in list(self._channels):
+            self.disconnect(address)
+        await self.close_retired()
+        self._calls.clear()
 
     def _channel(self, address: str) -> grpc.aio.Channel:
         if self._is_closed:
             raise Closed
         channel = self._channels.get(address)
         if channel is None:
-            claim_grpc()
-            if self._pems is None:
-                channel = grpc.aio.insecure_channel(address, options=OPTIONS)
-            else:
-                credentials = grpc.ssl_channel_credentials(*self._pems)
-                channel = grpc.aio.secure_channel(address, credentials, options=OPTIONS)
-            self._channels[address] = channel
+            channel = self._channels[address] = self._dial(address)
         return channel
+
+    def _dial(self, address: str) -> grpc.aio.Channel:
+        claim_grpc()
+        if self._pems is None:
+            return grpc.aio.insecure_channel(address, options=OPTIONS)
+        return grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(*self._pems), options=OPTIONS)
 
 
 def dial_blocking(address: str, tls: Tls | None = None) -> grpc.Channel:

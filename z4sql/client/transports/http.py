@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import io
 import json
+import math
 import os
 import re
 import socket
@@ -52,12 +53,14 @@ _HTTP2_SETTINGS: Final = "\x04\0\0\0\0\0"
 class Connection:
     """A connection to one address, which is opened by its first request."""
 
-    __slots__ = ("checked_s", "key", "sock", "was_sent")
+    __slots__ = ("checked_s", "key", "sock", "used_s", "was_sent")
 
     def __init__(self, key: tuple[str, int]) -> None:
         self.key = key
         self.sock: socket.socket | None = None
         self.checked_s = 0.0
+        self.used_s = 0.0
+        """The time at which the connection was last taken from the pool or returned to it."""
         self.was_sent = False
         """True if the server may have received the current request."""
 
@@ -123,9 +126,18 @@ class _Pool:
                 connection.close()
         except LookupError:
             connection = Connection(key)
-        connection.was_sent, connection.checked_s = False, 0.0
+        connection.was_sent, connection.checked_s, connection.used_s = False, 0.0, time.monotonic()
         self.busy.add(connection)
         return connection
+
+    def discard(self, key: tuple[str, int], used_before_s: float) -> None:
+        """Close the idle connections of `key` that were last used before `used_before_s`."""
+        idle = self.idle.get(key, [])
+        for connection in idle.copy():
+            if connection.used_s < used_before_s:
+                with suppress(ValueError):  # Another thread has taken it.
+                    idle.remove(connection)
+                    connection.close()
 
     def close_idle(self) -> None:
         """Close the idle connections.
@@ -178,12 +190,31 @@ class HttpTransport:
                 body = reply.read()
             is_reusable = not reply.will_close
             if reply.status != HTTPStatus.OK:
-                raise decode_failure(reply, body)
+                raise self._on_failure(connection, decode_failure(reply, body))
             return body
         except (OSError, HTTPException) as error:
-            raise describe_failure(address, error, was_sent=connection.was_sent) from None
+            raise self._on_failure(connection, error) from None
         finally:
             self._release(pool, connection, is_reusable)
+
+    def _on_failure(
+        self, connection: Connection, error: AttemptFailed | OSError | HTTPException
+    ) -> AttemptFailed:
+        """Return the failure of a request. If it is retryable, close the connections that may share its peer.
+
+        Connections that have worked since the request started stay open. Behind a load balancer, the pool
+        therefore comes to hold only connections to healthy peers.
+        """
+        if not isinstance(error, AttemptFailed):
+            error = describe_failure(connection.key[0], error, was_sent=connection.was_sent)
+        if error.is_retryable:
+            connection.close()
+            self._pool.discard(connection.key, connection.used_s)
+        return error
+
+    def disconnect(self, address: str) -> None:
+        """Close the idle connections to `address`."""
+        self._pool.discard(_pool_key(address), math.inf)
 
     def is_connected(self, address: str) -> bool:
         """Return False if the server at `address` has closed the most recently used idle connection."""
@@ -217,12 +248,12 @@ class HttpTransport:
 
     @contextmanager
     def get(
-        self, address: str, path: str, headers: Mapping[str, str], timeout_s: float
+        self, address: str, path: str, headers: Mapping[str, str], timeout_s: float, idle_s: float = 0.0
     ) -> Iterator[HTTPResponse]:
         """Send a GET request, and yield the response. Failures raise `AttemptFailed`.
 
-        Connecting, sending and waiting for the response share `timeout_s`. The remainder limits each read of
-        the body.
+        Connecting, sending and waiting for the response share `timeout_s`. Each read of the body is limited
+        by `idle_s`, or else by the remainder.
 
         Yields:
             The response, whose status is 200.
@@ -231,12 +262,14 @@ class HttpTransport:
         data = _format_head("GET", address, path, tuple(headers.items())) + b"\r\n"
         connection = pool.take(address)
         try:
-            with _read_head(self._write(connection, data, deadline_s), b"", deadline_s) as reply:
+            active = self._write(connection, data, deadline_s)
+            with _read_head(active, b"", deadline_s) as reply:
                 if reply.status != HTTPStatus.OK:
                     raise decode_failure(reply, reply.read())
+                active.settimeout(idle_s or _remaining_s(deadline_s))
                 yield reply
         except (OSError, HTTPException) as error:
-            raise describe_failure(address, error, was_sent=connection.was_sent) from None
+            raise self._on_failure(connection, error) from None
         finally:
             self._release(pool, connection, is_reusable=False)
 
@@ -255,7 +288,8 @@ class HttpTransport:
     def _release(self, pool: _Pool, connection: Connection, is_reusable: bool) -> None:
         pool.busy.discard(connection)
         idle = pool.idle.setdefault(connection.key, [])
-        if is_reusable and len(idle) < self.max_idle_connections and not self._is_closed:
+        if is_reusable and connection.sock and len(idle) < self.max_idle_connections and not self._is_closed:
+            connection.used_s = time.monotonic()
             idle.append(connection)
         else:
             connection.close()
@@ -266,6 +300,9 @@ class HttpTransport:
         host, _, port = connection.key[0].rpartition(":")
         host = host.strip("[]")
         candidates = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
+        # A name may resolve to several peers, of which the first may be unusable.
+        families = [candidate[0] for candidate in candidates]
+        candidates = sorted(candidates, key=lambda one: (families.index(one[0]), os.urandom(4)))
         errors: list[OSError] = []
         for index, (family, kind, protocol, _, target) in enumerate(candidates):
             try:

@@ -44,7 +44,7 @@ RESPONSE_TIMEOUT_S: Final = 3.0
 """Maximum time to wait for the first response from a peer."""
 _PROBE_TIMEOUT_S: Final = 1.0
 _MAX_RECONNECTS: Final = 6
-"""How often a failed search is repeated, because a load balancer may choose another peer."""
+"""How often a failed search is repeated, because the only endpoint may be a load balancer."""
 _RETRY_INTERVAL_S: Final = 0.2
 _ELECTION_WAIT_S: Final = 2.0
 """Default time to wait for the election of a new leader, in seconds."""
@@ -196,7 +196,7 @@ def probe_endpoints(options: argparse.Namespace) -> tuple[str, pb.ClusterInfo | 
     try:
         search = connection.search(min(options.timeout_s or timeout_s, timeout_s), RESPONSE_TIMEOUT_S)
         for _ in range(_MAX_RECONNECTS):
-            if search.results or not any(map(discovery.may_be_balanced, discovery.endpoints)):
+            if search.results or len(discovery.endpoints) > 1 or discovery.endpoints[0] in discovery.direct:
                 break
             search = connection.search(deadline_s - time.monotonic(), _PROBE_TIMEOUT_S)
     except ClusterMismatch as error:

@@ -43,6 +43,8 @@ _SCHEDULE: Final = "schedule"
 """The name under which all options of a schedule are recorded, because they are applied together."""
 _OTHER_BOUND: Final = {"min_backoff": "max_backoff", "max_backoff": "min_backoff"}
 """The options that one generation must control together, because those of two generations could conflict."""
+_NO_SPACE: Final = ("STORE_FULL", "QUOTA_EXCEEDED", "DISK_LOW")
+"""The reasons of the errors that must not prevent a worker from starting."""
 _RELEASE_0_3: Final = "0.3.0"
 """The generation under which the options that workers of release 0.3.0 applied are recorded."""
 
@@ -200,8 +202,8 @@ class PolicyReconciler:
     def reconcile(self, *, force: bool = False) -> None:
         """Apply the options that no newer running worker declares, and remove those that no worker declares.
 
-        The call also tells other workers that this one is still running. If the key-value store or a key
-        quota is full, a forced call applies the options without recording that, so that a worker can start.
+        The call also tells other workers that this one is still running. If a disk, a quota or the key-value
+        store is full, a forced call applies as much as it can, and later calls apply and record the rest.
 
         Args:
             force: Whether the worker is starting (default: False). It then applies its options even if they
@@ -214,7 +216,7 @@ class PolicyReconciler:
             self._report()
             self._reconcile(force)
         except Z4Error as error:
-            if not force or error.reason not in ("STORE_FULL", "QUOTA_EXCEEDED"):
+            if not force or error.reason not in _NO_SPACE:
                 raise
             _log.warning("policies_not_recorded error=%s", error)
             generations = self._read("state")[0].get("generations", [])
@@ -369,14 +371,21 @@ class PolicyReconciler:
         # A schedule that moves must still exist under its former name when it is created under the new one.
         for namespace in sorted(changes, key=self._aliases.__contains__):
             names, entries = changes[namespace], record.options.setdefault(namespace, {})
+            values = None
             try:
                 with change_reason(f"@app.task options, applied by {build_worker_name():.100}"):
                     values = self._apply_settings(namespace, {*names} - {_SCHEDULE}, entries)
                     if _SCHEDULE in names:
                         self._apply_schedule(namespace)
             except Exception as error:
-                error.add_note(f"This happened while applying the options of the task {namespace}.")
-                raise
+                if not (isinstance(error, Z4Error) and error.reason in _NO_SPACE):
+                    error.add_note(f"This happened while applying the options of the task {namespace}.")
+                    raise
+                _log.warning("policies_not_applied namespace=%s error=%s", namespace, error)
+                record.mark_uncertain({namespace: names if values is None else [_SCHEDULE]}, self._generation)
+                if values is None:
+                    continue
+                names = [name for name in names if name != _SCHEDULE]
             for name in names:
                 if name in self._declared.get(namespace, ()):
                     entries[name] = (self._generation, values.get(name, ""))

@@ -51,6 +51,8 @@ _UNREACHABLE_AFTER_MS: Final = 3_000
 _TRANSFER_INTERVAL_S: Final = 5.0
 _TRANSFER_TIMEOUT_S: Final = 2.0
 _LOG_REPEAT_INTERVAL_S: Final = 60.0
+_MAX_UNTOUCHED_BYTES: Final = 512 << 20
+"""The most free space that is withheld from the writes of workers, however large the reserve is."""
 _FLOOR_DIVISOR: Final = 4
 """A peer keeps 1/N of its disk reserve free for writes that it cannot avoid, where N is this number."""
 _HYSTERESIS_DIVISOR: Final = 16
@@ -133,6 +135,8 @@ class MemberReports:
         disk space.
         """
         self._rejection = ""
+        self._has_reserve = False
+        """True if a majority of the voters has space for the writes that workers need to finish tasks."""
 
     def register(self, methods: Methods) -> None:
         methods.add(Rpc.REPORT_MEMBER, self.report_member)
@@ -160,16 +164,17 @@ class MemberReports:
         """True if enough peers have free disk space for the cluster to accept new tasks."""
         return not self._rejection
 
-    def check_disk_space(self, shard: ShardId = TASKS) -> None:
+    def check_disk_space(self, shard: ShardId = TASKS, *, may_use_reserve: bool = False) -> None:
         """Check that there is enough disk space to add data to `shard`.
 
         For the built-in shards, which every peer replicates, only the leader can detect a shortage.
+        `may_use_reserve` marks a write that workers need to finish tasks. It may use half of the reserve.
 
         Raises:
             CallError: RESOURCE_EXHAUSTED if too many of the shard's voters are low on disk space.
         """
         rejection = self._rejection if shard in NAMES else self._describe_store_shortage(shard)
-        if rejection:
+        if rejection and not (may_use_reserve and self._has_reserve):
             raise CallError(StatusCode.RESOURCE_EXHAUSTED, rejection, reason="DISK_LOW")
 
     def _describe_store_shortage(self, shard: ShardId) -> str:
@@ -352,6 +357,14 @@ class MemberReports:
                 "creates_rejected" if rejection else "creates_accepted", low=[item.member_id for item in low]
             )
         self._rejection = rejection
+        with_reserve = {
+            item.member_id
+            for item in low
+            if not item.disk_error
+            and item.disk_free_bytes > min(item.disk_reserve_bytes // 2, _MAX_UNTOUCHED_BYTES)
+        }
+        voters = describe_placement(status.membership).voters
+        self._has_reserve = self._is_majority(status, with_space | with_reserve.intersection(voters))
         now_s = time.monotonic()
         successors = with_space - self._registry.draining()
         if self._is_low and successors and now_s - self._transferred_at_s > _TRANSFER_INTERVAL_S:

@@ -72,7 +72,8 @@ _REMEDIES: Final = {
     "peer ports. Without Z4_JOIN, add a new peer with `z4t add-peer`",
     Readiness.REPAIRING: "Start all other members so that they elect a leader, and check this peer's disk",
     Readiness.LEADERLESS: "Start a majority of the voters, and check their disks, their credentials and the "
-    "network between them. If a majority is permanently lost, run `z4 recover`",
+    "network between them (see peer_unreachable in the log). If a majority is permanently lost, "
+    "run `z4 recover`",
     Readiness.DAMAGED: "Start a peer that has an intact state. If there is none, restore a backup",
     Readiness.DRAINING: "Stop it, or return it to service with `z4t drain NAME --undo`",
     Readiness.STOPPING: "Use another peer",

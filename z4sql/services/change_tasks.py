@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, assert_never
 from grpc import StatusCode
 
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import AUTOMATIC_PREFIX
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.authors import read_author
 from z4sql.rpc.errors import (
@@ -172,7 +173,9 @@ class TaskChanges:
     async def change_task(self, request: pb.ChangeTaskRequest, context: Context) -> pb.ChangeTaskResponse:
         change = _change(request)
         if change.kind is ChangeKind.UPDATE:
-            self._reports.check_disk_space()
+            # A Celery worker updates a task to retry it.
+            is_automatic = read_author(context).reason.startswith(AUTOMATIC_PREFIX)
+            self._reports.check_disk_space(may_use_reserve=is_automatic)
         before = lookup_task(self._open_reader(), request)
 
         build_command = partial(self._commands.change_task, change, request.request_id)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
 from itertools import count
 from typing import Final, Protocol, TypeVar, cast
@@ -22,6 +22,7 @@ from raftcore.kv._pb import kv_pb2 as kv
 from raftcore.kv.errors import BadRequest, Full, NotTheLeader, OverQuota, Unavailable
 from raftcore.kv.shard import KvShard
 from z4sql.cluster.kv_stores import KvStores
+from z4sql.cluster.shards import KEYS
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.message_types import get_response_type
 from z4sql.proto.rpcs import Rpc
@@ -233,7 +234,8 @@ class KeyValue:
         async def write(store: KvShard, left_s: float) -> R:
             return build_response(await store.write(command, left_s, replicate_limit=True))
 
-        sets = any(item.HasField("set") for item in (command, *command.batch.operations))
+        sets = [item.set for item in command.batch.operations if item.HasField("set")]
+        sets += [command.set] if command.HasField("set") else []
         return await self._serve_or_forward(rpc, request, context, write, sets=sets)
 
     async def _serve_or_forward(
@@ -243,12 +245,12 @@ class KeyValue:
         context: Context,
         handler: KvHandler[R],
         *,
-        sets: bool = False,
+        sets: Sequence[kv.Set] = (),
     ) -> R:
         """Run `handler` on the local store, or forward `request` if another peer must handle it.
 
         While there is no leader, the call is retried until its deadline. Writes carry a request ID, so they
-        are applied at most once. If `sets` is True, the call adds data, so disk space is checked first.
+        are applied at most once. If the call has `sets`, which add data, disk space is checked first.
 
         Raises:
             CallError: If the store rejects the call, no leader is found in time, or the outcome is unknown.
@@ -257,7 +259,9 @@ class KeyValue:
         deadline_s = loop.time() + time_left_s(context)
         shard = await self._stores.find(request.shard)
         if sets:
-            self._reports.check_disk_space(shard)
+            # Workers need expiring keys for Celery's results, chords and remote control.
+            is_temporary = shard == KEYS and all(item.ttl_ms or item.lease for item in sets)
+            self._reports.check_disk_space(shard, may_use_reserve=is_temporary)
         is_possibly_applied = False
         while True:
             left_s, pause_s = max(deadline_s - loop.time(), _PAUSE_S), _PAUSE_S

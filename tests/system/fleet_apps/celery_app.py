@@ -7,6 +7,7 @@ from kombu import Exchange, Queue
 
 URL = f"z4://{os.environ['Z4_ENDPOINT']}/{os.environ['FLEET']}"
 app = Celery(broker=URL, backend=URL)
+app.conf.result_expires = None
 app.conf.task_queues = [Queue("celery"), Queue("topics", Exchange("topics", "topic"), "news.#")]
 
 

@@ -2,9 +2,10 @@
 
 import os
 
-from z4sql.app import App
+from z4sql.app import App, policies
 from z4sql.client import current_attempt
 
+policies.CHECK_INTERVAL_S = 1
 app = App(os.environ["FLEET"])
 
 

@@ -106,14 +106,16 @@ class Cluster:
         """Call `rpc` and return its response. Retry across leader changes for up to `timeout_s` seconds.
 
         Raises:
-            QuotaExceeded: A quota is exhausted, or the key-value store is full.
+            QuotaExceeded: A quota is exhausted, or the key-value store has no space.
         """
         is_outage = time.monotonic() < self._outage_until_s.get(self._endpoint, 0) and not self._is_patient()
         timeout_s = _OUTAGE_TIMEOUT_S if is_outage else timeout_s or self.timeout_s
         try:
             return self.connection.call(rpc, request, response, timeout_s)
         except (Unavailable, OutcomeUnknown, Overloaded) as error:
-            if error.reason == "STORE_FULL":
+            if error.reason == "STORE_FULL" or (
+                error.reason == "DISK_LOW" and rpc in (Rpc.SET_KEY, Rpc.WRITE_KEYS)
+            ):
                 # kombu would treat `Overloaded` as a lost connection, and reconnect until keys are deleted.
                 raise QuotaExceeded(str(error), reason=error.reason) from None
             if not is_outage:

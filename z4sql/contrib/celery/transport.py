@@ -135,16 +135,28 @@ class Channel(virtual.Channel):
         try:
             self.cluster.set_key(key, json.dumps([kind, *binding]).encode())
         except QuotaExceeded as error:
-            # Celery sends to such a queue by name, or declares it first, so it works without the key.
-            if kind != "direct" or binding.routing_key != binding.queue:
+            # Celery sends to a direct queue by name, or declares it first, so it works without the key.
+            is_optional = kind == "direct" and binding.routing_key == binding.queue
+            # A worker must start in order to drain its queues, and stores its bindings later.
+            if not (is_optional or self.cluster.is_in_daemon):
                 raise
-            self.connection.unstored_bindings[exchange].add(binding)
-            warn_once(f"cannot store the binding of the queue {binding.queue!r}: {error}")
+            if key not in self.connection.unstored_bindings:
+                warn_once(f"cannot store the binding of the queue {binding.queue!r}: {error}")
+            self.connection.unstored_bindings[key] = exchange, kind, binding
+        else:
+            self.connection.unstored_bindings.pop(key, None)
+
+    def store_missing_bindings(self) -> None:
+        """Try again to store the bindings for which the key-value store had no space."""
+        for unstored in list(self.connection.unstored_bindings.values()):
+            self._store_binding(*unstored)
 
     def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", *_: Any, **__: Any) -> None:
         self.state.binding_delete(queue, exchange, routing_key)
         if queue not in self.connection.transient_queues:
-            self.cluster.delete_key(_binding_key(exchange, queue, routing_key or ""))
+            key = _binding_key(exchange, queue, routing_key or "")
+            self.connection.unstored_bindings.pop(key, None)
+            self.cluster.delete_key(key)
         elif subscription := self.connection.subscriptions.get(exchange):
             subscription.bindings -= {
                 item
@@ -218,7 +230,8 @@ class Channel(virtual.Channel):
         """
         # The type comes from the bindings, because a publisher need not have declared the exchange.
         bindings, broadcasts = self._list_bindings(exchange), []
-        bindings += [("direct", binding) for binding in self.connection.unstored_bindings.get(exchange, ())]
+        unstored = list(self.connection.unstored_bindings.values())
+        bindings += [(kind, binding) for name, kind, binding in unstored if name == exchange]
         for message in messages:
             routing_key = message["properties"]["delivery_info"]["routing_key"] or ""
             queues = {
@@ -451,8 +464,8 @@ class Transport(virtual.Transport):
         self.auto_delete_queues: dict[str, bool] = {}
         """Whether each auto-delete queue was declared as durable."""
         self.transient_queues: set[str] = set()
-        self.unstored_bindings: defaultdict[str, set[Binding]] = defaultdict(set)
-        """The bindings that did not fit into the key-value store, by exchange."""
+        self.unstored_bindings: dict[str, tuple[str, str, Binding]] = {}
+        """The exchange, its type and the binding, by each key that did not fit into the key-value store."""
         self._pid = os.getpid()
         # kombu would lose the path and the parameters of a failover URL, and z4 finds the leader by itself.
         others = [urlsplit(url) for url in client.alt]

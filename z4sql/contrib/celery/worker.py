@@ -97,6 +97,7 @@ class Monitors:
                 # The channel is replaced when the worker reconnects.
                 channel = getattr(self._consumer.task_consumer, "channel", None)
                 if channel is not None and isinstance(channel, Channel):
+                    channel.store_missing_bindings()
                     endings.report_deleted(channel.cluster, channel.leases)
                     for namespace in channel.list_namespaces():
                         endings.check(channel.cluster, namespace)

@@ -87,7 +87,7 @@ LAYERS = {
     "runtime delivery rpc cluster",
     "web": "h2rpc raftcore raftcore.cluster versions times proto access tasks client diagnostics "
     "rpc cluster services",
-    "server": "h2rpc raftcore raftcore.cluster versions times urls proto changefeed access tasks "
+    "server": "h2rpc raftcore raftcore.kv raftcore.cluster versions times urls proto changefeed access tasks "
     "grpc_defaults runtime diagnostics delivery sql rpc cluster backup services web",
     "testing": "proto grpc_defaults raftcore runtime client server",
     "cli.base": "h2rpc versions times urls proto client rpc",

@@ -23,9 +23,11 @@ from raftcore.core.errors import DiskFull
 from raftcore.storage.base import Seed
 from raftcore.storage.log_store import RocksLogStore
 from tests.cli.runner import run_cli
+from tests.metrics import read_metrics
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.backup.format import BackupInfo, write_backup
+from z4sql.backup.record import RECORD_KEY
 from z4sql.backup.restore import RecoveryError, Survivor, find_live_members, restore
 from z4sql.cli.cluster import backup
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
@@ -265,6 +267,37 @@ def test_backup_stops_retrying_and_keeps_the_old_file(
     assert file.read_bytes() == b"old"
 
 
+def test_backup_is_saved_and_recorded_only_after_verification(
+    cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    download = backup._download
+
+    def download_with_damage(options: Namespace, target: BinaryIO) -> tuple[BackupInfo, int]:
+        result = download(options, target)
+        target.truncate(target.tell() // 2)
+        return result
+
+    def read_times_s() -> list[float]:
+        return [
+            read_metrics(peer.ports.metrics)["z4_backup_verified_timestamp_seconds"] for peer in cluster.peers
+        ]
+
+    z4t = partial(run_cli, "z4t", "-t", cluster.peers[0].service_address)
+    (file := tmp_path / "b").write_bytes(b"old")
+    for words in (["-"], ["/dev/null"], ["verify", str(file)]):
+        assert z4t("backup", *words, "--record").returncode == 2
+    with monkeypatch.context() as patch:
+        patch.setattr(backup, "_download", download_with_damage)
+        assert z4t("backup", file, "--record").returncode == 1
+    assert file.read_bytes() == b"old" and z4t("kv", "get", RECORD_KEY).returncode == 1
+    started_s = int(datetime.now(UTC).timestamp())
+    for forged in ("nan", str(started_s + 86400)):
+        assert z4t("backup", file, "--record").returncode == 0
+        wait_for(lambda: min(read_times_s()) >= started_s, "the backup's time")
+        assert z4t("kv", "set", RECORD_KEY, forged).returncode == 0
+        wait_for(lambda: not any(read_times_s()), "an invalid time to count as no backup")
+
+
 def test_restore_can_be_retried_after_running_out_of_space(cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "b"
     assert run_cli("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0
@@ -340,6 +373,8 @@ def test_recovered_peer_runs_alone_and_rejects_its_former_members(tmp_path: Path
         assert f"still has a quorum: {first} and {second}" in alive.stderr
         for peer in lost:
             peer.kill()
+        preview = run_cli("z4", "recover", "--dry-run", "--yes", *_directories(survivor))
+        assert preview.returncode == 0 and "up to index" in preview.stdout
         result = run_cli("z4", "recover", *_directories(survivor))
         assert result.returncode != 0
         assert f"which only {first}, {second} had, will be lost" in result.stdout

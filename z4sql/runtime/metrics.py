@@ -222,6 +222,10 @@ class Metrics:
             "free space below which the disk is low and creates may be rejected",
             ["directory"],
         )
+        self._backup_time = Gauge(
+            "z4_backup_verified_timestamp_seconds",
+            "Unix time of the newest backup that z4t backup --record has verified, or 0 if there is none",
+        )
         self._certificate_expiry = Gauge(
             "z4_certificate_expiry_timestamp_seconds",
             "Unix time at which this peer's certificate expires, or 0 if it has none",
@@ -382,6 +386,10 @@ class Metrics:
         """
         self._free_bytes.labels(directory).set(free_bytes)
         self._reserve_bytes.labels(directory).set(reserve_bytes)
+
+    def record_backup_time(self, taken_at_s: int) -> None:
+        """Record the Unix time of the newest verified backup, or 0 if there is none."""
+        self._backup_time.set(taken_at_s)
 
     def record_certificate_expiry(self, expiry_us: int) -> None:
         """Record the Unix time at which the peer's certificate expires, or 0 if it has none."""

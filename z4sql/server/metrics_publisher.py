@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from typing import Final
 
 import structlog
 
-from raftcore import directory_bytes
+from raftcore import RaftError, StorageError, directory_bytes
+from raftcore.kv.machine import KvMachine
+from z4sql.backup.record import RECORD_KEY, parse_record
+from z4sql.cluster.shards import KEYS
 from z4sql.runtime.memory import RELEASE_INTERVAL_S, measure_memory, release_unused_memory
 from z4sql.server.security import Security
 from z4sql.server.wiring import ClusterComponents
@@ -52,6 +56,7 @@ class MetricsPublisher:
                 if second % RELEASE_INTERVAL_S == 0:
                     await release_unused_memory(may_pause=False)
                 await self._measure_host()
+                self._read_backup_time()
                 if second % _LABELS_INTERVAL_S == 0 and (reader := self._state.reader()) is not None:
                     self._metrics.release_deleted_namespaces(reader)
                 if second % _CERTIFICATE_INTERVAL_S == 0 and (
@@ -76,6 +81,12 @@ class MetricsPublisher:
             dispatcher.consumer_count, dispatcher.lease_count, dispatcher.total_credit
         )
         await self._cluster.host_monitor.read()
+
+    def _read_backup_time(self) -> None:
+        with suppress(RaftError, StorageError):  # This peer has no readable replica of the keys.
+            keys = self._cluster.host.machine(KEYS)
+            item = keys.get(RECORD_KEY.encode()) if isinstance(keys, KvMachine) else None
+            self._metrics.record_backup_time(0 if item is None else parse_record(item.value, time.time()))
 
     def _measure_disk(self) -> None:
         for name, space in self._cluster.disks.rooms().items():

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
-from z4sql.cli.base.connection import get_connection, probe_endpoints, read_access
+from z4sql.cli.base.connection import connect, get_connection, probe_endpoints, read_access
 from z4sql.cli.base.errors import FAILED, INTERRUPTED, USAGE, CommandError, report, to_command_error
 from z4sql.cli.base.output import confirm, format_count, open_output, print_json
 from z4sql.cli.base.parser import Commands, add_command
@@ -41,12 +41,19 @@ def add(commands: Commands) -> None:
     parser.add_argument(
         "words", metavar="[verify] FILE", nargs="+", help="backup file, or - for stdout (stdin with verify)"
     )
+    parser.add_argument(
+        "--record",
+        action="store_true",
+        help="verify the new backup before it replaces FILE, and record its time in the cluster for alerts",
+    )
 
 
 def _backup(options: argparse.Namespace) -> None:
     from z4sql.backup.format import InvalidBackup
 
     match options.words:
+        case ["verify", _] if options.record:
+            options.parser.error("--record applies only to a new backup, so it cannot be used with verify")
         case ["verify", file]:
             try:
                 info = _verify_file(file)
@@ -54,7 +61,10 @@ def _backup(options: argparse.Namespace) -> None:
                 raise CommandError(f"{file}: {problem}") from None
             _print_summary(options, info, f"{file} is valid")
         case [file]:
-            _save(options, "-" if file == "/dev/stdout" else file)
+            try:
+                _save(options, "-" if file == "/dev/stdout" else file)
+            except InvalidBackup as problem:
+                raise CommandError(f"the new backup {problem}; {file} was not changed") from None
         case _:
             options.parser.error("expected FILE or verify FILE")
 
@@ -84,6 +94,8 @@ def _save(options: argparse.Namespace, file: str) -> None:
 
     # Data written to a pipe cannot be discarded, so only a regular file allows retries.
     can_restart = file != "-" and (Path(file).is_file() or not Path(file).exists())
+    if options.record and not can_restart:
+        raise CommandError(f"cannot verify a backup in {file}: --record needs a regular file", USAGE)
     connection = get_connection(options)
     retries = Retries(connection.discovery, Rpc.BACKUP, _RETRY_PERIOD_S, wait_s=math.inf)
     while True:
@@ -91,6 +103,9 @@ def _save(options: argparse.Namespace, file: str) -> None:
         try:
             with open_output(file, "a backup") as output:
                 info, size_bytes = _download(options, output)
+                if options.record:
+                    output.flush()
+                    _verify_file(output.name)
             break
         except grpc.RpcError as error:
             failure = decode_failure(error)
@@ -101,6 +116,19 @@ def _save(options: argparse.Namespace, file: str) -> None:
         run_blocking(connection.find_peer(retries))
     if file != "-":
         _print_summary(options, info, f"saved {size_bytes / 1e6:.1f} MB to {file}")
+    if options.record:
+        _record(options, info)
+
+
+def _record(options: argparse.Namespace, info: BackupInfo) -> None:
+    from z4sql.backup.record import RECORD_KEY
+    from z4sql.client import Z4Error
+
+    with connect(options) as client:
+        try:
+            client.keys.set(RECORD_KEY, f"{datetime.fromisoformat(info.taken_at).timestamp():.0f}")
+        except Z4Error as error:
+            raise CommandError(f"the backup is valid, but its time was not recorded: {error}") from None
 
 
 def _download(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo, int]:
@@ -245,6 +273,9 @@ def add_recover_flags(parser: argparse.ArgumentParser) -> None:
 
     add_flags(parser)
     parser.add_argument("--yes", action="store_true", help="skip the confirmation prompt")
+    parser.add_argument(
+        "--dry-run", action="store_true", help="print the peer's last write, and exit without recovering"
+    )
 
 
 def recover(options: argparse.Namespace) -> int:
@@ -294,6 +325,8 @@ def recover(options: argparse.Namespace) -> int:
             f"acknowledged.\n{missing_note}{found.name} will become a one-peer cluster. Move the data "
             f"directories of {others} aside before you restart them."
         )
+        if options.dry_run:
+            return 0
         confirm("Continue?", yes=options.yes)
         with preserve_ownership(state_dir, log_dir):
             create_single_peer_cluster(state_dir, log_dir, settings.peer_advertise_addr)

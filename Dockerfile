@@ -19,7 +19,8 @@ ENV PATH=/z4/bin:$PATH \
     PYTHONUNBUFFERED=1 \
     Z4_DB_DATA_DIR=/var/lib/z4/db \
     Z4_PEER_DATA_DIR=/var/lib/z4/peer
-USER z4
+# Kubernetes can enforce runAsNonRoot only for a numeric user.
+USER 6355
 VOLUME /var/lib/z4
 EXPOSE 6355 6356 3306 2112
 STOPSIGNAL SIGTERM

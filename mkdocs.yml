@@ -124,6 +124,7 @@ nav:
           - how-to/run-a-cluster.md
           - how-to/size-a-peer.md
           - how-to/deploy-as-a-service.md
+          - how-to/deploy-on-kubernetes.md
           - how-to/use-the-c-accelerator.md
           - how-to/manage-voters-and-replicas.md
           - how-to/run-on-a-slow-network.md

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -17,10 +18,12 @@ import kubernetes_validate
 import pytest
 import yaml
 
+from tests.documents.pages import DOCS, Page
 from tests.system.peers import children_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.cli.z4t import make_parser
+from z4sql.client import Client
 from z4sql.server import config
 from z4sql.versions import RELEASE
 
@@ -41,6 +44,24 @@ SECURED = (
     "archive.location=/var/archive/tasks",
     "archive.credentialsSecret=archive-keys",
     "archive.existingClaim=archive",
+)
+NODE_TERM = "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms[0]"
+CUSTOMIZED = (
+    *SECURED,
+    "userId=",
+    "certManager.issuerRef.name=ca",
+    "networkPolicy.enabled=true",
+    "networkPolicy.extraPeers[0].ipBlock.cidr=10.8.0.0/24",
+    "serviceAccount.create=true",
+    "priorityClassName=high",
+    "nodeSelector.pool=data",
+    "tolerations[0].operator=Exists",
+    f"{NODE_TERM}.matchExpressions[0].key=ssd,{NODE_TERM}.matchExpressions[0].operator=Exists",
+    "podLabels.team=7",
+    "podAnnotations.mesh=true",
+    "jobs.podAnnotations.mesh=false",
+    "jobs.resources.limits.memory=3Gi",
+    "prometheus.labels.release=stack",
 )
 Manifest = dict[str, Any]
 
@@ -66,14 +87,12 @@ def only(manifests: list[Manifest], kind: str) -> Manifest:
     return found
 
 
-@pytest.mark.parametrize(
-    "values", [INSECURE, SECURED, (*INSECURE, "backup.schedule="), (*INSECURE, "restore=z4-Mon.backup")]
-)
+@pytest.mark.parametrize("values", [INSECURE, SECURED, (*INSECURE, "backup.schedule="), CUSTOMIZED])
 def test_helm_chart_renders_valid_kubernetes_manifests(values: tuple[str, ...]) -> None:
     linted = run("helm", "lint", "--strict", CHART, "--set", ",".join(values))
     assert linted.returncode == 0, linted.stdout
     for manifest in rendered(values):
-        if "monitoring.coreos.com" not in manifest["apiVersion"]:
+        if not manifest["apiVersion"].startswith(("monitoring.coreos.com", "cert-manager.io")):
             kubernetes_validate.validate(manifest, "1.33", strict=True)
     assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == RELEASE
 
@@ -96,9 +115,11 @@ def test_all_pods_have_the_same_settings_and_find_each_other(values: tuple[str, 
     for number in range(peers["spec"]["replicas"] + 1):
         pod = f"{peers['metadata']['name']}-{number}"
         environment = {
-            one["name"]: one.get("value", pod).replace("/etc/z4", str(tmp_path)).replace("$(Z4_PEER_ID)", pod)
+            one["name"]: re.sub("/etc/z4(-tls)?", str(tmp_path), one.get("value", pod)).replace(
+                "$(Z4_PEER_ID)", pod
+            )
             for one in container["env"]
-        }
+        } | {"Z4_JOIN": only(manifests, "ConfigMap")["data"]["join"]}
         assert not config.unknown_variables(environment)
         settings = config.load({}, environment)
         assert settings.advertise_host == f"{pod}.{peers['spec']['serviceName']}.prod.svc"
@@ -109,6 +130,56 @@ def test_all_pods_have_the_same_settings_and_find_each_other(values: tuple[str, 
     assert addresses[:-1] == list(settings.join)
     headless = next(one for one in manifests if one["metadata"]["name"] == peers["spec"]["serviceName"])
     assert headless["spec"]["publishNotReadyAddresses"], "nobody is ready before they have found each other"
+
+
+@pytest.mark.parametrize(
+    "value", ["replicas=0", "backup.keep=0", "backup.maxAgeHours=2d", "restore=a", "settings.Z4_PEER_PORT=1"]
+)
+def test_helm_chart_names_an_invalid_value(value: str) -> None:
+    rejected = run("helm", "template", "z4", CHART, "--set", f"insecure=true,{value}")
+    assert rejected.returncode != 0 and value.partition("=")[0] in rejected.stderr
+
+
+def find_pods(manifests: list[Manifest]) -> dict[str, Manifest]:
+    """Return the pod template of each workload, by the workload's name."""
+    specs = {
+        one["metadata"]["name"]: one["spec"] for one in manifests if one["kind"].endswith(("Set", "Job"))
+    }
+    return {name: spec.get("jobTemplate", {"spec": spec})["spec"]["template"] for name, spec in specs.items()}
+
+
+def test_production_values_reach_every_pod() -> None:
+    manifests = rendered(CUSTOMIZED)
+    pods = find_pods(manifests)
+    assert len(pods) == 8
+    for name, pod in pods.items():
+        spec, labels, is_peer = pod["spec"], pod["metadata"]["labels"], name == "z4"
+        (container,) = spec["containers"]
+        assert spec["securityContext"].keys().isdisjoint({"runAsUser", "runAsGroup", "fsGroup"})
+        assert spec["serviceAccountName"] == only(manifests, "ServiceAccount")["metadata"]["name"]
+        assert (spec["priorityClassName"], spec["nodeSelector"], labels["team"]) == (
+            "high",
+            {"pool": "data"},
+            "7",
+        )
+        assert spec["tolerations"] and spec["affinity"]["nodeAffinity"]
+        assert pod["metadata"]["annotations"] == {"mesh": json.dumps(is_peer)}
+        assert container["resources"]["limits"]["memory"] == ("4Gi" if is_peer else "3Gi")
+        volumes = {volume["name"]: volume for volume in spec["volumes"]}
+        assert "tmp" in volumes.keys() & {mount["name"] for mount in container["volumeMounts"]}
+        if "secret" in volumes:
+            assert (
+                volumes["tls"]["secret"]["secretName"] == only(manifests, "Certificate")["spec"]["secretName"]
+            )
+        (rule,) = (
+            one
+            for one in only(manifests, "NetworkPolicy")["spec"]["ingress"]
+            if {"port": 6356} in one["ports"]
+        )
+        assert (rule["from"][0]["podSelector"]["matchLabels"].items() <= labels.items()) == is_peer
+    for kind in ("PodMonitor", "PrometheusRule"):
+        assert only(manifests, kind)["metadata"]["labels"]["release"] == "stack"
+    assert find_pods(rendered((*CUSTOMIZED, "replicas=3"))) == pods
 
 
 def test_helm_chart_gives_peers_read_only_access_to_the_archive() -> None:
@@ -177,6 +248,11 @@ def test_alerts_refer_to_existing_metrics_and_commands(cluster: LocalCluster) ->
 
 
 HEALTHY = {
+    'up{job="z4",instance="a"}': "1x60",
+    'z4_peer_state{job="z4",instance="a",state="ready"}': "1x60",
+    'z4_peer_state{job="z4",instance="drained",state="ready"}': "0x60",
+    'z4_peer_state{job="z4",instance="drained",state="draining"}': "1x60",
+    'z4_backup_verified_timestamp_seconds{job="z4",instance="a"}': "-86400x60",
     'z4_is_leader{job="z4",instance="a"}': "1x60",
     'z4_raft_member_last_contact_seconds{job="z4",member="b"}': "0x60",
     'z4_raft_member_lag_entries{job="z4",member="b"}': "3x60",
@@ -203,6 +279,9 @@ HEALTHY = {
 }
 """The metric series of a healthy cluster, with one sample per minute."""
 ILL = {
+    "Z4PeerNotScraped": {"up": "0x60"},
+    "Z4PeerNotReady": {'z4_peer_state{job="z4",instance="a"': "0x60"},
+    "Z4BackupTooOld": {"z4_backup": "-93000x60"},
     "Z4NoLeader": {"z4_is_leader": "0x60"},
     "Z4MemberUnreachable": {"z4_raft_member_last_contact": "0+60x60"},
     "Z4ReplicationLagHigh": {"z4_raft_member_lag": "0+5000x60"},
@@ -229,7 +308,7 @@ The values replace those of the healthy cluster in every series whose name start
 """
 
 
-def fires(name: str, otherwise: Mapping[str, str]) -> dict[str, object]:
+def fires(name: str, otherwise: Mapping[str, str]) -> dict[str, Any]:
     """Build a promtool test in which only alert `name` (none if empty) fires after 50 minutes."""
     series = {
         one: next((changed for start, changed in otherwise.items() if one.startswith(start)), values)
@@ -247,58 +326,82 @@ def fires(name: str, otherwise: Mapping[str, str]) -> dict[str, object]:
     return {
         "name": name or "all is well",
         "interval": "1m",
-        "input_series": [{"series": one, "values": values} for one, values in series.items()],
+        "input_series": [
+            {"series": one.replace('"z4"', '"prod/z4"'), "values": values} for one, values in series.items()
+        ],
         "promql_expr_test": [{"expr": firing, "eval_time": "50m", "exp_samples": samples}],
     }
 
 
-def test_each_alert_fires_only_on_its_own_condition(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_rendered", [False, True])
+def test_each_alert_fires_only_on_its_own_condition(is_rendered: bool, tmp_path: Path) -> None:
     assert ILL.keys() == {rule["alert"] for rule in rules()}
     tests = [fires("", {}), *(fires(name, otherwise) for name, otherwise in ILL.items())]
     # A new namespace whose tasks all became dead before the first scrape.
     tests.append(fires("Z4DeadTasksIncreasing", {"z4_tasks": "_x45 50x15"}))
+    # All pods have disappeared, or have never existed.
+    tests += [fires("Z4NoLeader", {"up": up, "": "_x60"}) for up in ("1x10 stale", "_x60")]
+    rule_file = ALERTS
+    if is_rendered:
+        rule_file = tmp_path / "rules.yaml"
+        rule_file.write_text(json.dumps(only(rendered(SECURED), "PrometheusRule")["spec"]))
+        # The faults of another release must neither hide nor add an alert.
+        others = [json.dumps(test["input_series"]).replace("prod/z4", "other/z4") for test in tests]
+        for test, other in zip(tests, reversed(others), strict=True):
+            test["input_series"] += json.loads(other)
     written = tmp_path / "tests.yaml"
-    written.write_text(json.dumps({"rule_files": [str(ALERTS)], "tests": tests}))
+    written.write_text(json.dumps({"rule_files": [str(rule_file)], "tests": tests}))
     done = run("promtool", "test", "rules", written)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def run_job(job: Manifest, paths: Mapping[str, Path], **environment: str) -> Manifest:
-    """Run the script of a job's only container with `paths` as its mounts; return the container spec."""
-    (container,) = job["template"]["spec"]["containers"]
-    shell, flags = container["command"]
-    script = container["args"][0]
-    for mounted, path in paths.items():
-        assert mounted in {mount["mountPath"] for mount in container["volumeMounts"]}
-        script = script.replace(mounted, str(path))
-    provided = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)}
-    subprocess.run([shell, flags, script], env=provided | environment, timeout=HANG_TIMEOUT_S, check=True)
-    return container
+def run_script(script: str, backups: Path, data: Path, endpoint: str = "") -> int:
+    """Run commands with other directories for the backups and the data, and return the exit code."""
+    script = script.replace("/backup", str(backups)).replace("/var/lib/z4", str(data))
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    environment = {"PATH": path, "PYTHONPATH": str(ROOT), "Z4_ENDPOINT": endpoint}
+    return subprocess.call(["bash", "-c", script], env=environment, timeout=HANG_TIMEOUT_S)
 
 
-def test_restore_job_restores_the_file_from_the_backup_job(cluster: LocalCluster, tmp_path: Path) -> None:
-    backups, data = tmp_path / "backups", tmp_path / "data"
-    backups.mkdir()
-    job = only(rendered(INSECURE), "CronJob")["spec"]["jobTemplate"]["spec"]
-    container = run_job(job, {"/backup": backups}, Z4_ENDPOINT=cluster.peers[1].service_address)
-    assert {one["name"] for one in container["env"]} == {"Z4_ENDPOINT"}
-    (left,) = backups.iterdir()
-    assert re.fullmatch(r"z4-\w+\.backup", left.name)
+def test_backup_job_deletes_only_the_oldest_backups(cluster: LocalCluster, tmp_path: Path) -> None:
+    (container,) = find_pods(rendered((*INSECURE, "backup.keep=2")))["z4-backup"]["spec"]["containers"]
+    script = shlex.join([*container["command"], *container["args"]])
+    for time_s, name in enumerate(("mine.backup", "z4-Sun.backup", "z4-Mon.backup", "z4-1.backup.part")):
+        (tmp_path / name).touch()
+        os.utime(tmp_path / name, (time_s, time_s))
+    assert run_script(script, tmp_path, tmp_path, "invalid:port") != 0
+    assert len(list(tmp_path.glob("*.backup"))) == 3
+    assert run_script(script, tmp_path, tmp_path, cluster.peers[1].service_address) == 0
+    names = sorted(re.sub(r"\d{8}-\d{6}", "NEW", path.name) for path in tmp_path.glob("*.backup*"))
+    assert names == ["mine.backup", "z4-Mon.backup", "z4-NEW.backup"]
 
-    (data / "db").mkdir(parents=True)
-    (data / "db" / "former").touch()
-    manifests = rendered((*INSECURE, f"restore={left.name}"))
-    job = only(manifests, "Job")["spec"]
-    (claim,) = only(manifests, "StatefulSet")["spec"]["volumeClaimTemplates"]
-    claims = {
-        volume.get("persistentVolumeClaim", {}).get("claimName")
-        for volume in job["template"]["spec"]["volumes"]
-    }
-    assert f"{claim['metadata']['name']}-z4-0" in claims
-    directories = {"Z4_DB_DATA_DIR": str(data / "db"), "Z4_PEER_DATA_DIR": str(data / "peer")}
-    run_job(job, {"/backup": backups, "/var/lib/z4": data}, **directories)
-    assert [path.name for path in data.glob("before-*/db/*")] == ["former"]
-    assert (data / "peer").is_dir() and list((data / "db").glob("state-*"))
+
+def test_restore_guide_can_be_repeated_and_survives_a_bad_backup(tmp_path: Path) -> None:
+    page = Page(DOCS / "how-to/back-up-and-restore.md")
+    _, unpack, replace, move_aside, _ = (block.code for block in page.find_examples("bash"))
+    nightly = page.find_examples("text")[0].code.rpartition("* ")[2].replace("$(date +\\%a)", "Mon")
+    with LocalCluster(tmp_path, free_ports(2), sql=False) as cluster:
+        cluster.form()
+        first, second = cluster.peers
+        with Client(first.service_address) as client:
+            saved = client.create("mail")
+        assert run_script(nightly, tmp_path, tmp_path, first.service_address) == 0
+        assert run_script(unpack, tmp_path, first.directory) == 0
+        # An operator who overlooks a failure must not install the result of an earlier attempt.
+        assert run_script(unpack.replace("Mon", "Tue") + replace, tmp_path, first.directory) != 0
+        assert not list(first.directory.glob("before-*"))
+        for _ in range(2):
+            assert run_script(unpack, tmp_path, first.directory) == 0
+            for peer in cluster.peers:
+                peer.kill()
+            assert run_script(replace, tmp_path, first.directory) == 0
+            assert run_script(replace, tmp_path, first.directory) != 0
+            assert run_script(move_aside * 2, tmp_path, second.directory) == 0
+            cluster.form()
+            with Client(second.service_address) as client:
+                assert [task.id for task in client.list("mail", linearizable=True)] == [saved]
+                client.create("mail")
+        assert len(list(tmp_path.glob("*/before-*/peer/CURRENT"))) == 4
 
 
 def test_ci_runs_the_system_tests_on_the_python_of_the_docker_image() -> None:

@@ -102,7 +102,7 @@ class Regions(FaultyCluster):
         """Run each command of a shell block on the machine whose address it advertises."""
         exported: dict[str, str] = {}
         for line in re.sub(r"(\w+):6356", lambda found: self._addresses[found[1]], block).splitlines():
-            words = shlex.split(line.removeprefix("export "))
+            words = shlex.split(line.removeprefix("export ").removesuffix("&&"))
             variables = dict(word.split("=") for word in words if word.startswith("Z4_"))
             if line.startswith("export "):
                 exported |= variables

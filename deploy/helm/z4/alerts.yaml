@@ -4,12 +4,42 @@ groups:
   - name: z4
     rules:
       - alert: Z4NoLeader
-        expr: (sum by (job) (z4_is_leader) or 0 * sum by (job) (up{job=~".*z4.*"})) == 0
+        # With service discovery, even `up` disappears with the peers. The second term finds one missing cluster among
+        # several, and the third covers an outage of any length.
+        expr: >-
+          (sum by (job) (z4_is_leader)
+          or 0 * count by (job) (last_over_time(up{job=~".*z4.*"}[6h]))
+          or 0 * absent_over_time(up{job=~".*z4.*"}[6h])) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} has no leader, so tasks cannot be created or delivered"
-          action: "Run `z4t status` and start the unreachable peers. If quorum is permanently lost, run `z4 recover`."
+          summary: "{{ or $labels.job `z4` }} has no leader, so tasks cannot be created or delivered"
+          action: "Run `z4t status` and start the unreachable peers. If quorum is permanently lost, run `z4 recover` (with Helm, `z4-admin recover`)."
+
+      - alert: Z4PeerNotScraped
+        expr: up{job=~".*z4.*"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ or $labels.pod $labels.instance }} serves no metrics, so no other alert covers its disks or its certificate"
+          action: "Check that the peer is running, and that `Z4_METRICS_HOST` lets Prometheus connect."
+
+      - alert: Z4PeerNotReady
+        expr: z4_peer_state{state="ready"} == 0 unless on (job, instance) z4_peer_state{state="draining"} == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ or $labels.pod $labels.instance }} is not ready"
+          action: "Read the cause and the remedy at the peer's `/readyz`, or in its log event `peer_not_ready`."
+
+      - alert: Z4BackupTooOld
+        # The range bridges outages, and restores, which reset the metric to an earlier backup.
+        expr: time() - max by (job) (max_over_time(z4_backup_verified_timestamp_seconds[1d])) > 26 * 3600
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} has no recent verified backup"
+          action: "Read the log of the backup job. Then run `z4t backup FILE --record` (with Helm, `z4-admin backup`)."
 
       - alert: Z4MemberUnreachable
         expr: max by (job, member) (z4_raft_member_last_contact_seconds) > 60
@@ -39,7 +69,7 @@ groups:
         expr: (z4_certificate_expiry_timestamp_seconds > 0) - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          summary: "The certificate of {{ or $labels.pod $labels.instance }} expires in {{ $value | humanizeDuration }}"
           action: "Replace the certificate files, which peers reload automatically. Connections fail after expiry."
 
       - alert: Z4FrequentLeaderChanges
@@ -54,22 +84,22 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of free space for its {{ $labels.directory }} directory"
-          action: "Enlarge the disk, or run `z4t namespace purge`. Creates are rejected once a majority of disks is low."
+          summary: "{{ or $labels.pod $labels.instance }} has {{ $value | humanize1024 }}B of free space for its {{ $labels.directory }} directory"
+          action: "Enlarge the disk (with Helm, `z4-admin resize`), or run `z4t namespace purge`. Creates are rejected once a majority of disks is low."
 
       - alert: Z4DiskTooSmallForSnapshots
         expr: z4_disk_free_bytes{directory="state"} < on (job, instance) group_left () z4_state_bytes
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} lacks the free space for a second copy of its state, which a snapshot needs"
-          action: "Enlarge the disk, or shorten the retention of finished tasks with `z4t namespace set`."
+          summary: "{{ or $labels.pod $labels.instance }} lacks the free space for a second copy of its state, which a snapshot needs"
+          action: "Enlarge the disk (with Helm, `z4-admin resize`), or shorten the retention of finished tasks with `z4t namespace set`."
 
       - alert: Z4DiskWriteErrors
         expr: z4_state_background_errors > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} cannot write its state to disk"
+          summary: "{{ or $labels.pod $labels.instance }} cannot write its state to disk"
           action: "Check the disk with `dmesg`. Restart the peer if the disk is healthy, and otherwise replace the peer."
 
       - alert: Z4LogDamaged
@@ -77,7 +107,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has lost log entries, and does not vote until a leader has repaired its log"
+          summary: "{{ or $labels.pod $labels.instance }} has lost log entries, and does not vote until a leader has repaired its log"
           action: "Run `z4t status`, and start any peer that is down. Then check the disk with `dmesg` and `smartctl`."
 
       - alert: Z4StateDamaged
@@ -85,22 +115,22 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has a damaged state and has not restored it from another peer"
+          summary: "{{ or $labels.pod $labels.instance }} has a damaged state and has not restored it from another peer"
           action: "Run `z4t status`, and start any peer that is down. If no peer has an intact copy, restore a backup."
 
       - alert: Z4StateRestored
         expr: increase(z4_state_restores_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} found its state damaged and restored it from another peer"
+          summary: "{{ or $labels.pod $labels.instance }} found its state damaged and restored it from another peer"
           action: "Check the disk with `dmesg` and `smartctl`, and replace it if it is failing."
 
       - alert: Z4DiskSlow
-        expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(z4_raft_log_fsync_duration_seconds_bucket[5m]))) > 0.1
+        expr: histogram_quantile(0.99, sum by (job, instance, pod, le) (rate(z4_raft_log_fsync_duration_seconds_bucket[5m]))) > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The 99th percentile of fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          summary: "The 99th percentile of fsync latency on {{ or $labels.pod $labels.instance }} is {{ $value | humanizeDuration }}"
           action: "Check for other load on the disk. Consider a dedicated disk for the log (`Z4_PEER_DATA_DIR`)."
 
       - alert: Z4WritesRejected

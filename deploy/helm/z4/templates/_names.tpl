@@ -46,17 +46,15 @@ httpGet: {path: {{ last . }}, port: service, scheme: {{ ternary "HTTPS" "HTTP" (
 {{- end -}}
 {{- end }}
 
-{{- define "z4.podSecurity" -}}
-runAsNonRoot: true
-runAsUser: 6355
-runAsGroup: 6355
-fsGroup: 6355
-fsGroupChangePolicy: OnRootMismatch
-seccompProfile: {type: RuntimeDefault}
+{{- define "z4.backupClaim" -}}
+{{ .Values.backup.existingClaim | default (printf "%s-backups" (include "z4.name" .)) }}
 {{- end }}
 
-{{- define "z4.containerSecurity" -}}
-allowPrivilegeEscalation: false
-readOnlyRootFilesystem: true
-capabilities: {drop: [ALL]}
+{{- /* The Secret that contains tls.crt, tls.key and ca.crt. */ -}}
+{{- define "z4.tlsSecret" -}}
+{{ if .Values.certManager.issuerRef }}{{ include "z4.name" . }}-tls{{ else }}{{ .Values.secret }}{{ end }}
+{{- end }}
+
+{{- define "z4.serviceAccount" -}}
+{{ .Values.serviceAccount.name | default (ternary (include "z4.name" .) "" .Values.serviceAccount.create) }}
 {{- end }}

@@ -1,19 +1,27 @@
+{{- define "z4.backupScript" }}
+# A manual backup may overlap with a scheduled one.
+exec 9>/backup/.lock
+flock 9
+rm -f /backup/z4-*.backup.{part,new}
+z4t backup "/backup/z4-$(date -u +%Y%m%d-%H%M%S).backup" --record
+{{- if .Values.clientCertificates }} --cert /etc/z4/client.crt --key /etc/z4/client.key{{ end }} || failure=$?
+# Only verified backups have such a name. The command may have saved one even if it could not record the time.
+ls -t /backup/z4-*.backup | tail -n +{{ add1 .Values.backup.keep }} | xargs -r -d '\n' rm -v
+exit "${failure:-0}"
+{{- end }}
+
+{{- define "z4.firstBackupScript" }}
+# After a reinstallation, a backup of the empty cluster must not displace the one that is about to be restored.
+if ls /backup/*.backup 2>/dev/null; then exit; fi
+echo "waiting until a peer is ready"
+until timeout 5 bash -c ": </dev/tcp/${Z4_ENDPOINT/://}" 2>/dev/null; do sleep 2; done
+{{- include "z4.backupScript" . }}
+{{- end }}
+
 {{- if .Values.backup.schedule }}
 {{- $name := include "z4.name" . }}
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata:
-  name: {{ $name }}-backups
-  labels: {{- include "z4.labels" . | nindent 4 }}
-  # Backups are retained when the release is uninstalled.
-  annotations: {helm.sh/resource-policy: keep}
-spec:
-  accessModes: [ReadWriteOnce]
-  {{- with .Values.backup.storage.class }}
-  storageClassName: {{ . }}
-  {{- end }}
-  resources: {requests: {storage: {{ .Values.backup.storage.size }}}}
----
+{{- $claim := include "z4.backupClaim" . }}
+{{- $job := dict "root" . "name" "backup" "needs" (list "backups" "client") }}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -24,57 +32,35 @@ spec:
   # A hung backup must not block later ones.
   concurrencyPolicy: Replace
   jobTemplate:
-    spec:
-      backoffLimit: 3
-      template:
-        metadata:
-          labels: {app.kubernetes.io/name: z4-backup, app.kubernetes.io/instance: {{ .Release.Name }}}
-        spec:
-          restartPolicy: Never
-          enableServiceLinks: false
-          automountServiceAccountToken: false
-          securityContext: {{- include "z4.podSecurity" . | nindent 12 }}
-          {{- with .Values.image.pullSecrets }}
-          imagePullSecrets: {{- toYaml . | nindent 12 }}
-          {{- end }}
-          containers:
-            - name: backup
-              image: {{ include "z4.image" . }}
-              imagePullPolicy: {{ .Values.image.pullPolicy }}
-              securityContext: {{- include "z4.containerSecurity" . | nindent 16 }}
-              command: [/bin/bash, -ec]
-              args:
-                # Keep last week's file until the new backup has been verified.
-                - |
-                  file=/backup/z4-$(date +%a).backup
-                  z4t backup "$file.new"{{ if .Values.clientCertificates }} --cert /etc/z4/client.crt --key /etc/z4/client.key{{ end }}
-                  z4t backup verify "$file.new"
-                  mv "$file.new" "$file"
-              env:
-                - {name: Z4_ENDPOINT, value: "{{ $name }}.{{ .Release.Namespace }}.svc:6355"}
-                {{- if .Values.secret }}
-                - {name: Z4_TOKEN_FILE, value: /etc/z4/admin-token}
-                - {name: Z4_TLS_CA_FILE, value: /etc/z4/ca.crt}
-                {{- end }}
-              volumeMounts:
-                - {name: backups, mountPath: /backup}
-                {{- if .Values.secret }}
-                - {name: secret, mountPath: /etc/z4, readOnly: true}
-                {{- end }}
-          volumes:
-            - name: backups
-              persistentVolumeClaim: {claimName: {{ $name }}-backups}
-            {{- if .Values.secret }}
-            - name: secret
-              secret:
-                secretName: {{ .Values.secret }}
-                defaultMode: 0440
-                items:
-                  - {key: admin-token, path: admin-token}
-                  - {key: ca.crt, path: ca.crt}
-                  {{- if .Values.clientCertificates }}
-                  - {key: client.crt, path: client.crt}
-                  - {key: client.key, path: client.key}
-                  {{- end }}
-            {{- end }}
+    spec: {{- include "z4.job" (set $job "script" (include "z4.backupScript" .)) | nindent 6 }}
+{{- if not .Values.backup.existingClaim }}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: {{ $claim }}
+  labels: {{- include "z4.labels" . | nindent 4 }}
+  # Backups are retained when the release is uninstalled.
+  annotations: {helm.sh/resource-policy: keep}
+spec:
+  accessModes: [ReadWriteOnce]
+  {{- with .Values.backup.storage.class }}
+  storageClassName: {{ . }}
+  {{- end }}
+  resources: {requests: {storage: {{ .Values.backup.storage.size }}}}
+{{- end }}
+{{- $isBound := dig "spec" "volumeName" "" (lookup "v1" "PersistentVolumeClaim" .Release.Namespace $claim) }}
+{{- $hasScheduledRun := dig "status" "lastScheduleTime" "" (lookup "batch/v1" "CronJob" .Release.Namespace (print $name "-backup")) }}
+{{- if or (not $isBound) (not $hasScheduledRun) }}
+{{- $spec := include "z4.job" (set $job "script" (include "z4.firstBackupScript" .)) }}
+---
+# The first backup binds the claim, which `helm install --wait` waits for. A hook would run only after that wait.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  # The spec of a job is immutable, and a repeated installation must not report the result of an earlier job.
+  name: {{ $name }}-first-{{ print $spec .Release.Revision | sha256sum | trunc 8 }}
+  labels: {{- include "z4.labels" . | nindent 4 }}
+spec: {{- $spec | nindent 2 }}
+{{- end }}
 {{- end }}

@@ -5,6 +5,7 @@ kind: Service
 metadata:
   name: {{ $name }}
   labels: {{- include "z4.labels" . | nindent 4 }}
+  annotations: {{ include "z4.strings" .Values.service.annotations }}
 spec:
   selector: {{- include "z4.selector" . | nindent 4 }}
   ports:

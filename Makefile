@@ -21,7 +21,7 @@ PYTEST_PARALLEL := $(BIN)/pytest -q -n 3 --dist loadfile --no-loadscope-reorder 
 TYPESCRIPT := clients/typescript/node_modules
 SYSTEM_TOOLS := $(SYSTEM_STAMP) $(MYSQL) .tools $(TYPESCRIPT)
 
-.PHONY: help setup accelerator fuzz-accelerator upgrade-deps demo test test-main test-system test-compose test-fast test-long coverage lint sim sql-corpus test-clients \
+.PHONY: help setup accelerator fuzz-accelerator upgrade-deps demo test test-main test-system test-compose test-kubernetes test-fast test-long coverage lint sim sql-corpus test-clients \
 	test-console fuzz bench bench-reads bench-queues bench-apps rivals bench-consensus bench-backups bench-stalls screenshots proto \
 	soak bench-bytecodes bench-archive bench-failures test-celery test-apps test-engines bench-celery dist docs settings-doc compose_up compose_down clean
 
@@ -162,6 +162,15 @@ $(VENV)/.engines-installed: $(SYSTEM_STAMP)
 ## Build the container image and test docker-compose.yaml. Needs Docker or podman-compose.
 test-compose: $(STAMP)
 	tests/deploy/run_compose $(ARGS)
+
+## Test the Helm chart and its guide in a new namespace. Needs kubectl, CONTEXT=NAME and IMAGE=REPOSITORY:TAG.
+test-kubernetes:
+	$(if $(and $(findstring command,$(origin CONTEXT)),$(CONTEXT),$(findstring :,$(IMAGE))),,\
+		$(error name a kubectl context and an image that it can run: make $@ CONTEXT=NAME IMAGE=REPOSITORY:TAG))
+	$(MAKE) --no-print-directory $(STAMP)
+	tests/deploy/fetch_tools .tools prometheus
+	KUBERNETES_TEST_CONTEXT='$(CONTEXT)' KUBERNETES_TEST_IMAGE='$(IMAGE)' \
+		$(BIN)/pytest -v -x --timeout 900 --durations 0 tests/deploy/kubernetes $(ARGS)
 
 ## Run each fuzz target for FUZZ_S seconds. Findings are saved in .fuzz/.
 FUZZ_S ?= 60

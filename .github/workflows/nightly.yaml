@@ -37,3 +37,20 @@ jobs:
           cache-dependency-path: constraints.txt
       - run: make test-apps
       - run: make dist
+
+  test-kubernetes:
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - uses: mamba-org/setup-micromamba@v2
+      - uses: helm/kind-action@v1
+        with:
+          cluster_name: z4
+      - run: docker build -t z4:nightly . && kind load docker-image z4:nightly --name z4
+      - run: make test-kubernetes CONTEXT=kind-z4 IMAGE=z4:nightly

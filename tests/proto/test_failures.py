@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import runpy
 import traceback
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 
 from z4sql.client import Dead
+from z4sql.client.workers.concealment import conceal_error
 from z4sql.client.workers.failures import report_failure
 from z4sql.proto.failures import FINGERPRINT, FailureReport, complete_report
 from z4sql.proto.fields import MAX_TRACEBACK_BYTES
@@ -79,6 +82,47 @@ def test_exceptions_are_grouped_by_type_and_place_across_deploys(tmp_path: Path,
     assert len(set(map(identify, same))) == 1
     others = [fail(old, "send", name) for name in ("!ada", "{", "{}", "[]")] + [fail(old, "resend", "?ada")]
     assert len(set(map(identify, same + others))) == 1 + len(others)
+
+
+def identify_raised(error: Exception) -> str:
+    try:
+        raise error
+    except Exception:
+        return report_failure(error, None).fingerprint
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        *("HTTP {0} for {2}", "HTTP Error {0}: {1}", "{0} Server Error: {1} for url: /{2}", "{0} {1}"),
+        *("Client error '{0} {1}' for url '/{2}'", "{0}, message='{1}', url='/{2}'", "Error code: {0} - {2}"),
+        *("Request failed with status code {0}", "order {2}: the gateway returned {0}", '{{"status": {0}}}'),
+        *("An error occurred ({0}) when calling HeadObject", "status_code={0}", "HTTP/1.1 {0}"),
+    ],
+)
+def test_http_status_in_a_message_separates_failures_of_one_statement(form: str) -> None:
+    for identify in (identify_raised, lambda error: complete_report(str(error), FailureReport()).fingerprint):
+        groups = [
+            {identify(OSError(form.format(code, HTTPStatus(code).phrase, order))) for order in (7, 404, 500)}
+            for code in (400, 401, 404, 429, 500, 502, 503)
+        ]
+        assert sum(map(len, groups)) == len(set.union(*groups)) == len(groups)
+
+
+@pytest.mark.parametrize(
+    "form", ["{}", "order {} not found", "returned {} rows", "http://a:{}/", "{}.50 EUR"]
+)
+def test_other_numbers_do_not_separate_failures(form: str) -> None:
+    assert len({identify_raised(KeyError(form.format(number))) for number in (17, 404, 503)}) == 1
+
+
+def test_http_status_of_a_cause_separates_failures_unless_they_are_concealed() -> None:
+    errors = {code: OSError("cannot charge") for code in (401, 503)}
+    for code, error in errors.items():
+        request, response = httpx.Request("GET", "/"), httpx.Response(code)
+        error.__cause__ = httpx.HTTPStatusError("rejected", request=request, response=response)
+    assert len(set(map(identify_raised, errors.values()))) == 2
+    assert len({report_failure(conceal_error(error), None).fingerprint for error in errors.values()}) == 1
 
 
 def test_javascript_errors_are_grouped_by_function() -> None:

@@ -2,10 +2,11 @@
 
 The fingerprint is a hash of the exception's type and of the application's stack frames. It does not depend on
 line numbers or directories, which a deploy changes. A failure without such frames is identified by its
-message instead, after the variable parts have been removed.
+message instead, after the variable parts have been removed. An HTTP status is part of the type, because one
+statement raises the same exception for an outage and for a rejected request.
 
 A worker computes the fingerprint from the complete exception. If it sends none, the leader derives it from
-the texts of the nack, with the same result unless the traceback was truncated.
+the texts of the nack, with the same result unless the traceback was truncated or the texts lack the status.
 """
 
 from __future__ import annotations
@@ -53,6 +54,21 @@ _VARIABLE: Final = re.compile(
     re.VERBOSE,
 )
 """Matches quoted text, IDs, numbers other than a status, addresses, paths, and names inside a sentence."""
+_HTTP_STATUS: Final = re.compile(
+    r"""
+    (?i:\b(?:HTTP(?:/[\d.]+|\ ?error)?|(?:http_?)?status|(?:status|error|response|http)[ _]?code|response
+        |returned|responded|replied|answered|failed\ with|(?:API|server|client)\ error|error\ occurred))
+        (?:\ with)?[ :=('"[]{1,4}([345][0-5]\d)(?![\w-]|[.,]\d|\ [a-z]+s\b)
+    | (?<![\w./-])([345][0-5]\d)
+        (?:,\ message=|\ error\ responses|[ :(-]{1,3}(?:(?:Client|Server)\ Error|Bad\ [RG]|Unauthorized|Gone
+        |Payment\ R|Forbidden|Not\ [FAIM]|Method\ N|Request\ [TE]|Conflict|Precondition|Unsupported|Moved
+        |Unprocessable|Too\ Many|Internal\ S|Service\ [UT]|Gateway\ T|(?:Payload|Content)\ Too))
+    """,
+    re.VERBOSE,
+)
+"""Matches an HTTP status by the words around it, because a number alone is more often an ID or an amount."""
+_HTTP_ERROR_TYPE: Final = re.compile("HTTP|Http|API|Api|Status|Response|Gateway")
+_LEADING_STATUS: Final = re.compile(r"\W?([345][0-5]\d)(?![\w.-])")
 _PLACEHOLDERS: Final = re.compile(r"\W*\0[\W\0]*")
 
 
@@ -81,8 +97,13 @@ class FailureReport(NamedTuple):
 NO_REPORT: Final = FailureReport()
 
 
-def compute_fingerprint(error_type: str, frames: Sequence[Frame], message: str) -> str:
-    """Return the fingerprint of an error. `frames` starts with the outermost call."""
+def compute_fingerprint(error_type: str, frames: Sequence[Frame], message: str, status: int = 0) -> str:
+    """Return the fingerprint of an error.
+
+    `frames` starts with the outermost call. If the HTTP `status` is 0, the message is searched for one.
+    """
+    if status := status or _parse_http_status(error_type, message[:_MAX_MESSAGE_CHARACTERS]):
+        error_type = f"{error_type} {status}"
     if own := _select_application_frames(frames):
         # Recursion and re-raising repeat frames without changing the cause.
         calls = dict.fromkeys(f"{frame.path.rpartition('/')[2]} {frame.function}" for frame in own)
@@ -106,6 +127,12 @@ def complete_report(error: str, report: FailureReport) -> FailureReport:
         error_type = error_type or named[1]
     fingerprint = compute_fingerprint(error_type, _parse_frames(report.traceback), error)
     return report._replace(error_type=error_type, fingerprint=fingerprint).truncate()
+
+
+def _parse_http_status(error_type: str, message: str) -> int:
+    leading = _HTTP_ERROR_TYPE.search(error_type) and _LEADING_STATUS.match(message)
+    found = leading or _HTTP_STATUS.search(message)
+    return int(found[1] or found[2]) if found else 0
 
 
 def _keep_end(text: str, max_bytes: int) -> str:

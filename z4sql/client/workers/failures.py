@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
+from operator import attrgetter
 from types import TracebackType
 from typing import Any, Final
 
@@ -30,6 +31,13 @@ from z4sql.proto.failures import FailureReport, Frame, compute_fingerprint
 _MAX_CAUSES: Final = 16
 _MAX_STEP_ERROR_CHARACTERS: Final = 1_600
 """The length of a message that leaves space for the name of its step in the stored error."""
+_STATUS_ATTRIBUTES: Final = (
+    "status_code",
+    "status",
+    "http_status",
+    "response.status_code",
+    "response.status",
+)
 _WORKER_PACKAGES: Final = ("z4sql.client.", "z4sql.app.")
 
 
@@ -107,13 +115,23 @@ def report_failure(
         wrappers = HandlerVerdict | BaseExceptionGroup
         main = next((link for link in chain if not isinstance(link, wrappers)), chain[-1])
         name = type(main).__name__
-        fingerprint = compute_fingerprint(name, frames, format_error(main))
+        fingerprint = compute_fingerprint(name, frames, format_error(main), _find_http_status(chain))
         report = report._replace(error_type=name, fingerprint=fingerprint)
         lines = traceback.format_exception(type(error), error, _skip_worker_frames(error.__traceback__))
         if error.__traceback__ is None:
             lines[:0] = traceback.format_list(list(callers))
         report = report._replace(traceback="".join(lines))
     return report.truncate()
+
+
+def _find_http_status(errors: Sequence[BaseException]) -> int:
+    """Return the first HTTP status that one of `errors` has as an attribute, or 0 if none has."""
+    for error in errors:
+        for name in _STATUS_ATTRIBUTES:
+            with suppress(Exception):  # The attribute may be missing, or run any code.
+                if isinstance(status := attrgetter(name)(error), int) and 300 <= status < 600:
+                    return int(status)
+    return 0
 
 
 def _skip_worker_frames(first: TracebackType | None) -> TracebackType | None:

@@ -82,6 +82,13 @@ def test_repeated_and_rejected_changes_add_no_rows(bench: Bench) -> None:
     assert "secret" not in json.dumps(rows)
 
 
+def test_first_duplicates_are_compared_with_the_holder_unless_they_are_encrypted(bench: Bench) -> None:
+    payloads = (b"1", b"1", b"2", b'"z4enc:2:k:x"', bytes(5_000), b"1", b"1")
+    bench.create(*(NewTask("a", unique_key="k", payload=payload) for payload in payloads))
+    (row,) = bench.read()
+    assert [one.get("same_payload") for one in row["detail"]["requests"]] == [True, False, None, None, True]
+
+
 def test_nothing_is_recorded_below_cluster_version_5(bench: Bench) -> None:
     bench.log.cluster_version = 4
     task_id, _ = bench.create(*[NewTask("a", unique_key="k")] * 2)

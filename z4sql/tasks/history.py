@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import json
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
@@ -27,13 +27,14 @@ from z4sql.proto.fields import AUTOMATIC_PREFIX
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.keys import HISTORY, HISTORY_INDEX, SUFFIX_BYTES, decode_suffix
 from z4sql.tasks.quotas import QuotaTable
-from z4sql.tasks.record import State
+from z4sql.tasks.record import Record, State
 from z4sql.times import format_timestamp
 
 # These limits affect the replicated state, so they must be the same on all replicas.
 MAX_SERIES_ROWS: Final = 1_000
 MAX_OWNER_ROWS: Final = 10_000
 MAX_LISTED_IDS: Final = 100
+_MAX_LISTED_REQUESTS: Final = 5
 DAY_US: Final = 86_400_000_000
 RETENTION_US: Final = 90 * DAY_US
 NUMBER: Final = struct.Struct(">Q")
@@ -62,16 +63,28 @@ def compare(before: Mapping[str, object], after: Mapping[str, object]) -> dict[s
     }
 
 
+def describe_duplicate(request: bytes, holder: bytes | None, clock_us: int) -> dict[str, object]:
+    """Return the details of a skipped create, given its record and that of its unique key's holder."""
+    detail: dict[str, object] = {"at": format_time_us(clock_us)}
+    if holder is not None:
+        new, old = Record(request), Record(holder)
+        # Comparing ciphertexts would be meaningless, or would reveal that the values are equal.
+        if not any(one.has_external_payload or b"z4enc:" in one.payload for one in (new, old)):
+            detail["same_payload"] = new.payload == old.payload
+    return detail
+
+
 class HistoryTable:
     """Adds rows to the history while log entries are applied.
 
     Attributes:
         is_enabled: False below cluster version 5. Nothing is recorded then.
+        is_detailed: False below cluster version 6, which added duplicates and discarded steps.
         author: The author of the command that is being applied.
     """
 
     def __init__(self, quotas: QuotaTable) -> None:
-        self.is_enabled = False
+        self.is_enabled = self.is_detailed = False
         self.author = _NO_AUTHOR
         self._quotas = quotas
         self._store: Store
@@ -86,7 +99,7 @@ class HistoryTable:
 
     def start_command(self, author: pb.Author, index: int, now_us: int, cluster_version: int) -> None:
         """Attribute further rows to a command in the log entry ``index``, at a monotonic time."""
-        self.is_enabled = cluster_version >= 5
+        self.is_enabled, self.is_detailed = cluster_version >= 5, cluster_version >= 6
         self.author, self._index, self._now_us = author if self.is_enabled else _NO_AUTHOR, index, now_us
 
     def record(self, ns_prefix: bytes, kind: str, detail: Mapping[str, object], tasks: int = 0) -> None:
@@ -117,6 +130,7 @@ class HistoryTable:
         merge_key: bytes = b"",
         detail: Mapping[str, object] | None = None,
         lists_ids: bool = True,
+        describe_request: Callable[[], Mapping[str, object]] | None = None,
     ) -> None:
         """Record a change to tasks of one namespace.
 
@@ -129,6 +143,7 @@ class HistoryTable:
                 bulk call, if there is one.
             detail: Further details for a new row.
             lists_ids: Whether the row lists the first `MAX_LISTED_IDS` IDs.
+            describe_request: Returns the details of this request. A row lists `_MAX_LISTED_REQUESTS`.
         """
         if not (self.is_enabled and task_keys):
             return
@@ -151,6 +166,9 @@ class HistoryTable:
         else:
             key, text = None, json.dumps(detail) if detail else ""
             row = pb.Change(detail=text, from_us=first_us, to_us=last_us, has_range=True, pointer=pointer)
+        if describe_request and self.is_detailed and row.tasks < _MAX_LISTED_REQUESTS:
+            requests = json.loads(row.detail or "{}").get("requests", [])
+            row.detail = json.dumps({"requests": [*requests, describe_request()]})
         row.tasks += len(task_keys)
         for id_key in id_keys[: MAX_LISTED_IDS - len(row.ids)] if lists_ids else ():
             if id_key[-SUFFIX_BYTES:] not in row.ids[-1:]:

@@ -25,7 +25,7 @@ from z4sql.proto.fields import Extra
 from z4sql.tasks import accelerator
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.attempts.failures import add_failure
-from z4sql.tasks.attempts.steps import add_step, find_resume_us, remove_steps
+from z4sql.tasks.attempts.steps import add_step, find_resume_us, read_steps, remove_steps
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.errors import QuotaExceeded, UnsupportedCommand
 from z4sql.tasks.events import EventKind, append_replacement, encode_author, truncate_utf8
@@ -814,7 +814,9 @@ def _change(
             table.retain_for_archive(task_key, record)
             record.attempts = 0
             record.extras.pop(Extra.INTERRUPTIONS, None)
-            record.add_event(EventKind.REDRIVEN, stamp_us, author)
+            count = len(read_steps(record)) if requested.discard_steps and table.history.is_detailed else 0
+            detail = b"discarded its stored steps (%d)" % count if count else b""
+            record.add_event(EventKind.REDRIVEN, stamp_us, detail + author)
             record.state = int(State.SCHEDULED)
             record.finished_at_us = NONE
             if requested.discard_steps:

@@ -15,7 +15,7 @@ import json
 import struct
 import time
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
@@ -61,7 +61,7 @@ from z4sql.tasks.commands import (
 from z4sql.tasks.costs import estimate_cost_us
 from z4sql.tasks.effects import Effects
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, UnsupportedCommand
-from z4sql.tasks.history import HistoryTable
+from z4sql.tasks.history import HistoryTable, describe_duplicate
 from z4sql.tasks.keys import (
     AT_TIME,
     DUE,
@@ -1101,7 +1101,8 @@ class _ApplyBatch:
             found = holder.id_key[-SUFFIX_BYTES:]
             match on_existing:
                 case OnExisting.SKIP:
-                    self._count_duplicate("skipped", holder.id_key)
+                    describe = partial(describe_duplicate, data, holder.record, self._lanes.now.clock_us)
+                    self._count_duplicate("skipped", holder.id_key, describe)
                     return ItemOutcome.KNOWN, found
                 case OnExisting.REFUSE:
                     return ItemOutcome.HELD, found
@@ -1129,9 +1130,13 @@ class _ApplyBatch:
         unique_keys.take(ns_prefix, name, result_id, until_us)
         return ItemOutcome.CREATED, result_id
 
-    def _count_duplicate(self, kind: str, id_key: bytes) -> None:
+    def _count_duplicate(
+        self, kind: str, id_key: bytes, describe: Callable[[], Mapping[str, object]] | None = None
+    ) -> None:
         """Count a create that found its unique key held. The holder's etag must not change."""
-        self._history.record_tasks(kind, [id_key], [id_key], merge_key=id_key[-SUFFIX_BYTES:])
+        self._history.record_tasks(
+            kind, [id_key], [id_key], merge_key=id_key[-SUFFIX_BYTES:], describe_request=describe
+        )
 
     def _count(self, created: Mapping[bytes, int], stamp_us: int) -> None:
         """Add new tasks to the counters of their namespaces, and create namespaces that do not exist."""

@@ -72,6 +72,7 @@ A small disk gets small memtables, so that it has enough free space to flush the
 """
 _MANIFEST_BYTES = 256 << 10
 """The disk space that a store preallocates for its MANIFEST, the list of its files."""
+_MAX_SKIPPED_ROWS: Final = 10_000
 _FLUSH_ANYWAY_S = 30.0
 _RECOVERY_S = 7.0
 """The delay before retrying a flush that failed because the disk was full, in seconds.
@@ -815,6 +816,43 @@ class Store:
                 scan early.
         """
         return Keys(_keys(self, lo, hi, backwards))
+
+    def read_first(
+        self, lo: bytes, hi: bytes, limit: int, *, backwards: bool = False
+    ) -> tuple[list[Item], bool]:
+        """Read the first rows of a key range, but stop at a long run of deleted rows.
+
+        A scan holds the GIL while it skips deleted rows, however many there are.
+
+        Args:
+            lo: The inclusive lower bound.
+            hi: The exclusive upper bound.
+            limit: The maximum number of rows.
+            backwards: Whether to start at the end of the range.
+
+        Returns:
+            The (key, value) pairs, and True if the range is known to have no others.
+
+        Raises:
+            StorageError: If the store cannot be read.
+        """
+        options, source, rows = _up_to(hi), self._database, list[Item]()
+        options.set_max_skippable_internal_keys(_MAX_SKIPPED_ROWS)
+        try:
+            iterator = source.iter(options)
+            iterator.seek_to_last() if backwards else iterator.seek(lo)
+            move = iterator.prev if backwards else iterator.next
+            while iterator.valid() and (key := iterator.key()) >= lo:
+                rows.append((key, iterator.value()))
+                if len(rows) >= limit:
+                    return rows, False
+                move()
+            iterator.status()
+        except Exception as error:
+            if str(error).startswith("Result incomplete"):
+                return rows, False
+            raise self._record_error(error) from error
+        return rows, True
 
     def cursor(self) -> StoreCursor:
         """Create a cursor, which is cheaper than separate scans for seeking to many keys.

@@ -73,6 +73,21 @@ def test_scans_are_half_open_in_both_directions(store: Store) -> None:
     assert list(store.keys(b"x", b"y", backwards=True)) == []
 
 
+@pytest.mark.parametrize("backwards", [False, True])
+def test_read_first_stops_at_its_limit_and_at_many_deleted_rows(store: Store, backwards: bool) -> None:
+    batch = Batch()
+    for key in (b"a", b"b", b"c", b"d", b"f"):
+        batch.put(key, key)
+    for number in range(20_000):
+        batch.delete(b"e%d" % number)
+    store.write(batch)
+    rows = list(store.scan(b"b", b"d", backwards=backwards))
+    assert store.read_first(b"b", b"d", 9, backwards=backwards) == (rows, True)
+    assert store.read_first(b"b", b"d", 1, backwards=backwards) == (rows[:1], False)
+    first = b"f" if backwards else b"d"
+    assert store.read_first(b"d", b"g", 9, backwards=backwards) == ([(first, first)], False)
+
+
 def test_scan_can_be_iterated_and_closed_early(store: Store) -> None:
     put(store, b"a", b"b", b"c")
     scan = store.scan(b"a", b"z")

@@ -174,6 +174,7 @@ nav:
       - reference/query-engines.md
       - reference/audit-log.md
       - reference/changes.md
+      - reference/explanations.md
       - reference/origins.md
       - reference/failures.md
       - reference/steps.md

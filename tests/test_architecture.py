@@ -57,7 +57,7 @@ LAYERS = {
     "contrib.celery": "versions proto client contrib",
     "contrib.django": "client",
     "app": "proto client",
-    "diagnostics": "times proto client",
+    "diagnostics": "arguments times proto client",
     "archive": "arguments urls proto client",
     "delivery": "raftcore proto tasks",
     "sql.errors": "",

@@ -233,7 +233,8 @@ class FollowedPeer(Protocol):
         """Return the rows of a table that is not in the replicated state.
 
         The arguments are the patterns of the namespaces to read. For ``alerts``, the user's name precedes
-        them. For ``task_explanations``, they are the namespace and the ID of each task.
+        them. For ``task_explanations``, they are the number of the user's patterns, these patterns, and the
+        namespace and the ID of each task.
 
         The result is a JSON array with two items: an array of objects, and whether rows were omitted.
         The result is an empty string if the rows are unavailable.

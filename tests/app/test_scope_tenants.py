@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import partial
+from itertools import islice
 
 import httpx
 import pytest
@@ -98,6 +100,41 @@ def test_group_is_local_with_a_warning_when_its_scope_is_denied(
     owner = connect("shop.*")
     later = owner.create("shop.charge", group="g", scope="shop.*")
     assert f"task {first.id}, which is due" in owner.get("shop.charge", later).blocked_by
+
+
+def test_explanation_cites_no_task_of_a_namespace_that_the_reader_may_not_read(
+    peer: PeerProcess, connect: Connect
+) -> None:
+    """The reader shares groups, a batch and a worker with hidden tasks, and names one as a parent."""
+    owner, mine = connect("shop.*"), "shop.eu.reader"
+    hidden = partial(owner.create, "shop.hidden", scope="shop.*", payload=b'"hidden argument"')
+    ids = [hidden(group="head", batch="shared"), hidden(group="running")]
+    with owner.consume(["shop.hidden", mine], limit=2, name="worker") as deliveries:
+        failing, running = islice(deliveries, 2)
+        failing.nack("hidden error", delay=3600)
+        forged = {"parent_namespace": "shop.hidden", "parent_id": ids[0]}
+        related = [{"group": "head"}, {"group": "running"}, {"after_batch": "shared"}, {"batch": "shared"}]
+        tasks = [owner.create(mine, scope="shop.*", **options) for options in related]
+        tasks += [owner.create(mine, metadata=forged, delay=3600), owner.create(mine)]
+
+        def explain(grant: str, task_id: str) -> list[str]:
+            where, headers = (
+                f"namespace = '{mine}' AND id = '{task_id}'",
+                {"authorization": f"Bearer {TOKENS[grant]}"},
+            )
+            url = f"http://{peer.service_address}/v1/explain?namespace={mine}&task_id={task_id}"
+            return [httpx.get(url, headers=headers, timeout=HANG_TIMEOUT_S).text] + [
+                post(peer, grant, "/v1/sql", {"query": f"SELECT explanation FROM {table} WHERE {where}"}).text
+                for table in ("tasks", "task_explanations")
+            ]
+
+        wait_for(
+            lambda: all("hidden argument" in text for one in tasks for text in explain("shop.*", one)),
+            "the citations",
+        )
+        for text in (text for one in tasks for text in explain("shop.eu.*", one)):
+            assert "The task" in text and not any(secret in text for secret in ("hidden", *ids))
+        running.ack()
 
 
 def test_callback_is_released_when_its_members_are_canceled_or_purged(connect: Connect) -> None:

@@ -2,17 +2,54 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from z4sql.diagnostics.history import Change, explain_changes, explain_wait
+from z4sql.diagnostics.attempts import (
+    MIN_SLOW_RUN,
+    describe_slowness,
+    describe_usual_run,
+    explain_failures,
+    explain_steps,
+    explain_timeout,
+    find_failed_step,
+    find_sleep,
+    format_count,
+    has_stored_failure,
+    list_failures,
+    measure_run,
+    name_attempt,
+)
+from z4sql.diagnostics.evidence import Evidence
+from z4sql.diagnostics.frameworks import (
+    count_retries,
+    find_expiry,
+    is_celery,
+    is_continued,
+    is_django,
+    is_last_run,
+)
+from z4sql.diagnostics.history import (
+    Change,
+    Wait,
+    explain_changes,
+    explain_wait,
+    find_queue_wait,
+    list_redrives,
+)
+from z4sql.diagnostics.related import describe_task, explain_blockers, explain_family, name_task
+from z4sql.proto.failures import find_interruption
 from z4sql.times import describe_time, format_duration, format_timestamp
 
 if TYPE_CHECKING:
     from z4sql.client.model import ConnectedConsumer, Namespace, Task, TaskEvent
 
 _LATE_THRESHOLD: Final = timedelta(seconds=1)
+_BREAKS: Final = re.compile(r"[\s\0-\x1f\x7f-\x9f\ud800-\udfff]+")
 
 
 class Explanation(NamedTuple):
@@ -32,6 +69,8 @@ def explain(
     now: datetime,
     consumers: Sequence[ConnectedConsumer] | None = None,
     history: Sequence[Change] = (),
+    *,
+    evidence: Evidence | None = None,
 ) -> Explanation:
     """Explain a task's current state in plain sentences, and suggest a remedy if there is one.
 
@@ -41,71 +80,119 @@ def explain(
         now: The current time.
         consumers: The consumers connected to the namespace, or None if they are unknown.
         history: The changes that may have affected the task, oldest first.
+        evidence: The facts about related tasks (default: none).
     """
-    lines, remedy = _explain_state(task, namespace, now, consumers)
-    if task.failures and b':encrypted":"z4enc:2:' in task.payload:
-        lines.append("The task has encrypted values, so its failures have no exception messages and no log.")
-    return Explanation(
-        [*lines, *explain_changes(task, history, now), *explain_wait(task, history, now)], remedy
-    )
-
-
-def _explain_state(
-    task: Task, namespace: Namespace | None, now: datetime, consumers: Sequence[ConnectedConsumer] | None
-) -> Explanation:
-    redrive = f"z4t dead redrive {task.namespace} {task.id}"
+    evidence = evidence or Evidence()
+    wait = find_queue_wait(task, history, now, is_buffered=evidence.is_buffered(task))
     match task.state:
         case "scheduled":
-            paused = namespace is not None and namespace.is_paused(now) and namespace.paused_until is None
-            remedy = f"To resume delivery, run `z4t namespace resume {task.namespace}`" if paused else ""
-            return Explanation(_explain_scheduled(task, namespace, now, consumers), remedy)
+            lines = _explain_scheduled(task, namespace, now, consumers)
         case "leased":
-            return Explanation(_explain_leased(task, namespace, now))
-        case "done":
-            return Explanation(_explain_done(task))
-        case "dead":
-            return Explanation(_explain_dead(task, namespace, now), f"To retry it, run `{redrive}`")
-        case "canceled":
-            line = f"The task was canceled at {describe_time(task.finished_at, now)}{_format_attempts(task)}."
-            return Explanation([line], f"To deliver it anyway, run `{redrive}`")
-        case "expired":
-            line = f"The task expired at {describe_time(task.expire_at, now)}{_format_attempts(task)}."
-            return Explanation([line], f"To deliver it anyway, run `{redrive}`")
+            lines = _explain_leased(task, namespace, evidence, now)
         case _:
-            return Explanation([f"The task's state, {task.state}, is unknown to this release."])
+            lines = _explain_finished(task, namespace, evidence, wait, now)
+    delays = list(explain_wait(task, history, now))
+    if (
+        delays
+        and evidence.occupancy
+        and not evidence.occupancy.occupants
+        and not (wait and wait.is_in_buffer)
+    ):
+        evidence = replace(evidence, occupancy=None)
+    delays[:0] = explain_blockers(task, evidence, now)
+    if wait and task.group and task.state != "scheduled" and not evidence.blocker:
+        delays.append(f"It may have waited for earlier tasks of group {task.group!r}, but none was found.")
+    errors = [*explain_failures(task, evidence, list_redrives(task, history)), *explain_steps(task)]
+    changes = list(explain_changes(task, history, now))
+    if task.state == "canceled":
+        lines += changes + errors + delays
+    else:
+        lines += (delays + errors if wait and task.state != "dead" else errors + delays) + changes
+    lines += explain_family(task, evidence, now)
+    return Explanation(lines, _suggest_remedy(task, namespace, evidence, now))
+
+
+def to_line(text: str) -> str:
+    """Return `text` without line breaks and control characters, with which an error could forge output."""
+    return _BREAKS.sub(" ", text).strip()
+
+
+def _suggest_remedy(task: Task, namespace: Namespace | None, evidence: Evidence, now: datetime) -> str:
+    name = shlex.quote(task.namespace)
+    is_paused = namespace is not None and namespace.is_paused(now) and namespace.paused_until is None
+    if task.state == "scheduled" and is_paused and not _explain_end(task, namespace, now):
+        return f"To resume delivery, run `z4t namespace resume {name}`"
+    if task.state not in ("dead", "canceled", "expired") or is_continued(task):
+        return ""
+    if holder := evidence.successor:
+        return to_line(f"It cannot be redriven while its unique key is held by {name_task(holder)}.")
+    run = f"{'resume the namespace and ' * is_paused}run `z4t dead redrive {name} {task.id}"
+    if has_stored_failure(task):
+        return f"A redrive would repeat the step's stored error. To rerun all steps, {run} --discard-steps`"
+    return f"{'To retry it' if task.state == 'dead' else 'To deliver it anyway'}, {run}`"
+
+
+def _explain_end(task: Task, namespace: Namespace | None, now: datetime) -> str:
+    """Return the reason why a scheduled task will not run, or an empty string if it may run."""
+    expiry, due_at = find_expiry(task), task.next_attempt_at or task.deliver_at
+    if expiry is not None and expiry <= now:
+        return f"The task expired at {describe_time(expiry, now)}, while it was waiting."
+    if namespace is not None and namespace.is_paused(now):
+        due_at = max(due_at, namespace.paused_until or due_at)
+    if expiry is not None and expiry <= due_at:
+        return (
+            f"The task will not run, because it cannot start until {describe_time(due_at, now)}. "
+            f"It expires before that, at {describe_time(expiry, now)}."
+        )
+    if is_last_run(task):
+        return (
+            "The task will not run again: it was interrupted, and Celery repeats a run only with acks_late."
+        )
+    return ""
 
 
 def _explain_scheduled(
     task: Task, namespace: Namespace | None, now: datetime, consumers: Sequence[ConnectedConsumer] | None
 ) -> list[str]:
     due_at = task.next_attempt_at or task.deliver_at
-    is_future = due_at > now
-    lines = []
-    if task.expire_at is not None and task.expire_at <= now:
-        lines.append(f"The task expired at {describe_time(task.expire_at, now)}, before it was delivered.")
-    elif is_future and task.attempts:
-        lines.append(f"The task will be retried at {describe_time(due_at, now)}.")
-    elif is_future:
-        lines.append(f"The task is not due yet: it will be due at {describe_time(due_at, now)}.")
-    elif namespace is None or not namespace.is_paused(now):
-        lines.append(_explain_due(task, due_at, now, consumers))
-    if namespace is not None and namespace.is_paused(now):
-        lines.append(_explain_paused(namespace, now))
-    elif is_future and consumers is not None and not consumers:
-        lines.append(f"No consumer of {task.namespace!r} is connected. Start one before the task is due.")
-    if is_future and task.after_batch and task.batch_result is None:
-        lines.append(f"It also waits until batch {task.after_batch!r} has no unfinished members.")
-    last = task.events[-1] if task.events else None
-    if is_future and last is not None and last.kind == "snoozed":
-        cause = f": {last.detail}" if last.detail else ""
-        lines.append(f"Its consumer snoozed it at {describe_time(last.at, now)}{cause}")
+    lines = [_explain_paused(namespace, now)] if namespace and namespace.is_paused(now) else []
+    if end := _explain_end(task, namespace, now):
+        return [end, *lines, *_explain_last_failure(task, namespace, now)]
+    if due_at <= now:
+        lines = lines or [_explain_due(task, due_at, now, consumers)]
+    else:
+        is_unserved = consumers is not None and not consumers
+        lines.append(
+            _explain_future(
+                task, describe_time(due_at, now), is_blocked=bool(lines or is_unserved or task.blocked_by)
+            )
+        )
+        if is_unserved:
+            lines.append(f"No consumer of {task.namespace!r} is connected. Start one before the task is due.")
+        if task.blocked_by:
+            lines.append(f"It is also blocked at present: {task.blocked_by}.")
+    for last in task.events[-1:]:
+        if last.kind == "snoozed" and not find_sleep(task):
+            cause = f": {last.detail}" if last.detail else "."
+            lines.append(f"Its consumer snoozed it at {describe_time(last.at, now)}{cause}")
     lines += _explain_last_failure(task, namespace, now)
-    if is_future and task.expire_at is not None:
-        if task.expire_at <= due_at:
-            lines.append(f"It expires before that, at {describe_time(task.expire_at, now)}.")
-        else:
-            lines.append(f"It expires at {describe_time(task.expire_at, now)}.")
+    if expiry := find_expiry(task):
+        lines.append(f"It expires at {describe_time(expiry, now)}.")
     return lines
+
+
+def _explain_future(task: Task, due: str, *, is_blocked: bool) -> str:
+    if sleep := find_sleep(task):
+        return f"The task sleeps in step {sleep!r} until {due}."
+    if task.events and task.events[-1].kind == "snoozed":
+        return f"The task is postponed until {due}."
+    retries = count_retries(task) if is_celery(task) else 0
+    if not (task.attempts or retries):
+        return f"The task is not due yet: it will be due at {due}."
+    text = f"The task will be retried at {due}{f' as Celery retry {retries}' * bool(retries)}"
+    if is_django(task) and find_interruption(task.last_error) == "Timeout":
+        return f"{text} only if the Django option MAX_ATTEMPTS exceeds {task.attempts}."
+    return f"{text}{' only if it can be delivered then' * is_blocked}."
 
 
 def _explain_due(
@@ -154,8 +241,7 @@ def _explain_last_failure(task: Task, namespace: Namespace | None, now: datetime
     """
     if not task.attempts:
         return []
-    of_max = f" of at most {namespace.max_attempts}" if namespace is not None else ""
-    last_failure = _find_latest_event(task, "nacked", "lease_expired", "released")
+    last_failure = _find_latest_event(task, "nacked", "lease_expired")
     at = last_failure.at if last_failure else task.last_attempt_at
     when = f", at {describe_time(at, now)}" if at else ""
     if last_failure is not None and last_failure.kind == "lease_expired":
@@ -166,45 +252,89 @@ def _explain_last_failure(task: Task, namespace: Namespace | None, now: datetime
         cause = task.last_error
     else:
         cause = "its consumer gave no reason"
-    return [f"Attempt {task.attempts}{of_max} failed{when}: {cause}"]
+    attempt = "Its last run" if is_celery(task) else name_attempt(task, namespace).capitalize()
+    return [f"{attempt} failed{when}: {cause}"]
 
 
-def _explain_leased(task: Task, namespace: Namespace | None, now: datetime) -> list[str]:
-    of_max = f" of at most {namespace.max_attempts}" if namespace is not None else ""
-    until = task.lease_until
-    held = f"attempt {task.attempts}{of_max} started at {describe_time(task.last_attempt_at, now)}"
-    if until is not None and until <= now:
-        lines = [
-            f"The lease held by {task.lease_owner!r} expired at {describe_time(until, now)}, so the task "
-            "will be redelivered."
+def _explain_leased(task: Task, namespace: Namespace | None, evidence: Evidence, now: datetime) -> list[str]:
+    until, since = describe_time(task.lease_until, now), describe_time(task.last_attempt_at, now)
+    if task.lease_until is not None and task.lease_until <= now:
+        is_last = namespace is not None and task.attempts >= namespace.max_attempts
+        outcome = "becomes dead if this last attempt counts" if is_last else "will be redelivered"
+        if is_last_run(task) or ((expiry := find_expiry(task)) and expiry <= now):
+            outcome = "will not run again"
+        return [f"The lease held by {task.lease_owner!r} expired at {until}, so the task {outcome}."]
+    if evidence.is_buffered(task):
+        return [
+            f"The task has not started: it has waited in the buffer of busy worker "
+            f"{task.lease_owner} since {since}."
         ]
-    else:
-        lines = [
-            f"The task is leased by {task.lease_owner!r} until {describe_time(until, now)}: {held}.",
-            "If the consumer neither settles the task nor renews the lease by then, the task is redelivered.",
-        ]
-    if task.last_error:
-        lines.append(f"The previous attempt failed: {task.last_error}")
-    return lines
-
-
-def _explain_done(task: Task) -> list[str]:
-    leased = _find_latest_event(task, "leased")
-    owner = f" to {leased.detail!r}" if leased is not None and leased.detail else ""
-    started_at = task.last_attempt_at
+    slow = describe_slowness(task, evidence, now)
     lines = [
-        f"The task completed at {format_timestamp(task.finished_at)}."
-        if task.finished_at
-        else "The task is done."
+        f"The task has been running for {slow}." if slow else "The task is running.",
+        explain_timeout(task, evidence, now),
+        f"It is leased by {task.lease_owner!r} until {until}: "
+        f"{name_attempt(task, namespace)} started at {since}.",
     ]
-    if started_at is not None:
-        lines.append(
-            f"It was delivered{owner} at {format_timestamp(started_at)}{_format_lateness(task, started_at)}."
-        )
-        if task.finished_at is not None:
-            duration = format_duration(task.finished_at - started_at)
-            lines.append(f"It was acknowledged {duration} later, in attempt {task.attempts}.")
+    if not slow and measure_run(task, now) >= MIN_SLOW_RUN:
+        lines[0] = f"The task has been running for {format_duration(measure_run(task, now))}."
+        lines.append(describe_usual_run(evidence))
+    if task.progress and not is_celery(task):
+        lines.append(f"Its last reported progress is: {task.progress}")
     return lines
+
+
+def _explain_finished(
+    task: Task, namespace: Namespace | None, evidence: Evidence, wait: Wait | None, now: datetime
+) -> list[str]:
+    at = describe_time(task.finished_at, now)
+    if is_continued(task):
+        retry = evidence.successor
+        return [
+            f"The task failed, and Celery sent retry {count_retries(task) + 1} as a new task at {at}.",
+            f"Retry {count_retries(retry)} is {describe_task(retry, evidence, now)}"
+            if retry
+            else "The new task was not found. It has the same task_id in its metadata.",
+        ]
+    after = (
+        f", after {format_count(task.attempts, 'attempt')}" if task.attempts and not is_celery(task) else ""
+    )
+    match task.state:
+        case "done":
+            lines = _explain_done(task, evidence, wait)
+        case "dead":
+            step = f" It failed in step {name!r}." if (name := find_failed_step(task)) else ""
+            lines = [
+                f"The task has been dead since {at}: {_describe_death(task, namespace)}.{step}",
+                f"Last error: {task.last_error or 'none reported'}",
+            ]
+        case "expired":
+            lines = [
+                f"The task expired at {describe_time(task.expire_at, now)}{after or ', while it waited'}."
+            ]
+        case _:
+            lines = [f"The task was {task.state} at {at}{after}."]
+    if slow := describe_slowness(task, evidence, now):
+        lines.insert(1 if task.state == "done" else len(lines), f"Its last attempt ran for {slow}.")
+    return lines
+
+
+def _explain_done(task: Task, evidence: Evidence, wait: Wait | None) -> list[str]:
+    if task.finished_at is None or (started_at := task.last_attempt_at) is None:
+        return ["The task is done."]
+    delays = [f"a wait of {format_duration(wait.end - wait.start)}"] if wait else []
+    if failed := sum(failure.occurrences for failure in list_failures(task, evidence)):
+        delays.append(format_count(failed, "recorded failure"))
+    leased, acked = _find_latest_event(task, "leased"), _find_latest_event(task, "acked")
+    owner = f" to {leased.detail!r}" if leased is not None and leased.detail else ""
+    after = f", after {' and '.join(delays)}" if delays else ""
+    ending = f", but raised an expected error: {acked.detail}" if acked and acked.detail else "."
+    return [
+        f"The task completed at {format_timestamp(task.finished_at)}{after}{ending}",
+        f"It was delivered{owner} at {format_timestamp(started_at)}{_format_lateness(task, started_at)}, and "
+        f"acknowledged {format_duration(task.finished_at - started_at)} later, "
+        f"in {name_attempt(task, None)}.",
+    ]
 
 
 def _format_lateness(task: Task, started_at: datetime) -> str:
@@ -213,21 +343,17 @@ def _format_lateness(task: Task, started_at: datetime) -> str:
     return f", {format_duration(started_at - task.deliver_at)} after it was due"
 
 
-def _explain_dead(task: Task, namespace: Namespace | None, now: datetime) -> list[str]:
-    max_attempts = namespace.max_attempts if namespace is not None else None
-    if max_attempts is not None and task.attempts >= max_attempts:
-        cause = f"it has no attempts left ({task.attempts} of {max_attempts} used)"
-    else:
-        of_max = "" if max_attempts is None else f" of {max_attempts}"
-        cause = f"its consumer reported a permanent failure in attempt {task.attempts}{of_max}"
-    return [
-        f"The task has been dead since {describe_time(task.finished_at, now)}: {cause}.",
-        f"Last error: {task.last_error or 'none reported'}",
-    ]
-
-
-def _format_attempts(task: Task) -> str:
-    return f", after {task.attempts} attempt{'s' if task.attempts > 1 else ''}" if task.attempts else ""
+def _describe_death(task: Task, namespace: Namespace | None) -> str:
+    is_exhausted = namespace is not None and task.attempts >= namespace.max_attempts
+    if is_celery(task):
+        cause = "z4's max_attempts is used up" if is_exhausted else "Celery sent no further retry"
+        return f"it failed in {name_attempt(task, None)}, and {cause}"
+    of_max = "" if namespace is None else f" of {namespace.max_attempts}"
+    if is_exhausted:
+        return f"it has no attempts left ({task.attempts}{of_max} used)"
+    if is_django(task):
+        return "it used up the Django option MAX_ATTEMPTS (default: 1), or its failure was permanent"
+    return f"its consumer reported a permanent failure in attempt {task.attempts}{of_max}"
 
 
 def _find_latest_event(task: Task, *kinds: str) -> TaskEvent | None:

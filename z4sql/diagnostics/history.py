@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from z4sql.diagnostics.frameworks import is_celery
 from z4sql.proto.fields import AUTOMATIC_PREFIX
 from z4sql.times import describe_time, format_duration, format_timestamp
 
@@ -15,6 +16,11 @@ if TYPE_CHECKING:
 _MIN_WAIT: Final = timedelta(seconds=1)
 _MAX_CITED: Final = 3
 """The maximum number of rows of one kind that an explanation cites. The most recent ones are chosen."""
+_PAYLOADS: Final = {
+    True: ", and had the same arguments",
+    False: ", although its arguments differed",
+    None: "",
+}
 _VERBS: Final = {
     "canceled": "canceled",
     "rescheduled": "rescheduled",
@@ -53,6 +59,26 @@ class Change(NamedTuple):
         return " ".join(form.format(value) for form, value in parts.items() if value)
 
 
+class Wait(NamedTuple):
+    """A period in which a task was due but did not run, and the worker that received it, if any."""
+
+    start: datetime
+    end: datetime
+    worker: str = ""
+    is_in_buffer: bool = False
+    """Whether the task spent most of the period in the buffer of that worker."""
+
+    @property
+    def is_long(self) -> bool:
+        return self.end - self.start >= _MIN_WAIT
+
+
+def list_redrives(task: Task, history: Sequence[Change]) -> list[datetime]:
+    """Return the times of a task's redrives. The history is used if their events have been evicted."""
+    times = [event.at for event in task.events if event.kind == "redriven"]
+    return times or [row.at for row in history if row.kind == "redriven" and row.lists(task.id)]
+
+
 def explain_changes(task: Task, history: Sequence[Change], now: datetime) -> Iterator[str]:
     """Yield a sentence for each recent change to a task. `history` is ordered by time."""
     found = {change.at: change for change in history if change.kind in _VERBS and change.lists(task.id)}
@@ -73,7 +99,7 @@ def explain_changes(task: Task, history: Sequence[Change], now: datetime) -> Ite
             found[row.at] = row
     for at in sorted(found)[-2 * _MAX_CITED :]:
         yield _describe_task_change(found[at], now)
-    yield from _explain_duplicates(task.id, history, now)
+    yield from _explain_duplicates(task.id, history, now, task.unique_key)
 
 
 def _is_automatic(event: TaskEvent) -> bool:
@@ -88,7 +114,9 @@ def _describe_task_change(change: Change, now: datetime) -> str:
     return f"It was {_VERBS[change.kind]}{moved} {change.describe(now)}{others}."
 
 
-def _explain_duplicates(task_id: str, history: Sequence[Change], now: datetime) -> Iterator[str]:
+def _explain_duplicates(
+    task_id: str, history: Sequence[Change], now: datetime, key: str = ""
+) -> Iterator[str]:
     for change in history:
         if change.kind in ("skipped", "replaced") and change.task_id == task_id:
             is_single = change.tasks == 1
@@ -97,11 +125,17 @@ def _explain_duplicates(task_id: str, history: Sequence[Change], now: datetime) 
                 f"{change.tasks:,} later {'create' if is_single else 'creates'} with its unique key "
                 f"{skipped if change.kind == 'skipped' else 'replaced its content'} and returned its ID, "
                 f"most recently at {describe_time(change.get_time('last_at'), now)}."
+                + f" The key is {key!r}."
+                * bool(key)
             )
+            requests = change.detail.get("requests", ())
+            for request in requests:
+                yield f"The request at {request['at']} was dropped{_PAYLOADS[request.get('same_payload')]}."
+            if 0 < len(requests) < (change.tasks or 0):
+                yield f"The list of dropped requests is incomplete: only {len(requests)} were recorded."
 
 
-def explain_wait(task: Task, history: Sequence[Change], now: datetime) -> Iterator[str]:
-    """Yield the causes of a task's wait, from the time at which it was due until its last attempt or now."""
+def _find_due_time(task: Task, history: Sequence[Change]) -> datetime:
     start = max(task.deliver_at, task.created_at)
     changes = [(event.at, event.kind) for event in task.events if not _is_automatic(event)]
     for at, kind in sorted(changes + [(row.at, row.kind) for row in history if row.lists(task.id)]):
@@ -111,6 +145,40 @@ def explain_wait(task: Task, history: Sequence[Change], now: datetime) -> Iterat
             start = min(start, at)
         elif kind == "rescheduled":
             start = max(task.deliver_at, at)
+    return start
+
+
+def find_queue_wait(
+    task: Task, history: Sequence[Change], now: datetime, *, is_buffered: bool
+) -> Wait | None:
+    """Return the task's current wait, or else its longest known one. Backoffs and sleeps do not count."""
+    start = _find_due_time(task, history)
+    if task.state == "scheduled":
+        start = max(start, task.next_attempt_at or start)
+        return Wait(start, now) if start <= now else None
+    leases = [event for event in task.events if event.kind == "leased" and event.at >= start]
+    waits = [] if task.attempts or leases else [Wait(start, task.finished_at or now)]
+    for last in leases[-1:]:
+        end = now if is_buffered else task.last_attempt_at or last.at
+        dues = [
+            step.wake_at
+            for step in task.steps
+            if step.wake_at and leases[-2:][0].at < step.finished_at < last.at
+        ]
+        due = start if len(leases) == 1 else min([last.at, *dues])
+        waits.append(Wait(due, end, last.detail, is_buffered or end - last.at > last.at - due))
+        if (
+            not is_buffered
+            and leases[0].attempt == 1
+            and not any(one.finished_at < leases[0].at for one in task.steps)
+        ):
+            waits.append(Wait(start, leases[0].at, leases[0].detail))
+    return max((wait for wait in waits if wait.is_long), key=lambda wait: wait.end - wait.start, default=None)
+
+
+def explain_wait(task: Task, history: Sequence[Change], now: datetime) -> Iterator[str]:
+    """Yield the causes of a task's wait, from the time at which it was due until its last attempt or now."""
+    start = _find_due_time(task, history)
     has_started = task.state != "scheduled" and task.attempts
     end = (task.last_attempt_at if has_started else task.finished_at) or now
     is_waiting = task.state == "scheduled"
@@ -198,21 +266,18 @@ def _explain_limits(
 def _explain_own_waits(task: Task, waited: timedelta) -> Iterator[str]:
     """Yield the causes of a past wait that follow from the task itself."""
     length = format_duration(waited)
-    if task.attempts > 1:
+    if task.attempts > 1 and not is_celery(task):
         yield (
             f"Its last attempt started after a wait of {length}. {task.attempts - 1} earlier "
             f"{'attempt' if task.attempts == 2 else 'attempts'} failed, and each retry had a backoff."
         )
-    for event in [event for event in task.events if event.kind == "snoozed"][-1:]:
+    sleeps = {step.finished_at for step in task.steps}
+    for event in [event for event in task.events if event.kind == "snoozed" and event.at not in sleeps][-1:]:
         cause = f": {event.detail}" if event.detail else "."
         yield f"Its consumer snoozed it at {format_timestamp(event.at)}{cause}"
     for event in [event for event in task.events if event.kind == "leased"][-1:]:
         if task.last_attempt_at and (buffered := task.last_attempt_at - event.at) >= _MIN_WAIT:
             yield f"It waited {format_duration(buffered)} in the buffer of busy worker {event.detail}."
-    if task.group:
-        yield f"It may have waited for earlier tasks of group {task.group!r}, which runs one at a time."
-    if task.after_batch:
-        yield f"It could not start until batch {task.after_batch!r} had no unfinished members."
 
 
 def explain_missing(
@@ -256,7 +321,7 @@ def explain_missing(
         lines.append("The namespace does not exist either. Check its name.")
     elif not removals:
         lines.append("No recorded deletion or purge covers it. Check the namespace and the ID.")
-        if due_at + namespace.retention < now:
+        if now - due_at > namespace.retention:
             lines.append(
                 f"It was due at {describe_time(due_at, now)}, so it may have been removed after the "
                 f"retention period of {format_duration(namespace.retention)}."

@@ -22,6 +22,14 @@ from z4sql.proto.fields import FINGERPRINT_BYTES, MAX_LOG_BYTES, MAX_NAME_BYTES,
 FINGERPRINT: Final = re.compile(f"[0-9a-f]{{{FINGERPRINT_BYTES}}}")
 OMITTED_TEXT: Final = "the message and the log are omitted because they may reveal encrypted or secret data"
 """The text that a worker stores in place of each message if a task has encrypted values."""
+STEP_NOTE_PREFIX: Final = "in step "
+"""The start of the note that names the step in which an exception was raised."""
+FAILED_STEP_PREFIX: Final = "z4failed:"
+"""The start of the stored value of a step whose exception the task has caught."""
+CELERY_RETRIED: Final = " (retried as a new task)"
+"""The end of the error of a Celery task whose retry is another z4 task."""
+CELERY_STARTED: Final = "started without acks_late"
+"""The progress of a Celery task that must not run again if it is interrupted."""
 _MAX_MESSAGE_CHARACTERS: Final = 300
 _MAX_LINE_CHARACTERS: Final = 300
 _GAP: Final = "  [...]\n"
@@ -117,9 +125,8 @@ def complete_report(error: str, report: FailureReport) -> FailureReport:
     if report.fingerprint:
         is_valid = FINGERPRINT.fullmatch(report.fingerprint)
         return report if is_valid else report._replace(fingerprint=_hash(report.fingerprint))
-    for error_type, starts in _TYPES_WITHOUT_EXCEPTION.items():
-        if error.startswith(starts):
-            return report._replace(error_type=error_type, fingerprint=compute_fingerprint("", (), error))
+    if error_type := find_interruption(error):
+        return report._replace(error_type=error_type, fingerprint=compute_fingerprint("", (), error))
     error_type = report.error_type
     if named := _TYPE.match(error[:_MAX_MESSAGE_CHARACTERS]):
         error_type, error = error_type or named[1], error[named.end() :]
@@ -127,6 +134,11 @@ def complete_report(error: str, report: FailureReport) -> FailureReport:
         error_type = error_type or named[1]
     fingerprint = compute_fingerprint(error_type, _parse_frames(report.traceback), error)
     return report._replace(error_type=error_type, fingerprint=fingerprint).truncate()
+
+
+def find_interruption(error: str) -> str:
+    """Return ``Timeout`` or ``WorkerLost`` if `error` describes an interrupted attempt, or else ""."""
+    return next((name for name, starts in _TYPES_WITHOUT_EXCEPTION.items() if error.startswith(starts)), "")
 
 
 def _parse_http_status(error_type: str, message: str) -> int:

@@ -74,8 +74,9 @@ class FeedSource:
             if table == "alerts":
                 return json.dumps(await self._overview.list_rows(arguments[0], Grant(tuple(arguments[1:]))))
             if table == "task_explanations":
-                tasks = list(zip(arguments[::2], arguments[1::2], strict=True))
-                return json.dumps(await self._explainer.list_rows(tasks))
+                start = 1 + int(arguments[0])
+                tasks = list(zip(arguments[start::2], arguments[start + 1 :: 2], strict=True))
+                return json.dumps(await self._explainer.list_rows(tasks, Grant(tuple(arguments[1:start]))))
         except (CallError, RaftError):
             return ""
         found = await self._live.rows(table, arguments)

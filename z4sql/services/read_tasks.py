@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import replace
-from datetime import UTC, datetime
 from typing import Final
 
 from grpc import StatusCode
@@ -22,6 +22,7 @@ from z4sql.rpc.methods import CallHeaders, Context, Methods, reject_pattern, req
 from z4sql.rpc.paging import page_limit
 from z4sql.services.context import ServiceContext
 from z4sql.tasks.errors import InvalidTask
+from z4sql.tasks.history import format_time_us
 from z4sql.tasks.lanes import Lane
 from z4sql.tasks.model import (
     MAX_DELIVER_AT_US,
@@ -32,7 +33,7 @@ from z4sql.tasks.model import (
 from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.reader import TaskFilter, TaskReader
 from z4sql.tasks.record import FINISHED, STATE_NAMES, State
-from z4sql.times import format_rate, format_timestamp
+from z4sql.times import format_rate
 
 MAX_PAYLOADS_PER_PAGE: Final = 64
 _LEADERLESS_WAIT_S: Final = 1.0
@@ -151,13 +152,19 @@ def poll_interval_s(waited_s: float, waiting: int) -> float:
     return max(min(max(waited_s * _WAIT_SHARE, _MIN_POLL_S), _MAX_POLL_S), waiting / _POLLS_PER_SECOND)
 
 
-def read_task(reader: TaskReader, request: pb.GetTaskRequest, clock_us: int) -> Task:
+def read_task(
+    reader: TaskReader,
+    request: pb.GetTaskRequest,
+    clock_us: int,
+    can_read: Callable[[str], bool] = lambda _: True,
+) -> Task:
     """Read a task from the local replica. For a scheduled task, also report the limit that blocks it.
 
     Args:
         reader: The reader of the local replica.
         request: The namespace of the task, and its ID or unique key.
         clock_us: The wall-clock time of the cluster.
+        can_read: Tests whether a blocking task of a namespace may be named.
 
     Raises:
         InvalidTask: If the namespace or ID is invalid.
@@ -168,7 +175,9 @@ def read_task(reader: TaskReader, request: pb.GetTaskRequest, clock_us: int) -> 
         raise task_not_found(request)
     if task.state is not State.SCHEDULED:
         return task
-    return replace(task, blocked_by=_describe_blocker(reader, task, clock_us - reader.clock().offset_us))
+    return replace(
+        task, blocked_by=_describe_blocker(reader, task, clock_us - reader.clock().offset_us, can_read)
+    )
 
 
 def lookup_task(reader: TaskReader, request: pb.GetTaskRequest | pb.ChangeTaskRequest) -> Task | None:
@@ -195,7 +204,7 @@ def task_not_found(request: pb.GetTaskRequest | pb.ChangeTaskRequest) -> CallErr
     )
 
 
-def _describe_blocker(reader: TaskReader, task: Task, now_us: int) -> str:
+def _describe_blocker(reader: TaskReader, task: Task, now_us: int, can_read: Callable[[str], bool]) -> str:
     """Describe the limit that prevents a due task from starting, or return an empty string if none does.
 
     `now_us` is the current monotonic cluster time, which determines whether a rate limit still blocks the
@@ -209,7 +218,7 @@ def _describe_blocker(reader: TaskReader, task: Task, now_us: int) -> str:
             members = progress.unfinished + sum(progress.result)
             return f"batch {name} has unfinished members ({progress.unfinished} of {members})"
         label = f"{'group' if lane.is_group else 'limit key'} {name}"
-        if lane.is_group and (blocker := _describe_group(reader, task, lane, label)):
+        if lane.is_group and (blocker := _describe_group(reader, task, lane, label, can_read)):
             return blocker
         if lane.is_closed:
             return f"batch {name} has finished, and its callbacks are being released"
@@ -239,16 +248,29 @@ def _describe_blocker(reader: TaskReader, task: Task, now_us: int) -> str:
     return ""
 
 
-def _describe_group(reader: TaskReader, task: Task, group: Lane, label: str) -> str:
-    """Describe the task that delays `task` in its group."""
+def find_group_head(reader: TaskReader, group: Lane) -> bytes | None:
+    """Return the key of a group's next task, None if a task is running, or empty bytes if none waits."""
     lanes = reader.read_competing_lanes(group)
     if any(lane.running for lane in lanes):
+        return None
+    suffix, ns_prefix = min(
+        ((one.heads[0].suffix, one.ns_prefix) for one in lanes if one.heads), default=(b"", b"")
+    )
+    return ns_prefix + suffix
+
+
+def _describe_group(
+    reader: TaskReader, task: Task, group: Lane, label: str, can_read: Callable[[str], bool]
+) -> str:
+    """Describe the task that delays `task` in its group."""
+    if (head := find_group_head(reader, group)) is None:
         return f"another task in {label} is running, and a group runs one task at a time"
-    suffix, ns_prefix = min((lane.heads[0].suffix, lane.ns_prefix) for lane in lanes if lane.heads)
-    first = reader.task_at(ns_prefix + suffix, with_payload=False)
+    first = reader.task_at(head, with_payload=False)
     if first is None or first.task_key == task.task_key or first.next_attempt_at_us is None:
         return ""
-    at = format_timestamp(datetime.fromtimestamp(first.next_attempt_at_us / 1e6, UTC))
+    if not can_read(first.namespace):
+        return f"another task comes first in {label}"
+    at = format_time_us(first.next_attempt_at_us)
     namespace = "" if first.namespace == task.namespace else f" of {first.namespace}"
     return f"task {first.id}{namespace}, which is due at {at}, comes first in {label}"
 

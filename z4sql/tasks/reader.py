@@ -52,6 +52,7 @@ from z4sql.tasks.record import (
     inline_payload,
     read_header,
 )
+from z4sql.tasks.samples import TaskSampler
 from z4sql.tasks.schedules import (
     Schedule,
     load_schedule,
@@ -141,6 +142,10 @@ class TaskReader:
     def clock(self) -> ClockSteps:
         """Return the history of offsets that converts monotonic cluster time to wall-clock time."""
         return read_clock(self._store)
+
+    def sampler(self) -> TaskSampler:
+        """Return a reader for bounded samples of tasks."""
+        return TaskSampler(self._store)
 
     def history(self) -> HistoryReader:
         """Return a reader for the history of changes."""

@@ -411,6 +411,15 @@ def decode_order(record: bytes) -> Order:
     return b"" if priority == b"\0" else priority
 
 
+def has_in_extras(record: bytes, text: bytes) -> bool:
+    """Return True if one of the optional fields of an encoded record contains ``text``."""
+    if not (flags := record[FLAGS_AT]) & FLAG_EXTRAS:
+        return False
+    start = HEADER_BYTES + sum(_LENGTHS.unpack_from(record, REQUEST_FIELDS_OFFSET))
+    start += ORIGIN_BYTES if flags & FLAG_MOVED else 0
+    return record.find(text, start, start + EXTRAS_LENGTH_BYTES + extras_length(record, start)) >= 0
+
+
 def read_wait_times(record: bytes) -> tuple[int, bool, int]:
     """Extract the timing fields from the record of a scheduled task.
 

@@ -1,33 +1,36 @@
-"""Explains a task for ``GET /v1/explain``, ``z4t task explain`` and the SQL table ``task_explanations``."""
+"""Explains a task for ``GET /v1/explain``, ``z4t task explain`` and SQL."""
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
+from itertools import groupby
 from typing import Final
 
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from raftcore import RaftError
+from z4sql.access.users import EVERYTHING, Grant
 from z4sql.client.model import ConnectedConsumer, Namespace, Task
-from z4sql.diagnostics.explanation import Explanation, explain
+from z4sql.diagnostics.explanation import Explanation, explain, to_line
 from z4sql.diagnostics.history import Change, explain_missing
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.auth import EXPLAIN, Guard
 from z4sql.rpc.errors import CallError
-from z4sql.rpc.messages import namespace_message, task_message
+from z4sql.rpc.messages import namespace_message
 from z4sql.rpc.methods import LocalCall, as_call_error, require_open
 from z4sql.services.context import ServiceContext
 from z4sql.services.live_tables import LiveRows, LiveTables
-from z4sql.services.read_tasks import read_task
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.history_reader import StoredChange, select_related
 from z4sql.tasks.keys import SEQUENCE_BITS, parse_id
 from z4sql.tasks.model import MAX_DELIVER_AT_US, MAX_NAMESPACE_BYTES, MIN_DELIVER_AT_US, id_key
 from z4sql.tasks.reader import TaskReader
+from z4sql.web.evidence import EvidenceReader
 from z4sql.web.gateway import error_response
 
 _CATCH_UP_TIMEOUT_S: Final = 2.0
@@ -47,6 +50,8 @@ class Explainer:
         self._forwarding = context.forwarding
         self._live = live
         self._guard = guard
+        self._thread = asyncio.Lock()
+        """Admits one thread at a time, because each competes with the event loop for the GIL."""
 
     async def respond(self, request: Request) -> Response:
         """Explain the task that the query parameters ``namespace`` and ``task_id`` identify.
@@ -60,31 +65,33 @@ class Explainer:
             if admitted:
                 admitted.check(pb.GetTaskRequest(namespace=namespace, task_id=task_id).SerializeToString())
             id_key(namespace, task_id)
-            ((task, explanation),) = await self._explain(namespace, [task_id], await self._catch_up())
+            ((task, explanation),) = await self._explain(
+                [(namespace, task_id)], admitted.grant if admitted else EVERYTHING
+            )
         except (CallError, InvalidTask, RaftError) as error:
             return error_response(as_call_error(error, EXPLAIN))
         content = {
             **explanation._asdict(),
             "exists": task is not None,
-            "error": task.last_error if task else "",
+            "error": to_line(task.last_error) if task else "",
         }
         return JSONResponse(content, headers={"cache-control": "no-store"})
 
-    async def list_rows(self, tasks: Sequence[tuple[str, str]]) -> LiveRows:
+    async def list_rows(self, tasks: Sequence[tuple[str, str]], grant: Grant) -> LiveRows:
         """Return the rows of ``task_explanations`` for pairs of a namespace and a task ID.
+
+        The rows cite only tasks in the namespaces that ``grant`` allows.
 
         Raises:
             CallError: If this peer has no task data.
             RaftError: If a snapshot is replacing the data.
         """
-        rows, has_leader = [], await self._catch_up()
-        for namespace in dict(tasks):
-            ids = [task_id for name, task_id in tasks if name == namespace]
-            explained = await self._explain(namespace, ids, has_leader)
-            for task_id, (task, (lines, remedy)) in zip(ids, explained, strict=True):
-                key = {"namespace": namespace, "task_id": task_id, "state": task and task.state}
-                numbered = enumerate(filter(None, [*lines, remedy]), 1)
-                rows += [{**key, "line": number, "explanation": text} for number, text in numbered]
+        rows, ordered = [], sorted(tasks)
+        explained = await self._explain(ordered, grant)
+        for (namespace, task_id), (task, (lines, remedy)) in zip(ordered, explained, strict=True):
+            key = {"namespace": namespace, "task_id": task_id, "state": task and task.state}
+            numbered = enumerate(filter(None, [*lines, remedy]), 1)
+            rows += [{**key, "line": number, "explanation": text} for number, text in numbered]
         return LiveRows(rows)
 
     async def _catch_up(self) -> bool:
@@ -96,18 +103,19 @@ class Explainer:
         return True
 
     async def _explain(
-        self, name: str, task_ids: Sequence[str], has_leader: bool
+        self, tasks: Sequence[tuple[str, str]], grant: Grant
     ) -> list[tuple[Task | None, Explanation]]:
-        found = await self._live.rows("consumers", [name]) if has_leader else None
-        consumers = found and [
-            ConnectedConsumer(row["name"], row["leases"], row["credit"], row["draining"])
-            for row in found.rows
-            if row["namespace"] == name
-        ]
-        reader, now_us = require_open(self._state.reader()), self._clock.now_us()
-        # A namespace can have thousands of changes.
-        explained = await asyncio.to_thread(_explain_all, reader, name, task_ids, consumers, now_us)
+        has_leader, explained = await self._catch_up(), []
+        found = await self._live.rows("consumers", list(dict(tasks))) if has_leader else None
+        async with self._thread:
+            leases = machine.grants.by_token.copy() if (machine := self._state.machine) else {}
+            source = EvidenceReader(require_open(self._state.reader()), leases, grant, self._clock.now_us())
+            for name, keys in groupby(tasks, lambda task: task[0]):
+                explained += await asyncio.to_thread(
+                    _explain_all, source, name, [key[1] for key in keys], found
+                )
         for task, explanation in explained:
+            explanation.lines[:] = map(to_line, explanation.lines)
             if not has_leader:
                 is_cause = task is not None and task.state == "scheduled"
                 explanation.lines.insert(0 if is_cause else len(explanation.lines), _NO_LEADER)
@@ -115,20 +123,22 @@ class Explainer:
 
 
 def _explain_all(
-    reader: TaskReader,
-    name: str,
-    task_ids: Sequence[str],
-    consumers: Sequence[ConnectedConsumer] | None,
-    now_us: int,
+    source: EvidenceReader, name: str, task_ids: Sequence[str], connected: LiveRows | None
 ) -> list[tuple[Task | None, Explanation]]:
     """Explain tasks of one namespace. This function blocks, so run it in a thread."""
     try:
-        namespace, stored = _read_namespace(reader, name)
+        namespace, stored = _read_namespace(source.reader, name)
     except InvalidTask as problem:
         return [(None, Explanation([f"The namespace {problem.problem}."])) for _ in task_ids]
-    clock, now = reader.clock(), _to_datetime(now_us)
+    clock, now, consumers = source.clock, source.now, None
+    if connected and not connected.is_truncated:
+        rows = (row for row in connected.rows if row["namespace"] == name)
+        consumers = [
+            ConnectedConsumer(row["name"], row["leases"], row["credit"], row["draining"]) for row in rows
+        ]
     explained: list[tuple[Task | None, Explanation]] = []
     for task_id in task_ids:
+        time.sleep(0)  # Release the GIL to the event loop.
         try:
             due_us, sequence = parse_id(task_id)
         except InvalidTask as problem:
@@ -137,16 +147,15 @@ def _explain_all(
             )
             continue
         related = list(select_related(stored, due_us, sequence))
-        try:
-            request = pb.GetTaskRequest(namespace=name, task_id=task_id)
-            task = Task.from_message(task_message(read_task(reader, request, now_us)))
-        except CallError:
+        if (task := source.read(name, task_id)) is None:
             due_at = _to_datetime(min(max(due_us, MIN_DELIVER_AT_US), MAX_DELIVER_AT_US))
             history = _convert((one for one in related if one.row.index >= sequence >> SEQUENCE_BITS), clock)
             lines = explain_missing(task_id.upper(), due_at, namespace, history, now)
             explained.append((None, Explanation(lines)))
         else:
-            explained.append((task, explain(task, namespace, now, consumers, _convert(related, clock))))
+            history, workers = _convert(related, clock), [consumer.name for consumer in consumers or ()]
+            evidence = source.collect(task, namespace, workers, history) if namespace else None
+            explained.append((task, explain(task, namespace, now, consumers, history, evidence=evidence)))
     return explained
 
 

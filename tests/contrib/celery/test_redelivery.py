@@ -16,8 +16,8 @@ import pytest
 from tests.waiting import wait_for
 from z4sql.client import Task
 from z4sql.client.errors import AccessDenied, Unavailable, Z4Error
-from z4sql.contrib.celery.leases import STARTED
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.failures import CELERY_STARTED
 from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster
 
@@ -102,7 +102,7 @@ def test_message_is_marked_as_redelivered_after_its_worker_is_lost(broker: Broke
 
 @pytest.mark.parametrize("count", [1, 3])
 def test_started_task_runs_again_only_after_a_redrive(broker: Broker, count: int) -> None:
-    broker.lose_worker(count, STARTED)
+    broker.lose_worker(count, CELERY_STARTED)
     for task in broker.poll_until_dead():
         assert "acks_late" in task.last_error
         broker.cluster.client.redrive(task.namespace, task.id)
@@ -114,7 +114,7 @@ def test_started_task_runs_again_only_after_a_redrive(broker: Broker, count: int
 def test_redriven_task_is_retried_only_if_reading_its_history_can_succeed_later(
     broker: Broker, monkeypatch: pytest.MonkeyPatch, error_type: type[Z4Error]
 ) -> None:
-    broker.lose_worker(1, STARTED)
+    broker.lose_worker(1, CELERY_STARTED)
     (task,) = broker.poll_until_dead()
     broker.cluster.client.redrive(task.namespace, task.id)
     errors, call = [error_type("injected failure")], broker.channel.cluster.call

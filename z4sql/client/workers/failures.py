@@ -25,8 +25,8 @@ from z4sql.client.errors import (
 )
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempt_logs import AttemptLog
-from z4sql.client.workers.steps import STEP_NOTE_PREFIX, Sleep, Suspended
-from z4sql.proto.failures import FailureReport, Frame, compute_fingerprint
+from z4sql.client.workers.steps import Sleep, Suspended
+from z4sql.proto.failures import STEP_NOTE_PREFIX, FailureReport, Frame, compute_fingerprint
 
 _MAX_CAUSES: Final = 16
 _MAX_STEP_ERROR_CHARACTERS: Final = 1_600

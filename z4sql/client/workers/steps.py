@@ -49,16 +49,15 @@ from z4sql.client.workers.branches import (
     current_branch,
 )
 from z4sql.client.workers.deploys import postpone_incompatible
+from z4sql.proto.failures import FAILED_STEP_PREFIX, STEP_NOTE_PREFIX
 from z4sql.proto.fields import MAX_NAME_BYTES, MAX_STEP_BYTES, MAX_STEPS, find_step_name_problem
 
-STEP_NOTE_PREFIX: Final = "in step "
-"""The start of the note that names the step in which an exception was raised."""
 _RETRY_S: Final = 0.05
 _STOPPING: Final = PublicText("the worker is stopping, so another one runs the next step")
 _REPLAY_TIMED_OUT: Final = PublicText(
     "the task has canceled a step that an earlier attempt had finished, so it would take another path"
 )
-_FAILURE_PREFIX: Final = b"z4failed:"
+_FAILURE_PREFIX: Final = FAILED_STEP_PREFIX.encode()
 """The start of a stored failure. It is not JSON, so a worker of release 0.4.0 postpones the task."""
 _INNER_STEPS: Final = "inner steps"
 _CANCELED: Final = "canceled"

@@ -20,17 +20,13 @@ from z4sql.contrib.celery import large_values, revocations
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.contrib.celery.failures import Failure
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.failures import CELERY_STARTED
 from z4sql.proto.fields import AUTOMATIC_PREFIX
 from z4sql.proto.rpcs import Rpc
 
 RETRY_DELAY_S: Final = 0.5
 """How long a background thread waits before retrying a failed request, in seconds."""
 RETRY_REASON: Final = AUTOMATIC_PREFIX + "Celery retry"
-STARTED: Final = "started without acks_late"
-"""The progress text that is stored when a task starts without ``acks_late``.
-
-Such a task must not run again if its worker is lost.
-"""
 _LINGER_S: Final = 0.02
 """How long an ack or nack is delayed so that others can join the same request, in seconds.
 
@@ -131,7 +127,7 @@ class Leases:
     def start(self, lease: Lease, *, is_last_run: bool = False) -> None:
         """Report that the task starts now. Its timeout and its duration count from here."""
         lease.started_s, lease.is_last_run = time.monotonic(), is_last_run
-        self.settle(pb.Extension(lease_token=lease.token, progress=STARTED if is_last_run else None))
+        self.settle(pb.Extension(lease_token=lease.token, progress=CELERY_STARTED if is_last_run else None))
 
     def revoke(self, revocation: pb.Revocation) -> None:
         """Record that z4 has withdrawn a task, and release the task unless it is running."""

@@ -15,11 +15,11 @@ from z4sql.contrib.celery.envelopes import Envelope, has_expired
 from z4sql.contrib.celery.failures import Failure
 from z4sql.contrib.celery.leases import Cancel, Lease, Leases, Settlement
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.failures import CELERY_RETRIED
 
 LEASE: Final = "z4_lease"
 """The key for the `Lease` in a kombu message dictionary. Broadcast messages have none."""
 REVOKED: Final = "TaskRevokedError: "
-_RETRIED: Final = " (retried as a new task)"
 DISCARDED: Final = " (no result from Celery)"
 """The end of an exception for which Celery has stored no result."""
 UNREGISTERED: Final = "the worker has not registered the task"
@@ -36,7 +36,7 @@ def needs_result(task: pb.Task) -> bool:
         # Release 0.4.0 does not append `DISCARDED`.
         is_undecodable = error.startswith(("DecodeError", "ContentDisallowed")) and not task.traceback
         return is_undecodable or error.endswith(DISCARDED) or not _EXCEPTION.match(error)
-    is_retried = error.endswith(_RETRIED) and kinds == ["nacked", "canceled"]
+    is_retried = error.endswith(CELERY_RETRIED) and kinds == ["nacked", "canceled"]
     return task.state in ("canceled", "expired") and not is_retried
 
 
@@ -147,7 +147,7 @@ class DeliveredMessage(virtual.Message):
         elif self.failure is not None:
             failure = self.failure
             if self.is_retried:
-                failure = failure._replace(error=failure.error + _RETRIED)
+                failure = failure._replace(error=failure.error + CELERY_RETRIED)
             if self.is_expected and self.is_recorded:
                 settlement = pb.Ack(lease_token=token, error=failure.error)
             elif self.is_retried:

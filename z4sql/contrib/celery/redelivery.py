@@ -11,8 +11,8 @@ from celery.worker.state import revoked
 from z4sql.contrib.celery import envelopes, retries, revocations
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.contrib.celery.envelopes import Envelope
-from z4sql.contrib.celery.leases import STARTED
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.failures import CELERY_STARTED
 
 _ENDINGS: Final = ("redriven", "lease_expired", "nacked")
 _CLOCK_TOLERANCE: Final = timedelta(seconds=1)
@@ -32,7 +32,7 @@ def open_delivery(cluster: Cluster, task: pb.Task) -> Envelope:
     envelope = envelopes.from_task(cluster, task)
     headers, is_redelivered = envelope.get("headers") or {}, retries.is_redelivered(task, envelope)
     envelope["properties"]["delivery_info"]["redelivered"] = is_redelivered
-    was_started = task.progress == STARTED and is_redelivered
+    was_started = task.progress == CELERY_STARTED and is_redelivered
     is_revoked = "task" in headers and headers.get("id") in revoked
     now, eta = datetime.now(UTC), envelopes.read_time(headers, "eta")
     is_early = eta is not None and eta > now + _CLOCK_TOLERANCE

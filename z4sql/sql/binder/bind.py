@@ -164,7 +164,8 @@ class TableReference(_Shared):
     @property
     def computed(self) -> list[BoundColumn]:
         """The columns that are derived at query time. A query can name them even if ``*`` omits them."""
-        return [BoundColumn(self, one.name) for one in self.definition.computed] if self.definition else []
+        table = self.definition
+        return [BoundColumn(self, one.name) for one in (*table.computed, *table.unlisted)] if table else []
 
     def column(self, name: str) -> BoundColumn | None:
         """Return the column called ``name``, ignoring case, or None if there is none."""

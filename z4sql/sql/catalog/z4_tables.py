@@ -75,7 +75,13 @@ _DEFINITIONS: Final = {
 }
 _COMPUTED: Final = _DEFINITIONS["computed"].columns
 """The computed columns of a task. ``SELECT *`` omits them, because most of them parse the payload."""
-TASKS = replace(_DEFINITIONS["tasks"], bounded=True, aliases={"queue": "namespace"}, computed=_COMPUTED)
+TASKS = replace(
+    _DEFINITIONS["tasks"],
+    bounded=True,
+    aliases={"queue": "namespace"},
+    computed=_COMPUTED,
+    unlisted=_DEFINITIONS["unlisted"].columns,
+)
 TASK_EVENTS, TASK_FAILURES, TASK_STEPS = (
     replace(
         _DEFINITIONS[name],
@@ -83,12 +89,14 @@ TASK_EVENTS, TASK_FAILURES, TASK_STEPS = (
         one_row_per_key=False,
         aliases={"queue": "namespace", "id": "task_id"},
         computed=tuple(column for column in _COMPUTED if column.name != "duration_ms"),
+        unlisted=TASKS.unlisted,
     )
     for name in ("task_events", "task_failures", "task_steps")
 )
 ARCHIVED_TASKS = replace(
     TASKS,
     name="archived_tasks",
+    unlisted=(),
     comment="Finished tasks in the archive (read-only)",
     columns=tuple(replace(column, key="") for column in TASKS.columns),
     one_row_per_key=False,

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Set
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, Final, ParamSpec, Protocol, TypeVar
 
 import pyarrow as pa
@@ -32,6 +33,7 @@ from z4sql.sql.executor.access_paths import RunnableQuery, remove_paths
 from z4sql.sql.executor.admission import Admission
 from z4sql.sql.executor.compiled_query import CompiledQuery, PlannedRun
 from z4sql.sql.executor.constants import Evaluation, NamespacesNeeded
+from z4sql.sql.executor.explanations import LiveRows, QueryExplanations, RowFetcher, encode_request
 from z4sql.sql.executor.grants import filter_granted_rows, require_granted, select_patterns
 from z4sql.sql.executor.query_run import QueryRun, ScannedRelation
 from z4sql.sql.executor.result import ResultSet, build_batch
@@ -96,11 +98,9 @@ _T = TypeVar("_T")
 
 SystemRows = Callable[[TableDefinition], pa.Table]
 """A callback that returns the rows of a system table, such as a table in information_schema."""
-LiveRows = tuple[list[dict[str, object]], bool]
-"""The rows of a table that come from the peer, and whether the table's row limit has omitted any."""
 
 
-class QueryReplica(ReplicaSource, Protocol):
+class QueryReplica(ReplicaSource, RowFetcher, Protocol):
     """The interface through which queries access the task data.
 
     The SQL process uses `SqlReplica` as the implementation.
@@ -113,8 +113,6 @@ class QueryReplica(ReplicaSource, Protocol):
     async def wait_for(self, index: int, timeout_s: float) -> None: ...
 
     async def read_index(self, timeout_s: float) -> int: ...
-
-    async def fetch_rows(self, table: str, patterns: Sequence[str], timeout_s: float) -> LiveRows: ...
 
 
 @dataclass(slots=True, frozen=True)
@@ -543,7 +541,8 @@ class QueryService:
         has_payloads = any("payload" in scan.columns for scan in query.scans.values())
         running = self._engine.run(query.sql, relations, has_long_rows=has_payloads)
         columns = query.lowered.columns
-        run = QueryRun(columns, limits, context, running.batches, running=running, failures=failures)
+        batches = partial(QueryExplanations(self._replica, context, limits).read_batches, running)
+        run = QueryRun(columns, limits, context, batches, running=running, failures=failures)
         for table in truncated:
             run.warnings.add_once(TRUNCATED, _TRUNCATED_MESSAGE.format(table))
         return run
@@ -557,8 +556,7 @@ class QueryService:
 def _build_arguments(source: str, planned: Plan, context: StatementContext) -> tuple[str, ...]:
     """Return the strings that select the rows of a live table. See `z4sql.changefeed.FollowedPeer.rows`."""
     if source in planned.explained:
-        tasks = (task for task in planned.explained[source] if "\0" not in "".join(task))
-        return tuple(text for task in tasks if select_patterns(task[:1], context) for text in task)
+        return encode_request(planned.explained[source], context)
     patterns = select_patterns(planned.views.get(source), context)
     return (context.user, *patterns) if planned.live[source] == ALERTS.name else patterns
 

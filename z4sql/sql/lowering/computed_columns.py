@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from z4sql.sql.lowering.explanations import explain_key
 from z4sql.sql.lowering.tree import Constant, Node, call, sql
 
 
@@ -23,6 +24,8 @@ def compute_column(name: str, read: Callable[[str], Node]) -> Node:
             elapsed_us = sql("epoch_us({}) - epoch_us({})", read("finished_at"), read("last_attempt_at"))
             pattern = "case when {0} in ('done', 'dead') and {1} is not null then greatest({1}, 0) / 1e3 end"
             return sql(pattern, read("state"), elapsed_us)
+        case "explanation":
+            return explain_key(sql("{}::varchar || {}::varchar", read("id"), read("namespace")))
         case "arguments":
             return call("my_arguments", read("payload"))
         case _:

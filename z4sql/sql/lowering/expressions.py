@@ -23,6 +23,7 @@ from z4sql.sql.binder.expression_types import Rule, Types, define
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError, unsupported
 from z4sql.sql.lowering.computed_columns import compute_column
+from z4sql.sql.lowering.explanations import explain_key, has_explanation
 from z4sql.sql.lowering.long_values import LongValues, Sized, compares_huge_values
 from z4sql.sql.lowering.tree import Column, Node, Operand, Value, call, clause
 from z4sql.sql.lowering.typed import Typed, to_local, with_arguments_once
@@ -138,6 +139,8 @@ class LoweredQuery:
     """
     distinct: bool = False
     """Whether this is a UNION that removes duplicate rows."""
+    task_keys: tuple[int, ...] = ()
+    """The positions of the columns that hold the key of a task in place of its explanation."""
     row: tuple[Value, ...] | None = None
     """The result, if it is a single row of constants."""
 
@@ -194,6 +197,9 @@ class Lowering:
     """The columns that the query needs, each with its expression in the generated SQL."""
     stored_inputs: list[BoundColumn] = field(default_factory=list)
     """The stored columns of tasks from which the query's computed columns are derived."""
+    has_explanations: bool = False
+    task_keys: set[BoundColumn] = field(default_factory=set)
+    """The columns of derived tables that hold the key of a task in place of its explanation."""
     with_tables: dict[CommonTable, Cte] = field(default_factory=dict)
     in_aggregate: bool = False
     over: Operand = ""
@@ -310,6 +316,9 @@ class Lowering:
         node: Node = Column(column.table.engine_alias, column.name)
         if column in column.table.computed:
             node = compute_column(column.name, partial(self.read_stored, column.table))
+            self.has_explanations |= has_explanation(node)
+        elif column in self.task_keys:
+            node = explain_key(node)
         found, zone = Typed(node, self.types.of_column(column)), self.context.time_zone
         if found.kind is Kind.TIMESTAMP and column.table.definition is not None:
             # Catalog tables store timestamps in UTC.
@@ -320,8 +329,9 @@ class Lowering:
 
     def read_stored(self, table: TableReference, name: str) -> Node:
         """Return the stored column ``name`` without any conversion, and add it to the scan of ``table``."""
-        self.stored_inputs.append(BoundColumn(table, name))
-        return Column(table.engine_alias, name)
+        column = table.column(name) or BoundColumn(table, name)
+        self.stored_inputs.append(column)
+        return Column(table.engine_alias, column.name)
 
     @contextmanager
     def within_aggregate(self) -> Iterator[None]:

@@ -28,6 +28,13 @@ from z4sql.sql.binder.bind import (
 )
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError, mysql_error, udf_error, unsupported
+from z4sql.sql.lowering.explanations import (
+    LateColumns,
+    explain_key,
+    find_key,
+    has_explanation,
+    replace_columns,
+)
 from z4sql.sql.lowering.expressions import (
     ONLY_FULL_GROUP_BY,
     Cte,
@@ -125,15 +132,33 @@ def lower(bound: BoundQuery, context: StatementContext, *, in_order: bool = Fals
             columns = tuple(dict.fromkeys(column.name for column in used))
             sources[table.relation] = SourceUse(table.relation, table.definition, columns)
     row = lowered.row if isinstance(query, exp.Select) else None
-    return Lowered(lowered.node, lowering.types.headers(query), sources, lowering.steady, row)
+    is_steady = lowering.steady and not lowering.has_explanations
+    return Lowered(lowered.node, lowering.types.headers(query), sources, is_steady, row)
 
 
 def lower_query(lowering: Lowering, query: exp.Expression) -> LoweredQuery:
     """Translate a SELECT, a set operation or a parenthesized query, including its WITH clause."""
+    return _explain_keys(_lower_with_keys(lowering, query))
+
+
+def _explain_keys(lowered: LoweredQuery) -> LoweredQuery:
+    if not lowered.task_keys:
+        return lowered
+    names = _headers(lowered.query)
+    values = {names[at]: explain_key(Column("", names[at])) for at in lowered.task_keys}
+    return LoweredQuery(replace_columns(lowered.node, values), lowered.query)
+
+
+def _note_keys(lowering: Lowering, lowered: LoweredQuery, *readers: TableReference) -> None:
+    lowering.task_keys.update(table.visible[at] for table in readers for at in lowered.task_keys)
+
+
+def _lower_with_keys(lowering: Lowering, query: exp.Expression) -> LoweredQuery:
+    """Translate a query like `lower_query`, but return the keys of tasks in place of their explanations."""
     with_ = query.args.get("with_")
     prefix = None if with_ is None else _lower_with(lowering, with_)
     if isinstance(query, exp.Subquery):
-        lowered = _apply_order_and_limit(lowering, query, lower_query(lowering, query.this))
+        lowered = _apply_order_and_limit(lowering, query, _lower_with_keys(lowering, query.this))
     elif isinstance(query, exp.SetOperation):
         lowered = _lower_set_operation(lowering, query)
     else:
@@ -154,7 +179,8 @@ def _lower_with(lowering: Lowering, clause_: exp.Expression) -> Node:
             lowering.long_values.longest_bytes += ACCUMULATED_BYTES
             parts, defined = _recursive(lowering, table)
         else:
-            lowered, columns = lower_query(lowering, cte.this), table.columns
+            lowered, columns = _lower_with_keys(lowering, cte.this), table.columns
+            _note_keys(lowering, lowered, *table.readers)
             name = quote_identifier(table.engine_name)
             parts = [clause("{}({}) as ({})", name, comma_list(map(quote_identifier, columns)), lowered)]
             defined = Cte(table.engine_name)
@@ -165,10 +191,12 @@ def _lower_with(lowering: Lowering, clause_: exp.Expression) -> Node:
 
 
 def _lower_set_operation(lowering: Lowering, query: exp.Expression) -> LoweredQuery:
-    left, right = lower_query(lowering, query.this), lower_query(lowering, query.expression)
+    left, right = _lower_with_keys(lowering, query.this), _lower_with_keys(lowering, query.expression)
     types, headers = lowering.types.columns(query), _headers(query)
     distinct = bool(query.args.get("distinct"))
     word = query.key
+    if distinct or word != "union" or left.task_keys != right.task_keys:
+        left, right = _explain_keys(left), _explain_keys(right)
     flat = word == "union" and left.sides and (distinct or not left.distinct)
     united = (*left.sides, right) if flat else (left, right)
     names = [f"c{position}" for position in range(len(types))]
@@ -188,7 +216,9 @@ def _lower_set_operation(lowering: Lowering, query: exp.Expression) -> LoweredQu
         "select {}{} from ({}) as set_({})", distinction, comma_list(select_list), rows, comma_list(names)
     )
     return _apply_order_and_limit(
-        lowering, query, LoweredQuery(node, query, united if word == "union" else (), distinct)
+        lowering,
+        query,
+        LoweredQuery(node, query, united if word == "union" else (), distinct, left.task_keys),
     )
 
 
@@ -273,11 +303,12 @@ def _apply_order_and_limit(lowering: Lowering, query: exp.Expression, lowered: L
     )
     if order is not None:
         output = get_output_table(query)
+        _note_keys(lowering, lowered, output)
         lowering.scopes.append(Scope(output.block))
         keys = comma_list(order_key(lowering, each) for each in order.expressions)
         node = clause("{} order by {}", node, keys)
         lowering.scopes.pop()
-    return LoweredQuery(clause("{}{}", node, limit_clause(query)), query)
+    return LoweredQuery(clause("{}{}", node, limit_clause(query)), query, task_keys=lowered.task_keys)
 
 
 def limit_clause(query: exp.Expression) -> str:
@@ -375,6 +406,7 @@ class _Select:
         names = unique_names(self._block.headers)
         if self._uses_row_scale:
             self._cells = [cell if cell.text is None else cell.like(cell.text) for cell in self._cells]
+        task_keys, late = self._defer_explanations(names)
         cells = [_output_column(cell, name) for cell, name in zip(self._cells, names, strict=True)]
         cells += [
             clause("{} + 1 as {}", Column(table.engine_alias, step), quote_identifier(step))
@@ -383,7 +415,7 @@ class _Select:
         ]
         parts = (
             self._distinct_clause(),
-            comma_list(cells),
+            comma_list(cells + late.list_inputs()),
             from_,
             where,
             group,
@@ -394,7 +426,21 @@ class _Select:
         node = clause("select {}{}{}{}{}{}{}{}", *parts)
         if self._running:
             node = with_running_totals(node, names, self._running)
-        return LoweredQuery(node, query, row=self._row())
+        return LoweredQuery(late.apply(node), query, task_keys=task_keys, row=self._row())
+
+    def _defer_explanations(self, names: Sequence[str]) -> tuple[tuple[int, ...], LateColumns]:
+        """Remove explanations from the select list. Return the positions of keys, and the other columns."""
+        task_keys, late = [], LateColumns()
+        if not self._lowering.has_explanations or self._distinct or self._running:
+            return (), late
+        for at, (item, cell) in enumerate(zip(self._block.items, self._cells, strict=True)):
+            if get_column(strip_parentheses(item)) and (key := find_key(cell.node)):
+                task_keys.append(at)
+                self._cells[at] = cell.like(key)
+            elif has_explanation(cell.node) and not (self._aggregated or item.find(exp.Window, exp.Query)):
+                late.add(names[at], cell.node)
+                self._cells[at] = cell.like(Constant(None))
+        return tuple(task_keys), late
 
     # FROM. MySQL manual: JOIN Clause.
 
@@ -460,7 +506,17 @@ class _Select:
     def _where(self) -> Node | None:
         node = self._query.args.get("where")
         condition = None if node is None else without_implied(node.this)
-        return None if condition is None else to_condition(self._lowering.expression(condition))
+        if condition is None:
+            return None
+        whole = to_condition(self._lowering.expression(condition))
+        if self._lowering.has_explanations and isinstance(condition, exp.And) and has_explanation(whole):
+            # The engine reorders the operands of AND, so it could explain rows that another operand rejects.
+            operands = (each for each in condition.flatten() if isinstance(each, exp.Expression))
+            parts = [to_condition(self._lowering.expression(each)) for each in operands]
+            if self._lowering.steady and (cheap := [each for each in parts if not has_explanation(each)]):
+                first = join_operands(" and ", cheap)
+                return sql("({} and case when {} then {} end)", first, first, whole)
+        return whole
 
     def _group(self) -> Operand:
         group = self._query.args.get("group")
@@ -612,7 +668,7 @@ class _Select:
         self._require_grouped(f"expression #{at} of ORDER BY clause")
         key = order_text(value)
         listed_at = next((at for at, cell in enumerate(self._cells, 1) if cell is value), 0)
-        if listed_at and key == value.node and not self._lowering.steady:
+        if listed_at and key == value.node and not self._lowering.steady and not has_explanation(key):
             # Sort by position, because evaluating RAND() again would give a different value.
             return clause("{}{}", listed_at, direction(ordered))
         if self._distinct:
@@ -801,7 +857,8 @@ def _table(lowering: Lowering, table: TableReference) -> Node:
         rows = clause("lateral ({})", json_table(lowering, node.this))
     else:
         is_lateral = isinstance(node, exp.Lateral)
-        lowered = lowering.query(node.this if is_lateral else node)
+        lowered = _lower_with_keys(lowering, node.this if is_lateral else node)
+        _note_keys(lowering, lowered, table)
         rows = clause("{}({})", "lateral " if is_lateral else "", lowered)
         columns = f"({', '.join(map(quote_identifier, table.columns))})"
     return clause("{} as {}{}", rows, quote_identifier(table.engine_alias), columns)

@@ -143,6 +143,8 @@ class TableDefinition:
 
     Like MySQL's invisible columns, they are listed in the catalog but omitted from ``SELECT *``.
     """
+    unlisted: tuple[ColumnDefinition, ...] = ()
+    """The computed columns that no listing shows, because some tools select every listed column."""
 
     def column(self, name: str) -> ColumnDefinition | None:
         """Return the column with this name or alias, ignoring case, or None if there is none."""
@@ -151,7 +153,7 @@ class TableDefinition:
         for column in self.columns:
             if column.name.lower() == wanted:
                 return column
-        return next((column for column in self.computed if column.name == wanted), None)
+        return next((column for column in (*self.computed, *self.unlisted) if column.name == wanted), None)
 
 
 @dataclass(slots=True, frozen=True)

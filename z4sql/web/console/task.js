@@ -399,7 +399,9 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
   ]).catch(({ message }) => [{ problem: `The arguments are not available: ${message}` }]);
   const orNull = (error) => (error.status === 404 ? null : Promise.reject(error)),
     [live, explanation] = await Promise.all([get().catch(orNull), fetchExplanation(namespaceName, id)]),
-    [task, { lines, error }] = live ? [live, explanation] : await fallBackToArchive(namespaceName, id, explanation);
+    [task, shown] = live ? [live, explanation] : await fallBackToArchive(namespaceName, id, explanation),
+    { error } = shown,
+    lines = shown.remedy ? [...shown.lines, shown.remedy] : shown.lines;
   const crumbs = h(
     "div",
     { class: "crumbs" },
@@ -566,11 +568,13 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
   const searchableFact = (name, value) => value && [h("dt", {}, name), h("dd", {}, value, others(exactTerm(value)))];
   // Turn the IDs of other tasks into links. The task's last error is displayed verbatim.
   const linkIds = (text) =>
-    text
-      .split(ID_PATTERN)
-      .map((part) => (isId(part) && part !== id ? h("a", { href: toTask(namespaceName, part) }, part) : part));
+    text.split(ID_PATTERN).map((part, at, parts) => {
+      if (!isId(part) || part === id) return part;
+      const [, quoted, plain] = /^ of (?:'([^']+)'|(.+?), which)/.exec(parts[at + 1]) ?? [];
+      return h("a", { href: toTask(quoted ?? plain ?? namespaceName, part) }, part);
+    });
   const renderLine = (line) =>
-    error && line.endsWith(error)
+    error && line === lines.find((one) => one.endsWith(error))
       ? [linkIds(localizeTimestamps(line.slice(0, -error.length))), h("code", {}, error)]
       : linkIds(localizeTimestamps(line));
   const [title, ...details] = lines.map(renderLine),

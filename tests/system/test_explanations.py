@@ -1,0 +1,262 @@
+"""Stages incidents with typed, Celery and Django tasks, and checks that one statement explains each."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import ExitStack
+from datetime import UTC, datetime
+from functools import partial
+from itertools import islice
+from typing import Any
+
+import pymysql
+import pytest
+from playwright.sync_api import expect, sync_playwright
+
+from tests.contrib.test_failures import run_worker
+from tests.proto.test_fields import cluster, query, run_z4t  # noqa: F401 - a fixture
+from tests.waiting import HANG_TIMEOUT_S, wait_for
+from tests.web.console.test_scenarios import CHROMIUM, TIMEOUT_MS
+from z4sql.client import NewTask
+from z4sql.sql.executor.explanations import MAX_EXPLAINED_TASKS
+from z4sql.tasks.keys import format_id
+from z4sql.tasks.model import MAX_DELIVER_AT_US
+from z4sql.testing import TestCluster
+
+pytestmark = pytest.mark.system
+
+TICKETS = {
+    "errors": "The task has been dead…Error 1 of 2…once…release v7…503…2 other tasks…2 dead…2 times…400",
+    "step twice": "The task sleeps in step 'cool off'…Step 'pay' ran 2 times…503",
+    "step crash": "The task sleeps…Step 'pay' probably ran twice…the handler's process",
+    "step dead": "The task has been dead…in step 'pay'…'reserve'…Step 'pay' ran and failed 3 times",
+    "encrypted": "The task has been dead…in step 'pay'…ValueError…encrypted values…--discard-steps",
+    "group": "The task has been due…it waits for typed.sync(ticket='blocker'…a retry…409",
+    "batch": "The task has been due…1 done, 1 scheduled…unfinished member is typed.sync…409",
+    "member": "The task completed…member of batch 'import'…typed.sync…409",
+    "past group": "The task completed…after a wait…it waited for typed.charge…502",
+    "past batch": "The task completed…The last member to finish was typed.charge",
+    "hung": "The task has been running…much longer than usual…The timeout of 1 h ends",
+    "limit": "The task has been due…limit of 1…occupied by…ticket='hung'…The timeout of 1 h",
+    "duplicate": "The task is not due…2 later creates…'welcome'…the same arguments…arguments differed",
+    "celery dead": "The task has been dead…Celery retry 2…503…2 times…400",
+    "celery moved": "The task has been dead…Celery retry 2…429…No other task…2 times…422",
+    "celery waits": "The task will be retried…as Celery retry 1…504…1 other task",
+    "celery later": "The task will be retried…as Celery retry 1…504",
+    "chord": "The task completed…a chord, whose callback call…1 dead, 1 done…'chord culprit'…410",
+    "chord callback": "The task completed…callback of a chord…2 done…'chord last'",
+    "celery hung": "The task has been running…Celery's time limit of 1 h ends",
+    "django dead": "The task has been dead…MAX_ATTEMPTS…500…3 times…release v7",
+    "django late": "The task completed…after a wait…occupied by incidents.job('hog'",
+    "django hung": "The task has been running…No timeout will end",
+    "django waits": "The task has…occupied by…'django hung'…No timeout will end",
+}
+"""The parts of each ticket's explanation, in order. The first part is the start of the conclusion."""
+MANY = "tasks WHERE namespace = 'many' AND deliver_at > '2000-01-01'"
+
+
+def find(peer: TestCluster, ticket: str) -> list[dict[str, Any]]:
+    sql = "SELECT namespace, id, explanation FROM recent_tasks WHERE %s MEMBER OF (argument_values)"
+    return query(peer, f"{sql} ORDER BY created_at", ticket)
+
+
+def await_explanation(peer: TestCluster, ticket: str, parts: str) -> dict[str, Any]:
+    pattern, rows = ".*".join(map(re.escape, parts.split("…"))), []
+
+    def is_explained() -> bool:
+        rows[:] = find(peer, ticket)[-1:]
+        return any(re.match(pattern, row["explanation"], re.DOTALL) for row in rows)
+
+    try:
+        wait_for(is_explained, parts)
+    finally:
+        print(*(row["explanation"] for row in rows))
+    return rows[0]
+
+
+@pytest.fixture(scope="module")
+def peer(cluster: TestCluster) -> Iterator[TestCluster]:  # noqa: F811
+    run = partial(run_worker, cluster.address, BROKER_URL=f"z4://{cluster.address}/shop")
+
+    def stage(*names: str) -> None:
+        code = "import incidents" + "".join(f"; incidents.stage_{name}()" for name in names)
+        with run("django", "shell", "--settings=settings", "-c", code) as producer:
+            assert producer.wait(HANG_TIMEOUT_S) == 0
+
+    with ExitStack() as workers:
+        for command in (
+            "z4sql.app incidents:app",
+            "celery -A incidents:celery worker -c2 --without-mingle --without-gossip",
+            "django z4_worker --settings=settings --concurrency=1",
+        ):
+            workers.enter_context(run(*command.split()))
+        wait_for(lambda: len(query(cluster, "SELECT DISTINCT name FROM consumers")) == 3, "the workers")
+        cluster.client.namespaces.set("django.default", min_backoff=0, max_backoff=0)
+        stage("django", "typed", "celery")
+        await_explanation(cluster, "django dead", "The task has been dead")
+        stage("busy_worker")
+        yield cluster
+
+
+def mask_numbers(text: str) -> list[str]:
+    """Return the lines of an explanation without the durations and the periods that change over time."""
+    return re.sub(r"(?: ?\b[\d.]+ (?:ms|s|min|h)\b)+|From .* tasks were overdue.*\n?", "", text).splitlines()
+
+
+@pytest.mark.parametrize("ticket", TICKETS)
+def test_first_statement_explains_the_ticket(peer: TestCluster, ticket: str) -> None:
+    text = await_explanation(peer, ticket, TICKETS[ticket])["explanation"]
+    assert "step value" not in text and "card number" not in text and "z4enc" not in text
+    assert "of at most" not in text or not ticket.startswith(("celery", "django"))
+
+
+@pytest.mark.parametrize("ticket", ["group", "limit", "celery moved", "django dead"])
+def test_z4t_prints_the_same_lines(
+    peer: TestCluster, ticket: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    row = await_explanation(peer, ticket, TICKETS[ticket])
+    capsys.readouterr()
+    run_z4t(peer, "task", "explain", row["namespace"], row["id"])
+    assert mask_numbers(capsys.readouterr().out.partition("\n\n")[0]) == mask_numbers(row["explanation"])
+
+
+@pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")
+def test_console_shows_the_same_lines_and_links_the_blocker(peer: TestCluster) -> None:
+    with sync_playwright() as playwright:
+        page = playwright.chromium.launch(executable_path=CHROMIUM).new_page()
+        for ticket in ("errors", "group"):
+            row = await_explanation(peer, ticket, TICKETS[ticket])
+            page.goto(f"http://{peer.address}/#/tasks/{row['namespace']}/{row['id']}")
+            # The console shows times in its own format.
+            times = re.compile(r"\d{4}-\S+Z(?: \(.*?\))?|(?<=running on ).*?\. ")
+            lines = [times.split(line) for line in row["explanation"].splitlines()]
+            patterns = [re.compile(f"^{'.+'.join(map(re.escape, line))}$") for line in lines]
+            expect(page.locator(".explanation > div > :is(h2, p)")).to_have_text(patterns, timeout=TIMEOUT_MS)
+        (blocker,) = find(peer, "blocker")
+        expect(page.locator(f".explanation a[href$='typed.sync/{blocker['id']}']")).to_have_count(2)
+
+
+def test_celery_task_that_continues_as_a_new_one_suggests_no_redrive(peer: TestCluster) -> None:
+    for ticket in ("celery moved", "celery later"):
+        retry = await_explanation(peer, ticket, TICKETS[ticket])
+        wait_for(lambda: "as a new task at" in find(peer, ticket)[0]["explanation"], "the ending")  # noqa: B023
+        text = find(peer, ticket)[0]["explanation"]
+        assert retry["id"] in text and "redrive" not in text
+
+
+def test_redrive_that_discards_steps_explains_their_second_run(peer: TestCluster) -> None:
+    row = await_explanation(peer, "step dead", TICKETS["step dead"])
+    run_z4t(peer, "dead", "redrive", row["namespace"], row["id"], "--discard-steps")
+    await_explanation(
+        peer, "step dead", "The task has been dead…6 times…before and after the redrive…discarded…ran again"
+    )
+
+
+def explain(peer: TestCluster, namespace: str, task_id: str) -> str:
+    sql = "SELECT explanation FROM task_explanations WHERE namespace = %s AND task_id = %s ORDER BY line"
+    return "\n".join(row["explanation"] for row in query(peer, sql, namespace, task_id))
+
+
+def test_errors_have_their_releases_and_no_impossible_redrive_is_suggested(peer: TestCluster) -> None:
+    client = peer.client
+    task_id = client.create("errors", unique_key="k", metadata={"user": "7"})
+    for release, error in enumerate(("first", "evicted", "third", "forged\nline\x1b[2J")):
+        if release:
+            client.change_tasks("errors", "redrive")
+        with client.consume("errors", limit=1, name=f"host:1/v{release}") as tasks:
+            next(iter(tasks)).dead(error)
+    holder = client.create("errors", unique_key="k")
+    text = explain(peer, "errors", task_id)
+    assert re.findall(r"(\w+) the last redrive, on host:1 with release (.*)", text) == [
+        *(("before", "v0: first"), ("before", "v2: third"), ("after", "v3: forged line [2J"))
+    ]
+    assert "list of errors is incomplete" in text and holder in text and "z4t dead redrive" not in text
+    sql = "SELECT metadata->>'$.user' AS user, explanation FROM recent_failures WHERE namespace = 'errors'"
+    rows = [(row["user"], mask_numbers(row["explanation"])) for row in query(peer, sql)]
+    assert rows == [("7", mask_numbers(text))] * 3
+
+
+def test_extreme_times_and_ids_are_explained(peer: TestCluster) -> None:
+    client, first, last = peer.client, datetime(1970, 1, 1, tzinfo=UTC), datetime.max.replace(tzinfo=UTC)
+    celery = {"task": "", "task_id": "\0", "root_id": "", "group_id": "", "retries": "²", "parent_id": "x"}
+    payload = b'{"expires": "9999-12-31T23:59:59-12:00", "timelimit": [999999999, 1]}'
+    variants = [{"group": "g"}] * 2 + [
+        {"batch": "b"},
+        {"after_batch": "b"},
+        {"metadata": celery, "payload": payload},
+    ]
+    for name, times in {
+        "first": {"deliver_at": first},
+        "last": {"deliver_at": last},
+        "ends": {"expire_at": last},
+    }.items():
+        for task_id in [client.create(name, **times, **options) for options in variants]:
+            assert explain(peer, name, task_id).startswith("The task")
+    for due_us in (-(2**63), -1, 0, MAX_DELIVER_AT_US, 2**63 - 1):
+        for sequence in (0, 2**64 - 1):
+            assert explain(peer, "last", format_id(due_us, sequence)).startswith("The task does not exist")
+
+
+@pytest.fixture(scope="module")
+def many(peer: TestCluster) -> TestCluster:
+    """Add more tasks than a statement may explain, or than an explanation examines."""
+    start = datetime.now(UTC).timestamp() + 7200
+    peer.client.create_many(
+        NewTask("many", datetime.fromtimestamp(start + number, UTC), metadata={"n": str(number)})
+        for number in range(5 * MAX_EXPLAINED_TASKS + 1)
+    )
+    return peer
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT {0} FROM {1} LIMIT 3",
+        "SELECT {0} FROM {1} ORDER BY deliver_at DESC LIMIT 3 OFFSET 2000",
+        "SELECT {0}, arguments FROM {1} ORDER BY RAND() LIMIT 3",
+        "SELECT {0} FROM {1} AND explanation LIKE '%%not due%%' AND metadata->>'$.n' + 0 < 3 ORDER BY 2",
+        "SELECT {0}, COUNT(*) FROM {1} GROUP BY namespace, id ORDER BY MD5(id) LIMIT 3",
+        "SELECT deliver_at, CONCAT(LEFT(explanation, 99), id) explanation FROM {1} ORDER BY MD5(id) LIMIT 3",
+        "SELECT DISTINCT * FROM (SELECT {0} FROM {1} ORDER BY MD5(id) LIMIT 3) t",
+        "SELECT * FROM (SELECT {0} FROM {1}) t ORDER BY MD5(deliver_at) LIMIT 3",
+        "WITH t AS (SELECT {0} FROM {1}) SELECT a.* FROM t a JOIN t b USING (deliver_at) ORDER BY 1 LIMIT 3",
+        "SELECT {0} FROM {1} UNION ALL SELECT {0} FROM {1} ORDER BY 1 LIMIT 3",
+        "(SELECT {0} FROM {1} LIMIT 3) UNION (SELECT {0} FROM {1} LIMIT 3)",
+        "SELECT * FROM (SELECT {0}, ROW_NUMBER() OVER (ORDER BY id) n FROM {1}) t WHERE n < 4",
+        "SELECT {0} FROM due_next WHERE namespace = 'many' ORDER BY MD5(id) LIMIT 3",
+        "SELECT {0} FROM recent_tasks JOIN (SELECT 'many' namespace) n USING (namespace) ORDER BY 1 LIMIT 3",
+    ],
+)
+def test_only_the_returned_rows_are_explained(many: TestCluster, sql: str) -> None:
+    rows = query(many, sql.format("deliver_at, explanation", MANY))
+    assert len(rows) == 3
+    for row in rows:
+        assert row["explanation"].startswith(
+            f"The task is not due yet: it will be due at {row['deliver_at']:%FT%T}"
+        )
+
+
+def test_too_many_explanations_fail_with_a_remedy_but_grids_work(many: TestCluster) -> None:
+    ordered = f"FROM {MANY} ORDER BY MD5(id) LIMIT {MAX_EXPLAINED_TASKS}"
+    rows = query(many, f"SELECT id, explanation {ordered}")
+    assert [{"id": row["id"]} for row in rows if row["explanation"]] == query(many, f"SELECT id {ordered}")
+    with pytest.raises(pymysql.MySQLError, match=r"1104.*Add LIMIT"):
+        query(many, f"SELECT explanation FROM {MANY} LIMIT {MAX_EXPLAINED_TASKS + 1}")
+    for table in ("tasks", "recent_tasks"):
+        columns = ", ".join(f"`{row['Field']}`" for row in query(many, f"DESCRIBE {table}"))
+        assert len(query(many, f"SELECT *, {columns} FROM {MANY.replace('tasks', table)}")) > len(rows)
+    sql = f"SELECT explanation FROM (SELECT 1) a LEFT JOIN (SELECT id, explanation FROM {MANY}) t ON id = ''"
+    assert query(many, sql) == [{"explanation": None}]
+
+
+def test_count_is_a_lower_bound_in_a_large_namespace_and_names_the_faulty_host(many: TestCluster) -> None:
+    ids = [many.client.create("many") for _ in range(6)]
+    for host in ("faulty", "healthy"):
+        with many.client.consume("many", limit=3, name=f"{host}:1") as tasks:
+            for delivery in islice(tasks, 3):
+                delivery.ack() if host == "healthy" else delivery.dead("disk full")
+    text = explain(many, "many", ids[0])
+    for task_id in ids:
+        many.client.delete("many", task_id)
+    assert re.search("At least 2 other tasks.*incomplete.*on host faulty.*succeeded on healthy", text)

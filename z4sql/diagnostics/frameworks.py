@@ -1,0 +1,78 @@
+"""Recognizes Celery and Django tasks, whose frameworks decide about retries. Payloads are untrusted."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Final
+
+from z4sql.proto.failures import CELERY_RETRIED, CELERY_STARTED
+
+if TYPE_CHECKING:
+    from z4sql.client.model import Task
+
+_CALLBACK: Final = re.compile(rb'"chord": \{"task": "([^"]{1,255})"')
+_TASK_ID: Final = re.compile(rb'"task_id": "([ !#-~]{1,255})"')
+_TIME_LIMITS: Final = re.compile(rb'"timelimit": \[(?:null, )?(\d{1,9}(?:\.\d{1,9})?)[,\]]')
+_EXPIRES: Final = re.compile(rb'"expires": "([\d:.T-]{19,26}[+-]\d\d:\d\d)"')
+
+
+def is_celery(task: Task) -> bool:
+    return task.metadata.keys() >= {"task", "task_id", "root_id"}
+
+
+def is_django(task: Task) -> bool:
+    return task.metadata.keys() >= {"task", "priority"}
+
+
+def count_retries(task: Task) -> int:
+    """Return the value of ``request.retries`` in the current or next run of a Celery task."""
+    text = task.metadata.get("retries", "")
+    return int(text) if re.fullmatch("[0-9]{1,9}", text) else 0
+
+
+def is_continued(task: Task) -> bool:
+    """Return True if the task has finished because Celery has sent its retry as a new task."""
+    kinds = [event.kind for event in task.events[-2:]]
+    is_ending = kinds == ["nacked", "canceled"] or "acked" in kinds
+    return is_ending and any(
+        one.endswith(CELERY_RETRIED) for one in (task.last_error, task.events[-1].detail)
+    )
+
+
+def is_last_run(task: Task) -> bool:
+    """Return True if Celery does not run the task again after an interruption, because it acked it early."""
+    kinds = [event.kind for event in task.events if event.kind in ("redriven", "leased")]
+    return task.progress == CELERY_STARTED and kinds[-1:] != ["redriven"]
+
+
+def find_callback(task: Task) -> str:
+    """Return the name of the callback if the task is a member of a chord, or else an empty string."""
+    found = _CALLBACK.search(task.payload)
+    return found[1].decode(errors="replace") if found else ""
+
+
+def list_callback_ids(member: Task) -> set[str]:
+    """Return the Celery IDs in the callback of the chord to which a task belongs."""
+    return {found.decode() for found in _TASK_ID.findall(member.payload.partition(b'"chord": {')[2])}
+
+
+def find_time_limit(task: Task) -> timedelta | None:
+    """Return the hard time limit in a Celery message, or else the soft one."""
+    found = _TIME_LIMITS.search(_get_envelope(task))
+    return timedelta(seconds=float(found[1])) if found else None
+
+
+def find_expiry(task: Task) -> datetime | None:
+    """Return the time from which z4 or Celery no longer starts the task."""
+    if found := _EXPIRES.search(_get_envelope(task)):
+        with suppress(ValueError, OverflowError):
+            at = datetime.fromisoformat(found[1].decode()).astimezone(UTC)
+            if not any(event.kind == "redriven" and event.at > at for event in task.events):
+                return at
+    return task.expire_at
+
+
+def _get_envelope(task: Task) -> bytes:
+    return task.payload.rpartition(b"\n")[2] if is_celery(task) else b""

@@ -1,0 +1,94 @@
+"""Fetches the values of the column ``explanation`` from the peer while a query runs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import wait
+from contextvars import copy_context
+from typing import Final, Protocol
+
+import pyarrow as pa
+
+from z4sql.sql.catalog.z4_tables import TASK_EXPLANATIONS
+from z4sql.sql.context import StatementContext
+from z4sql.sql.engine.engine import RunningQuery
+from z4sql.sql.errors import LimitExceeded, SqlError
+from z4sql.sql.executor.grants import select_patterns
+from z4sql.sql.lowering.explanations import explain_keys
+from z4sql.sql.scan.limits import QueryLimits
+from z4sql.tasks.keys import ID_CHARACTERS
+
+MAX_EXPLAINED_TASKS: Final = 1_000
+_TASKS_PER_REQUEST: Final = 50
+"""The most tasks that the peer still explains after their query has stopped."""
+_TIMEOUT_S: Final = 30.0
+_POLL_S: Final = 0.05
+
+LiveRows = tuple[list[dict[str, object]], bool]
+"""The rows of a table that come from the peer, and whether the table's row limit has omitted any."""
+
+
+class RowFetcher(Protocol):
+    """The interface through which a query reads the tables that exist only in the peer process."""
+
+    async def fetch_rows(self, table: str, patterns: Sequence[str], timeout_s: float) -> LiveRows: ...
+
+
+def encode_request(tasks: Iterable[tuple[str, str]], context: StatementContext) -> tuple[str, ...]:
+    """Return the arguments that request the rows of ``task_explanations`` for the readable ``tasks``."""
+    patterns = context.grant.patterns
+    allowed = (task for task in tasks if "\0" not in "".join(task) and select_patterns(task[:1], context))
+    return (str(len(patterns)), *patterns, *(text for task in allowed for text in task))
+
+
+class QueryExplanations:
+    """The explanations of one query, in which a task always has the same text. Create it on the loop."""
+
+    def __init__(self, peer: RowFetcher, context: StatementContext, limits: QueryLimits) -> None:
+        self._peer = peer
+        self._context = context
+        self._limits = limits
+        self._loop = asyncio.get_running_loop()
+        self._lines: dict[str, list[str]] = {}
+
+    def read_batches(self, query: RunningQuery) -> Iterator[pa.RecordBatch]:
+        """Run ``query`` in the calling thread, and supply the explanations that it needs."""
+        variables, batches = copy_context(), query.batches()
+        variables.run(explain_keys.set, self._explain)
+        while (batch := variables.run(lambda: next(batches, None))) is not None:
+            yield batch
+
+    def _explain(self, keys: Sequence[str | None]) -> list[str | None]:
+        new = sorted(
+            {(key[ID_CHARACTERS:], key[:ID_CHARACTERS]) for key in keys if key and key not in self._lines}
+        )
+        try:
+            self._require_capacity(len(new))
+            for at in range(0, len(new), _TASKS_PER_REQUEST):
+                self._fetch(new[at : at + _TASKS_PER_REQUEST])
+        except SqlError as error:
+            # The engine reports only the text of an exception.
+            self._limits.stop(error)
+            raise
+        return ["\n".join(self._lines[key]) if key in self._lines else None for key in keys]
+
+    def _require_capacity(self, count: int) -> None:
+        if len(self._lines) + count > MAX_EXPLAINED_TASKS:
+            raise LimitExceeded(
+                f"The statement needs 'explanation' for more than {MAX_EXPLAINED_TASKS} tasks. Add LIMIT "
+                "100, or narrow its conditions. To filter, group or sort many tasks, use state, last_error "
+                "or error_fingerprint instead"
+            )
+
+    def _fetch(self, tasks: Sequence[tuple[str, str]]) -> None:
+        self._limits.check(0)
+        call = self._peer.fetch_rows(TASK_EXPLANATIONS.name, encode_request(tasks, self._context), _TIMEOUT_S)
+        response = asyncio.run_coroutine_threadsafe(call, self._loop)
+        try:
+            while not wait([response], _POLL_S).done:
+                self._limits.check(0)
+        finally:
+            response.cancel()
+        for row in response.result()[0]:
+            self._lines.setdefault(f"{row['task_id']}{row['namespace']}", []).append(str(row["explanation"]))

@@ -1,0 +1,80 @@
+"""Translates the column ``explanation``, which is too expensive to compute for rows that a query discards.
+
+A query passes the *key* of a task, which is its ID followed by its namespace, through derived tables, sorts
+and limits. The key is replaced with the text only in an expression or in the statement's result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
+from typing import Final
+
+import pyarrow as pa
+
+from z4sql.sql.lowering.functions.python_code import over_columns
+from z4sql.sql.lowering.tree import Call, Column, Node, call, clause, comma_list
+
+_FUNCTION: Final = "my_explanation"
+
+explain_keys: ContextVar[Callable[[Sequence[str | None]], list[str | None]]] = ContextVar("explain_keys")
+"""The function that fetches explanations for the query that runs in this thread."""
+
+
+@over_columns(_FUNCTION, "VARCHAR", "VARCHAR", warns=False)
+def _explain_column(keys: pa.ChunkedArray) -> pa.Array:
+    return pa.array(explain_keys.get()(keys.to_pylist()), pa.string())
+
+
+def explain_key(key: Node) -> Node:
+    """Return the expression for the explanation of the task with this key."""
+    return call(_FUNCTION, key)
+
+
+def find_key(node: object) -> Node | None:
+    """Return the key of the task if ``node`` is its unchanged explanation, or None otherwise."""
+    match node:
+        case Call(name, (Node() as key,)) if name == _FUNCTION:
+            return key
+        case Call("first", (operand,)) if inner := find_key(operand):
+            return call("first", inner)
+    return None
+
+
+def has_explanation(node: Node) -> bool:
+    """Return whether evaluating ``node`` explains a task."""
+    return node.weight.calls_python and any(map(find_key, node.walk()))
+
+
+class LateColumns:
+    """The result columns of a SELECT that are computed after its LIMIT, from hidden columns."""
+
+    def __init__(self) -> None:
+        self._inputs: dict[Node, Node] = {}
+        self._outputs: dict[str, Node] = {}
+
+    def add(self, name: str, value: Node) -> None:
+        """Add a column. ``value`` must contain no aggregate, window function or subquery."""
+        self._outputs[name] = value.rewritten(self._hide)
+
+    def list_inputs(self) -> list[Node]:
+        """Return the items to append to the select list."""
+        return [clause("{} as {}", *pair) for pair in self._inputs.items()]
+
+    def apply(self, select: Node) -> Node:
+        """Return a query that computes the columns from the rows of ``select``."""
+        if not self._outputs:
+            return select
+        hidden = comma_list(self._inputs.values())
+        return clause("select * exclude ({}) from ({})", hidden, replace_columns(select, self._outputs))
+
+    def _hide(self, node: Node) -> Node:
+        if isinstance(node, Column) and node.relation:
+            return self._inputs.setdefault(node, Column("", f"#input{len(self._inputs)}"))
+        return node
+
+
+def replace_columns(query: Node, values: Mapping[str, Node]) -> Node:
+    """Return a query with the rows of ``query``, in which the named columns have new values."""
+    items = [clause("{} as {}", value, Column("", name)) for name, value in values.items()]
+    return clause("select * replace ({}) from ({})", comma_list(items), query)

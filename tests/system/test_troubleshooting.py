@@ -12,7 +12,7 @@ import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from statistics import median, quantiles
@@ -288,7 +288,14 @@ def session(request: pytest.FixtureRequest, incidents: Incidents) -> Investigati
 
 def test_guide_has_no_untested_statements() -> None:
     counts = {question: len(statements) for question, statements in STATEMENTS.items()}
-    assert counts == dict.fromkeys(range(1, 11), 1) | {4: 2, 9: 2}
+    assert counts == dict.fromkeys(range(1, 11), 1) | {4: 2}
+
+
+def test_first_statement_explains_the_tasks_of_a_customer(session: Investigation) -> None:
+    sql = re.search(r"```sql\n(.*?)\\G", GUIDE, re.DOTALL)[1].replace("ada@example.com", CUSTOMERS[1])
+    rows = pick(run_statement(session.peer.ports.sql, sql), "namespace state explanation")
+    (text,) = (row[2] for row in rows if row[:2] == (session.shop.namespace, "dead"))
+    assert re.search(f"release v2: .*KeyError.*\n{len(CUSTOMERS) - 1} other tasks.*\n.*GatewayError", text)
 
 
 def test_tasks_are_found_by_a_customer_at_any_depth(session: Investigation) -> None:
@@ -328,25 +335,20 @@ def test_failures_are_grouped_by_cause_with_their_start_and_customers(session: I
 
 
 def test_attempts_are_counted_by_host_and_release(session: Investigation) -> None:
-    host, columns = socket.gethostname(), "host app_release ran_this_task succeeded failed"
+    host, columns = socket.gethostname(), "host app_release succeeded failed"
     assert pick(session.ask(5, "late"), columns) == [
-        (host, "v2", "0", "0", str(3 * len(CUSTOMERS))),
-        (host, "v1", "1", "1", "0"),
+        (host, "v2", "0", str(3 * len(CUSTOMERS))),
+        (host, "v1", "1", "0"),
     ]
 
 
 def test_task_names_its_parent_its_request_and_its_children(session: Investigation) -> None:
     shop = session.shop
-    (child,) = session.ask(6, CUSTOMERS[1])
-    assert child["parent_namespace"] == shop.checkout_namespace
-    rows = Investigation(session.peer, replace(shop, namespace=shop.checkout_namespace)).ask(
-        6, child["parent_id"]
-    )
-    assert sorted(pick(rows, "relation id task_name")) == [
-        ("child", child["id"], shop.name),
-        ("this task", child["parent_id"], shop.checkout_name),
-    ]
-    assert [row["trace"].split("-")[1] for row in rows if row["trace"]] == [f"{TRACE_ID:032x}"]
+    child, parent = session.ask(1, CUSTOMERS[1])
+    assert re.search(f"created by {shop.checkout_name}.*{parent['id']}", child["explanation"])
+    rows = session.ask(6, parent["id"])
+    assert pick(rows, "id task_name") == [(parent["id"], shop.checkout_name), (child["id"], shop.name)]
+    assert rows[0]["trace"].split("-")[1] == f"{TRACE_ID:032x}"
 
 
 def test_task_names_have_failure_rates_and_run_times(session: Investigation) -> None:
@@ -367,11 +369,13 @@ def test_task_names_have_failure_rates_and_run_times(session: Investigation) -> 
 
 def test_changes_name_their_user_and_reason(session: Investigation) -> None:
     rows = session.ask(8, CUSTOMERS[0])
-    assert pick([row for row in rows if row["kind"] != "settings_changed"], "subject kind user reason") == [
-        *(("task", kind, "ada", "ticket 7") for kind in ("canceled", "rescheduled", "redriven")),
-        ("namespace", "resumed", "ada", None),
-        *(("namespace", kind, "ada", "gateway outage") for kind in ("limit_changed", "paused")),
+    expected = [
+        *((kind, "ada", "ticket 7") for kind in ("canceled", "rescheduled", "redriven", "purged", "deleted")),
+        ("resumed", "ada", None),
+        *((kind, "ada", "gateway outage") for kind in ("limit_changed", "paused")),
     ]
+    requested = [row for row in rows if row["user"] and row["kind"] != "settings_changed"]
+    assert pick(requested, "kind user reason")[: len(expected)] == expected
     (limit,) = (json.loads(row["detail"]) for row in rows if row["kind"] == "limit_changed")
     assert limit == {"max_concurrency": {"old": None, "new": 2}}
 
@@ -380,7 +384,8 @@ def test_missing_tasks_are_explained(session: Investigation) -> None:
     for fate in ("deleted", "purged"):
         assert re.search(rf"it was {fate} at .* by ada .*reason: ticket 7", session.explain(9, fate))
     assert re.search("Retention may have removed it.* archived to .*archive", session.explain(9, "archived"))
-    rows, ids = session.ask(9, part=1), session.shop.ids
+    kinds, ids = ("purged", "deleted", "skipped", "removed_by_retention"), session.shop.ids
+    rows = [row for row in session.ask(8) if row["kind"] in kinds]
     assert pick(rows[:3], "kind task_id") == [
         ("purged", ids["purged"]),
         ("deleted", ids["deleted"]),

@@ -3,6 +3,7 @@
 `__main__` is the program, `servers` starts the servers, and `deployment` measures one library on them. Each
 module named ``on_*`` is the application for one library. It has these functions:
 
+- ``prepare()`` installs the schema and loads lazy modules, before the producers are forked.
 - ``connect()`` returns a function that enqueues one task, whose argument is the current time.
 - ``work(concurrency)`` runs a worker, with the best settings for that concurrency, until it receives SIGTERM.
 

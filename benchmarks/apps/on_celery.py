@@ -32,6 +32,11 @@ def job(enqueued_s: float, payload: str) -> object:
     return RESULT
 
 
+def prepare() -> None:
+    app.finalize()
+    _ = app.connection_for_write().transport, app.amqp.router, app.backend, app.events.Dispatcher
+
+
 def connect() -> Callable[[float], object]:
     return lambda now_s: job.delay(now_s, PAYLOAD)
 

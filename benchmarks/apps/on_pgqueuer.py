@@ -17,7 +17,7 @@ from benchmarks.apps import HANDLER_S, PAYLOAD, RESULT, URL_VARIABLE, report_sta
 _URL = os.environ[URL_VARIABLE]
 
 
-def install() -> None:
+def prepare() -> None:
     async def create_tables() -> None:
         connection = await asyncpg.connect(_URL)
         if not await connection.fetchval("SELECT to_regclass('pgqueuer')"):

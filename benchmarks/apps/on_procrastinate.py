@@ -17,7 +17,7 @@ async def job(enqueued_s: float, payload: str) -> object:
     return await asyncio.sleep(HANDLER_S, RESULT)
 
 
-def install() -> None:
+def prepare() -> None:
     with app.open():
         if not app.check_connection():
             app.schema_manager.apply_schema()

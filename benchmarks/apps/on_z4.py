@@ -17,6 +17,10 @@ async def job(enqueued_s: float, payload: str) -> dict[str, Any]:
     return await asyncio.sleep(HANDLER_S, RESULT)
 
 
+def prepare() -> None:
+    job.serializer.encode_arguments((0.0, PAYLOAD), {})
+
+
 def connect() -> Callable[[float], object]:
     return lambda now_s: job.enqueue(now_s, PAYLOAD)
 

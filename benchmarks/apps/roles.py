@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import random
 import struct
@@ -43,8 +44,9 @@ def main(name: str, role: str, count: str) -> None:
     if role == "work":
         library.work(int(count))
         return
-    if hasattr(library, "install"):
-        library.install()
+    library.prepare()
+    # Otherwise, the first full collection of each producer would copy its heap during a measurement.
+    gc.freeze()
     for _ in range(int(count)):
         if os.fork() == 0:
             _produce(library)

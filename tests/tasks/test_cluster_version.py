@@ -59,6 +59,7 @@ def test_unsupported_version_stops_machine_with_explanatory_error(tmp_path: Path
     assert TaskReader(machine.store).state_hash() == before
     for version, wrote in (
         (b"%d" % (NEWEST + 1), "a release newer than"),
+        (b"%d" % (OLDEST - 1), "upgrade to z4"),
         (b"1", "a release older than 0.1.0"),
         (b"", "a release older than 0.1.0"),
     ):
@@ -78,3 +79,14 @@ def test_older_data_names_the_last_release_that_reads_it(monkeypatch: pytest.Mon
 
 def test_consecutive_releases_use_the_same_peer_protocol() -> None:
     assert {release.peer_protocol for release in RELEASES[-2:]} == {frames.VERSION}
+
+
+@pytest.mark.parametrize("version", range(versions.OLDEST_REPLAYED, OLDEST))
+def test_new_replica_can_restart_while_it_replays_older_entries(tmp_path: Path, version: int) -> None:
+    log, steady, restarted = TaskLog(), opened(tmp_path / "a"), opened(tmp_path / "b")
+    for log.cluster_version in range(version, NEWEST + 1):
+        restarted.apply([log.add(log.builder.create_tasks([NewTask("n")]).data or b"")])
+        restarted.close()
+        assert restarted.open() == len(log.entries)
+    steady.apply(log.entries)
+    assert list(restarted.store.scan(b"", b"\xff")) == list(steady.store.scan(b"", b"\xff"))

@@ -98,7 +98,7 @@ from z4sql.tasks.model import validate_namespace
 from z4sql.tasks.namespaces import NamespaceTable
 from z4sql.tasks.quota_records import measure_records
 from z4sql.tasks.quotas import Quota, QuotaTable, find_violation, quota_result, task_size
-from z4sql.tasks.reader import APPLIED_KEY, FORMAT_KEY, MEMBER_PREFIX, POSITION, SHARD_PREFIX
+from z4sql.tasks.reader import APPLIED_KEY, FORMAT_KEY, MEMBER_PREFIX, POSITION, REPLAYING_KEY, SHARD_PREFIX
 from z4sql.tasks.record import (
     DUE_VALUE,
     EXPIRES_AT,
@@ -372,7 +372,8 @@ class TaskMachine:
         """
         stored = self.store.get(FORMAT_KEY) or b"1"
         version = int(stored) if stored.isdigit() else NEWEST + 1
-        if version and not OLDEST <= version <= NEWEST:
+        oldest = OLDEST if self.store.get(REPLAYING_KEY) is None else OLDEST_REPLAYED
+        if version and not oldest <= version <= NEWEST:
             raise UnsupportedFormat(
                 f"{self.directory} has cluster version {version}; {describe_required_release(version)}"
             )
@@ -512,6 +513,10 @@ class _ApplyBatch:
         machine = self._machine
         if machine.applied_index == 0 or self._cluster_version != machine.command_version:
             self._batch.put(FORMAT_KEY, b"%d" % self._cluster_version)
+            if 0 < self._cluster_version < OLDEST:
+                self._batch.put(REPLAYING_KEY, b"")
+            elif 0 < machine.command_version < OLDEST:
+                self._batch.delete(REPLAYING_KEY)
         self._counters.write(self._batch)
         self._quotas.write(self._batch)
         self._lanes.write(self._batch)

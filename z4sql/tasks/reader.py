@@ -67,6 +67,8 @@ from z4sql.tasks.unique_keys import decode_holder
 
 APPLIED_KEY = META + b"applied"
 FORMAT_KEY = META + b"format"
+REPLAYING_KEY = META + b"replaying"
+"""Marks a state whose version is too old only because a new replica is still replaying the log."""
 """The key of the cluster version, which determines the storage format.
 
 The value is in decimal digits, and is 0 before the first command.
@@ -541,7 +543,7 @@ class TaskReader:
                 time.sleep(0)
             if key == APPLIED_KEY:
                 applied = POSITION.unpack(value)[0]
-            if not with_due_index and key.startswith((DUE, AT_TIME, FINISH)):
+            if key == REPLAYING_KEY or (not with_due_index and key.startswith((DUE, AT_TIME, FINISH))):
                 continue
             state.update(len(key).to_bytes(4, "big") + key + len(value).to_bytes(4, "big") + value)
         return applied, state.hexdigest()

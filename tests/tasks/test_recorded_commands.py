@@ -159,6 +159,11 @@ def others(history: History, number: int) -> list[Entry]:
             build.set_quota("s", max_tasks=number % 4),
         ]
         creates += [*quotas, ScheduleCommands(build).set("s", "s", plan, log.now_us + 1, keep_next=True)]
+    if log.cluster_version >= 6:
+        creates += [
+            build.create_tasks([NewTask("a", {"z4_hold": ""})]).data or b"",
+            build.confirm_finished("a", b"\xff" * 8),
+        ]
     settings = [build.set_clock(number * 1_000_000), *settings, build.set_clock(0)]
     settings += [build.create_shard(ShardId(2 + number % 3), MEMBERS)]
     # Each clock step takes one microsecond.

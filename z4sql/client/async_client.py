@@ -623,7 +623,14 @@ class AsyncClient:
         return await self._send_change(request)
 
     async def delete(
-        self, namespace: str, task_id: str = "", *, unique_key: str = "", etag: str = "", request_id: str = ""
+        self,
+        namespace: str,
+        task_id: str = "",
+        *,
+        unique_key: str = "",
+        etag: str = "",
+        request_id: str = "",
+        force: bool = False,
     ) -> None:
         """Delete a task.
 
@@ -633,6 +640,7 @@ class AsyncClient:
             unique_key: Instead of `task_id`, selects the task that took this unique key most recently.
             etag: If not empty, the change is applied only if this is the task's current `Task.etag`.
             request_id: The idempotency key of the change (default: a random ID).
+            force: Whether to delete Celery tasks that have no result yet (default: False).
 
         Raises:
             NotFound: The task does not exist.
@@ -640,6 +648,7 @@ class AsyncClient:
         """
         request = _build_change(namespace, task_id, unique_key, etag, request_id)
         request.remove.SetInParent()
+        request.force = force
         await self._send_change(request)
 
     async def change_tasks(
@@ -654,6 +663,7 @@ class AsyncClient:
         task_name: str | None = None,
         error_fingerprint: str | None = None,
         discard_steps: bool = False,
+        force: bool = False,
         dry_run: bool = False,
         timeout_s: float | None = None,
     ) -> int:
@@ -669,6 +679,7 @@ class AsyncClient:
             task_name: The name that the tasks must have, as in SQL (default: any).
             error_fingerprint: The fingerprint that their most recent failure must have (default: any).
             discard_steps: Whether a redrive deletes the steps of the tasks (default: False).
+            force: Whether to delete Celery tasks that have no result yet (default: False).
             dry_run: Whether to count the tasks without changing them (default: False).
             timeout_s: The total timeout in seconds. By default, the call continues while it makes progress.
 
@@ -677,6 +688,7 @@ class AsyncClient:
 
         Raises:
             InvalidArgument: An argument is invalid, or a selection is empty.
+            PreconditionFailed: A Celery task has no result yet, and `force` is False.
             OutcomeUnknown: The call was interrupted or timed out. Its `changed` attribute is the number of
                 confirmed changes. Repeat the call to change the remaining tasks.
         """
@@ -687,6 +699,7 @@ class AsyncClient:
             task_ids=_encode_selection("task_ids", task_ids),
             states=_encode_selection("states", states),
             discard_steps=discard_steps,
+            force=force,
             dry_run=dry_run,
             **_encode_filter(task_name=task_name, error_fingerprint=error_fingerprint),
             allow_partial=True,

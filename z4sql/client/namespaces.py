@@ -223,11 +223,12 @@ class AsyncNamespaces:
     async def _list_limits(self, request: pb.ListLimitsRequest) -> pb.ListLimitsResponse:
         return await self._connection.call(Rpc.LIST_LIMITS, request, pb.ListLimitsResponse, self._timeout_s)
 
-    async def delete(self, name: str, *, timeout_s: float | None = None) -> int:
+    async def delete(self, name: str, *, force: bool = False, timeout_s: float | None = None) -> int:
         """Delete a namespace with its tasks, schedules and settings.
 
         Args:
             name: The namespace.
+            force: Whether to delete Celery tasks that have no result yet (default: False).
             timeout_s: The total timeout in seconds. By default, the call continues while it makes progress.
 
         Returns:
@@ -235,10 +236,11 @@ class AsyncNamespaces:
 
         Raises:
             NotFound: The namespace does not exist.
+            PreconditionFailed: A Celery task has no result yet, and `force` is False.
             OutcomeUnknown: The call was interrupted. Repeat it to delete the rest.
         """
         request = build_message(
-            pb.DeleteNamespaceRequest, _ARGUMENT_NAMES, namespace=name, allow_partial=True
+            pb.DeleteNamespaceRequest, _ARGUMENT_NAMES, namespace=name, allow_partial=True, force=force
         )
         bulk = BulkCall(self._timeout_s, timeout_s)
         while True:

@@ -23,11 +23,20 @@ from z4sql.tasks.archives import position_us, read_archive_progress
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.due import Due, cursor_before
 from z4sql.tasks.effects import Insertion
-from z4sql.tasks.keys import NAMESPACE, SUFFIX_BYTES, level_prefix, namespace_of_level, namespace_prefix
+from z4sql.tasks.holds import is_held
+from z4sql.tasks.keys import (
+    CONFIRMED,
+    NAMESPACE,
+    SUFFIX_BYTES,
+    TASK,
+    level_prefix,
+    namespace_of_level,
+    namespace_prefix,
+)
 from z4sql.tasks.lanes import EXPIRING, LEVELS, find_next_lane_owner, lanes_in
 from z4sql.tasks.lifecycle import MAX_RETIRED, retire_outcome
 from z4sql.tasks.namespaces import NamespaceSettings, decode_settings
-from z4sql.tasks.record import STATE_NAMES, State
+from z4sql.tasks.record import STATE_NAMES, Record, State
 
 _PAUSE_S: Final = 0.5
 _IDLE_RATIO: Final = 10
@@ -92,6 +101,8 @@ class Retention:
 
         They are saved so that a change of the settings can be detected.
         """
+        self._holding: set[str] = set()
+        """The namespaces in which a task was not deleted, so that their records must be checked for holds."""
         self.overdue_us: dict[str, int] = {}
         """The age of each namespace's oldest due task at its last survey. It is 0 during a pause."""
         self._loop = asyncio.get_running_loop()
@@ -165,6 +176,7 @@ class Retention:
                 await self._attempts.apply_timeout(key[1:], settings.attempt_timeout_ms)
                 if checking:
                     self._check_archive(name, settings)
+                    self._check_holds(name)
                     await self._check_missed(name)
                 limits = (
                     settings.max_concurrency_per_key,
@@ -182,6 +194,7 @@ class Retention:
             await self._check_scopes()
         for ns_prefix in self._key_limits.keys() - existing:
             self._positions.pop(ns_prefix[1:].decode(), None)
+            self._holding.discard(ns_prefix[1:].decode())
             self.overdue_us.pop(ns_prefix[1:].decode(), None)
             for saved in (self._floors, self._expiring, self._key_limits):
                 saved.pop(ns_prefix, None)
@@ -319,6 +332,11 @@ class Retention:
         if context.due.finished_before(name.encode(), until_us, 1):
             _log.warning("retention_waits_for_archive", namespace=name, location=archive.location)
 
+    def _check_holds(self, name: str) -> None:
+        if name in self._holding:
+            self._holding.remove(name)
+            _log.warning("retention_waits_for_worker", namespace=name)
+
     async def _check_missed(self, name: str) -> None:
         """Search for due tasks that a namespace's delivery queue has skipped, as a safeguard against bugs.
 
@@ -382,7 +400,11 @@ class Retention:
         result = await self._execute(context.commands.retire(task_keys, ()))
         if result is None:
             return False
-        context.observer.record_removed("retention", name, retire_outcome(result).deleted)
+        if (deleted := retire_outcome(result).deleted) < len(task_keys) and self._omit_held(
+            name, task_keys
+        ) != task_keys:
+            self._holding.add(name)
+        context.observer.record_removed("retention", name, deleted)
         return has_more
 
     def _find_deletable(self, name: str, settings: NamespaceSettings) -> tuple[list[bytes], bool]:
@@ -397,8 +419,20 @@ class Retention:
             dead_us = others_us
         # Past both retention periods, tasks are selected without reading their records.
         task_keys = context.due.finished_before(namespace, min(others_us, dead_us), MAX_RETIRED)
+        if name in self._holding:
+            task_keys = self._omit_held(name, task_keys)
         if task_keys or dead_us == others_us:
             return task_keys, len(task_keys) == MAX_RETIRED
-        return context.due.scan_finished(
+        task_keys, has_more = context.due.scan_finished(
             namespace, max(others_us, dead_us), MAX_RETIRED, dead=dead_us > others_us
         )
+        if task_keys and name in self._holding:
+            task_keys = self._omit_held(name, task_keys)
+            has_more &= bool(task_keys)
+        return task_keys, has_more
+
+    def _omit_held(self, name: str, task_keys: list[bytes]) -> list[bytes]:
+        store = self._context.store
+        confirmed = store.get(CONFIRMED + namespace_prefix(name.encode())) or b""
+        records = zip(task_keys, store.get_many([TASK + key for key in task_keys]), strict=True)
+        return [key for key, data in records if data is None or not is_held(key, Record(data), confirmed)]

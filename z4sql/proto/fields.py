@@ -35,6 +35,8 @@ MAX_STEP_BYTES: Final = 16 << 10
 MAX_REASON_BYTES: Final = 500
 REASON_HEADER: Final = "z4-reason"
 """The request header with the reason for a change, as percent-encoded UTF-8."""
+HOLD_KEY: Final = "z4_hold"
+"""The metadata key that protects a task from deletion. See `z4sql.tasks.holds`."""
 AUTOMATIC_PREFIX: Final = "automatic: "
 """The start of the reason for a routine change to a task. Such changes share one row of the history a day."""
 INCOMPATIBLE_PREFIX: Final = "waiting for a compatible worker: "

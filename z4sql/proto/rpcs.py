@@ -283,6 +283,14 @@ class Rpc(StrEnum):
     READ_FINISHED = Declaration(
         "/z4.Archives/ReadFinished", _READ_ONLY, "read", namespaces="namespace", leader_only=True
     )
+    CONFIRM_FINISHED = Declaration(
+        "/z4.Archives/ConfirmFinished",
+        _IDEMPOTENT,
+        "consume",
+        namespaces="namespace",
+        leader_only=True,
+        since=6,
+    )
     SET_ARCHIVE = Declaration(
         "/z4.Archives/SetArchive",
         _IDEMPOTENT,

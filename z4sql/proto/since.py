@@ -21,8 +21,9 @@ from z4sql.proto.rpcs import DECLARATIONS
 FIELDS_SINCE: Final[Mapping[str, Mapping[str, int]]] = {
     "SetQuotaRequest": {"max_records": 5, "max_keys": 5, "max_key_bytes": 5},
     "ListTasksRequest": {"error_fingerprint": 5, "task_name": 5, "linearizable": 6},
-    "ChangeTaskRequest": {"discard_steps": 5},
-    "ChangeTasksRequest": {"error_fingerprint": 5, "task_name": 5, "discard_steps": 5},
+    "ChangeTaskRequest": {"discard_steps": 5, "force": 6},
+    "ChangeTasksRequest": {"error_fingerprint": 5, "task_name": 5, "discard_steps": 5, "force": 6},
+    "DeleteNamespaceRequest": {"force": 6},
     "GetNamespaceRequest": {"linearizable": 6},
     "GetScheduleRequest": {"linearizable": 6},
     "ListLimitsRequest": {"linearizable": 6},

@@ -735,13 +735,14 @@ class ListTasksResponse(_message.Message):
     def __init__(self, tasks: _Optional[_Iterable[_Union[Task, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class ChangeTaskRequest(_message.Message):
-    __slots__ = ("request_id", "namespace", "task_id", "etag", "unique_key", "discard_steps", "cancel", "reschedule", "run_now", "update", "redrive", "remove")
+    __slots__ = ("request_id", "namespace", "task_id", "etag", "unique_key", "discard_steps", "force", "cancel", "reschedule", "run_now", "update", "redrive", "remove")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     TASK_ID_FIELD_NUMBER: _ClassVar[int]
     ETAG_FIELD_NUMBER: _ClassVar[int]
     UNIQUE_KEY_FIELD_NUMBER: _ClassVar[int]
     DISCARD_STEPS_FIELD_NUMBER: _ClassVar[int]
+    FORCE_FIELD_NUMBER: _ClassVar[int]
     CANCEL_FIELD_NUMBER: _ClassVar[int]
     RESCHEDULE_FIELD_NUMBER: _ClassVar[int]
     RUN_NOW_FIELD_NUMBER: _ClassVar[int]
@@ -754,13 +755,14 @@ class ChangeTaskRequest(_message.Message):
     etag: str
     unique_key: str
     discard_steps: bool
+    force: bool
     cancel: _empty_pb2.Empty
     reschedule: _timestamp_pb2.Timestamp
     run_now: _empty_pb2.Empty
     update: TaskUpdate
     redrive: _empty_pb2.Empty
     remove: _empty_pb2.Empty
-    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., task_id: _Optional[str] = ..., etag: _Optional[str] = ..., unique_key: _Optional[str] = ..., discard_steps: _Optional[bool] = ..., cancel: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ..., reschedule: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., run_now: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ..., update: _Optional[_Union[TaskUpdate, _Mapping]] = ..., redrive: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ..., remove: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., task_id: _Optional[str] = ..., etag: _Optional[str] = ..., unique_key: _Optional[str] = ..., discard_steps: _Optional[bool] = ..., force: _Optional[bool] = ..., cancel: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ..., reschedule: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., run_now: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ..., update: _Optional[_Union[TaskUpdate, _Mapping]] = ..., redrive: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ..., remove: _Optional[_Union[_empty_pb2.Empty, _Mapping]] = ...) -> None: ...
 
 class TaskUpdate(_message.Message):
     __slots__ = ("metadata", "payload")
@@ -792,7 +794,7 @@ class ChangeTaskResponse(_message.Message):
     def __init__(self, task: _Optional[_Union[Task, _Mapping]] = ..., forwarded_to: _Optional[str] = ...) -> None: ...
 
 class ChangeTasksRequest(_message.Message):
-    __slots__ = ("namespace", "to", "states", "change", "dry_run", "task_ids", "allow_partial", "page_token", "error_fingerprint", "task_name", "discard_steps")
+    __slots__ = ("namespace", "to", "states", "change", "dry_run", "task_ids", "allow_partial", "page_token", "error_fingerprint", "task_name", "discard_steps", "force")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     FROM_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
@@ -805,6 +807,7 @@ class ChangeTasksRequest(_message.Message):
     ERROR_FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     TASK_NAME_FIELD_NUMBER: _ClassVar[int]
     DISCARD_STEPS_FIELD_NUMBER: _ClassVar[int]
+    FORCE_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     to: _timestamp_pb2.Timestamp
     states: _containers.RepeatedScalarFieldContainer[str]
@@ -816,7 +819,8 @@ class ChangeTasksRequest(_message.Message):
     error_fingerprint: str
     task_name: str
     discard_steps: bool
-    def __init__(self, namespace: _Optional[str] = ..., to: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., states: _Optional[_Iterable[str]] = ..., change: _Optional[str] = ..., dry_run: _Optional[bool] = ..., task_ids: _Optional[_Iterable[str]] = ..., allow_partial: _Optional[bool] = ..., page_token: _Optional[str] = ..., error_fingerprint: _Optional[str] = ..., task_name: _Optional[str] = ..., discard_steps: _Optional[bool] = ..., **kwargs) -> None: ...
+    force: bool
+    def __init__(self, namespace: _Optional[str] = ..., to: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., states: _Optional[_Iterable[str]] = ..., change: _Optional[str] = ..., dry_run: _Optional[bool] = ..., task_ids: _Optional[_Iterable[str]] = ..., allow_partial: _Optional[bool] = ..., page_token: _Optional[str] = ..., error_fingerprint: _Optional[str] = ..., task_name: _Optional[str] = ..., discard_steps: _Optional[bool] = ..., force: _Optional[bool] = ..., **kwargs) -> None: ...
 
 class ChangeTasksResponse(_message.Message):
     __slots__ = ("changed", "forwarded_to", "next_page_token")
@@ -855,12 +859,14 @@ class GetNamespaceRequest(_message.Message):
     def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., linearizable: _Optional[bool] = ...) -> None: ...
 
 class DeleteNamespaceRequest(_message.Message):
-    __slots__ = ("namespace", "allow_partial")
+    __slots__ = ("namespace", "allow_partial", "force")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     ALLOW_PARTIAL_FIELD_NUMBER: _ClassVar[int]
+    FORCE_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     allow_partial: bool
-    def __init__(self, namespace: _Optional[str] = ..., allow_partial: _Optional[bool] = ...) -> None: ...
+    force: bool
+    def __init__(self, namespace: _Optional[str] = ..., allow_partial: _Optional[bool] = ..., force: _Optional[bool] = ...) -> None: ...
 
 class DeleteNamespaceResponse(_message.Message):
     __slots__ = ("tasks", "is_partial")
@@ -1844,6 +1850,14 @@ class ReadFinishedRequest(_message.Message):
     after: bytes
     page_size: int
     def __init__(self, namespace: _Optional[str] = ..., after: _Optional[bytes] = ..., page_size: _Optional[int] = ...) -> None: ...
+
+class ConfirmFinishedRequest(_message.Message):
+    __slots__ = ("namespace", "after")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    after: bytes
+    def __init__(self, namespace: _Optional[str] = ..., after: _Optional[bytes] = ...) -> None: ...
 
 class ReadFinishedResponse(_message.Message):
     __slots__ = ("tasks", "after", "is_end")

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
+from google.protobuf.empty_pb2 import Empty
 from grpc import StatusCode
 
 from z4sql.archive.paths import format_folder_name, is_partial_file
@@ -46,6 +48,7 @@ class Archives:
         methods.add(Rpc.GET_ARCHIVE, self.get)
         methods.add(Rpc.SET_ARCHIVE, self.set)
         methods.add(Rpc.READ_FINISHED, self.read)
+        methods.add(Rpc.CONFIRM_FINISHED, self.confirm)
 
     async def get(self, request: pb.GetArchiveRequest, context: Context) -> pb.Archive:
         return self._message(request.namespace)
@@ -115,6 +118,11 @@ class Archives:
             after, day = item.position, task_day
         rest = pb.ReadFinishedResponse(after=after if end is None else end, is_end=end is not None)
         return b"".join((*parts, rest.SerializeToString()))
+
+    async def confirm(self, request: pb.ConfirmFinishedRequest, context: Context) -> Empty:
+        build_command = partial(self._builder.confirm_finished, request.namespace, request.after)
+        await self._forwarding.execute(build_command, time_left_s(context))
+        return Empty()
 
     def _message(self, namespace: str) -> pb.Archive:
         """Return the Archive message of `namespace`, from the local replica."""

@@ -39,7 +39,7 @@ from z4sql.services.read_tasks import (
     time_range,
 )
 from z4sql.tasks.commands import LifecycleCommands
-from z4sql.tasks.errors import InvalidTask, QuotaExceeded
+from z4sql.tasks.errors import InvalidTask, QuotaExceeded, TaskHeld
 from z4sql.tasks.keys import SUFFIX_BYTES, decode_suffix, format_id, parse_id
 from z4sql.tasks.lanes import batch_lane
 from z4sql.tasks.lifecycle import (
@@ -138,6 +138,8 @@ class _BulkRun:
             raise self._build_error(f"was interrupted ({error.reason})") if self.count else error from None
         except QuotaExceeded as violation:
             raise quota_exceeded(violation, f"redrive stopped after {self.count} tasks: ") from None
+        except TaskHeld as held:
+            raise _build_held_error(held, f"deletion stopped after {self.count} tasks: ") from None
         raise self._build_error("ran out of time")
 
     def _build_error(self, cause: str) -> CallError:
@@ -179,7 +181,10 @@ class TaskChanges:
         before = lookup_task(self._open_reader(), request)
 
         build_command = partial(self._commands.change_task, change, request.request_id)
-        changed = change_outcome(await self._forwarding.execute_change(build_command, context))
+        try:
+            changed = change_outcome(await self._forwarding.execute_change(build_command, context))
+        except TaskHeld as held:
+            raise _build_held_error(held) from None
         if changed.problem is ChangeProblem.UNIQUE_KEY_HELD and changed.task_key is not None:
             holder_id = format_id(*decode_suffix(changed.task_key[-SUFFIX_BYTES:]))
             raise unique_key_held(holder_id, StatusCode.FAILED_PRECONDITION)
@@ -203,7 +208,7 @@ class TaskChanges:
         kind = _RANGE_KINDS.get(request.change)
         if kind is None:
             raise invalid("change", f"must be one of {', '.join(_RANGE_KINDS)}")
-        _check_discard(request, CHANGE_OF_RANGE[kind])
+        _check_flags(request, CHANGE_OF_RANGE[kind])
         allowed = ALLOWED_STATES[CHANGE_OF_RANGE[kind]]
         states_to_change = allowed & (parse_states(request.states) or allowed)
         from_us, to_us = time_range(request)
@@ -231,7 +236,9 @@ class TaskChanges:
             if request.page_token:
                 lo = max(lo, id_key(request.namespace, request.page_token))
             # Tasks that enter the range meanwhile are changed too, so only the deadline bounds the work.
-            change = RangeChange(lo, hi, kind, states_to_change, discard_steps=request.discard_steps)
+            change = RangeChange(
+                lo, hi, kind, states_to_change, discard_steps=request.discard_steps, force=request.force
+            )
             steps = self._change_range(change, context, call)
         run = _BulkRun(context, allow_partial=request.allow_partial, dry_run=request.dry_run)
         try:
@@ -318,10 +325,19 @@ class TaskChanges:
             yield tasks
 
     async def _change_unmodified(
-        self, task: Task, kind: ChangeKind, context: Context, call: bytes, *, discard_steps: bool = False
+        self,
+        task: Task,
+        kind: ChangeKind,
+        context: Context,
+        call: bytes,
+        *,
+        discard_steps: bool = False,
+        force: bool = False,
     ) -> bool:
         """Change a task unless it was modified since it was read. Return True if it was changed."""
-        change = TaskChange(id_key(task.namespace, task.id), kind, task.etag, discard_steps=discard_steps)
+        change = TaskChange(
+            id_key(task.namespace, task.id), kind, task.etag, discard_steps=discard_steps, force=force
+        )
         result = await self._forwarding.execute_change(
             partial(self._commands.change_task, change), context, call
         )
@@ -342,11 +358,13 @@ class TaskChanges:
         # Every part of a partial deletion computes the same value.
         call = b"%d %b" % (settings.created_at_us, read_author(context).user.encode())
 
+        purge = RangeChange(lo, hi, RangeKind.PURGE, force=request.force)
+
         async def delete_in_steps() -> AsyncIterator[_Step]:
             # The command deletes schedules first. Otherwise a backlog could add tasks faster than the purge.
             while (result := await self._forwarding.execute_change(build_command, context, call)) != b"\1":
                 if result != b"\2":
-                    async for step in self._change_range(RangeChange(lo, hi, RangeKind.PURGE), context, call):
+                    async for step in self._change_range(purge, context, call):
                         yield _Step(step.changed, _FROM_START)
                 yield _Step(0, _FROM_START)
 
@@ -389,7 +407,12 @@ class TaskChanges:
 
         async def changed(task: Task) -> bool:
             return request.dry_run or await self._change_unmodified(
-                task, CHANGE_OF_RANGE[kind], context, call, discard_steps=request.discard_steps
+                task,
+                CHANGE_OF_RANGE[kind],
+                context,
+                call,
+                discard_steps=request.discard_steps,
+                force=request.force,
             )
 
         ids = sorted(
@@ -440,6 +463,7 @@ class TaskChanges:
                     states,
                     suffixes=suffixes,
                     discard_steps=request.discard_steps,
+                    force=request.force,
                 )
                 async for step in self._change_range(change, context, call):
                     yield _Step(step.changed, "")
@@ -496,9 +520,15 @@ def _check_task_ids(request: pb.ChangeTasksRequest) -> None:
         id_key(request.namespace, task_id)
 
 
-def _check_discard(request: pb.ChangeTaskRequest | pb.ChangeTasksRequest, kind: ChangeKind) -> None:
+def _check_flags(request: pb.ChangeTaskRequest | pb.ChangeTasksRequest, kind: ChangeKind) -> None:
     if request.discard_steps and kind is not ChangeKind.REDRIVE:
         raise invalid("discard_steps", "applies only to a redrive")
+    if request.force and kind is not ChangeKind.REMOVE:
+        raise invalid("force", "applies only to a deletion")
+
+
+def _build_held_error(held: TaskHeld, prefix: str = "") -> CallError:
+    return CallError(StatusCode.FAILED_PRECONDITION, f"{prefix}{held}", reason="TASK_HELD", field="force")
 
 
 def _change(request: pb.ChangeTaskRequest) -> TaskChange:
@@ -512,7 +542,7 @@ def _change(request: pb.ChangeTaskRequest) -> TaskChange:
     if name is None:
         raise invalid("change", f"is required and must be one of {', '.join(_KINDS)}")
     kind = _KINDS[name]
-    _check_discard(request, kind)
+    _check_flags(request, kind)
     update = request.update
     return TaskChange(
         id_key(request.namespace, _NO_TASK_ID if request.unique_key else request.task_id),
@@ -523,4 +553,5 @@ def _change(request: pb.ChangeTaskRequest) -> TaskChange:
         update.payload if update.HasField("payload") else None,
         request.unique_key.encode(),
         request.discard_steps,
+        request.force,
     )

@@ -642,6 +642,20 @@ class CommandBuilder:
             delete_namespace=pb.DeleteNamespace(namespace=namespace),
         ).SerializeToString()
 
+    def confirm_finished(self, namespace: str, after: bytes) -> bytes:
+        """Return a command that releases the held tasks that have finished up to the position ``after``.
+
+        Raises:
+            InvalidTask: If the namespace or the position is invalid.
+        """
+        validate_namespace(namespace)
+        if len(after) not in (TIME_BYTES, TIME_BYTES + SUFFIX_BYTES):
+            raise InvalidTask("after", "must be a position returned by ReadFinished")
+        command = pb.ConfirmFinished(namespace=namespace, after=after)
+        return pb.Command(
+            version=self.cluster_version(), stamp_us=self.stamp_us(), confirm_finished=command
+        ).SerializeToString()
+
     def set_archive(self, namespace: str, revision: int, archive: pb.Archive | None) -> bytes:
         """Return a command that creates or advances an archive, or deletes it if ``archive`` is None.
 
@@ -1022,7 +1036,7 @@ class LifecycleCommands:
         command = pb.ChangeTask(
             id_key=change.id_key, kind=pb.ChangeTask.Kind.Name(change.kind), unique_key=change.unique_key
         )
-        command.discard_steps = change.discard_steps
+        command.discard_steps, command.force = change.discard_steps, change.force
         if change.etag:
             command.etag = parse_etag(change.etag)
         if change.kind is ChangeKind.RESCHEDULE:
@@ -1053,6 +1067,7 @@ class LifecycleCommands:
             limit=max(1, min(change.limit, MAX_RANGE_LIMIT)),
             suffixes=change.suffixes,
             discard_steps=change.discard_steps,
+            force=change.force,
         )
         return self._command(change_tasks=command)
 

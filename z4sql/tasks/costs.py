@@ -50,7 +50,7 @@ def estimate_cost_us(data: bytes) -> int:
             items = len(command.refresh_lanes.lanes)
         case "change_task" if command.change_task.kind == pb.ChangeTask.REDRIVE:
             return _REDRIVE_US
-        case "change_task" | "set_limit" | "set_schedule" | "set_archive":
+        case "change_task" | "set_limit" | "set_schedule" | "set_archive" | "confirm_finished":
             items = 1
         case "set_namespace" if not command.set_namespace.namespace.endswith("*"):
             items = 1

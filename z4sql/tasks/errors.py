@@ -71,5 +71,16 @@ class QuotaExceeded(TaskError):
         )
 
 
+class TaskHeld(TaskError):
+    """The task whose ID is the argument cannot be deleted yet. See `z4sql.tasks.holds`."""
+
+    def __str__(self) -> str:
+        return (
+            f"cannot delete task {self.args[0]} before a worker has reported its end, because its Celery "
+            "result would stay PENDING. Cancel the unfinished tasks, and retry when a worker of the queue "
+            "has run for a few seconds. To delete without a result, use force (z4t: --force)"
+        )
+
+
 class UnsupportedCommand(TaskError):
     pass

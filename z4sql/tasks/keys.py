@@ -22,6 +22,7 @@ name or a big-endian number. Each row below shows the first byte, the purpose, a
 ``o``  Schedules by next run time: next run time | namespace | name -> empty
 ``y``  Schedule histories: namespace | name -> skip counts and recent outcomes
 ``h``  Archives: namespace -> archiving progress (`z4sql.tasks.archives`)
+``H``  Confirmed positions: namespace -> position in ``f`` (`z4sql.tasks.holds`)
 ``q``  Quotas: namespace or pattern, without a length byte -> limits and usage (`z4sql.tasks.quotas`)
 ``k``  Copies of tasks that were redriven before being archived: same key as ``f`` -> record
 ``j``  Large payloads of those copies: same key as ``k`` -> payload
@@ -84,6 +85,7 @@ SCHEDULE = b"s"
 OCCURRENCE = b"o"
 SCHEDULE_HISTORY = b"y"
 ARCHIVE = b"h"
+CONFIRMED = b"H"
 QUOTA = b"q"
 RETAINED = b"k"
 RETAINED_PAYLOAD = b"j"

@@ -27,10 +27,19 @@ from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.attempts.failures import add_failure
 from z4sql.tasks.attempts.steps import add_step, find_resume_us, read_steps, remove_steps
 from z4sql.tasks.clock_steps import ClusterMoment
-from z4sql.tasks.errors import QuotaExceeded, UnsupportedCommand
+from z4sql.tasks.errors import QuotaExceeded, TaskHeld, UnsupportedCommand
 from z4sql.tasks.events import EventKind, append_replacement, encode_author, truncate_utf8
 from z4sql.tasks.history import DAY_US, format_time_us
-from z4sql.tasks.keys import DUE, FINISH, SUFFIX_BYTES, decode_suffix, index_key, resolve_new_key, time_bytes
+from z4sql.tasks.keys import (
+    DUE,
+    FINISH,
+    SUFFIX_BYTES,
+    decode_suffix,
+    format_id,
+    index_key,
+    resolve_new_key,
+    time_bytes,
+)
 from z4sql.tasks.quotas import find_violation
 from z4sql.tasks.record import (
     FINISHED,
@@ -77,6 +86,8 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _PLAIN_END: Final = pb.AttemptEnd()
 OVER_QUOTA_RESULT: Final = b"\xff"
 """The first byte of a command result that reports an exceeded quota. The details follow as JSON."""
+HELD_RESULT: Final = b"\xfeheld:"
+"""The start of the result of a deletion that a hold has prevented. The task's ID follows."""
 _RANGE_OVER_QUOTA: Final = OVER_QUOTA_RESULT * 4
 """The bytes that start a result if a bulk change exceeded a quota.
 
@@ -238,6 +249,7 @@ class TaskChange:
         unique_key: If given, the change applies to the task that most recently acquired this unique key, and
             ``id_key`` supplies only the namespace.
         discard_steps: Whether REDRIVE deletes the task's steps.
+        force: Whether REMOVE deletes a held task.
     """
 
     id_key: bytes
@@ -248,6 +260,7 @@ class TaskChange:
     payload: bytes | None = None
     unique_key: bytes = b""
     discard_steps: bool = False
+    force: bool = False
 
 
 @dataclass(slots=True, frozen=True)
@@ -266,6 +279,7 @@ class RangeChange:
     suffixes: Sequence[bytes] = ()
     """If not empty, only the tasks whose keys end in one of these are changed."""
     discard_steps: bool = False
+    force: bool = False
 
 
 @dataclass(slots=True, frozen=True)
@@ -339,12 +353,23 @@ def change_outcome(result: bytes) -> ChangeResult:
 
     Raises:
         QuotaExceeded: If an update or a redrive was rejected because it would exceed a quota.
+        TaskHeld: If the task to delete is held.
     """
+    _raise_if_held(result)
     if result.startswith(OVER_QUOTA_RESULT):
         raise QuotaExceeded(*json.loads(result[1:]))
     if result[0]:
         return ChangeResult(result[1:] or None, ChangeProblem(result[0]))
     return ChangeResult(result[1:], None)
+
+
+def _held_result(id_key: bytes) -> bytes:
+    return HELD_RESULT + id_key[-SUFFIX_BYTES:]
+
+
+def _raise_if_held(result: bytes) -> None:
+    if result.startswith(HELD_RESULT):
+        raise TaskHeld(format_id(*decode_suffix(result[-SUFFIX_BYTES:])))
 
 
 def range_result(changed: RangeChangeResult) -> bytes:
@@ -356,7 +381,9 @@ def range_outcome(result: bytes) -> RangeChangeResult:
 
     Raises:
         QuotaExceeded: If a bulk redrive changed nothing because its first task would exceed a quota.
+        TaskHeld: If a purge changed nothing because its first task is held.
     """
+    _raise_if_held(result)
     if result.startswith(_RANGE_OVER_QUOTA):
         raise QuotaExceeded(*json.loads(result.removeprefix(_RANGE_OVER_QUOTA)))
     changed, examined = _CHANGED_RANGE.unpack_from(result)
@@ -678,6 +705,8 @@ def change_task(table: TaskTable, command: pb.ChangeTask, now: ClusterMoment, *,
     kind = known_kind(ChangeKind, command.kind)
     if record.state not in ALLOWED_STATES[kind]:
         return _rejection_result(ChangeProblem.WRONG_STATE)
+    if kind is ChangeKind.REMOVE and not command.force and table.holds.protects(task_key, record):
+        return _held_result(id_key)
     if (
         kind is ChangeKind.REDRIVE
         and (holder := _find_conflicting_holder(table, task_key, record, now)) is not None
@@ -746,6 +775,11 @@ def change_tasks(table: TaskTable, command: pb.ChangeTasks, now: ClusterMoment) 
             continue
         if kind is ChangeKind.REDRIVE and _find_conflicting_holder(table, task_key, record, now) is not None:
             continue
+        if kind is ChangeKind.REMOVE and not command.force and table.holds.protects(task_key, record):
+            if not changed:
+                return _held_result(get_id_key(task_key, record))
+            end = examined
+            break
         if _makes_counted_copy(table, task_key, record, kind):
             violation = _check_copy(table, task_key, record)
             if violation and not changed:
@@ -903,7 +937,7 @@ def retire(table: TaskTable, command: pb.Retire, now: ClusterMoment) -> bytes:
     forget = dict.fromkeys(command.forget)
     for task_key, data in zip(forget, table.find_many(list(forget)), strict=True):
         record = None if data is None else Record(data)
-        if record is not None and record.state in FINISHED:
+        if record is not None and record.state in FINISHED and not table.holds.protects(task_key, record):
             table.remove(task_key, record, is_retired=True)
             id_keys[task_key] = get_id_key(task_key, record)
     for ns_prefix, group in groupby(id_keys, lambda task_key: task_key[:-SUFFIX_BYTES]):

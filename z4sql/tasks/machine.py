@@ -62,6 +62,7 @@ from z4sql.tasks.costs import estimate_cost_us
 from z4sql.tasks.effects import Effects
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, UnsupportedCommand
 from z4sql.tasks.history import HistoryTable, describe_duplicate
+from z4sql.tasks.holds import HoldTable
 from z4sql.tasks.keys import (
     AT_TIME,
     DUE,
@@ -80,6 +81,7 @@ from z4sql.tasks.lanes import Lane, LaneTable, limit_key_lane, locate_batch
 from z4sql.tasks.leases.grants import GrantTable
 from z4sql.tasks.leases.revoked import RevokedLeases
 from z4sql.tasks.lifecycle import (
+    HELD_RESULT,
     OVER_QUOTA_RESULT,
     ChangeProblem,
     ChangeResult,
@@ -199,6 +201,7 @@ class TaskMachine:
         self.schedules = ScheduleTable(self.quotas, self.history)
         self.counters = CounterTable(self.effects)
         self.archives = ArchiveTable(self.quotas)
+        self.holds = HoldTable()
         self.applied_index = Index(0)
         self.applied_term = 0
         self.clock_us = 0
@@ -355,6 +358,7 @@ class TaskMachine:
         self.requests.open(self.store)
         self.schedules.open(self.store)
         self.archives.open(self.store)
+        self.holds.open(self.store)
         self.counters.open(self.store)
         self.grants.open(self.store)
         self.revoked.open(self.store)
@@ -429,6 +433,7 @@ class _ApplyBatch:
             grants=machine.grants,
             revoked=machine.revoked,
             history=machine.history,
+            holds=machine.holds,
             effects=machine.effects,
             indexed=machine.with_due_index,
         )
@@ -545,6 +550,7 @@ class _ApplyBatch:
         self._namespaces.applies_patterns = version >= 3
         self._tasks.archives.counts_copies = self._tasks.revoked.is_enabled = version >= 4
         self._tasks.grants.is_stored = version >= 5
+        self._tasks.holds.is_enabled = version >= 6
         self._requests.expiry_step_us = requests.EXPIRY_STEP_US if version >= 5 else 1
 
     def _command(self, command: pb.Command, kind: str | None, first: int) -> bytes:
@@ -576,6 +582,8 @@ class _ApplyBatch:
                 return change_tasks(self._tasks, command.change_tasks, now)
             case "retire":
                 return retire(self._tasks, command.retire, now)
+            case "confirm_finished":
+                return self._confirm_finished(command.confirm_finished)
             case "refresh_lanes":
                 return self._refresh_lanes(command.refresh_lanes)
             case _:
@@ -620,6 +628,11 @@ class _ApplyBatch:
     def _refresh_lanes(self, command: pb.RefreshLanes) -> bytes:
         for lane in command.lanes:
             self._lanes.refresh(lane)
+        return b""
+
+    def _confirm_finished(self, command: pb.ConfirmFinished) -> bytes:
+        if (ns_prefix := namespace_prefix(command.namespace.encode())) in self._namespaces:
+            self._tasks.holds.confirm(self._batch, ns_prefix, command.after, self._clock_us)
         return b""
 
     def _set_archive(self, command: pb.SetArchive) -> bytes:
@@ -780,6 +793,7 @@ class _ApplyBatch:
         if ns_prefix in self._namespaces:
             self._history.record(ns_prefix, "namespace_deleted", {}, self._history.count_purged(ns_prefix))
         self._tasks.archives.delete_namespace(ns_prefix)
+        self._tasks.holds.delete_namespace(self._batch, ns_prefix)
         self._counters.delete_namespace(self._batch, ns_prefix)
         self._namespaces.delete_namespace(self._batch, ns_prefix)
         return b"\1"
@@ -903,7 +917,7 @@ class _ApplyBatch:
             is_retry = known.fingerprint == command.fingerprint
             return known.result if is_retry else change_result(ChangeResult(None, ChangeProblem.CONFLICT))
         result = change_task(self._tasks, command.change_task, now, by_clock=by_clock)
-        if not result.startswith(OVER_QUOTA_RESULT):
+        if not result.startswith((OVER_QUOTA_RESULT, HELD_RESULT)):
             self._remember_request(command, result)
         return result
 
@@ -1113,6 +1127,9 @@ class _ApplyBatch:
                     return ItemOutcome.HELD, found
                 case OnExisting.REPLACE if holder.waits:
                     assert holder.record is not None
+                    is_held = partial(self._tasks.holds.protects, holder.id_key)
+                    if is_held(Record(holder.record)) and not is_held(Record(data)):
+                        return ItemOutcome.HELD, found
                     self._check_quotas(ns_prefix, 0, task_size(data) - task_size(holder.record))
                     self._claim_records(create, position)
                     deliver_at_us, _ = decode_suffix(result_id)

@@ -20,6 +20,7 @@ from z4sql.proto.fields import Extra
 from z4sql.tasks.archives import ArchiveTable
 from z4sql.tasks.effects import Effects
 from z4sql.tasks.history import HistoryTable
+from z4sql.tasks.holds import HoldTable
 from z4sql.tasks.keys import (
     AT_TIME,
     COUNTER,
@@ -167,6 +168,7 @@ class TaskTable:
         grants: GrantTable,
         revoked: RevokedLeases,
         history: HistoryTable,
+        holds: HoldTable,
         effects: Effects,
         indexed: bool,
     ) -> None:
@@ -178,6 +180,7 @@ class TaskTable:
         self.lanes = lanes
         self.unique_keys = unique_keys
         self.archives = archives
+        self.holds = holds
         self._store = store
         self._counters = counters
         self._indexed = indexed

@@ -8,6 +8,7 @@ import signal
 from collections.abc import Iterator
 from contextlib import nullcontext
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from tests.contrib.celery.application import Shop, add, echo, read_lines, run_wo
 from tests.servers import run_redis
 from tests.system.releases import LAST, source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
+from z4sql.client import Conflict, PreconditionFailed
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.testing import TestCluster
 
@@ -152,7 +154,7 @@ def test_each_ending_fails_the_canvas_and_calls_the_errback_once(shop: Shop, tmp
             producer.publish("{", routing_key="celery", content_encoding="utf-8", **options)
     with start_worker(shop, tmp_path / "log", "--concurrency=2"):
         wait_for(lambda: read_lines(path))
-        shop.client.delete(shop.namespace, deleted.task_id)
+        shop.client.delete(shop.namespace, deleted.task_id, force=True)
         endings.append((deleted, "", revoked[1]))
         for result in (nested, *nested.parent.results, AsyncResult("broken"), AsyncResult("foreign")):
             wait_until(result, "FAILURE TaskError")
@@ -167,6 +169,43 @@ def test_each_ending_fails_the_canvas_and_calls_the_errback_once(shop: Shop, tmp
             vars(shop.app.amqp).pop("create_task_message", None)
             shop.app.conf.task_protocol = 2
             wait_for_monitor(shop)
+
+
+def test_no_deletion_removes_a_task_before_it_has_a_result(shop: Shop, tmp_path: Path) -> None:
+    client, namespace = shop.client, shop.namespace
+    canvas = Canvas(shop, tmp_path, echo.s(1).set(countdown=3600))
+    with pytest.raises(Conflict):
+        client.create(namespace, unique_key=canvas.first.id, on_existing="replace")
+    for has_ended in (False, True):
+        if has_ended:
+            client.cancel(namespace, canvas.task_id)
+        for delete in list_deletions(shop, canvas.task_id):
+            with pytest.raises(PreconditionFailed, match=canvas.task_id) as raised:
+                delete()
+            assert raised.value.reason == "TASK_HELD"
+    client.namespaces.set(namespace, retention=timedelta(seconds=1))
+    for _ in range(2):
+        client.cancel(namespace, client.create(namespace))
+        wait_for(lambda: [task.id for task in client.list(namespace, linearizable=True)] == [canvas.task_id])
+    with start_worker(shop, tmp_path / "log", "--pool=solo"):
+        canvas.wait_for_end("", "REVOKED TaskRevokedError")
+
+
+def list_deletions(shop: Shop, task_id: str) -> list[Any]:
+    purge = partial(shop.client.change_tasks, shop.namespace, "purge")
+    return [
+        partial(shop.client.delete, shop.namespace, task_id),
+        purge,
+        partial(purge, task_ids=[task_id]),
+        partial(purge, task_name="echo"),
+        partial(shop.client.namespaces.delete, shop.namespace),
+    ]
+
+
+def test_forced_deletion_needs_no_worker(shop: Shop) -> None:
+    for number in range(len(list_deletions(shop, ""))):
+        list_deletions(shop, shop.find_tasks(result := echo.delay(1))[0].id)[number](force=True)
+        assert not shop.find_tasks(result)
 
 
 @on_each_backend

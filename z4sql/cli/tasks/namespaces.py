@@ -38,7 +38,7 @@ from z4sql.cli.base.parser import (
     read_field_flags,
     read_namespace,
 )
-from z4sql.cli.tasks.tasks import change_range, format_change_summary
+from z4sql.cli.tasks.tasks import add_force_flag, change_range, format_change_summary
 from z4sql.proto.fields import SETTINGS, Setting
 from z4sql.times import parse_rate
 
@@ -134,6 +134,7 @@ def add(commands: Commands) -> None:
         example="z4t namespace purge welcome_emails -s done,dead --to -7d",
     )
     add_range_flags(purge)
+    add_force_flag(purge)
     purge.add_argument(
         "--dry-run", action="store_true", help="count the matching tasks without deleting them"
     )
@@ -145,6 +146,7 @@ def add(commands: Commands) -> None:
         "delete a namespace with its tasks, schedules and settings",
         example="z4t namespace delete welcome_emails --yes",
     )
+    add_force_flag(delete)
     delete.add_argument("--yes", action="store_true", help="skip the confirmation prompt")
     limit = add_command(
         commands,
@@ -353,7 +355,7 @@ def _warn_if_created(client: Client, name: str) -> Iterator[None]:
 def _purge(options: argparse.Namespace) -> int:
     namespace = read_namespace(options, options.name)
     with connect(options, needs_leader=not options.dry_run) as client:
-        count = change_range(options, client, namespace, "purge", states=options.states)
+        count = change_range(options, client, namespace, "purge", states=options.states, force=options.force)
     if options.output == "json":
         print_json({"changed": count, "dry_run": options.dry_run})
     else:
@@ -368,7 +370,7 @@ def _delete(options: argparse.Namespace) -> None:
     with connect(options, needs_leader=True) as client:
         tasks = sum(read_latest(lambda on: client.namespaces.get(name, linearizable=on)).tasks.values())
         confirm(f"delete {name!r} with {format_count(tasks, 'task')}?", yes=options.yes)
-        count = client.namespaces.delete(name, timeout_s=options.timeout_s or _DAY_S)
+        count = client.namespaces.delete(name, force=options.force, timeout_s=options.timeout_s or _DAY_S)
     if options.output == "json":
         print_json({"deleted": name, "tasks": count})
     elif name.endswith("*") and not count:

@@ -155,6 +155,8 @@ def _add_task_commands(commands: Commands) -> None:
     ):
         parser = add_command(commands, name, change, explanation, example=f"z4t task {name} {_EXAMPLE_TASK}")
         _add_references(parser)
+        if change is _delete:
+            add_force_flag(parser)
     cancel_batch = add_command(
         commands,
         "cancel-batch",
@@ -248,6 +250,13 @@ def _add_dead_commands(commands: Commands) -> None:
     )
     redrive.add_argument("--yes", action="store_true", help="skip the confirmation prompt")
     add_range_flags(redrive, default_states="dead")
+
+
+def add_force_flag(parser: argparse.ArgumentParser) -> None:
+    """Add ``--force`` to a command that deletes tasks."""
+    parser.add_argument(
+        "--force", action="store_true", help="also delete Celery tasks that have no result yet"
+    )
 
 
 def _add_list_flags(parser: argparse.ArgumentParser) -> None:
@@ -486,7 +495,7 @@ def _reschedule(options: argparse.Namespace) -> int:
 
 def _delete(options: argparse.Namespace) -> int:
     def remove(client: Client, namespace: str, task_id: str) -> None:
-        client.delete(namespace, task_id, etag=options.etag)
+        client.delete(namespace, task_id, etag=options.etag, force=options.force)
 
     return _change(options, remove)
 
@@ -594,6 +603,7 @@ def change_range(
     *,
     states: tuple[str, ...],
     discard_steps: bool = False,
+    force: bool = False,
 ) -> int:
     """Apply a bulk change to the tasks that the flags select, and return how many changed.
 
@@ -613,6 +623,7 @@ def change_range(
             **read_range_flags(options),
             states=states or "all",
             discard_steps=discard_steps,
+            force=force,
             dry_run=dry_run,
             timeout_s=options.timeout_s or _DAY.total_seconds(),
         )

@@ -2,6 +2,7 @@
 
 Workers follow each namespace's finished tasks in the order in which they finished. A key holds the position,
 so a task that ends while no worker runs is reported later, and a lock lets one worker read at a time.
+The cluster does not delete a Celery task until a worker has confirmed a position after its end.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
+from google.protobuf.empty_pb2 import Empty
 from kombu.exceptions import OperationalError
 
 from z4sql.client.errors import NotFound, PreconditionFailed
@@ -44,6 +46,8 @@ class EndingMonitor:
         self._reported: set[tuple[str, int]] = set()
         """The IDs and the times of the reports since a position was stored. An error must not repeat them."""
         self._renewed_s = 0.0
+        self._confirmed: set[str] = set()
+        """The namespaces for which the cluster has accepted a position from this worker."""
 
     def report_deleted(self, cluster: Cluster, leases: Leases) -> None:
         """Report the tasks that were deleted while this worker held them. z4 has no copy of them."""
@@ -56,7 +60,10 @@ class EndingMonitor:
         # A failed write would also be a log entry.
         if cluster.read_key(_LOCK + namespace) is not None:
             return
-        if not _read_page(cluster, namespace, _read_value(cluster, _POSITION + namespace), 1).tasks:
+        position = _read_value(cluster, _POSITION + namespace)
+        if position and namespace not in self._confirmed:
+            self._confirm(cluster, namespace, position)  # It may be from before the cluster's upgrade.
+        if not _read_page(cluster, namespace, position, 1).tasks:
             return
         try:
             cluster.set_key(_LOCK + namespace, b"", _LOCK_MS, expected_version=0)
@@ -86,10 +93,19 @@ class EndingMonitor:
                     cluster, task, calls_errbacks=errbacks_since is None or finished_at > errbacks_since
                 )
             self._renew_lock(cluster, namespace)
+            if page.tasks:
+                self._confirm(cluster, namespace, page.after)
             cluster.set_key(_POSITION + namespace, page.after)
             self._reported.clear()
         if newest != reported:
             cluster.set_key(_NEWEST_CANCELLATION + namespace, newest.encode())
+
+    def _confirm(self, cluster: Cluster, namespace: str, position: bytes) -> None:
+        with suppress(PreconditionFailed):  # Cluster version 5 holds no tasks.
+            cluster.call(
+                Rpc.CONFIRM_FINISHED, pb.ConfirmFinishedRequest(namespace=namespace, after=position), Empty
+            )
+            self._confirmed.add(namespace)
 
     def _renew_lock(self, cluster: Cluster, namespace: str) -> None:
         if time.monotonic() - self._renewed_s > _LOCK_RENEWAL_S:

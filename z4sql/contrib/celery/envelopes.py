@@ -19,6 +19,7 @@ from kombu.utils.json import dumps, loads
 from z4sql.contrib.celery import large_values
 from z4sql.contrib.celery.cluster import MAX_TTL_MS, Cluster
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import HOLD_KEY
 
 Envelope = dict[str, Any]
 """A message as kombu's virtual transports represent it: the body, the headers and the properties."""
@@ -122,7 +123,7 @@ def to_task(envelope: Envelope, namespace: str, priority: int) -> pb.CreateTaskR
     now = datetime.now(UTC)
     if "task" not in headers:
         if named := _PROTOCOL_1_NAME.match(task.payload):
-            task.metadata["task"] = named[1].decode()
+            task.metadata.update({"task": named[1].decode(), HOLD_KEY: "celery"})
         # An expired Celery task must still reach a worker, which records its result as revoked.
         if ttl_ms := envelope["properties"].get("expiration"):
             task.expire_at.FromDatetime(now + timedelta(milliseconds=int(ttl_ms)))
@@ -130,6 +131,7 @@ def to_task(envelope: Envelope, namespace: str, priority: int) -> pb.CreateTaskR
     task.metadata.update(
         {name: str(headers[key]) for key, name in _METADATA_BY_HEADER.items() if headers.get(key)}
     )
+    task.metadata[HOLD_KEY] = "celery"
     if headers.get("eta"):
         eta = datetime.fromisoformat(headers["eta"])
         # A naive time is in the worker's zone. Deliver it early enough for any zone, and the worker waits.

@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Command(_message.Message):
-    __slots__ = ("version", "stamp_us", "request_id", "fingerprint", "request_scope", "author", "create_tasks", "register_member", "set_namespace", "lease", "settle", "change_task", "change_tasks", "retire", "raise_cluster_version", "set_clock", "create_shard", "set_limit", "refresh_lanes", "set_schedule", "delete_namespace", "set_archive", "set_quota", "record_changes")
+    __slots__ = ("version", "stamp_us", "request_id", "fingerprint", "request_scope", "author", "create_tasks", "register_member", "set_namespace", "lease", "settle", "change_task", "change_tasks", "retire", "raise_cluster_version", "set_clock", "create_shard", "set_limit", "refresh_lanes", "set_schedule", "delete_namespace", "set_archive", "set_quota", "record_changes", "confirm_finished")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     STAMP_US_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
@@ -33,6 +33,7 @@ class Command(_message.Message):
     SET_ARCHIVE_FIELD_NUMBER: _ClassVar[int]
     SET_QUOTA_FIELD_NUMBER: _ClassVar[int]
     RECORD_CHANGES_FIELD_NUMBER: _ClassVar[int]
+    CONFIRM_FINISHED_FIELD_NUMBER: _ClassVar[int]
     version: int
     stamp_us: int
     request_id: str
@@ -57,7 +58,8 @@ class Command(_message.Message):
     set_archive: SetArchive
     set_quota: SetQuota
     record_changes: RecordChanges
-    def __init__(self, version: _Optional[int] = ..., stamp_us: _Optional[int] = ..., request_id: _Optional[str] = ..., fingerprint: _Optional[bytes] = ..., request_scope: _Optional[bytes] = ..., author: _Optional[_Union[Author, _Mapping]] = ..., create_tasks: _Optional[_Union[CreateTasks, _Mapping]] = ..., register_member: _Optional[_Union[RegisterMember, _Mapping]] = ..., set_namespace: _Optional[_Union[SetNamespace, _Mapping]] = ..., lease: _Optional[_Union[Lease, _Mapping]] = ..., settle: _Optional[_Union[Settle, _Mapping]] = ..., change_task: _Optional[_Union[ChangeTask, _Mapping]] = ..., change_tasks: _Optional[_Union[ChangeTasks, _Mapping]] = ..., retire: _Optional[_Union[Retire, _Mapping]] = ..., raise_cluster_version: _Optional[_Union[RaiseClusterVersion, _Mapping]] = ..., set_clock: _Optional[_Union[SetClock, _Mapping]] = ..., create_shard: _Optional[_Union[CreateShard, _Mapping]] = ..., set_limit: _Optional[_Union[SetLimit, _Mapping]] = ..., refresh_lanes: _Optional[_Union[RefreshLanes, _Mapping]] = ..., set_schedule: _Optional[_Union[SetSchedule, _Mapping]] = ..., delete_namespace: _Optional[_Union[DeleteNamespace, _Mapping]] = ..., set_archive: _Optional[_Union[SetArchive, _Mapping]] = ..., set_quota: _Optional[_Union[SetQuota, _Mapping]] = ..., record_changes: _Optional[_Union[RecordChanges, _Mapping]] = ...) -> None: ...
+    confirm_finished: ConfirmFinished
+    def __init__(self, version: _Optional[int] = ..., stamp_us: _Optional[int] = ..., request_id: _Optional[str] = ..., fingerprint: _Optional[bytes] = ..., request_scope: _Optional[bytes] = ..., author: _Optional[_Union[Author, _Mapping]] = ..., create_tasks: _Optional[_Union[CreateTasks, _Mapping]] = ..., register_member: _Optional[_Union[RegisterMember, _Mapping]] = ..., set_namespace: _Optional[_Union[SetNamespace, _Mapping]] = ..., lease: _Optional[_Union[Lease, _Mapping]] = ..., settle: _Optional[_Union[Settle, _Mapping]] = ..., change_task: _Optional[_Union[ChangeTask, _Mapping]] = ..., change_tasks: _Optional[_Union[ChangeTasks, _Mapping]] = ..., retire: _Optional[_Union[Retire, _Mapping]] = ..., raise_cluster_version: _Optional[_Union[RaiseClusterVersion, _Mapping]] = ..., set_clock: _Optional[_Union[SetClock, _Mapping]] = ..., create_shard: _Optional[_Union[CreateShard, _Mapping]] = ..., set_limit: _Optional[_Union[SetLimit, _Mapping]] = ..., refresh_lanes: _Optional[_Union[RefreshLanes, _Mapping]] = ..., set_schedule: _Optional[_Union[SetSchedule, _Mapping]] = ..., delete_namespace: _Optional[_Union[DeleteNamespace, _Mapping]] = ..., set_archive: _Optional[_Union[SetArchive, _Mapping]] = ..., set_quota: _Optional[_Union[SetQuota, _Mapping]] = ..., record_changes: _Optional[_Union[RecordChanges, _Mapping]] = ..., confirm_finished: _Optional[_Union[ConfirmFinished, _Mapping]] = ...) -> None: ...
 
 class Author(_message.Message):
     __slots__ = ("user", "address", "reason", "call")
@@ -357,7 +359,7 @@ class RevokedLease(_message.Message):
     def __init__(self, task_key: _Optional[bytes] = ..., order: _Optional[bytes] = ..., until_us: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class ChangeTask(_message.Message):
-    __slots__ = ("id_key", "kind", "etag", "deliver_at_us", "metadata", "payload", "unique_key", "discard_steps")
+    __slots__ = ("id_key", "kind", "etag", "deliver_at_us", "metadata", "payload", "unique_key", "discard_steps", "force")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         CANCEL: _ClassVar[ChangeTask.Kind]
@@ -380,6 +382,7 @@ class ChangeTask(_message.Message):
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     UNIQUE_KEY_FIELD_NUMBER: _ClassVar[int]
     DISCARD_STEPS_FIELD_NUMBER: _ClassVar[int]
+    FORCE_FIELD_NUMBER: _ClassVar[int]
     id_key: bytes
     kind: ChangeTask.Kind
     etag: bytes
@@ -388,10 +391,11 @@ class ChangeTask(_message.Message):
     payload: bytes
     unique_key: bytes
     discard_steps: bool
-    def __init__(self, id_key: _Optional[bytes] = ..., kind: _Optional[_Union[ChangeTask.Kind, str]] = ..., etag: _Optional[bytes] = ..., deliver_at_us: _Optional[int] = ..., metadata: _Optional[bytes] = ..., payload: _Optional[bytes] = ..., unique_key: _Optional[bytes] = ..., discard_steps: _Optional[bool] = ...) -> None: ...
+    force: bool
+    def __init__(self, id_key: _Optional[bytes] = ..., kind: _Optional[_Union[ChangeTask.Kind, str]] = ..., etag: _Optional[bytes] = ..., deliver_at_us: _Optional[int] = ..., metadata: _Optional[bytes] = ..., payload: _Optional[bytes] = ..., unique_key: _Optional[bytes] = ..., discard_steps: _Optional[bool] = ..., force: _Optional[bool] = ...) -> None: ...
 
 class ChangeTasks(_message.Message):
-    __slots__ = ("from_key", "to_key", "states", "kind", "limit", "suffixes", "discard_steps")
+    __slots__ = ("from_key", "to_key", "states", "kind", "limit", "suffixes", "discard_steps", "force")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         PURGE: _ClassVar[ChangeTasks.Kind]
@@ -409,6 +413,7 @@ class ChangeTasks(_message.Message):
     LIMIT_FIELD_NUMBER: _ClassVar[int]
     SUFFIXES_FIELD_NUMBER: _ClassVar[int]
     DISCARD_STEPS_FIELD_NUMBER: _ClassVar[int]
+    FORCE_FIELD_NUMBER: _ClassVar[int]
     from_key: bytes
     to_key: bytes
     states: int
@@ -416,7 +421,8 @@ class ChangeTasks(_message.Message):
     limit: int
     suffixes: _containers.RepeatedScalarFieldContainer[bytes]
     discard_steps: bool
-    def __init__(self, from_key: _Optional[bytes] = ..., to_key: _Optional[bytes] = ..., states: _Optional[int] = ..., kind: _Optional[_Union[ChangeTasks.Kind, str]] = ..., limit: _Optional[int] = ..., suffixes: _Optional[_Iterable[bytes]] = ..., discard_steps: _Optional[bool] = ...) -> None: ...
+    force: bool
+    def __init__(self, from_key: _Optional[bytes] = ..., to_key: _Optional[bytes] = ..., states: _Optional[int] = ..., kind: _Optional[_Union[ChangeTasks.Kind, str]] = ..., limit: _Optional[int] = ..., suffixes: _Optional[_Iterable[bytes]] = ..., discard_steps: _Optional[bool] = ..., force: _Optional[bool] = ...) -> None: ...
 
 class Retire(_message.Message):
     __slots__ = ("forget", "expire")
@@ -425,6 +431,14 @@ class Retire(_message.Message):
     forget: _containers.RepeatedScalarFieldContainer[bytes]
     expire: _containers.RepeatedScalarFieldContainer[bytes]
     def __init__(self, forget: _Optional[_Iterable[bytes]] = ..., expire: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class ConfirmFinished(_message.Message):
+    __slots__ = ("namespace", "after")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    after: bytes
+    def __init__(self, namespace: _Optional[str] = ..., after: _Optional[bytes] = ...) -> None: ...
 
 class CreateTasks(_message.Message):
     __slots__ = ("task_keys", "records", "payloads", "requests", "clock_us", "by_clock", "orders", "unique_tasks", "occurrence", "batches")

@@ -1,0 +1,57 @@
+"""A held task is deleted only after a consumer has confirmed its end."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.tasks.task_log import TaskLog, opened
+from z4sql.proto.fields import HOLD_KEY
+from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.errors import TaskHeld
+from z4sql.tasks.lifecycle import ChangeKind, TaskChange, change_outcome
+from z4sql.tasks.model import NewTask, id_key
+from z4sql.tasks.reader import TaskReader
+
+pytestmark = pytest.mark.fast
+
+
+class Queue:
+    def __init__(self, path: Path, version: int, metadata: dict[str, str]) -> None:
+        self.log, self.machine = TaskLog(version), opened(path)
+        self._id = self.log.create(self.machine, [NewTask("n", metadata), NewTask("other")]).ids[0]
+
+    def change(self, kind: ChangeKind, request_id: str = "") -> None:
+        change = TaskChange(id_key("n", self._id), kind)
+        command = LifecycleCommands(self.log.builder).change_task(change, request_id)
+        assert change_outcome(self.log.execute_command(self.machine, command)).problem is None
+
+    def confirm_everything(self, namespace: str) -> None:
+        self.log.now_us += 1
+        self.log.execute_command(self.machine, self.log.builder.confirm_finished(namespace, b"\xff" * 8))
+
+
+def test_confirmation_releases_neither_later_endings_nor_other_namespaces(tmp_path: Path) -> None:
+    queue = Queue(tmp_path / "a", 6, {"a": "", HOLD_KEY: ""})
+    for kind in (ChangeKind.CANCEL, ChangeKind.REDRIVE, ChangeKind.CANCEL):
+        queue.change(kind)
+        queue.confirm_everything("other")
+        with pytest.raises(TaskHeld):
+            queue.change(ChangeKind.REMOVE, "repeated")
+        queue.confirm_everything("n")
+    queue.machine.close()
+    queue.machine.open()
+    queue.change(ChangeKind.REMOVE, "repeated")
+    (replica := opened(tmp_path / "b")).apply(queue.log.entries)
+    assert TaskReader(replica.store).state_hash() == TaskReader(queue.machine.store).state_hash()
+
+
+@pytest.mark.parametrize(
+    ("version", "metadata"),
+    [(5, {HOLD_KEY: ""}), (6, {f' "{HOLD_KEY}': HOLD_KEY, "a": f'{{"{HOLD_KEY}": ""}}'})],
+)
+def test_task_is_not_held_without_the_key_or_before_the_upgrade(
+    tmp_path: Path, version: int, metadata: dict[str, str]
+) -> None:
+    Queue(tmp_path, version, metadata).change(ChangeKind.REMOVE)

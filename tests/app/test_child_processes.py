@@ -112,6 +112,19 @@ def test_preloaded_child_has_its_own_read_position(host: Host) -> None:
         assert [host.call(name) for name in ("read_in_child", "read_in_child", "read")] == ["1"] * 3
 
 
+def test_preloaded_child_shares_only_files_that_are_meant_for_several_processes(host: Host) -> None:
+    with host.run(*OPENED):
+        for kind in ("write pipe", "read pipe", "read file", "write file", "lock"):
+            with pytest.raises(TaskFailed, match="BlockingIOError" if kind == "lock" else "Bad file"):
+                host.call("use_in_child", kind=kind)
+            host.call("use", kind=kind)
+        host.wait_for_log("without --preload")
+        for kind in ("append", "log", "put") * 2:
+            host.call("use_in_child", kind=kind)
+        host.call("use", kind="get")
+    assert [(host.directory / name).read_text() for name in ("journal", "records")] == ["xx", "x\nx\n"]
+
+
 def test_preloaded_child_can_use_a_thread_pool_whose_threads_it_lacks(host: Host) -> None:
     with host.run(*OPENED):
         assert host.call("submit") == 7

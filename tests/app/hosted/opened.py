@@ -1,5 +1,8 @@
 """Typed tasks that use files and threads which were created at import."""
 
+import fcntl
+import logging
+import multiprocessing
 import os
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
@@ -15,6 +18,33 @@ database = sqlite3.connect("rows", isolation_level=None, check_same_thread=False
 database.executescript("PRAGMA journal_mode = WAL; CREATE TABLE rows (number)")
 executor = ThreadPoolExecutor(1)
 executor.submit(int).result()
+reader, writer = os.pipe()
+scratch = os.open("scratch", os.O_RDWR | os.O_CREAT)
+output = os.open("output", os.O_WRONLY | os.O_CREAT)
+journal = os.open("journal", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+fcntl.flock(journal, fcntl.LOCK_EX)
+handler, queue = logging.FileHandler("records", "w"), multiprocessing.SimpleQueue()
+USES = {
+    "write pipe": lambda: os.write(writer, b"x"),
+    "read pipe": lambda: os.read(reader, 1),
+    "read file": lambda: os.read(scratch, 1),
+    "write file": lambda: os.write(output, b"x"),
+    "append": lambda: os.write(journal, b"x"),
+    "lock": lambda: fcntl.flock(journal, fcntl.LOCK_EX | fcntl.LOCK_NB),
+    "log": lambda: print("x", file=handler.stream, flush=True),
+    "put": lambda: queue.put(1),
+    "get": queue.get,
+}
+
+
+@app.task(max_attempts=1)
+def use(kind: str) -> None:
+    USES[kind]()
+
+
+@app.task(process=True, max_attempts=1)
+def use_in_child(kind: str) -> None:
+    USES[kind]()
 
 
 @app.task

@@ -50,7 +50,7 @@ from z4sql.client.workers.handlers import (
     to_task_result,
     unwrap_outcome,
 )
-from z4sql.client.workers.inherited_files import separate_files
+from z4sql.client.workers.inherited_files import disable_shared_files, separate_files
 from z4sql.client.workers.inherited_sockets import disconnect_sockets
 from z4sql.client.workers.lifespans import EXIT_TIMEOUT_S, LifespanRun
 from z4sql.client.workers.programs import ChildHandler, Program
@@ -152,7 +152,7 @@ class Template:
             if self._pid == 0:
                 # The exit handlers of the worker must not run in its children.
                 atexit._clear()
-                _exit_after(lambda: _Template(child_end, lambda: handlers, mask).run())
+                _exit_after(lambda: _Template(child_end, lambda: handlers, mask).run(is_forked=True))
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             child_end.close()
@@ -350,10 +350,12 @@ class _Template:
         child's exit can be reported to the worker.
         """
 
-    def run(self) -> None:
+    def run(self, *, is_forked: bool = False) -> None:
         """Fork and kill handler processes as the worker requests, until the worker disconnects."""
         os.setsid()
         disconnect_sockets([self._control.fileno()])
+        if is_forked:
+            disable_shared_files()
         separate_files()
         drop_inherited_connections()
         _reset_executors()

@@ -93,6 +93,7 @@ FUNCTIONS = {
 def test_task_stores_and_validates_only_the_callers_arguments(name: str) -> None:
     app = App("shop")
     function = app.task(name=name)(FUNCTIONS[name])
+    function._call.check_decorators()
     with app.capture() as tasks:
         assert function.enqueue(7).wait() == [7, 1, True]
         assert function.enqueue(7, 2).wait() == function.enqueue(count=2, order=7).wait() == [7, 2, True]
@@ -184,3 +185,68 @@ async def test_worker_does_not_start_with_an_annotation_that_fails_every_attempt
     app.task(function)
     with pytest.raises(TypeError, match=f"cannot run shop.{function.__name__}"):
         await app.run_worker()
+
+
+def store_keyword(function: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(function)
+    async def call(*args: Any, **kwargs: Any) -> Any:
+        with threading.Lock():
+            kwargs["session"] = Session()
+            try:
+                return await function(*args, **kwargs)
+            except KeyError as error:
+                raise ValueError from error
+
+    return call
+
+
+@pytest.mark.parametrize("decorate", [pass_by_name, pass_first, store_keyword])
+@pytest.mark.parametrize("function", [lambda order: 1, pass_nothing(lambda order: 1), lambda session: 1])
+async def test_surplus_argument_stops_the_worker_at_startup(decorate: Any, function: Any) -> None:
+    (app := App("shop")).task(name="wrong")(pass_nothing(decorate(function)))
+    with pytest.raises(TypeError, match="passes a surplus argument"):
+        await app.run_worker()
+
+
+def pass_if_positive(function: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(function)
+    def call(order: Any) -> Any:
+        if order < 0:
+            return function(order=order)
+        return function(order=order, session=Session())
+
+    return call
+
+
+def spread(function: Callable[..., Any]) -> Callable[..., Any]:
+    return functools.wraps(function)(lambda *args: function(*args[0]))
+
+
+def use_session(function: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        del kwargs["session"]
+        return function(*args, **kwargs)
+
+    return call
+
+
+@pytest.mark.parametrize(
+    ("function", "good", "bad"),
+    [
+        (pass_if_positive(lambda order: 1), [-1], [1]),
+        (pass_if_positive(with_session), [1], [-1]),
+        (spread(lambda order: 1), [[1]], [[1, 2]]),
+        (pass_by_name(lambda session=None: 1), [], [1]),
+        (pass_first(lambda first=None: 1), [], [1]),
+        (pass_by_name(use_session(lambda order: -order)), [1], ["a"]),
+    ],
+)
+def test_payload_cannot_stop_the_worker(function: Any, good: list[Any], bad: list[Any]) -> None:
+    task = (app := App("shop")).task(name="picky")(function)
+    task._call.check_decorators()
+    with app.capture():
+        assert task.enqueue(*good).wait()
+        handle = task.enqueue(*bad)
+        with pytest.raises(TypeError):
+            handle.wait()

@@ -350,6 +350,7 @@ class App:
             function = self.functions[namespace]
             try:
                 function.serializer.check_annotations()
+                function._call.check_decorators()
             except Exception as error:  # The class of pydantic's errors depends on its version.
                 raise TypeError(f"cannot run {namespace}: {error}") from error
             if function.encrypted and not self.keyring.key_ids:

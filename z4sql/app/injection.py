@@ -7,6 +7,7 @@ import traceback
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial, update_wrapper
+from types import CodeType
 from typing import Any, get_type_hints
 
 from z4sql.client.errors import Misconfigured, PublicText
@@ -49,6 +50,16 @@ class QueuedCall:
             self.stand_in = update_wrapper(lambda: None, inner)
             vars(self.stand_in)["__signature__"] = signature.replace(parameters=stored)
 
+    def check_decorators(self) -> None:
+        """Raise `TypeError` if a decorator passes a surplus argument in every call."""
+        from z4sql.client.source_checks import check_decorators
+
+        stored = list(read_signature(self.stand_in).parameters.values())[: self._first_keyword]
+        required = [
+            one for one in stored if one.kind <= one.POSITIONAL_OR_KEYWORD and one.default is one.empty
+        ]
+        check_decorators(self._function, len(required))
+
     def __call__(self, bound: inspect.BoundArguments) -> Any:
         """Return the result of the function for arguments that are bound to the signature of `stand_in`.
 
@@ -77,13 +88,18 @@ class QueuedCall:
             if getattr(self._inner, "__code__", None) in codes:
                 raise
             for name in self._injected:
-                if _is_missing(name, self._inner, error):
+                # A decorator that mentions the parameter may supply it for other tasks.
+                if _is_missing(name, self._inner, error) and not any(_mentions(code, name) for code in codes):
                     problem = (
                         f"no decorator of {self._inner.__name__} supplies its parameter {name}, which a task "
                         "does not store"
                     )
                     raise Misconfigured(reason=PublicText(problem)) from error
             raise
+
+
+def _mentions(code: CodeType, name: str) -> bool:
+    return any(name in (item if isinstance(item, tuple) else (item,)) for item in code.co_consts)
 
 
 def _is_missing(name: str, function: Callable[..., Any], error: BaseException) -> bool:

@@ -5,11 +5,12 @@ import json
 import socket
 import subprocess
 import sys
+import threading
 import time
 import unittest
 from collections import OrderedDict, defaultdict
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -22,7 +23,7 @@ HANG_TIMEOUT_S = 120  # This program cannot import `tests.waiting`.
 django.setup()
 
 import jobs  # noqa: E402
-from asgiref.sync import async_to_sync, sync_to_async  # noqa: E402
+from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async  # noqa: E402
 from django.contrib.contenttypes.models import ContentType  # noqa: E402
 from django.core.management import call_command  # noqa: E402
 from django.db import transaction  # noqa: E402
@@ -31,7 +32,7 @@ from django.utils import timezone  # noqa: E402
 from django.utils.html import escape  # noqa: E402
 
 from z4sql.client import Client, Z4Error  # noqa: E402
-from z4sql.contrib.django.framework import TaskResultDoesNotExist, task_backends  # noqa: E402
+from z4sql.contrib.django.framework import TaskResultDoesNotExist, signals, task_backends  # noqa: E402
 
 
 def finish(result):
@@ -157,6 +158,25 @@ def check_async_calls():
             raise KeyError
         assert not exists(committed.id)
     assert exists(committed.id) and not exists(rolled_back.id)
+
+    async def call_beside_queries(context):
+        async with context:
+            released, block = threading.Event(), transaction.atomic()
+            query = asyncio.create_task(sync_to_async(released.wait)(HANG_TIMEOUT_S))
+            await asyncio.sleep(0)
+            with patch.object(signals.task_enqueued, "receivers", []):
+                assert exists((await jobs.add.aenqueue(1)).id)
+            released.set()
+            assert await query
+            await sync_to_async(block.__enter__)()
+            assert not exists((deferred := await jobs.add.aenqueue(1)).id)
+            await sync_to_async(block.__exit__)(None, None, None)
+            assert exists(deferred.id)
+
+    async_to_sync(call_beside_queries)(nullcontext())
+    with transaction.atomic():  # The transaction of another thread is irrelevant.
+        for context in (nullcontext(), ThreadSensitiveContext()):
+            asyncio.run(call_beside_queries(context))
 
     async def call(silent):
         loop, backend = asyncio.get_running_loop(), task_backends["default"]

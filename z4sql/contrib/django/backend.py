@@ -43,6 +43,7 @@ from z4sql.client.serialization.serializer import (
     join_result,
     split_result,
 )
+from z4sql.client.source_checks import check_decorators
 from z4sql.contrib.django.framework import (
     BaseTaskBackend,
     Task,
@@ -54,7 +55,7 @@ from z4sql.contrib.django.framework import (
     normalize_json,
     signals,
 )
-from z4sql.contrib.django.transactions import defer_until_commit
+from z4sql.contrib.django.transactions import defer_until_commit, may_have_transaction
 
 if TYPE_CHECKING:
     from z4sql.client import Attempt
@@ -136,8 +137,9 @@ class Z4Backend(BaseTaskBackend):
         return _get_client(**self.connection).blocking
 
     def validate_task(self, task: Task) -> None:
-        """Apply Django's checks, and raise `TypeError` if the task's function is a generator."""
+        """Apply Django's checks, and raise `TypeError` if the task's function could never run."""
         super().validate_task(task)
+        check_decorators(task.func, int(task.takes_context))
         if is_generator(task.func):
             raise TypeError(
                 f"{task.module_path} must not be a generator function, because its body would never run"
@@ -152,15 +154,16 @@ class Z4Backend(BaseTaskBackend):
             Z4Error: The cluster did not create the task.
         """
         result, new_task = self._prepare(task, args, kwargs)
-        if new_task is not None:
+        if not (self._waits_for_commit and self._defer(result, new_task)):
             self._create(result, new_task)
         return result
 
     async def aenqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
         """Create a task like `enqueue`, but occupy no thread while waiting for the cluster."""
-        # Only Django's thread for synchronous code can see the caller's transactions and run receivers.
-        result, new_task = await sync_to_async(self._prepare)(task, args, kwargs)
-        if new_task is not None:
+        result, new_task = self._prepare(task, args, kwargs)
+        # Only Django's thread for synchronous code can use the caller's transactions and run receivers.
+        may_defer = self._waits_for_commit and may_have_transaction()
+        if not (may_defer and await sync_to_async(self._defer)(result, new_task)):
             client = await _get_client(**self.connection).get(is_blocking=False)
             await client.create(**to_arguments(new_task))
             if _has_project_receivers(type(self)):
@@ -171,8 +174,8 @@ class Z4Backend(BaseTaskBackend):
 
     def _prepare(
         self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> tuple[TaskResult, NewTask | None]:
-        """Return the result of a call, and the task to create unless a commit will create it."""
+    ) -> tuple[TaskResult, NewTask]:
+        """Return the result of a call, and the task to create."""
         self.validate_task(task)
         result = self._build_result(task, f"{uuid.uuid4().hex}:{task.queue_name}", args, kwargs)
         _check_arguments(result, task.func)
@@ -201,8 +204,11 @@ class Z4Backend(BaseTaskBackend):
             new_task.validate()
         except InvalidArgument as error:
             raise ValueError(f"cannot enqueue {task.module_path}: {error}") from error
-        create, name = partial(self._create, result, new_task), f"id={result.id} path={task.module_path}"
-        return result, None if self._waits_for_commit and defer_until_commit(create, name) else new_task
+        return result, new_task
+
+    def _defer(self, result: TaskResult, task: NewTask) -> bool:
+        name = f"id={result.id} path={result.task.module_path}"
+        return defer_until_commit(partial(self._create, result, task), name)
 
     def _create(self, result: TaskResult, task: NewTask) -> None:
         self.client.create(**to_arguments(task))

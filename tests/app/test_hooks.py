@@ -16,7 +16,8 @@ from opentelemetry import baggage, context, propagate
 
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.app import App
-from z4sql.client import Attempt, InvalidArgument, Task, TaskFailed, Worker, without_origin
+from z4sql.client import Attempt, InvalidArgument, Task, TaskFailed, Worker, current_attempt, without_origin
+from z4sql.client.errors import Misconfigured
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -315,13 +316,59 @@ async def test_worker_does_not_start_without_the_key_of_an_encrypted_function() 
         await app.run_worker()
 
 
+IS_TRACING = False
+
+
+@contextmanager
+def trace_if_enabled(attempt: Attempt) -> Iterator[None]:
+    if IS_TRACING:
+        yield
+
+
+@asynccontextmanager
+async def return_early(attempt: Attempt) -> AsyncIterator[None]:
+    if not IS_TRACING:
+        return
+    yield
+
+
+@contextmanager
+def yield_for_tenants(attempt: Attempt) -> Iterator[None]:
+    if "tenant" in current_attempt().task.metadata:
+        yield
+
+
+def return_for_tenants(attempt: Attempt) -> Any:
+    return contextmanager(generator)(None) if "tenant" in attempt.task.metadata else None
+
+
+@pytest.mark.parametrize("function", [lambda _: None, coroutine])
+@pytest.mark.parametrize(
+    ("middleware", "error"),
+    [
+        (trace_if_enabled, Misconfigured),
+        (return_early, Misconfigured),
+        (yield_for_tenants, TypeError),
+        (return_for_tenants, TypeError),
+    ],
+)
+def test_middleware_stops_the_worker_only_if_no_task_can_be_the_cause(
+    middleware: Any, error: Any, function: Any
+) -> None:
+    task = (app := App("wrong", middleware=[middleware])).task(name="wrong")(function)
+    with app.capture(), pytest.raises(error, match=f"the middleware {middleware.__name__} "):
+        task.enqueue(1).wait()
+
+
 @pytest.mark.parametrize("process", [False, True])
-@pytest.mark.parametrize("mistake", ["middleware", "encrypted", "generator", "async_generator"])
+@pytest.mark.parametrize("mistake", ["middleware", "no_yield", "encrypted", "generator", "async_generator"])
 async def test_mistake_that_only_a_call_reveals_stops_the_worker_and_uses_no_attempt(
     cluster: TestCluster, mistake: str, process: bool
 ) -> None:
     is_hidden = "generator" in mistake
     middleware: Any = [] if is_hidden else [contextmanager(generator), lambda _: None]
+    if mistake == "no_yield":
+        middleware = [return_early]
     app = App(uuid.uuid4().hex, cluster.address, middleware=middleware, encryption_keys={"1": b"k" * 32})
     function = wrap({"generator": generator}.get(mistake, async_generator) if is_hidden else lambda _: None)
     encrypt = ["_"] if mistake == "encrypted" else []

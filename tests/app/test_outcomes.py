@@ -119,6 +119,9 @@ def test_repeated_delivery_after_a_timeout_stores_no_other_failure(host: Observe
     host.client.namespaces.set(task[0], attempt_timeout=HANG_TIMEOUT_S, max_attempts=1)
     assert [failure.error_type for failure in stored.failures] == ["Timeout"]
     assert "run_attempt" not in stored.traceback
+    wait_for(lambda: len(host.find("log", task, "task_finished")) == 2, "the end of both deliveries")
+    errors = [entry["text"].split()[0] for entry in host.find("log", task) if entry["level"] == "ERROR"]
+    assert errors == ["handler_timed_out"]
 
 
 @pytest.mark.parametrize("outcome", OUTCOMES)

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import urllib.error
 from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from decimal import Decimal
@@ -354,6 +354,7 @@ def test_failure_that_another_branch_handles_does_not_run_again(style: str, is_i
         task.run()
     task.run()
     assert (task.state, shop.calls) == ("done", ["primary", "fallback"])
+    assert not any("after timeout" in step.name for step in task.steps)
 
 
 def test_text_of_an_attribute_is_the_same_in_later_attempts() -> None:
@@ -477,6 +478,112 @@ def test_cancellation_that_does_not_recur_fails_the_task(monkeypatch: pytest.Mon
     task.run()
     with pytest.raises(Dead, match="timeout inside"):
         task.run()
+
+
+@pytest.mark.parametrize("has_common_step", [False, True])
+@pytest.mark.parametrize("style", ["timeout", "wait_for", "wait", "shield"])
+@pytest.mark.parametrize("place", ["handler", "branch", "step"])
+@pytest.mark.parametrize("is_slow", [False, True])
+def test_timeout_between_steps_never_runs_both_paths(
+    style: str, place: str, is_slow: bool, has_common_step: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only the second of three attempts has another timing."""
+    monkeypatch.setattr(steps, "_CANCELLATION_MARGIN_S", 0)
+    monkeypatch.setattr(steps, "_RETRY_S", 0)
+    shop, timings = Shop(), iter([is_slow, not is_slow, is_slow])
+
+    async def is_in_time() -> bool:
+        if not next(timings):
+            return True
+        never = asyncio.Future[None]()
+        with suppress(TimeoutError):
+            if style == "timeout":
+                async with asyncio.timeout(0.01):
+                    await never
+            elif style == "wait":
+                await asyncio.wait([never], timeout=0.01)
+            else:
+                await asyncio.wait_for(asyncio.shield(never) if style == "shield" else never, 0.01)
+        return False
+
+    async def pay() -> None:
+        name = "card" if await is_in_time() else "fallback"
+        if has_common_step:
+            await shop.step_async("common")
+        await shop.step_async(name)
+        current_attempt().sleep("pause", 1)
+
+    async def body(attempt: Attempt) -> None:
+        running = attempt.step_async("outer", pay) if place == "step" else pay()
+        await (asyncio.create_task(running) if place == "branch" else running)
+        await shop.step_async("ship")
+
+    task = capture_async(body)
+    task.run()
+    with pytest.raises(Retry, match="another path"):
+        task.run()
+    task.run()
+    assert shop.calls == ["common"] * has_common_step + ["fallback" if is_slow else "card", "ship"]
+
+
+def test_timeout_between_steps_expires_again_in_the_step_that_it_had_prevented() -> None:
+    shop, delays_s = Shop(), iter([3600, 0, 0])
+
+    async def body(attempt: Attempt) -> None:
+        try:
+            async with asyncio.timeout(0.2):
+                await asyncio.sleep(next(delays_s))
+                await shop.step_async("card")
+        except TimeoutError:
+            await shop.step_async("fallback")
+        attempt.sleep("first", 1)
+        await shop.step_async("ship")
+        attempt.sleep("second", 1)
+
+    task = capture_async(body)
+    for _ in range(3):
+        task.run()
+    assert (task.state, shop.calls) == ("done", ["fallback", "ship"])
+
+
+@pytest.mark.parametrize("encrypt", [[], ["secret"]])
+@pytest.mark.parametrize("is_slow", [False, True])
+def test_timeout_in_a_thread_never_runs_both_paths(is_slow: bool, encrypt: list[str]) -> None:
+    shop, timings = Shop(), iter([is_slow, not is_slow, is_slow])
+
+    def body(attempt: Attempt) -> None:
+        try:
+            if next(timings):
+                Future().result(0)
+            shop.step(attempt, "card")
+        except TimeoutError:
+            shop.step(attempt, "fallback")
+        attempt.sleep("pause", 1)
+
+    task = capture(body, encrypt=encrypt)
+    task.run()
+    with pytest.raises(Retry, match="another path"):
+        task.run()
+    task.run()
+    assert (task.state, shop.calls) == ("done", ["fallback" if is_slow else "card"])
+
+
+def test_timeout_that_changes_no_path_is_harmless() -> None:
+    shop, timings = Shop(), iter([True, False, True, False])
+
+    async def body(attempt: Attempt) -> None:
+        if next(timings):
+            await asyncio.wait([asyncio.Future()], timeout=0.01)
+        for name in "abc":
+            await asyncio.gather(
+                shop.step_async(name), attempt.step_async(name * 2, shop.step_async, name * 3)
+            )
+            attempt.sleep(f"after {name}", 1)
+
+    task = capture_async(body)
+    for _ in range(4):
+        task.run()
+    assert (task.state, len(shop.calls)) == ("done", 6)
 
 
 def generate() -> Iterator[int]:

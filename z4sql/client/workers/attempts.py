@@ -27,13 +27,16 @@ from z4sql.client.errors import Misconfigured, PublicText
 from z4sql.client.hook_checks import is_async, is_generator
 from z4sql.client.model import Task
 from z4sql.client.origins import Parent, running_parent
+from z4sql.client.source_checks import is_result_literal, is_yield_unreachable
 from z4sql.client.worker_log import log
 from z4sql.client.workers.async_middleware import AsyncMiddleware
 from z4sql.client.workers.attempt_logs import AttemptLog, capture_logs
 from z4sql.client.workers.branches import Branch, cancel_branch, current_branch
 from z4sql.client.workers.concealment import conceal_error
 from z4sql.client.workers.failures import FailedAttempt, FailedTask, is_failure
+from z4sql.client.workers.inherited_files import explain_disabled_files
 from z4sql.client.workers.steps import StepCipher, StepRunner, StepSink, Suspended
+from z4sql.client.workers.timeouts import watch_timeouts
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -259,10 +262,16 @@ def _find_log() -> AttemptLog | None:
     return None if attempt is None else attempt.log
 
 
+def _on_timeout(branch: Branch, length_s: float) -> None:
+    if (attempt := running_attempt.get()) is not None and attempt.step_sink and not attempt.has_ended:
+        attempt._steps.on_timeout(branch, length_s)
+
+
 async def await_handler(running: Awaitable[T]) -> T:
     """Return the result of an async handler. If a step suspends it, let its concurrent steps finish."""
     attempt = current_attempt()
     attempt.branch = current_branch()
+    watch_timeouts(_on_timeout)
     if attempt.cancel_reason:
         cancel_branch(attempt.branch)  # The worker did not know this branch yet.
     try:
@@ -326,7 +335,11 @@ class WrappedHandler:
                 if not isinstance(manager, AbstractContextManager):
                     _check_manager(middleware, manager)
                     manager = AsyncMiddleware(manager)
-                stack.enter_context(manager)
+                try:
+                    stack.enter_context(manager)
+                except RuntimeError as error:
+                    _check_yield(middleware, error)
+                    raise
                 entered.append(manager)
             stack.callback(failure.capture_context)
             result = self._function(attempt.task)
@@ -343,15 +356,20 @@ class WrappedHandler:
 
     async def _call_async(self, attempt: Attempt) -> object:
         failure, attempt.branch = _FailureLog(attempt), asyncio.current_task()
+        watch_timeouts(_on_timeout)
         with failure.report():
             async with AsyncExitStack() as stack:
                 for middleware in self._middleware:
                     manager = middleware(attempt)
-                    if isinstance(manager, AbstractAsyncContextManager):
-                        await stack.enter_async_context(manager)
-                    else:
-                        _check_manager(middleware, manager)
-                        stack.enter_context(manager)
+                    try:
+                        if isinstance(manager, AbstractAsyncContextManager):
+                            await stack.enter_async_context(manager)
+                        else:
+                            _check_manager(middleware, manager)
+                            stack.enter_context(manager)
+                    except RuntimeError as error:
+                        _check_yield(middleware, error)
+                        raise
                 try:
                     return await self._function(attempt.task)  # type: ignore[misc]  # `is_async` is True
                 except Suspended:
@@ -364,12 +382,27 @@ class WrappedHandler:
 def _check_manager(middleware: Middleware, manager: object) -> None:
     if hasattr(manager, "__enter__") or hasattr(manager, "__aenter__"):
         return
-    name = getattr(middleware, "__name__", type(middleware).__name__)
-    raise Misconfigured(
-        reason=PublicText(
-            f"the middleware {name} returns {type(manager).__name__} instead of a context manager"
-        )
+    inner = inspect.unwrap(middleware)
+    is_undecorated = isinstance(manager, (*_GENERATORS, Coroutine)) and (
+        is_generator(inner) or is_async(inner)
     )
+    problem = f"returns {type(manager).__name__} instead of a context manager"
+    raise _blame(middleware, problem, is_certain=is_undecorated or is_result_literal(middleware))
+
+
+def _check_yield(middleware: Middleware, error: RuntimeError) -> None:
+    if error.args == ("generator didn't yield",):
+        is_certain = is_generator(inspect.unwrap(middleware)) and is_yield_unreachable(middleware)
+        problem = "has not yielded, but a context manager must yield or raise on every path"
+        raise _blame(middleware, problem, is_certain=is_certain) from error
+
+
+def _blame(middleware: Middleware, problem: str, *, is_certain: bool) -> Exception:
+    """Return the error for a mistake. It stops the worker only if it is certain to affect every task."""
+    text = PublicText(
+        f"the middleware {getattr(middleware, '__name__', type(middleware).__name__)} {problem}"
+    )
+    return Misconfigured(reason=text) if is_certain else TypeError(text)
 
 
 def check_has_run(function: Callable[..., object], result: object) -> None:
@@ -421,8 +454,13 @@ class _FailureLog:
 
     def _log(self, error: BaseException) -> None:
         cause = error.__cause__ if isinstance(error, FailedAttempt | FailedTask) else None
+        explain_disabled_files(cause or error)
         task, shown = self._attempt.task, self._attempt.conceal(cause or error)
         fields = {"task_id": task.id, "namespace": task.namespace, "attempt": task.attempts}
+        if isinstance(error, FailedTask) and cause is None:
+            # An earlier attempt has timed out, which its worker has logged as an error.
+            log.warning("task_dead task=%s: it has no attempts left: %s", task.id, shown)
+            return
         (self._context or copy_context()).run(
             log.error, "handler_failed task=%s", task.id, exc_info=shown, extra=fields
         )

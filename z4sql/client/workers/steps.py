@@ -6,6 +6,9 @@ catches that exception.
 
 The exception of a step is stored when the task continues with another step or a sleep. Later attempts then
 raise it again, so that they take the same path.
+
+A timeout that cancels no step cannot be replayed. Instead, the next step gets a *mark*, and later attempts
+start no new step until they have reached the marked one.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ import inspect
 import json
 import threading
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
 from concurrent.futures import CancelledError, Future
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -49,6 +52,7 @@ from z4sql.client.workers.branches import (
     current_branch,
 )
 from z4sql.client.workers.deploys import postpone_incompatible
+from z4sql.client.workers.timeouts import find_handled_timeout
 from z4sql.proto.failures import FAILED_STEP_PREFIX, STEP_NOTE_PREFIX
 from z4sql.proto.fields import MAX_NAME_BYTES, MAX_STEP_BYTES, MAX_STEPS, find_step_name_problem
 
@@ -62,6 +66,7 @@ _FAILURE_PREFIX: Final = FAILED_STEP_PREFIX.encode()
 _INNER_STEPS: Final = "inner steps"
 _CANCELED: Final = "canceled"
 """The suffix of the record of a cancellation that arrived while the step's value was being stored."""
+_AFTER_TIMEOUT: Final = "after timeout"
 _CANCELLATION_MARGIN_S: Final = 5.0
 """How much later than in the original attempt a task may cancel a step whose cancellation is stored."""
 _enclosing_steps: ContextVar[tuple[str, ...]] = ContextVar("enclosing_steps", default=())
@@ -245,6 +250,13 @@ class StepRunner:
         self._expected_steps: dict[str, str] = {}
         """The step that must follow each failure that was rebuilt without some of its details."""
         self._unawaited: set[_StepCoroutine] = set()
+        self._unreached = dict.fromkeys(self._values)
+        """The records of earlier attempts that this one has not reached."""
+        self._timeouts_s: dict[tuple[str, ...], float] = {}
+        """The total length of the expired timeouts that have no mark yet, by their enclosing steps."""
+        self._handled_timeout: BaseException | None = None
+        self._has_other_timeouts = False
+        """True if a stored step was reached after a timeout in only one of two attempts."""
         self._replay_order = ReplayOrder()
         self._started_at_s = time.monotonic()
         self._running: set[Future[None]] = set()
@@ -264,6 +276,8 @@ class StepRunner:
             if self._replay_order.has_timed_out:
                 raise Retry(_REPLAY_TIMED_OUT)
             self._check_awaited(None)
+            if (self._has_other_timeouts or () in self._timeouts_s) and (skipped := self._find_skipped(())):
+                raise _build_detour(skipped)
             for key in self._expected_steps:
                 raise self._build_divergence(key)
         origins = [one for leaf in errors if not isinstance(leaf, Dead) for one in (leaf, leaf.__cause__)]
@@ -278,7 +292,65 @@ class StepRunner:
 
     def close(self) -> None:
         """Drop the exceptions of the attempt, whose frames refer to this object."""
-        self._errors, self._failures = [], []
+        self._errors, self._failures, self._handled_timeout = [], [], None
+
+    def on_timeout(self, branch: Branch | None, length_s: float) -> None:
+        """Record that a timeout interrupts `branch`, unless it cancels a step, which is stored anyway."""
+        enclosing = _enclosing_steps.get()
+        if not any((call.branch, call.enclosing) == (branch, enclosing) for call in self._calls.copy()):
+            self._timeouts_s[enclosing] = self._timeouts_s.get(enclosing, 0) + length_s
+
+    def _reach(self, key: str) -> None:
+        """Compare the timeouts before the step `key` with those of earlier attempts."""
+        if (error := find_handled_timeout()) is not None and error is not self._handled_timeout:
+            self._handled_timeout = error
+            notes = [note for one in (error, error.__context__) for note in getattr(one, "__notes__", ())]
+            if not any(str(note).startswith(STEP_NOTE_PREFIX) for note in notes):
+                self.on_timeout(None, 0)
+        if (mark := _add_suffix(key, _AFTER_TIMEOUT)) in self._unreached:
+            self._has_other_timeouts |= self._timeouts_s.pop(_enclosing_steps.get(), None) is None
+        for reached in (key, mark, _add_suffix(key, _CANCELED), _add_suffix(key, _INNER_STEPS)):
+            self._unreached.pop(reached, None)
+
+    def _find_skipped(self, enclosing: tuple[str, ...]) -> dict[str, float]:
+        """Return the records that must be reached before a new step, each with the length of its timeouts."""
+        skipped, is_in_doubt = {}, self._has_other_timeouts or enclosing in self._timeouts_s
+        for key in self._unreached.copy():
+            if key.endswith(f" [{_AFTER_TIMEOUT}]"):
+                with self._postpone_if_unreadable(key):
+                    mark = json.loads(self._unseal(key))
+                    if tuple(mark["inside"]) == enclosing:
+                        skipped[key] = float(mark["timeout_s"])
+            elif is_in_doubt and key not in self._used_names and not key.endswith(f" [{_INNER_STEPS}]"):
+                skipped[key] = 0
+        return skipped
+
+    def _follow_path(self, key: str, *, can_wait: bool) -> Iterator[float]:
+        """Yield delays in seconds until the new step `key` may start, and mark it if it follows a timeout.
+
+        Meanwhile, other branches can reach their stored steps, and a timeout can expire again.
+        """
+        enclosing, started_s = _enclosing_steps.get()[:-1], time.monotonic()
+        if (mark := _add_suffix(key, _AFTER_TIMEOUT)) in self._values:
+            return
+        limit_s = 0.0
+        while skipped := self._find_skipped(enclosing):
+            limit_s = limit_s or sum(skipped.values()) + _CANCELLATION_MARGIN_S
+            if not can_wait or time.monotonic() - started_s > limit_s:
+                self._end_if(_build_detour(skipped))
+            yield _RETRY_S
+            self._end_if(self.verdict)
+        if (length_s := self._timeouts_s.pop(enclosing, None)) is not None:
+            self._check_canceled(None)
+            step = self._seal(mark, to_json({"timeout_s": round(length_s, 3), "inside": list(enclosing)}))
+            self._failure_writes.append(self._sink.submit(step))
+
+    def _wait_for_path(self, key: str) -> None:
+        branch = current_branch()
+        can_wait = isinstance(branch, threading.Thread) and branch is not self._attempt.branch
+        for delay_s in self._follow_path(key, can_wait=can_wait):
+            time.sleep(delay_s)
+        self._wait_for_failures()
 
     def _is_overridden(self, error: BaseException) -> bool:
         """Return True if the verdict takes precedence over `error`, which the handler has raised.
@@ -306,6 +378,7 @@ class StepRunner:
                         self._raise_again(key, failure)
                 return self._load(key, function)
             serializer = self._prepare(key, function)
+            self._wait_for_path(key)
             self._submit(None)
             with self._record_failure(name, key):
                 returned = call()
@@ -350,6 +423,8 @@ class StepRunner:
                     name, canceled_key if canceled_key in self._values else key, function
                 )
             serializer = self._prepare(key, function)
+            for delay_s in self._follow_path(key, can_wait=True):
+                await asyncio.sleep(delay_s)
             with self._record_failure(name, key):
                 await self._wait_for_failures_async()
                 await self._submit_async(None)
@@ -383,16 +458,17 @@ class StepRunner:
 
     def sleep(self, name: str, duration: timedelta | float) -> None:
         """Suspend the attempt for `duration`, unless the step `name` is stored."""
-        with self._claim(name, is_sleep=True):
+        with self._claim(name, is_sleep=True) as key:
             name = self._sign_sleep(name)
+            self._unreached.pop(name, None)
             if name not in self._values:
                 self._check_awaited(current_branch())
                 if (span := to_timedelta(duration, "duration")).total_seconds() > MAX_DELAY_S:
                     raise ValueError(f"duration: must be at most 366 days, got {span}; use several sleeps")
                 # A duration that is computed from a deadline is negative once the deadline has passed.
                 verdict = Sleep(max(span, timedelta(0)), name)
+                self._wait_for_path(key)
                 self._reserve(name, "")
-                self._wait_for_failures()
                 self._submit(None)
                 self._end(verdict)
             self._wait_for_failures()
@@ -426,6 +502,7 @@ class StepRunner:
             if (tries or name in self._values) and is_sleep != (name in self._sleeps):
                 raise ValueError(PublicText(f"the step name {name!r} is used for both a step and a sleep"))
             self._pass_failures(name)
+            self._reach(key)
             self._used_names[name] = self._used_names[key] = _enclosing_steps.get()
         finished: Future[None] = Future()
         self._running.add(finished)
@@ -681,6 +758,14 @@ def _add_suffix(name: str, suffix: str) -> str:
     text = f"{name} [{suffix}]"
     is_valid = len(text.encode()) <= MAX_NAME_BYTES
     return text if is_valid else f"{hashlib.sha256(name.encode()).hexdigest()} [{suffix}]"
+
+
+def _build_detour(skipped: Iterable[str]) -> Retry:
+    problem = (
+        "a timeout between steps has expired in only one of two attempts, so the task would take another "
+        f"path than the one to step {next(iter(skipped))!r}"
+    )
+    return Retry(PublicText(f"{problem}. Put the timeout inside a step's function, and return its outcome"))
 
 
 def _build_async_error(name: str) -> TypeError:

@@ -10,7 +10,7 @@ import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, aclosing, contextmanager
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -26,6 +26,7 @@ from z4sql.app import App, TaskHandle
 from z4sql.client import (
     AsyncClient,
     Closed,
+    InvalidArgument,
     NewTask,
     Tls,
     TokenFile,
@@ -188,6 +189,28 @@ async def test_no_public_coroutine_blocks_the_loop_or_uses_its_executor(
                 # Only the errors that the peer has reported have a reason.
                 assert not isinstance(outcome, Exception) or getattr(outcome, "reason", ""), (name, outcome)
     app.client.close()
+
+
+async def test_new_client_and_its_streams_read_no_file_on_the_loop(
+    secured: Secured,  # noqa: F811
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("Z4_TOKEN_FILE", str(tmp_path / "token"))
+    create = partial(AsyncClient, secured.address, tls=Tls(secured.ca), timeout_s=HANG_TIMEOUT_S)
+    with forbid_blocking():
+        client = create()
+        with pytest.raises(InvalidArgument, match="No such file"):
+            await client.create("streams")
+        with pytest.raises(FileNotFoundError):
+            await create().__aenter__()
+    (tmp_path / "token").write_text(TOKENS["root"])
+    with forbid_blocking():
+        async with client.consume("streams") as consumer, aclosing(client.keys.watch("")) as changes:
+            task_id = await client.create("streams")
+            assert (await anext(consumer)).task.id == task_id
+            assert await anext(changes)
+        await client.close()
 
 
 @pytest.mark.parametrize(

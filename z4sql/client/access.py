@@ -116,18 +116,25 @@ class TokenFile:
     Each call sends the current token, so tokens can be rotated without restarting the application.
     """
 
-    def __init__(self, path: str | Path) -> None:
+    def __init__(self, path: str | Path, *, lazy: bool = False) -> None:
         """Read the token from a file.
 
         Args:
             path: The file that contains the token. Surrounding whitespace is ignored.
+            lazy: Whether to leave the first read to the client, so that this call does not block.
 
         Raises:
             OSError: The file cannot be read.
         """
         self._path = Path(path)
-        self._fingerprint = self._read_fingerprint()
-        self._token = self._path.read_text().strip()
+        self._fingerprint: tuple[int, ...] | None = None
+        self._token = ""
+        if not lazy:
+            self._load()
+
+    def _load(self) -> None:
+        if self._fingerprint is None:
+            self._fingerprint, self._token = self._read_fingerprint(), self._path.read_text().strip()
 
     def __str__(self) -> str:
         with suppress(OSError):
@@ -159,10 +166,14 @@ class Access:
         if token is None:
             token = os.environ.get("Z4_TOKEN", "")
             if not token and (token_file := os.environ.get("Z4_TOKEN_FILE")):
-                token = TokenFile(token_file)
+                token = TokenFile(token_file, lazy=True)
         if tls is None and (ca_file := os.environ.get("Z4_TLS_CA_FILE")):
             tls = Tls(ca_file)
         return cls(token, tls or None)
+
+    def with_cached_token(self) -> Access:
+        """Return these settings with the token that was read most recently, in place of its file."""
+        return Access(self.token._token, self.tls) if isinstance(self.token, TokenFile) else self
 
     def check_all(self, endpoints: Sequence[str]) -> None:
         """Validate the endpoints, the token and the TLS files.
@@ -170,8 +181,16 @@ class Access:
         Raises:
             ValueError: `endpoints` is empty, an endpoint or a TLS file is invalid, or the token cannot be
                 sent safely to an endpoint.
-            OSError: A TLS file cannot be read.
+            OSError: The token file or a TLS file cannot be read.
         """
+        if isinstance(self.token, TokenFile):
+            self.token._load()
+        self.check_endpoints(endpoints)
+        if self.tls is not None:
+            self.tls.read_files()
+
+    def check_endpoints(self, endpoints: Sequence[str]) -> None:
+        """Apply the checks of `check_all` that read no file."""
         if not endpoints:
             raise ValueError("endpoints: must contain at least one HOST:PORT address")
         for endpoint in endpoints:
@@ -181,9 +200,7 @@ class Access:
                     f"endpoints: invalid address {redacted} (expected HOST:PORT, such as 127.0.0.1:6355); "
                     "pass multiple endpoints as a list"
                 )
-            self.check(endpoint)
-        if self.tls is not None:
-            self.tls.read_files()
+            self.with_cached_token().check(endpoint)
 
     def check(self, endpoint: str) -> None:
         """Check that the token can be sent to ``endpoint``.

@@ -79,6 +79,9 @@ class AsyncClient:
     ) -> None:
         """Create a client. It connects on the first call.
 
+        In a running event loop, the token file and the TLS files are read later, in a thread. ``async with``
+        then raises their errors, or else the first call raises `InvalidArgument`.
+
         Args:
             endpoints: The ``HOST:PORT`` addresses of one or more peers (default: ``Z4_ENDPOINT``, or else
                 ``127.0.0.1:6355``).
@@ -112,6 +115,7 @@ class AsyncClient:
         """The methods that access the key-value store."""
 
     async def __aenter__(self) -> Self:
+        await self._connection.load_credentials(self._timeout_s)
         return self
 
     async def __aexit__(

@@ -192,8 +192,8 @@ class ClusterConnection(ABC):
     """
 
     def __init__(self, endpoints: Sequence[str], access: Access, transport: Transport) -> None:
-        """Validate the endpoints and credentials, as `Access.check_all` does, without connecting."""
-        access.check_all(endpoints)
+        """Validate the endpoints, without connecting or reading a file."""
+        access.check_endpoints(endpoints)
         self.access = access
         self._transport = transport
         self._discovery = Discovery(endpoints)
@@ -201,6 +201,9 @@ class ClusterConnection(ABC):
         """The newest cluster version that every peer at each address supports."""
         self._skipped_peers = 0
         self._is_closed = False
+
+    async def load_credentials(self, timeout_s: float) -> None:  # noqa: B027 - Only gRPC defers this.
+        """Read the files that the constructor has not read. This raises the errors of `Access.check_all`."""
 
     @property
     def discovery(self) -> Discovery:

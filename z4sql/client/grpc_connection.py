@@ -5,15 +5,16 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import grpc
 from google.protobuf.message import Message
 
-from z4sql.client.access import Access
-from z4sql.client.connection import ClusterConnection, R
+from z4sql.client.access import Access, TokenFile
+from z4sql.client.connection import ClusterConnection, R, Retries
 from z4sql.client.discovery import ProbeResult, Search
-from z4sql.client.errors import Closed, ClusterMismatch
+from z4sql.client.errors import Closed, ClusterMismatch, InvalidArgument, Unavailable
 from z4sql.client.forks import can_use_grpc, claim_grpc
 from z4sql.client.http_connection import AsyncHttpConnection
 from z4sql.client.transports.base import AttemptFailed
@@ -22,6 +23,7 @@ from z4sql.proto.rpcs import Rpc
 
 _PROBE_TIMEOUT_S: Final = 10.0
 _REFRESH_TIMEOUT_S: Final = 2.0
+_TOKEN_TIMEOUT_S: Final = 0.5
 _inherited: list[object] = []
 """The gRPC objects inherited from the parent process.
 
@@ -35,7 +37,7 @@ class GrpcConnection(ClusterConnection):
     _transport: GrpcTransport
 
     def __init__(self, endpoints: Sequence[str], access: Access) -> None:
-        """Validate the endpoints and credentials, as `Access.check_all` does, without connecting."""
+        """Validate the endpoints without connecting, and the credentials unless that would block a loop."""
         super().__init__(endpoints, access, GrpcTransport(access.tls))
         self._fallback = AsyncHttpConnection(endpoints, access)
         self._probes: dict[str, asyncio.Task[ProbeResult | AttemptFailed]] = {}
@@ -46,6 +48,33 @@ class GrpcConnection(ClusterConnection):
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop to which the channels belong."""
         self._pid = os.getpid()
+        self._has_credentials = access.tls is None and not isinstance(access.token, TokenFile)
+        if asyncio._get_running_loop() is None:
+            self._read_credentials()
+
+    def _read_credentials(self) -> None:
+        self.access.check_all(self.discovery.endpoints)
+        self._transport.load_credentials()
+        self._has_credentials = True
+
+    async def load_credentials(self, timeout_s: float) -> None:
+        """Read the token and the TLS files once. See `ClusterConnection.load_credentials`."""
+        if not self._has_credentials:
+            await self._transport.read_files(timeout_s, self._read_credentials)
+
+    async def _require_credentials(self, timeout_s: float) -> None:
+        try:
+            await self.load_credentials(timeout_s)
+        except TimeoutError as error:
+            raise Unavailable(str(error)) from None
+        except (OSError, ValueError) as error:
+            raise InvalidArgument(f"cannot use the token or the TLS files: {error}") from error
+
+    async def find_peer(self, retries: Retries, address: str = "") -> str:
+        """Return the address for a call's next attempt. See `ClusterConnection.find_peer`."""
+        if not self._has_credentials:
+            await self._require_credentials(retries.remaining_s)
+        return await super().find_peer(retries, address)
 
     @property
     def verified_leader(self) -> str | None:
@@ -121,14 +150,17 @@ class GrpcConnection(ClusterConnection):
             return await self._transport.race(address, Rpc.GET_CLUSTER_ID, timeout_s)
         return await super()._request_identity(address, timeout_s)
 
-    def stream(self, endpoint: str, path: str, response: type[Message]) -> grpc.aio.StreamStreamCall:
+    async def stream(self, endpoint: str, path: str, response: type[Message]) -> grpc.aio.StreamStreamCall:
         """Open a bidirectional stream to the address that `leader` returned."""
-        return self._transport.stream(
-            endpoint, path, response, self.access.metadata(endpoint, self.cluster_id)
-        )
+        cluster_id = self.cluster_id
+        metadata = self.access.with_cached_token().metadata(endpoint, cluster_id)
+        with suppress(AttemptFailed):  # A token file that hangs must not cost a consumer its leases.
+            metadata = await self._read_metadata(endpoint, cluster_id, _TOKEN_TIMEOUT_S)
+        return self._transport.stream(endpoint, path, response, metadata)
 
     async def _find_leader(self, timeout_s: float) -> str | None:
         """Start a search unless one is still undecided, and wait at most `timeout_s` for its decision."""
+        await self._require_credentials(timeout_s)
         if self._is_closed:
             raise Closed
         claim_grpc()

@@ -105,7 +105,7 @@ class AsyncHttpConnection(_SequentialConnection):
     """A connection that any number of event loops may use, in any thread or forked child."""
 
     def __init__(self, endpoints: Sequence[str], access: Access) -> None:
-        """Validate the endpoints and credentials, as `Access.check_all` does, without connecting."""
+        """Validate the endpoints, without connecting or reading a file."""
         super().__init__(endpoints, access, AsyncHttpTransport(access.tls))
         self._loops = LoopLocal(_LoopState)
 
@@ -163,6 +163,7 @@ class BlockingConnection(_SequentialConnection):
 
     def __init__(self, endpoints: Sequence[str], access: Access) -> None:
         """Validate the endpoints and credentials, as `Access.check_all` does, without connecting."""
+        access.check_all(endpoints)
         super().__init__(endpoints, access, HttpTransport(access.tls))
 
     def search(self, timeout_s: float, probe_timeout_s: float) -> Search:

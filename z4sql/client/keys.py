@@ -323,7 +323,7 @@ class AsyncKeys:
         retries = Retries(self._connection.discovery, Rpc.WATCH_KEYS, self._timeout_s)
         while True:
             endpoint = await self._connection.find_peer(retries)
-            call = self._connection.stream(endpoint, Rpc.WATCH_KEYS, pb.WatchKeysResponse)
+            call = await self._connection.stream(endpoint, Rpc.WATCH_KEYS, pb.WatchKeysResponse)
             has_response = False
             try:
                 async with asyncio.timeout(retries.remaining_s):

@@ -120,7 +120,7 @@ class ConsumeStream:
             self.inbox.drop_all()
             self._leases.abandon()
         self._cluster_id, self._opened_s = self._connection.cluster_id, lease_clock_s()
-        call = self._connection.stream(endpoint, Rpc.CONSUME, pb.ConsumeResponse)
+        call = await self._connection.stream(endpoint, Rpc.CONSUME, pb.ConsumeResponse)
         self._current = (endpoint, call)
         session_loss, is_broken = self._leases.session_loss, True
         try:

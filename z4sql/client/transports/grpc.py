@@ -57,8 +57,8 @@ class GrpcTransport:
 
     def __init__(self, tls: Tls | None) -> None:
         self._tls = tls
-        self._tls_fingerprint = None if tls is None else tls.fingerprint()
-        self._pems = None if tls is None else tls.read_files()
+        self._tls_fingerprint: object = None
+        self._pems: tuple[bytes | None, ...] = ()
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._retired: set[grpc.aio.Channel] = set()
         """The channels that get no new calls, but may have calls in flight."""
@@ -186,6 +186,11 @@ class GrpcTransport:
         self._calls[call] = channel
         return call
 
+    def load_credentials(self) -> None:
+        """Read the TLS files. This call blocks, and must precede the first request."""
+        if self._tls is not None:
+            self._tls_fingerprint, self._pems = self._tls.fingerprint(), self._tls.read_files()
+
     async def reload_credentials(self, timeout_s: float) -> None:
         """Reload the TLS files if they have changed. If they are unusable, keep the old credentials."""
         if self._tls is None:
@@ -228,7 +233,7 @@ class GrpcTransport:
 
     def _dial(self, address: str) -> grpc.aio.Channel:
         claim_grpc()
-        if self._pems is None:
+        if self._tls is None:
             return grpc.aio.insecure_channel(address, options=OPTIONS)
         return grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(*self._pems), options=OPTIONS)
 

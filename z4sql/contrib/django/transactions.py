@@ -26,7 +26,7 @@ def _track(connection: Any, **_: object) -> None:
     _databases.add(weakref.ref(connection, _databases.discard))
 
 
-def _track_existing(kind: type) -> None:
+def _track_existing(kind: type[object]) -> None:
     """Find the connections that were opened before Django imported the backend."""
     for subclass in kind.__subclasses__():
         _track_existing(subclass)

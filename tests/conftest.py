@@ -125,7 +125,7 @@ def cluster(shared_peer: TestCluster) -> Iterator[TestCluster]:
     assert shared_peer.clock.now_us() <= time.time_ns() // 1000, "the module advanced the shared peer's clock"
     client = shared_peer.client
     for namespace in client.namespaces.list():
-        client.namespaces.delete(namespace.name)
+        client.namespaces.delete(namespace.name, force=True)
     for key in client.keys.list():
         client.keys.delete(key.key)
     # The next module gets a new client, without the threads and streams of this one.

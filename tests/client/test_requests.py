@@ -233,7 +233,8 @@ def test_invalid_certificate_files_are_rejected_before_connecting(tmp_path: Path
     (tmp_path / "words.crt").write_text("hello")
 
     async def create_client(tls: Tls) -> None:
-        AsyncClient("127.0.0.1:6355", tls=tls)
+        async with AsyncClient("127.0.0.1:6355", tls=tls):
+            pass
 
     with pytest.raises(OSError, match="missing.crt"):
         _run(create_client(Tls(tmp_path / "missing.crt")))

@@ -49,7 +49,7 @@ class Examples:
         for quota in list(client.quotas.list()):
             client.quotas.delete(quota.namespace)
         for namespace in list(client.namespaces.list()):
-            client.namespaces.delete(namespace.name)
+            client.namespaces.delete(namespace.name, force=True)
         for key in list(client.keys.list()):
             client.keys.delete(key.key)
 

@@ -219,6 +219,7 @@ def plant_secrets(peer: PeerProcess, namespace: str) -> Mapping[str, list[Json]]
         "/z4.Queue/Consume": [{"start": {"namespaces": [namespace], "consumer": "c"}}],
         "/z4.Queue/Lease": [{"namespaces": [namespace], "max_tasks": 0}],
         "/z4.Queue/Settle": [{"namespaces": [namespace], "acks": [{"lease_token": "1"}]}],
+        "/z4.Archives/ConfirmFinished": [{"namespace": namespace, "after": encode("position")}],
         "/z4.Admin/CheckHealth": [{}],
         "/z4.Admin/GetClusterId": [{}],
     }

@@ -167,7 +167,11 @@ def _name_step(step: Step) -> str:
 
 def explain_steps(task: Task) -> Iterator[str]:
     """Yield the steps that have finished, failed, slept or run more than once. Their values are not shown."""
-    steps = [step for step in task.steps if not step.name.endswith((" [inner steps]", " [canceled]"))]
+    steps = [
+        step
+        for step in task.steps
+        if not step.name.endswith((" [inner steps]", " [canceled]", " [after timeout]"))
+    ]
     done = [step for step in steps if not step.wake_at and not _is_failed(task, step)]
     names = [_name_step(step) for step in done]
     if names:

@@ -76,13 +76,18 @@ def await_explanation(peer: TestCluster, ticket: str, parts: str) -> dict[str, A
 
 
 @pytest.fixture(scope="module")
-def peer(cluster: TestCluster) -> Iterator[TestCluster]:  # noqa: F811
-    run = partial(run_worker, cluster.address, BROKER_URL=f"z4://{cluster.address}/shop")
+def peer(cluster: TestCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:  # noqa: F811
+    staging = tmp_path_factory.mktemp("incidents") / "staging"
+    run = partial(
+        run_worker, cluster.address, BROKER_URL=f"z4://{cluster.address}/shop", STAGING=str(staging)
+    )
 
     def stage(*names: str) -> None:
         code = "import incidents" + "".join(f"; incidents.stage_{name}()" for name in names)
+        staging.touch()  # A slow task must not finish before the tasks that wait for it exist.
         with run("django", "shell", "--settings=settings", "-c", code) as producer:
             assert producer.wait(HANG_TIMEOUT_S) == 0
+        staging.unlink()
 
     with ExitStack() as workers:
         for command in (
@@ -175,6 +180,23 @@ def test_errors_have_their_releases_and_no_impossible_redrive_is_suggested(peer:
     sql = "SELECT metadata->>'$.user' AS user, explanation FROM recent_failures WHERE namespace = 'errors'"
     rows = [(row["user"], mask_numbers(row["explanation"])) for row in query(peer, sql)]
     assert rows == [("7", mask_numbers(text))] * 3
+
+
+def test_waits_in_a_buffer_and_for_a_limit_key_name_the_running_task(peer: TestCluster) -> None:
+    client = peer.client
+    client.namespaces.set("waits", max_concurrency_per_key=1)
+    for ticket in ("key holder", "key second", "key third"):
+        client.create("waits", limit_key="acme", payload=f'"{ticket}"'.encode())
+    with client.consume("waits", prefetch=5, report_start=True) as deliveries:
+        tasks = iter(deliveries)
+        (holder := next(tasks)).report_start()
+        client.create("waits", payload=b'"buffered"')
+        next(tasks)
+        await_explanation(peer, "buffered", "The task has not started…occupied by waits('key holder')")
+        await_explanation(peer, "key third", "The task has been due…'acme' was occupied…holder…1 due task")
+        holder.ack()
+        next(tasks).ack()
+        await_explanation(peer, "key second", "The task completed…'acme' was occupied by waits('key holder')")
 
 
 def test_extreme_times_and_ids_are_explained(peer: TestCluster) -> None:

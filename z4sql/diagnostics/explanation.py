@@ -89,6 +89,8 @@ def explain(
             lines = _explain_scheduled(task, namespace, now, consumers)
         case "leased":
             lines = _explain_leased(task, namespace, evidence, now)
+            if consumers is not None and all(one.name != task.lease_owner for one in consumers):
+                lines.insert(1, "Its worker is not connected at present, so it may have crashed.")
         case _:
             lines = _explain_finished(task, namespace, evidence, wait, now)
     delays = list(explain_wait(task, history, now))

@@ -43,8 +43,8 @@ def is_continued(task: Task) -> bool:
 
 def is_last_run(task: Task) -> bool:
     """Return True if Celery does not run the task again after an interruption, because it acked it early."""
-    kinds = [event.kind for event in task.events if event.kind in ("redriven", "leased")]
-    return task.progress == CELERY_STARTED and kinds[-1:] != ["redriven"]
+    kinds = [event.kind for event in task.events if event.kind in ("redriven", "lease_expired", "nacked")]
+    return task.progress == CELERY_STARTED and (task.state == "leased" or kinds[-1:] != ["redriven"])
 
 
 def find_callback(task: Task) -> str:

@@ -23,7 +23,7 @@ from z4sql.diagnostics.frameworks import count_retries, is_celery, is_continued,
 from z4sql.diagnostics.history import Change, Wait, find_queue_wait
 from z4sql.diagnostics.related import MAX_CITED_TASKS, get_name
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.failures import CELERY_RETRIED
+from z4sql.proto.failures import CELERY_RETRIED, find_interruption
 from z4sql.proto.fields import Extra
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.messages import task_message
@@ -50,8 +50,9 @@ from z4sql.tasks.samples import Sample, SampledTask
 
 _SMALL_NAMESPACE_TASKS: Final = 5_000
 """The size up to which all tasks of a namespace are examined."""
-_NEIGHBORS: Final = 500
+_NEIGHBORS: Final = 200
 """The number of tasks that are examined on each side of a task in a larger namespace."""
+_MAX_SEARCHED: Final = 1_000
 _MAX_NAMESPACES: Final = 128
 _MAX_BUSY_NAMESPACES: Final = 8
 _MAX_FINISHED: Final = 96
@@ -186,7 +187,9 @@ class EvidenceReader:
 
     def _note_lease(self, task: Task) -> None:
         token = self._tokens[_to_prefix(task.namespace)].get(_to_key(task))
-        if token or task.state == "leased":
+        # The task may have finished normally since the leases were copied.
+        is_revoked = task.state == "canceled" or find_interruption(task.events[-1].detail) == "Timeout"
+        if task.state == "leased" or (token and is_revoked):
             settings = self.reader.settings(task.namespace)
             limits_ms = (
                 self._leases[token].terms.timeout_ms if token else 0,
@@ -214,7 +217,7 @@ class EvidenceReader:
         names = self._list_namespaces(task, pattern)
         is_complete, names, found = len(names) <= _MAX_NAMESPACES, names[:_MAX_NAMESPACES], []
         for name in names:
-            prefix, limit = _to_prefix(name), 2 * _NEIGHBORS // len(names)
+            prefix, limit = _to_prefix(name), _MAX_SEARCHED // len(names)
             key = prefix + encode_suffix(_to_us(task.created_at), 0)
             sample = (
                 self._read_neighbors(task)
@@ -503,7 +506,7 @@ class EvidenceReader:
         sample, own, counts = self._read_neighbors(task), _to_key(task), Counter[str]()
         place = (-task.priority, self._to_monotonic_us(task.next_attempt_at or task.deliver_at), own)
         rows = [row for row in sample.rows if row[1][STATE_AT] == State.SCHEDULED]
-        for one in (SampledTask(key[1:], data) for key, data in rows[:_NEIGHBORS]):
+        for one in (SampledTask(key[1:], data) for key, data in rows[:_MAX_SEARCHED]):
             record = one.record
             due_us = record.next_attempt_at_us - (self.clock.offset_us if record.flags & FLAG_BY_CLOCK else 0)
             # Other groups and limit keys have separate queues.
@@ -518,7 +521,7 @@ class EvidenceReader:
             ):
                 counts[one.name] += 1
         self._evidence.backlog = counts
-        self._evidence.is_backlog_complete = sample.is_complete and len(rows) <= _NEIGHBORS
+        self._evidence.is_backlog_complete = sample.is_complete and len(rows) <= _MAX_SEARCHED
 
     def _to_monotonic_us(self, at: datetime) -> int:
         # A second step corrects the estimate if the clock was changed after `at`.

@@ -27,6 +27,7 @@ from z4sql.cli.z4t import make_parser
 from z4sql.client import ConnectedConsumer, Namespace, Task, TaskEvent
 from z4sql.diagnostics.explanation import explain
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.failures import CELERY_STARTED
 
 NOW = datetime(2022, 4, 16, 10, 0, tzinfo=UTC)
 HOUR = timedelta(hours=1)
@@ -176,6 +177,21 @@ def test_explain_describes_each_final_state() -> None:
 def test_explain_warns_when_a_task_expires_before_it_is_due() -> None:
     assert "It expires before that" in message(replace(TASK, expire_at=NOW + HOUR))
     assert "It expires at" in message(replace(TASK, expire_at=NOW + 5 * HOUR))
+
+
+@pytest.mark.parametrize(
+    ("changes", "conclusion"),
+    [
+        ({"expire_at": NOW + HOUR}, "The task will not run"),
+        ({"progress": CELERY_STARTED}, "only with acks_late"),
+        ({"metadata": {"task": "job", "priority": "0"}}, "only if the Django option MAX_ATTEMPTS exceeds 1"),
+        ({"blocked_by": "a limit"}, "only if it can be delivered"),
+        ({"state": "leased", "attempts": 5, "lease_until": NOW}, "becomes dead"),
+    ],
+)
+def test_explain_promises_no_retry_that_may_not_happen(changes: dict[str, object], conclusion: str) -> None:
+    failed = replace(TASK, attempts=1, last_error="the attempt timed out after 1 s")
+    assert conclusion in message(replace(failed, **changes)).splitlines()[0]
 
 
 def test_table_columns_align_with_wide_and_combining_characters() -> None:

@@ -6,6 +6,7 @@ The functions at the end enqueue one incident for each ticket.
 import os
 import threading
 import time
+from pathlib import Path
 
 import django
 from celery import Celery, chord
@@ -30,7 +31,9 @@ def act(plan, run):
     if action == "hang":
         threading.Event().wait()
     elif action == "slow":
-        time.sleep(3)
+        while Path(os.environ["STAGING"]).exists():
+            time.sleep(0.05)
+        time.sleep(1.5)
     elif action == "crash":
         os._exit(1)
 

@@ -274,7 +274,7 @@ bench-celery: $(STAMP)
 bench-backups: $(STAMP)
 	$(BIN)/python -m benchmarks.backups $(ARGS)
 
-## Measure the longest iteration of the event loop under the most expensive calls.
+## Measure how long the most expensive calls delay another tenant.
 bench-stalls: $(STAMP)
 	$(BIN)/python -m benchmarks.stalls $(ARGS)
 

@@ -1,6 +1,6 @@
 """Estimates how long a command takes to apply. The estimates are used to limit the work in one log entry.
 
-The figures are microseconds on a slow core; ``benchmarks/stalls.py`` measures the result. They affect only
+The figures are microseconds on a slow core; ``make bench-stalls`` measures the result. They affect only
 how commands are grouped, never what a command does, so they can change without a new cluster version.
 """
 

@@ -1,81 +1,35 @@
-"""Benchmark that checks whether expensive calls block the event loop of a peer.
-
-Each scenario sends such calls to a local cluster. The output has one line per scenario, which shows the
-CPU time of the longest event loop iteration on each peer.
-
-Run ``python -m benchmarks.stalls [--peers N] [SCENARIO ...]``. The exit code is 1 if an iteration took
-longer than two heartbeat intervals on any peer.
-"""
+"""The expensive calls. Each scenario also creates the tasks that it needs, which is measured too."""
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
-import sys
-import tempfile
-import time
 import urllib.request
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, Final
 from urllib.error import HTTPError
 
 import grpc
 from google.protobuf.message import Message
 
-from raftcore.core.config import CoreConfig
-from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.limits import MAX_BATCH_TASKS, MAX_SETTLEMENTS
 from z4sql.rpc.messages import varint
 from z4sql.tasks.keys import SEQUENCE_BITS
 
-BUDGET_MS: Final = 2 * CoreConfig().heartbeat_interval_us / 1000
 _METADATA: Final = {f"key{number}": "v" * 20 for number in range(64)}
-_PROBE: Final = """
-import asyncio, sys, time, uvloop
-from z4sql.cli.z4 import main
-
-async def probe(output):
-    while True:
-        start_s = time.thread_time()
-        await asyncio.sleep(0.001)
-        if (elapsed_ms := (time.thread_time() - start_s) * 1000) > 5:
-            print(elapsed_ms, file=output, flush=True)
-
-async def probed(serving):
-    probing = asyncio.create_task(probe(open(sys.argv[1], "a")))
-    return await serving
-
-run = uvloop.run
-uvloop.run = lambda serving: run(probed(serving))
-sys.exit(main(["server"]))
-"""
-"""A script that runs a peer and writes the CPU time of each slow event loop iteration to a file."""
-
-
-class ProbedPeer(PeerProcess):
-    """A peer that records how long its loop iterations take."""
-
-    def command(self) -> list[str]:
-        return [sys.executable, "-c", _PROBE, str(self.directory / "iterations")]
-
-    def take_longest_ms(self) -> float:
-        """Return the CPU time of the longest event loop iteration since this method was last called."""
-        with (self.directory / "iterations").open("r+") as file:
-            longest_ms = max(map(float, file.read().split()), default=0.0)
-            file.truncate(0)
-        return longest_ms
+_HOUR_MS: Final = 3_600_000
 
 
 class Caller:
     """A client that sends gRPC and HTTP requests to one peer."""
 
-    def __init__(self, channel: grpc.aio.Channel, address: str) -> None:
-        self.channel = channel
-        self._address = address
+    def __init__(self, address: str) -> None:
+        options = [("grpc.max_receive_message_length", -1), ("grpc.use_local_subchannel_pool", 1)]
+        self.channel = grpc.aio.insecure_channel(address, options)
+        self.leader_moves = 0
+        self.address = address
 
     async def call(self, method: str, request: Message | bytes) -> bytes:
         data = request if isinstance(request, bytes) else request.SerializeToString()
@@ -100,10 +54,18 @@ class Caller:
         await stream.read()
         return stream
 
+    async def wait_until_none(self, state: str, *namespaces: str) -> None:
+        """Wait until the namespaces have no task in `state`, which shows that bulk work has finished."""
+        async with asyncio.timeout(120):
+            for name in namespaces:
+                request = pb.GetNamespaceRequest(namespace=name, linearizable=True)
+                while pb.Namespace.FromString(await self.call("Admin/GetNamespace", request)).tasks[state]:
+                    await asyncio.sleep(0.2)
+
     async def fetch(self, path: str, body: object = None) -> None:
         data = None if body is None else json.dumps(body).encode()
         request = urllib.request.Request(
-            f"http://{self._address}{path}", data, {"content-type": "application/json"}
+            f"http://{self.address}{path}", data, {"content-type": "application/json"}
         )
         with suppress(HTTPError):
             await asyncio.to_thread(lambda: urllib.request.urlopen(request).read())
@@ -188,9 +150,9 @@ async def delete_namespace(caller: Caller) -> None:
     await caller.call("Admin/DeleteNamespace", pb.DeleteNamespaceRequest(namespace="deleted"))
 
 
-async def _lease_all(caller: Caller, namespace: str, count: int) -> tuple[Any, list[int]]:
+async def _lease_all(caller: Caller, namespace: str, count: int, **options: Any) -> tuple[Any, list[int]]:
     await caller.create([pb.CreateTaskRequest(namespace=namespace)] * count)
-    start = pb.ConsumeStart(namespaces=[namespace])
+    start = pb.ConsumeStart(namespaces=[namespace], **options)
     stream = await caller.open("Queue/Consume", pb.ConsumeRequest(start=start, credit=count))
     return stream, await _receive(stream, count)
 
@@ -208,10 +170,66 @@ async def settlements(caller: Caller) -> None:
 
 
 async def departing_consumers(caller: Caller) -> None:
-    leased = [await _lease_all(caller, f"left{number}", 10_000) for number in range(3)]
-    for stream, _ in leased:
+    """Close a connection whose ten streams hold 100,000 leases."""
+    names, worker = [f"left{number}" for number in range(10)], Caller(caller.address)
+    async with worker.channel:
+        streams = [await _lease_all(worker, name, 10_000) for name in names]
+    await caller.wait_until_none("leased", *names)
+    del streams
+
+
+async def takeover(caller: Caller) -> None:
+    """Move the leadership while sessions hold 50,000 leases, and resume the sessions on the new leader."""
+    names = [f"inherited{number:07}" for number in range(5)]
+    leased = [
+        await _lease_all(caller, name, 10_000, session=name.encode(), session_stream=1) for name in names
+    ]
+    await caller.call("Admin/MoveLeader", b"")
+    caller.leader_moves += 1
+
+    async def resume(name: str, tokens: list[int]) -> None:
+        start = pb.ConsumeStart(namespaces=[name], session=name.encode(), session_stream=2, held=tokens)
+        acks = [pb.Ack(lease_token=token) for token in tokens]
+        stream = await caller.open("Queue/Consume", pb.ConsumeRequest(start=start, acks=acks))
+        await caller.wait_until_none("leased", name)
         stream.cancel()
-    await asyncio.sleep(3)
+
+    await asyncio.gather(*map(resume, names, [tokens for _, tokens in leased]))
+
+
+async def expiring_leases(caller: Caller) -> None:
+    """Let 10,000 leases expire, redrive and cancel their tasks, and let retention delete them."""
+    await caller.call("Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace="old", max_attempts=1))
+    stream, _ = await _lease_all(caller, "old", 10_000, lease_ms=2_000)
+    await caller.wait_until_none("leased", "old")
+    stream.cancel()
+    for change in ("redrive", "cancel"):
+        await caller.call("Collection/ChangeTasks", pb.ChangeTasksRequest(namespace="old", change=change))
+    await caller.call(
+        "Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace="old", retention_seconds=1)
+    )
+    await caller.wait_until_none("canceled", "old")
+
+
+async def many_steps(caller: Caller) -> None:
+    """Store 100 steps and a failure in each of 900 tasks, and then deliver, list and archive them."""
+    stream, tokens = await _lease_all(caller, "steps", 900, lease_ms=_HOUR_MS)
+    for tens in range(10):
+        steps = [pb.Extension(lease_token=token, step=f"{tens}{n}") for n in range(10) for token in tokens]
+        await caller.call("Queue/Settle", pb.SettleRequest(namespaces=["steps"], extensions=steps))
+    nacks = [
+        pb.Nack(lease_token=token, delay_ms=0, traceback='  File "a", line 1, in f\n' * 150)
+        for token in tokens
+    ]
+    await stream.write(pb.ConsumeRequest(nacks=nacks, credit=900).SerializeToString())
+    acks = [pb.Ack(lease_token=token) for token in await _receive(stream, 900)]
+    await caller.call("Queue/Settle", pb.SettleRequest(namespaces=["steps"], acks=acks))
+    await caller.call_all(
+        "Collection/ListTasks", [pb.ListTasksRequest(namespace="steps", page_size=1_000)] * 5
+    )
+    await caller.call_all(
+        "Archives/ReadFinished", [pb.ReadFinishedRequest(namespace="steps", page_size=1_000)] * 5
+    )
 
 
 async def _receive(stream: Any, count: int) -> list[int]:
@@ -357,47 +375,8 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         *(keyed_tasks, large_metadata, rejected_input, json_bodies, bulk_changes, delete_namespace),
         *(settlements, departing_consumers, many_consumers, key_batches, watchers, disconnect),
         *(tiny_tasks, suspects, polling_process, automatic_renewals, throttled_namespaces, pattern_credit),
+        *(expiring_leases, many_steps, takeover),
         # new_namespaces creates the namespaces that the three scenarios after it use.
         *(new_namespaces, list_namespaces, pattern_settings, pattern_lease),
     )
 }
-
-
-async def _run_scenario(scenario: Scenario, address: str) -> None:
-    async with grpc.aio.insecure_channel(address, [("grpc.max_receive_message_length", -1)]) as channel:
-        await scenario(Caller(channel, address))
-    # Wait so that the measurement includes background work, such as audit logging and stream cleanup.
-    await asyncio.sleep(1.2)
-
-
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--peers", type=int, default=3, help="number of peers (default: 3)")
-    parser.add_argument("scenarios", nargs="*", default=SCENARIOS, help="scenarios to run (default: all)")
-    options = parser.parse_args()
-    worst_ms = 0.0
-    with (
-        tempfile.TemporaryDirectory() as directory,
-        LocalCluster(Path(directory), free_ports(options.peers), sql=False) as cluster,
-    ):
-        peers = [
-            ProbedPeer(one.name, one.ports, one.directory, bootstrap=one.bootstrap) for one in cluster.peers
-        ]
-        for peer, plain in zip(peers, cluster.peers, strict=True):
-            peer.environment = plain.environment
-        cluster.peers[:] = peers
-        cluster.form()
-        for name in options.scenarios:
-            for peer in peers:
-                peer.take_longest_ms()
-            start_s = time.monotonic()
-            asyncio.run(_run_scenario(SCENARIOS[name], peers[0].service_address))
-            longest_ms = [peer.take_longest_ms() for peer in peers]
-            columns = "".join(f"{one:7.0f} ms" for one in longest_ms)
-            print(f"{name:20}{columns}   (ran for {time.monotonic() - start_s:.0f} s)", flush=True)
-            worst_ms = max(worst_ms, *longest_ms)
-    return int(worst_ms > BUDGET_MS)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

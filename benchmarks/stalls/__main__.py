@@ -1,0 +1,111 @@
+"""Runs the scenarios, and prints one line for each."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import sys
+import tempfile
+import time
+from pathlib import Path
+from statistics import median
+from subprocess import PIPE, Popen
+from typing import Final
+
+import grpc
+
+from benchmarks import stalls
+from benchmarks.stalls.scenarios import SCENARIOS, Caller
+from raftcore.core.config import CoreConfig
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.proto import z4_pb2 as pb
+
+MAX_WAIT_MS: Final = 300
+MAX_ITERATION_MS: Final = 2 * CoreConfig().heartbeat_interval_us / 1000
+
+
+class ProbedPeer(PeerProcess):
+    """A peer that records how long its loop iterations take."""
+
+    def __init__(self, plain: PeerProcess, *, is_profiled: bool) -> None:
+        super().__init__(plain.name, plain.ports, plain.directory, bootstrap=plain.bootstrap)
+        self.environment = plain.environment
+        self._options = ["--profile"] if is_profiled else []
+
+    def command(self) -> list[str]:
+        script = Path(__file__).with_name("probe.py")
+        return [sys.executable, str(script), str(self.directory / "iterations"), *self._options]
+
+    def take_longest(self) -> tuple[int, str]:
+        """Return the CPU milliseconds and the profile of the longest iteration since the last call."""
+        with (self.directory / "iterations").open("r+") as file:
+            lines = [line.strip().partition(" ") for line in file]
+            file.truncate(0)
+        return max(((int(ms), profile) for ms, _, profile in lines), default=(0, ""))
+
+
+def _take_waits_ms(victim: Popen[str]) -> list[float]:
+    assert victim.stdout is not None
+    print(file=victim.stdin, flush=True)
+    return list(map(float, victim.stdout.readline().split()))
+
+
+async def _run_scenario(name: str, address: str) -> tuple[int, str]:
+    """Run a scenario on the leader. Return the number of elections that it did not request, and any error."""
+    async with grpc.aio.insecure_channel(address) as control:
+        get_info = control.unary_unary("/z4.Admin/GetClusterInfo", None, pb.ClusterInfo.FromString)
+        before: pb.ClusterInfo = await get_info(b"")
+        caller, problem = Caller(before.leader_service_address or address), ""
+        try:
+            async with caller.channel:
+                await SCENARIOS[name](caller)
+        except grpc.aio.AioRpcError as error:
+            problem = f"failed: {error.details()}"
+        # Wait so that the measurement includes background work, such as audit logging and stream cleanup.
+        await asyncio.sleep(1.2)
+        after: pb.ClusterInfo = await get_info(b"")
+    return after.term - before.term - caller.leader_moves, problem
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=stalls.__doc__, epilog=f"Scenarios: {', '.join(SCENARIOS)}")
+    parser.add_argument("--peers", type=int, default=3, help="number of peers (default: 3)")
+    parser.add_argument("--profile", action="store_true", help="print a profile of each longest iteration")
+    parser.add_argument("scenarios", nargs="*", default=SCENARIOS, help="scenarios to run (default: all)")
+    options = parser.parse_args()
+    if unknown := [name for name in options.scenarios if name not in SCENARIOS]:
+        parser.error(f"unknown scenario {unknown[0]!r}. Pass --help to list the scenarios")
+    has_failed = False
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        LocalCluster(Path(directory), free_ports(options.peers), sql=False) as cluster,
+    ):
+        peers = [ProbedPeer(peer, is_profiled=options.profile) for peer in cluster.peers]
+        cluster.peers[:] = peers
+        cluster.form()
+        addresses = [peer.service_address for peer in peers]
+        command = [sys.executable, "-m", "benchmarks.stalls.victim", *addresses]
+        with Popen(command, stdin=PIPE, stdout=PIPE, text=True) as victim:
+            _take_waits_ms(victim)
+            for peer in peers:
+                peer.take_longest()
+            print(f"{'':22}longest wait   median wait   elections   longest iteration   duration")
+            for name in options.scenarios:
+                start_s = time.monotonic()
+                elections, problem = asyncio.run(_run_scenario(name, addresses[0]))
+                waits_ms = _take_waits_ms(victim)
+                iteration_ms, profile = max(peer.take_longest() for peer in peers)
+                print(
+                    f"{name:22}{max(waits_ms):9.0f} ms{median(waits_ms):11.0f} ms{elections:12}"
+                    f"{iteration_ms:17} ms{time.monotonic() - start_s:9.0f} s",
+                    problem,
+                    profile and f"\n    {profile}",
+                    flush=True,
+                )
+                has_failed |= bool(elections or problem)
+                has_failed |= max(waits_ms) > MAX_WAIT_MS or iteration_ms > MAX_ITERATION_MS
+    return int(has_failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,66 @@
+"""Runs a peer, and writes the CPU time of each slow event loop iteration to the file in its first argument.
+
+With ``--profile``, each line also names the functions that the iteration spent its time in.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import signal
+import sys
+import time
+from collections import Counter
+from collections.abc import Awaitable
+from pathlib import Path
+from traceback import walk_stack
+from types import FrameType
+from typing import Any, TextIO
+from unittest.mock import patch
+
+import uvloop
+
+from z4sql.cli.z4 import main
+
+
+class Probe:
+    """A sampling profiler that starts again in every iteration."""
+
+    def __init__(self) -> None:
+        self._spent_ms: Counter[str] = Counter()
+        self._sampled_ms = 0
+
+    def on_signal(self, _: int, frame: FrameType | None) -> None:
+        self._record(*(one.f_code.co_qualname for one, _ in walk_stack(frame)))
+
+    def on_collection(self, phase: str, _: object) -> None:
+        is_done = phase == "stop"
+        signal.setitimer(signal.ITIMER_PROF, 0.004 * is_done, 0.004)
+        if is_done:
+            self._record("garbage collection")
+
+    def _record(self, *names: str) -> None:
+        before_ms, self._sampled_ms = self._sampled_ms, time.thread_time_ns() // 1_000_000
+        self._spent_ms.update(dict.fromkeys(names, self._sampled_ms - before_ms))
+
+    async def watch(self, serving: Awaitable[Any], output: TextIO) -> Any:
+        outer = {frame.f_code.co_qualname for frame, _ in walk_stack(sys._getframe())}
+        server = asyncio.ensure_future(serving)
+        while not server.done():
+            self._sampled_ms = start_ms = time.thread_time_ns() // 1_000_000
+            await asyncio.sleep(0.001)
+            spent_ms, self._spent_ms = self._spent_ms, Counter()
+            if (elapsed_ms := time.thread_time_ns() // 1_000_000 - start_ms) > 5:
+                top = [f"{name} {ms}" for name, ms in spent_ms.most_common() if name not in outer]
+                print(elapsed_ms, ", ".join(top[:20]), file=output, flush=True)
+        return server.result()
+
+
+if __name__ == "__main__":
+    probe, run = Probe(), uvloop.run
+    if "--profile" in sys.argv:
+        signal.signal(signal.SIGPROF, probe.on_signal)
+        gc.callbacks.append(probe.on_collection)
+        gc.collect()
+    with Path(sys.argv[1]).open("a") as file, patch("uvloop.run", lambda peer: run(probe.watch(peer, file))):
+        sys.exit(main(["server"]))

@@ -3,6 +3,9 @@
 The loop must also run timers on time. Parsing input and running requests therefore get a bounded part of each
 loop iteration, regardless of the number of clients. Unauthenticated clients have a small separate budget.
 Clients that have recently used the least time run first.
+
+An authenticated client that overruns a budget pauses for one iteration per budget that it has used, and the
+others continue. Unauthenticated clients cannot be told apart, so they repay their overruns together.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Coroutine, Generator
 from contextvars import ContextVar
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
 from itertools import count
 from time import perf_counter, thread_time
 from typing import Any, Final, Generic, Protocol, TypeVar
@@ -117,6 +120,8 @@ class _Queue:
         """How long request handlers have run in this loop iteration, in seconds."""
         self.waiting: list[tuple[int, int, int, Reader]] = []
         """A heap of (priority, sequence number, rank, reader) entries."""
+        self.paused: dict[Share, list[tuple[int, int, int, Reader]]] = {}
+        """The clients that are repaying an overrun, with their entries of `waiting`."""
 
 
 class ReadScheduler:
@@ -132,6 +137,8 @@ class ReadScheduler:
 
         Each handler maps to the sequence number of its current queue entry.
         """
+        self._resumptions: dict[int, list[tuple[_Queue, Share]]] = {}
+        """The paused clients, by the iteration in which they continue."""
         self._charged_s = 0.0
         self._is_scheduled = False
         self.cancellations = Pacer(_CANCELLATIONS_PER_ITERATION)
@@ -153,7 +160,7 @@ class ReadScheduler:
         `Reader.on_input_drained` is called when it finishes.
         """
         queue = self._select_queue(reader)
-        while queue.left_s > 0 and not queue.waiting:
+        while queue.left_s > 0 and not queue.waiting and reader.share not in queue.paused:
             if not self._read_part(reader, queue):
                 return True
         self.wait(reader)
@@ -181,6 +188,8 @@ class ReadScheduler:
         estimated.
         """
         queue = self._select_queue(step)
+        if step.share in queue.paused:
+            return False
         return queue.stepped_s < queue.budget_s if is_granted else queue.left_s > 0 and not queue.waiting
 
     def wait(self, reader: Reader) -> None:
@@ -214,7 +223,16 @@ class ReadScheduler:
         queue.stepped_s += step_s
         queue.left_s = min(queue.left_s - more_s, queue.budget_s)
         step.share.used_s += more_s
+        if step_s > queue.budget_s:
+            self._pause(queue, step.share, step_s)
         if queue.left_s < queue.renewal_s or queue.stepped_s > queue.budget_s - queue.renewal_s:
+            self._schedule_iteration()
+
+    def _pause(self, queue: _Queue, share: Share, used_s: float) -> None:
+        if share.is_authenticated and share not in queue.paused:
+            queue.paused[share] = []
+            iteration = self._iteration + int(used_s / queue.budget_s)
+            self._resumptions.setdefault(iteration, []).append((queue, share))
             self._schedule_iteration()
 
     def _read_part(self, reader: Reader, queue: _Queue) -> bool:
@@ -222,7 +240,9 @@ class ReadScheduler:
         # Use the thread's CPU time, so that the client is not charged for other processes.
         started_s = thread_time()
         more = reader.read_part()
-        used_s = thread_time() - started_s + self._charged_s
+        if (used_s := thread_time() - started_s) > queue.budget_s:
+            self._pause(queue, reader.share, used_s)
+        used_s += self._charged_s
         queue.left_s -= used_s
         reader.share.used_s += used_s
         self._charged_s = outer_s
@@ -245,14 +265,19 @@ class ReadScheduler:
     def _start_iteration(self) -> None:
         """Renew the time budgets for a new loop iteration, and run queued work until they are used up.
 
-        Time that earlier iterations have overspent is deducted from the new budgets. The handler that has
-        waited longest runs second, regardless of its priority. Otherwise a client with a long-lived stream,
-        which has accumulated usage, would always run after clients that open a new connection for every
-        request.
+        The handler that has waited longest runs second, regardless of its priority. Otherwise a client with a
+        long-lived stream, which has accumulated usage, would always run after clients that open a new
+        connection for every request.
         """
         self._is_scheduled = False
         self._iteration += 1
         is_oldest_granted = False
+        for queue, share in self._resumptions.pop(self._iteration, ()):
+            queue.waiting += queue.paused.pop(share)
+            heapify(queue.waiting)
+        if self._resumptions:
+            self._schedule_iteration()
+        self._authenticated.left_s = self._requests.left_s = _AUTHENTICATED_BUDGET_S
         for queue in (self._arrivals, self._unauthenticated, self._authenticated, self._requests):
             queue.stepped_s = 0.0
             if queue.left_s == queue.budget_s and not queue.waiting:
@@ -261,7 +286,10 @@ class ReadScheduler:
             if queue.waiting:
                 self._schedule_iteration()
             while queue.waiting and queue.left_s > 0:
-                _, number, rank, reader = heappop(queue.waiting)
+                _, number, rank, reader = entry = heappop(queue.waiting)
+                if reader.share in queue.paused:
+                    queue.paused[reader.share].append(entry)
+                    continue
                 if self._steps.get(reader, number) != number:  # type: ignore[call-overload]
                     continue  # Stale entry: the step has run and was queued again.
                 if reader.share.rank() > rank:
@@ -274,7 +302,7 @@ class ReadScheduler:
                 if queue is self._requests and not is_oldest_granted:
                     is_oldest_granted = True
                     oldest = next((step for step in self._steps if step.is_waiting), None)
-                    if oldest is not None:
+                    if oldest is not None and oldest.share not in queue.paused:
                         self._read_part(oldest, queue)
 
 

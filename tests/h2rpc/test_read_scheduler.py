@@ -164,6 +164,28 @@ async def test_slow_read_is_followed_by_iterations_without_reads(clock: Clock) -
     assert starved_iterations > 400
 
 
+@pytest.mark.parametrize("is_handler", [False, True])
+async def test_overrun_delays_only_the_client_that_caused_it(clock: Clock, is_handler: bool) -> None:
+    shared, heavy = ReadScheduler(), Share(is_authenticated=True)
+
+    async def block() -> None:
+        clock.now_s += 1
+
+    if is_handler:
+        await Metered(shared, heavy, block())
+    else:
+        shared.read(Caller(clock, 1, is_authenticated=True, part_s=1, share=heavy))
+    own, other = (Caller(clock, 1, is_authenticated=True, share=share) for share in (heavy, None))
+    other.share.used_s = 10
+    for caller in (own, other):
+        caller.runs_application = is_handler
+        shared.read(caller)
+    for iterations, expected in ((1, (1, 0)), (100, (1, 0)), (100, (0, 0))):
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        assert (own.parts, other.parts) == expected
+
+
 async def test_heavy_client_waits_behind_new_clients_but_does_not_starve(clock: Clock) -> None:
     shared = ReadScheduler()
     busy = Caller(clock, 1, is_authenticated=True)

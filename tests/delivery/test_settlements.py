@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from raftcore.core.errors import Busy, NotAccepted, NotLeader, RaftError, TransferInProgress
 from tests.delivery.world import RecordingObserver
 from z4sql.delivery.batching import BatchGate
-from z4sql.delivery.leases import SettlementBatcher
+from z4sql.delivery.settlements import SettlementBatcher
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
 from z4sql.tasks.lifecycle import SettleKind, Settlement, SettleOutcome
@@ -45,12 +47,13 @@ def test_rejected_settlement_command_is_retried(rejection: NotAccepted, at_once:
             assert outcome is SettleOutcome.DONE
             responded.append(item.token)
 
-        batcher = SettlementBatcher(
-            propose,
-            LifecycleCommands(CommandBuilder(lambda: 1, lambda: 0, lambda: NEWEST)),
-            RecordingObserver(),
-            BatchGate(),
+        context: Any = SimpleNamespace(
+            propose=propose,
+            commands=LifecycleCommands(CommandBuilder(lambda: 1, lambda: 0, lambda: NEWEST)),
+            observer=RecordingObserver(),
+            gate=BatchGate(),
         )
+        batcher = SettlementBatcher(context)
         for token in range(1, 4):
             batcher.add(Settlement(b"\x01n" + bytes(16), token, SettleKind.ACK), done)
         async with asyncio.timeout(20):

@@ -145,7 +145,7 @@ async def test_new_stream_makes_progress_despite_many_flooding_streams(
 class Batches:
     """A fake creator that responds immediately, with responses as large as the requests."""
 
-    def create_batch(self, data: bytes, done: Any, _forward_s: float) -> None:
+    def create_batch(self, data: bytes, done: Any, _forward_s: float, _client: str) -> None:
         asyncio.get_running_loop().call_soon(done, BatchResponse(data, {}))
 
 

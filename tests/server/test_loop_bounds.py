@@ -13,6 +13,7 @@ from contextlib import aclosing, contextmanager
 from functools import partial
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -24,22 +25,28 @@ from raftcore.host.runner import ReplicaRunner
 from raftcore.kv import watches
 from raftcore.kv._pb import kv_pb2 as kv
 from tests.delivery.test_fairness import SteadyConsumer
-from tests.delivery.world import World, run
+from tests.delivery.test_scaling import Client
+from tests.delivery.world import Listener, World, run
 from tests.raftcore.kv.test_shard import command, serving
 from tests.raftcore.replica.driver import Calls, Cluster
+from tests.services.contexts import build_context
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.delivery import due_queue, leases
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.methods import LocalCall
 from z4sql.services import settler
+from z4sql.services.bulk_turns import BulkTurns
+from z4sql.services.change_tasks import TaskChanges
 from z4sql.services.consume import StreamEnd
 from z4sql.services.leasing import apply_settlements
 from z4sql.services.watch_responses import MAX_CONCURRENT_WRITES, WatchResponses
+from z4sql.tasks import reader
+from z4sql.tasks._pb.command_pb2 import Step
 from z4sql.tasks.commands import LifecycleCommands
-from z4sql.tasks.costs import estimate_cost_us
+from z4sql.tasks.costs import BULK_STEP_ITEMS, estimate_cost_us
 from z4sql.tasks.keys import EXPIRY, LANE, SEQUENCE_BITS
-from z4sql.tasks.lifecycle import RangeChange, RangeKind
+from z4sql.tasks.lifecycle import RangeChange, RangeKind, SettleKind, range_outcome
 from z4sql.tasks.model import MAX_DELIVER_AT_US, NewTask, task_key_range
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.reader import PAGE_BYTES, TaskReader
@@ -194,6 +201,83 @@ def test_page_of_tasks_is_bounded_by_metadata(tmp_path: Path) -> None:
     machine.close()
 
 
+@pytest.mark.parametrize("element", ["none", "metadata", "steps", "failures"])
+def test_pages_and_deliveries_count_small_elements(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, element: str
+) -> None:
+    """The bytes of all ten tasks would fit. Deliveries and bulk changes do not decode failures."""
+
+    async def play() -> None:
+        world, metadata = World(tmp_path, 1), dict.fromkeys(map(str, range(30 * (element == "metadata"))), "")
+        await world.create([NewTask("a", metadata)] * 10)
+        client, kind = (
+            Client(world, ["a"], 10),
+            SettleKind.NACK if element == "failures" else SettleKind.SNOOZE,
+        )
+        for token in await client.receive(10):
+            for name in "abcd" if element == "steps" else "":
+                client.consumer.settle(
+                    leases.SettleRequest(token, SettleKind.EXTEND, step=Step(name=name)), bool
+                )
+            client.consumer.settle(leases.SettleRequest(token, kind, 0), bool)
+        consumer = world.dispatcher.register(["a"], "", Listener(), credit=10)
+        await asyncio.sleep(1)
+        delivered = consumer.take(10, reader.PAGE_BYTES)
+        consumer.acknowledge(list(consumer.held), lambda *_: None)
+        await asyncio.sleep(1)
+        await world.create([NewTask("later")])
+        changed = world.reader.count_fitting(*task_key_range("a", 0, MAX_DELIVER_AT_US), 10)
+        listed = world.reader.page("a", 0, MAX_DELIVER_AT_US, limit=10).tasks
+        finished, _ = world.reader.finishes("a", b"", 10)
+        assert {len(listed), len(finished)} <= ({10} if element == "none" else {3, 4})
+        assert {len(delivered), changed} <= ({10} if element in ("none", "failures") else {3, 4})
+
+    monkeypatch.setattr(reader, "PAGE_BYTES", 12_000)
+    run(play())
+
+
+def test_concurrent_bulk_changes_put_one_small_step_into_the_log(tmp_path: Path) -> None:
+    async def play() -> None:
+        world, names, size = World(tmp_path, 1), ["a", "b", "c"], BULK_STEP_ITEMS + 1
+
+        async def execute(build: Callable[[], bytes], *_: object) -> object:
+            assert not world.waiting
+            result = await world.execute_command(build())
+            assert range_outcome(result).examined <= BULK_STEP_ITEMS
+            return result
+
+        forwarding, call = SimpleNamespace(execute_change=execute), LocalCall((), None, "client")
+        metrics = SimpleNamespace(record_removed=world.observed.record_removed)
+        service = TaskChanges(
+            build_context(reader=world.reader, builder=world.builder, forwarding=forwarding, metrics=metrics)
+        )
+        await world.create(list(map(NewTask, names)) * size)
+        for change in ("cancel", "redrive", "purge"):
+            calls = [
+                service.change_tasks(pb.ChangeTasksRequest(namespace=name, change=change), call)
+                for name in names
+            ]
+            assert [response.changed for response in await asyncio.gather(*calls)] == [size] * 3
+
+    run(play())
+
+
+async def test_bulk_turns_alternate_between_applications_and_survive_cancellation() -> None:
+    turns, order = BulkTurns(), []
+
+    async def step(namespace: str) -> None:
+        async with turns.take(namespace):
+            order.append(namespace)
+
+    async with turns.take("first"):
+        steps = [asyncio.create_task(step(name)) for name in ("x", "y", "a.1", "a.1", "a.2", "b")]
+        await asyncio.sleep(0)
+        steps[0].cancel()
+    steps[1].cancel()  # This step has just been granted its turn.
+    await asyncio.wait(steps)
+    assert order == ["a.1", "b", "a.2", "a.1"]
+
+
 # Delivery
 
 
@@ -248,24 +332,6 @@ def test_pattern_consumer_gets_tasks_of_a_recreated_namespace(tmp_path: Path) ->
         await world.create([NewTask("a")])
         assert await asyncio.wait_for(consumer.wait_for_tasks(1), 60) == ["a"]
 
-    run(play())
-
-
-def test_leases_of_a_departed_consumer_are_returned_in_steps(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def play() -> None:
-        world = World(tmp_path / "state", 1)
-        await world.create([NewTask("a")] * 100)
-        SteadyConsumer(world, ["a"], 100)
-        await asyncio.sleep(1)
-        with count_calls(leases.SettlementBatcher, "add") as counter:
-            world.dispatcher.consumers[0].leave()
-            await world.dispatcher.drain()
-        counter.check(100, 10)
-        assert world.reader.counts("a")[State.SCHEDULED] == 100
-
-    monkeypatch.setattr(leases, "RELEASES_PER_ITERATION", 10)
     run(play())
 
 

@@ -6,6 +6,7 @@ from dataclasses import fields
 from types import SimpleNamespace
 from typing import Any
 
+from z4sql.services.bulk_turns import BulkTurns
 from z4sql.services.context import ServiceContext
 
 
@@ -17,6 +18,7 @@ def build_context(*, reader: Any = None, now_us: int = 0, **components: Any) -> 
     """
     defaults: dict[str, Any] = dict.fromkeys(field.name for field in fields(ServiceContext)) | {
         "state": SimpleNamespace(reader=lambda: reader, store=lambda: None, offset_us=lambda: 0),
+        "bulk_turns": BulkTurns(),
         "clock": SimpleNamespace(now_us=lambda: now_us),
         "reports": SimpleNamespace(check_disk_space=lambda *_: None),
     }

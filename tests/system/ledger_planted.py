@@ -16,9 +16,10 @@ from typing import Any
 from z4sql.delivery.attempts import AttemptMonitor
 from z4sql.delivery.consumer import Consumer, Delivery
 from z4sql.delivery.due_queue import DueQueue, DueQueues
-from z4sql.delivery.leases import LeaseTable, SettleCallback, SettlementBatcher, TaskLease
+from z4sql.delivery.leases import LeaseTable, TaskLease
 from z4sql.delivery.retention import Retention
 from z4sql.delivery.scheduler import Scheduler, _DueSchedule
+from z4sql.delivery.settlements import SettleCallback, SettlementBatcher
 from z4sql.sql.__main__ import main as sql_main
 from z4sql.sql.supervisor import SqlSupervisor
 from z4sql.tasks import lanes, lifecycle
@@ -58,11 +59,11 @@ def request_ids_are_not_stored() -> None:
 def _confirm_without_applying(kind: SettleKind) -> None:
     original = SettlementBatcher.add
 
-    def add(self: SettlementBatcher, item: Settlement, done: SettleCallback) -> None:
+    def add(self: SettlementBatcher, item: Settlement, done: SettleCallback, weight_bytes: int = 0) -> None:
         if item.kind is kind:
             done(item, SettleOutcome.DONE)
         else:
-            original(self, item, done)
+            original(self, item, done, weight_bytes)
 
     SettlementBatcher.add = add  # type: ignore[method-assign]
 

@@ -6,7 +6,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Iterable
 from heapq import heappop, heappush
-from itertools import count
+from itertools import chain, count, islice
 from typing import Final
 
 from z4sql.delivery.context import DeliveryContext
@@ -14,7 +14,7 @@ from z4sql.delivery.leases import LeaseTable, TaskLease, choose_timeout_ms
 from z4sql.tasks.keys import SUFFIX_BYTES
 
 _PAUSE_S: Final = 0.125
-_LEASES_PER_STEP: Final = 1_000
+_LEASES_PER_STEP: Final = 250
 _GRACE_US: Final = 250_000
 """How long the leader waits after a task's timeout before it fails the task, in microseconds.
 
@@ -57,7 +57,7 @@ class AttemptMonitor:
             return
         started_before_us = self._context.builder.stamp_us() - timeout_ms * 1000
         for moved in count(1):
-            if (lease := self._find_oldest(ns_prefix)) is None or lease.started_us > started_before_us:
+            if (lease := await self._find_oldest(ns_prefix)) is None or lease.started_us > started_before_us:
                 return
             heappop(self._starts[ns_prefix])
             lease.timeout_ms = choose_timeout_ms(lease.timeout_ms, timeout_ms)
@@ -65,17 +65,18 @@ class AttemptMonitor:
             if moved % _LEASES_PER_STEP == 0:
                 await asyncio.sleep(0)
 
-    def find_longest_s(self, ns_prefix: bytes) -> float:
+    async def find_longest_s(self, ns_prefix: bytes) -> float:
         """Return how long a namespace's oldest attempt has been running, in seconds, or 0 if none is."""
-        lease = self._find_oldest(ns_prefix)
+        lease = await self._find_oldest(ns_prefix)
         return 0.0 if lease is None else max(self._context.builder.stamp_us() - lease.started_us, 0) / 1e6
 
-    def _find_oldest(self, ns_prefix: bytes) -> TaskLease | None:
-        starts = self._starts.get(ns_prefix)
-        while starts:
+    async def _find_oldest(self, ns_prefix: bytes) -> TaskLease | None:
+        while starts := self._starts.get(ns_prefix):
             if (lease := self._leases.find_running(starts[0][1])) is not None:
                 return lease
             heappop(starts)
+            if len(starts) % _LEASES_PER_STEP == 0:
+                await asyncio.sleep(0)
         return None
 
     async def _run(self) -> None:
@@ -86,7 +87,7 @@ class AttemptMonitor:
                 await asyncio.sleep(_PAUSE_S)
                 if self._added > 2 * len(self._leases) + _LEASES_PER_STEP:
                     # Most of the entries belong to attempts that have ended, so rebuild the heaps.
-                    started += self._clear()
+                    started += await self._clear()
                 for at in range(0, len(started), _LEASES_PER_STEP):
                     self._add(started[at : at + _LEASES_PER_STEP])
                     await asyncio.sleep(0)
@@ -112,10 +113,13 @@ class AttemptMonitor:
                 self._leases.time_out(lease, lease.timeout_ms)
         return examined
 
-    def _clear(self) -> list[int]:
+    async def _clear(self) -> list[int]:
         """Empty the heaps, and return the tokens that they held."""
-        tokens = {token: None for heap in (self._deadlines, *self._starts.values()) for _, token in heap}
+        entries, tokens = chain(self._deadlines, *self._starts.values()), dict[int, None]()
         self._deadlines, self._starts, self._added = [], defaultdict(list), 0
+        while batch := {token: None for _, token in islice(entries, _LEASES_PER_STEP)}:
+            tokens |= batch
+            await asyncio.sleep(0)
         return list(tokens)
 
 

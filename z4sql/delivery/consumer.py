@@ -11,10 +11,11 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from enum import IntEnum
 from heapq import heappop, heappush
-from itertools import chain
+from itertools import chain, islice
 from typing import Final, NamedTuple, Protocol
 
 from z4sql.delivery.context import DeliveryContext, decode_namespace
+from z4sql.delivery.jobs import CHANGE, VISIT, Job
 from z4sql.delivery.leases import (
     LeaseTable,
     SettleRequest,
@@ -28,6 +29,7 @@ from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
 from z4sql.tasks.namespaces import ANY
 from z4sql.tasks.record import FLAG_EXTRAS, Interruptions, State, decode_task_id, inline_payload, read_header
+from z4sql.tasks.weights import weigh_record
 
 MIN_LEASE_MS: Final = 100
 MAX_LEASE_MS: Final = 7 * 86_400_000
@@ -51,7 +53,7 @@ A value of 10 means that a 30-second lease is checked every 3 seconds. The check
 lease, because a responsive consumer renews its lease before then.
 """
 _MIN_RENEWAL_DELAY_S: Final = 0.02
-_RENEWALS_PER_STEP: Final = 1_000
+_MAX_STALE_RENEWALS: Final = 1_000
 _LONG_LEASES: Final = 10
 _LONG_US: Final = 900_000_000
 """The run time after which a task is reported as unusually slow, in microseconds.
@@ -176,15 +178,15 @@ class ConsumerOwner(Protocol):
     def find_process(self, process_id: bytes) -> WorkerProcess:
         """Return the client process with this ID, which all of its consumers share."""
 
-    def on_left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
-        """Notify the dispatcher that a consumer's stream or polling call has ended.
+    def on_left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> Job:
+        """Return the job that unregisters a consumer whose stream or polling call has ended.
 
         ``leases`` are the leases that the client still holds. It can resume them with its next stream or
         call.
-
-        If the client polls, the dispatcher is also notified, with no leases, when the last of those leases
-        ends.
         """
+
+    def on_last_lease_ended(self, consumer: Consumer) -> None:
+        """Called when a consumer whose polling call has returned holds no more leases."""
 
 
 class Consumer:
@@ -218,6 +220,7 @@ class Consumer:
         listener: ConsumerListener,
     ) -> None:
         self.namespaces = Subscription(namespaces)
+        self._first_name = namespaces[0]
         self.name = name
         self.lease_ms = lease_ms
         self.claim = claim
@@ -230,6 +233,10 @@ class Consumer:
         """The number of lease commands for this consumer that are in flight."""
         self.draining = False
         self.closed = False
+        self.is_resumed = False
+        """True once the consumer has received the leases of its session."""
+        self.departure: Job = iter(())
+        """The job that `leave` has started. A newer stream of the session finishes it before resuming."""
         self.is_stalled = False
         """True if the consumer appears unresponsive, for example because it let a lease expire.
 
@@ -257,6 +264,8 @@ class Consumer:
         """The leases of suspects that wait because the process is running another suspect, by token."""
         self._renewals: list[tuple[int, int]] = []
         """A min-heap of the time at which to check a started lease for automatic renewal, and its token."""
+        self._unwatched: list[TaskLease] = []
+        """The leases that must be added to ``_renewals`` again if they have started."""
         self._unstarted: OrderedDict[int, TaskLease] = OrderedDict()
         """The leases that were sent but not reported as started, oldest first."""
         self._revoked: dict[int, None] = {}
@@ -267,6 +276,14 @@ class Consumer:
         """The event loop time and reason of the last snooze of an incompatible task, by namespace."""
         self._has_unary_leases = False
         """True if this consumer still holds leases although the unary RPC that obtained them has returned."""
+
+    def run_job(self, job: Job) -> None:
+        """Run a job after the earlier jobs of this consumer, and of all others with its session ID."""
+        self._context.jobs.run(job, self._first_name, self.claim.session or self)
+
+    def on_resumed(self) -> None:
+        self.is_resumed = True
+        self._listener.on_ready()
 
     def add_credit(self, count: int) -> None:
         """Record that the client has requested ``count`` more tasks.
@@ -353,18 +370,21 @@ class Consumer:
                 self.has_new_revocation |= not is_repeated
                 self._listener.on_ready()
 
-    def take_revocations(self) -> dict[int, str]:
-        """Remove and return the queued revocation notices, as a mapping from lease token to reason."""
-        revoked = self._context.state.revoked().leases
-        reasons = {token: revoked[token].reason for token in self._revoked if token in revoked}
+    def take_revocations(self, max_count: int = MAX_CREDIT) -> dict[int, str]:
+        """Remove up to ``max_count`` queued revocation notices, and return their reasons by lease token."""
+        revoked, reasons = self._context.state.revoked().leases, {}
+        for token in list(islice(self._revoked, max_count)):
+            del self._revoked[token]
+            if token in revoked:
+                reasons[token] = revoked[token].reason
         self._leases.reported_revocations.update(reasons)
-        self._revoked, self.has_new_revocation = {}, False
+        self.has_new_revocation = bool(self._revoked)
         return reasons
 
     @property
     def has_ready(self) -> bool:
         """True if leased tasks are waiting for `take`."""
-        return bool(self._ready)
+        return bool(self._ready) and not self._context.ended
 
     def take(self, max_count: int, max_bytes: int) -> list[Delivery]:
         """Remove the next tasks from this consumer's send queue, and return them for sending to the client.
@@ -374,12 +394,14 @@ class Consumer:
 
         Args:
             max_count: The maximum number of tasks to return.
-            max_bytes: A soft limit on the total size of records and payloads. The last task may exceed it.
+            max_bytes: A soft limit on the total weight (`z4sql.tasks.weights`). The last task may exceed it.
 
         Returns:
             The deliveries. If many tasks had to be skipped, the list may be empty although `has_ready` is
             still True.
         """
+        if self._context.ended:
+            return []
         ready = self._ready
         taken: list[Delivery] = []
         size = 0
@@ -396,7 +418,7 @@ class Consumer:
                     returned += 1
                 elif lease.sent:
                     taken.append(delivery)
-                    size += len(delivery.record) + len(delivery.payload)
+                    size += lease.weight_bytes + len(delivery.payload)
             ready.extendleft(reversed(active[len(read) :]))
         self._process.add([delivery.token for delivery in taken])
         if returned:
@@ -431,7 +453,7 @@ class Consumer:
                 continue
             if not lease.sent:
                 continue
-            size += len(delivery.record) + len(delivery.payload)
+            size += lease.weight_bytes + len(delivery.payload)
             lateness_s.append((now_us - lease.due_us) / 1e6)
             redeliveries += lease.attempts > 1
         self._leases.watch(leases[: len(found)])
@@ -465,7 +487,8 @@ class Consumer:
                 self._extend(lease)
                 self._process.isolate(lease)
         lease.sent, lease.attempts, lease.task_id = True, header.attempts, decode_task_id(task_key, record)
-        lease.sent_s, lease.started_us = self._loop.time(), now_us
+        lease.sent_s, lease.started_us, lease.process = self._loop.time(), now_us, self._process
+        lease.weight_bytes = weigh_record(record, with_failures=False)
         if self.claim.report_start:
             lease.started, self._unstarted[lease.token] = False, lease
             self._schedule_renewal(now_us + int(_UNREAD_S * 1e6))
@@ -476,7 +499,10 @@ class Consumer:
 
     def requeue(self, token: int) -> bool:
         """Move a withheld lease back to the send queue, and return False if the lease has ended."""
-        self._ready.append(self._withheld.pop(token))
+        lease = self._withheld.pop(token)
+        if self.closed:
+            return False
+        self._ready.append(lease)
         self._listener.on_ready()
         return token in self.held
 
@@ -525,10 +551,10 @@ class Consumer:
 
     def _watch_renewal(self, lease: TaskLease) -> None:
         """Check a started lease for automatic renewal when half of its duration has passed."""
-        if len(self._renewals) > 2 * len(self.held) + _RENEWALS_PER_STEP:
-            # Drop the entries of leases that have ended or were reported more than once.
-            latest = {token: at_us for at_us, token in self._renewals if token in self.held}
-            self._renewals = sorted((at_us, token) for token, at_us in latest.items())
+        if len(self._renewals) > 2 * len(self.held) + _MAX_STALE_RENEWALS:
+            # Most entries belong to leases that have ended or were reported more than once.
+            self._renewals, self._unwatched = [], list(self.held.values())
+            self._schedule_renewal(0)
         half_us = lease.until_us - lease.length_us // 2
         heappush(self._renewals, (half_us, lease.token))
         self._schedule_renewal(half_us)
@@ -546,41 +572,49 @@ class Consumer:
         The timer fires at ``at_us``, in monotonic cluster time. If it is already set to fire earlier, it is
         left unchanged.
         """
+        if self.closed:
+            return
         if self._renewal_timer is not None:
             if self._renewal_at_us <= at_us:
                 return
             self._renewal_timer.cancel()
         wait_s = max((at_us - self._context.builder.stamp_us()) / 1e6, _MIN_RENEWAL_DELAY_S)
         self._renewal_at_us = at_us
-        self._renewal_timer = self._loop.call_later(wait_s, self._renew_leases)
+        self._renewal_timer = self._loop.call_later(
+            wait_s, self._context.jobs.run, self._renew_leases(), self._first_name
+        )
 
-    def _renew_leases(self) -> None:
+    def _renew_leases(self) -> Job:
         """Renew leases on behalf of a consumer that is connected but too busy to renew them itself.
 
         A lease is renewed if its task has started, half of its duration has passed, and the consumer has sent
         no recent message. This method also marks the consumer as stalled if the consumer has not responded to
         tasks that were sent to it.
         """
-        self._renewal_timer = None
-        now_s = self._loop.time()
-        idle_s = now_s - self._last_contact_s
-        now_us = self._context.builder.stamp_us()
-        for _ in range(_RENEWALS_PER_STEP):
-            if not self._renewals or self._renewals[0][0] > now_us:
-                break
+        self._renewal_at_us = 0  # No timer is set while this job runs.
+        due_us = self._context.builder.stamp_us()
+        while self._unwatched:
+            if (unwatched := self._unwatched.pop()).started:
+                heappush(self._renewals, (unwatched.until_us - unwatched.length_us // 2, unwatched.token))
+            yield VISIT
+        while self._renewals and self._renewals[0][0] <= due_us and not self.closed:
             lease = self.held.get(heappop(self._renewals)[1])
             if lease is not None and not lease.settling:
-                heappush(self._renewals, (self._renew(lease, now_us, idle_s), lease.token))
-        if self._renewals:
-            self._schedule_renewal(self._renewals[0][0])
-        while self._unstarted and not self.is_stalled:
-            lease = next(iter(self._unstarted.values()))
-            if lease.started is False:
-                unread_s = min(now_s - lease.sent_s, idle_s)
-                self.is_stalled = unread_s >= _UNREAD_S
-                self._schedule_renewal(now_us + int((_UNREAD_S - unread_s) * 1e6))
-                break
+                now_us, idle_s = self._context.builder.stamp_us(), self._loop.time() - self._last_contact_s
+                heappush(self._renewals, (max(self._renew(lease, now_us, idle_s), due_us + 1), lease.token))
+            yield CHANGE
+        while self._unstarted and next(iter(self._unstarted.values())).started is not False:
             self._unstarted.popitem(last=False)
+            yield VISIT
+        self._renewal_timer = None
+        if self._renewals or self._unwatched:
+            self._schedule_renewal(0 if self._unwatched else self._renewals[0][0])
+        if self._unstarted and not self.is_stalled:
+            unread_s = self._loop.time() - max(
+                next(iter(self._unstarted.values())).sent_s, self._last_contact_s
+            )
+            self.is_stalled = unread_s >= _UNREAD_S
+            self._schedule_renewal(self._context.builder.stamp_us() + int((_UNREAD_S - unread_s) * 1e6))
 
     def _renew(self, lease: TaskLease, now_us: int, idle_s: float) -> int:
         """Renew a started lease if that is necessary, and return the time at which to check it again."""
@@ -608,7 +642,7 @@ class Consumer:
             self._revoked.pop(lease.token, None)  # The streams of the Go API never take their revocations.
         if self._has_unary_leases and not self.held:
             self._has_unary_leases = False
-            self._owner.on_left(self, ())
+            self._owner.on_last_lease_ended(self)
 
     def missed(self, lease: TaskLease) -> None:
         """Handle a lease that ended without an ack or a nack.
@@ -622,7 +656,7 @@ class Consumer:
     def adopt(self, lease: TaskLease) -> None:
         """Make this consumer the holder of ``lease``, which its client obtained before it reconnected."""
         lease.consumer, lease.sent_s = self, self._loop.time()
-        lease.had_companion, lease.was_prefetched, lease.process = False, False, None
+        lease.had_companion, lease.was_prefetched, lease.process = False, False, self._process
         self._process.add([lease.token])
         if lease.is_suspect:
             self._process.isolate(lease)
@@ -647,43 +681,50 @@ class Consumer:
         """
         if not self.closed:
             self._stop()
-            retained = []
-            # If no task is known to be running, the report of the one that caused a crash may have been lost.
-            is_busy = any(lease.started and not lease.settling for lease in self.held.values())
-            for lease in self.held.values():
-                lease.was_prefetched = is_busy and lease.started is False and not self.claim.is_unary
-                if lease.settling or not self.claim.is_unary:
-                    self._process.remove(lease.token, is_lost=not (lease.settling or lease.was_prefetched))
-            for lease in list(self.held.values()):
-                if self.claim.is_unary:
-                    lease.process = self._process
-                else:
-                    lease.had_companion = self._process.has_companion(lease)
-                if lease.sent and (self.claim.is_unary or (broken and self.claim.session)):
-                    retained.append(lease)
-                elif not lease.settling:
-                    if lease.started is False and not broken:
-                        # The task was never started, so the attempt does not count.
-                        lease.sent = False
-                    # If the lease is still marked as sent, the release is treated as a worker crash.
-                    self._leases.release(lease)
-            self.held.clear()
-            for lease in retained:
-                if self.claim.is_unary:
-                    self.held[lease.token] = lease
-                else:
-                    lease.consumer = None
-            self._owner.on_left(self, retained)
-            self._has_unary_leases = bool(self.held)
+            self.departure = self._depart(broken=broken)
+            self.run_job(self.departure)
+
+    def _depart(self, *, broken: bool) -> Job:
+        is_unary, is_busy, retained = self.claim.is_unary, False, []
+        while self._withheld:
+            self._process.cancel(self._withheld.popitem()[0])
+            yield VISIT
+        leases = list(self.held.values())
+        # If no task is known to be running, the report of the one that caused a crash may have been lost.
+        for lease in () if is_unary else leases:
+            is_busy |= bool(lease.started) and not lease.settling
+            yield VISIT
+        for lease in leases:
+            lease.was_prefetched = is_busy and lease.started is False
+            if lease.settling or lease.was_prefetched:
+                self._process.remove(lease.token)
+            yield VISIT
+        for lease in () if is_unary else leases:
+            lease.had_companion, lease.process = self._process.has_companion(lease), None
+            yield VISIT
+        for lease in leases:
+            yield VISIT if is_unary and lease.sent else CHANGE
+            if lease.consumer is not self:
+                continue  # The lease has ended in the meantime.
+            if not (is_unary and lease.sent):
+                self.remove_lease(lease)
+            if lease.sent and (is_unary or (broken and self.claim.session)):
+                retained.append(lease)
+            elif not lease.settling:
+                if lease.started is False and not broken:
+                    # The task was never started, so the attempt does not count.
+                    lease.sent = False
+                # If the lease is still marked as sent, the release is treated as a worker crash.
+                self._leases.release(lease)
+        yield from self._owner.on_left(self, retained)
+        self._has_unary_leases = bool(self.held)
 
     def _stop(self) -> None:
         self.closed = True
         self._set_credit(0)
         if self._renewal_timer is not None:
             self._renewal_timer.cancel()
-        for token in self._withheld:
-            self._process.cancel(token)
-        for collection in (self._ready, self._withheld, self._renewals, self._unstarted):
+        for collection in (self._ready, self._renewals, self._unwatched, self._unstarted):
             collection.clear()
 
     def on_taken_over(self) -> None:

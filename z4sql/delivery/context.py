@@ -7,6 +7,7 @@ from typing import Protocol
 
 from raftcore import RaftError, Store
 from z4sql.delivery.batching import BatchGate
+from z4sql.delivery.jobs import Jobs
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
 from z4sql.tasks.due import DueReader
@@ -137,6 +138,7 @@ class DeliveryContext:
         self.due = DueReader(store)
         self.reader = TaskReader(store)
         self.gate = BatchGate()
+        self.jobs = Jobs(on_failure)
         self.draining = False
         self.ended = False
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
@@ -34,12 +34,13 @@ from z4sql.delivery.context import (
 )
 from z4sql.delivery.due_counter import DueCounter
 from z4sql.delivery.due_queue import DueQueues
+from z4sql.delivery.jobs import VISIT, Job
 from z4sql.delivery.leases import LeaseTable, TaskLease
 from z4sql.delivery.new_tasks import NewTaskLeases
 from z4sql.delivery.processes import WorkerProcess
 from z4sql.delivery.retention import Retention
 from z4sql.delivery.scheduler import Scheduler
-from z4sql.delivery.sessions import Sessions
+from z4sql.delivery.sessions import Sessions, SessionTakenOver
 from z4sql.delivery.takeover import Takeover
 from z4sql.tasks.commands import CommandBuilder
 
@@ -47,6 +48,11 @@ _RESTART_S: Final = 1.0
 _CLOSE_S: Final = 2.0
 _MAX_CLAIMS_PER_LEASE: Final = 16
 """How many connected consumers can wait for the revocation of one lease that is not assigned to them."""
+_MAX_CLAIMED_TOKENS: Final = 200_000
+"""The total number of tokens in unprocessed claims at which further large claims wait."""
+_SMALL_CLAIM_TOKENS: Final = 256
+_CLAIM_PAUSE_S: Final = 0.1
+_CLOSES_PER_ITERATION: Final = 200
 
 SLICE_S: Final = 0.004
 
@@ -134,12 +140,19 @@ class Dispatcher:
         return 0 if self._leadership is None else len(self._leadership.leases)
 
     async def wait_for_session_recovery(self) -> None:
-        """Wait until a new leader has loaded the consumer sessions of earlier leaders.
+        """Wait until a new leader can resume the consumer sessions of earlier leaders.
 
         A consumer that has a session must not be registered before then.
         """
         while self._leadership is not None and not self._leadership.sessions.found.is_set():
             await self._leadership.sessions.found.wait()
+
+    async def wait_for_claim_capacity(self, token_count: int) -> None:
+        """Wait until a consumer may list ``token_count`` leases as held, which takes memory and time."""
+        while token_count > _SMALL_CLAIM_TOKENS and self._leadership is not None:
+            if self._leadership.claimed_tokens < _MAX_CLAIMED_TOKENS:
+                return
+            await asyncio.sleep(_CLAIM_PAUSE_S)
 
     def register(
         self,
@@ -153,7 +166,8 @@ class Dispatcher:
     ) -> Consumer:
         """Create and register a consumer, which is initially ready to receive ``credit`` tasks.
 
-        See `Consumer` for the other arguments.
+        Resuming a session can take several iterations, after which `Consumer.is_resumed` is set. See
+        `Consumer` for the other arguments.
 
         Raises:
             DeliveryNotRunning: If delivery is not running on this peer.
@@ -172,10 +186,15 @@ class Dispatcher:
             owner=leadership,
             listener=listener,
         )
-        leadership.sessions.begin(consumer)
+        if leadership.sessions.is_outdated(consumer):
+            raise SessionTakenOver
         leadership.queues.register(consumer)
-        leadership.watch_claim(consumer)
-        consumer.add_credit(credit)
+        if claim.session or claim.held:
+            leadership.claimed_tokens += len(claim.held)
+            consumer.run_job(leadership.resume(consumer, credit))
+        else:
+            consumer.is_resumed = True
+            consumer.add_credit(credit)
         return consumer
 
     def propose_create(self, command: bytes, done: Applied) -> None:
@@ -287,6 +306,8 @@ class _Leadership:
         self.between_calls: set[Consumer] = set()
         """The consumers that poll with unary RPCs and are between two polls, but still hold leases."""
         self.total_credit = 0
+        self.claimed_tokens = 0
+        """The number of tokens that are listed as held by the consumers that wait for `resume`."""
         self._processes: WeakValueDictionary[bytes, WorkerProcess] = WeakValueDictionary()
         self._claims: dict[int, dict[Consumer, None]] = {}
         """The connected consumers that list each token as held, although the lease is not assigned to them.
@@ -322,41 +343,58 @@ class _Leadership:
             self._processes[process_id] = process
         return process
 
-    def watch_claim(self, consumer: Consumer) -> None:
+    def resume(self, consumer: Consumer, credit: int) -> Job:
+        """Give a new consumer the leases of its session, and then its initial credit."""
+        claim = consumer.claim
+        if claim.session:
+            yield from self._takeover.load_session(claim.session)
+            yield from self.sessions.begin(consumer)
+        yield from self._watch_claim(consumer)
+        self.claimed_tokens -= len(claim.held)
+        consumer.add_credit(credit)
+        consumer.on_resumed()
+
+    def _watch_claim(self, consumer: Consumer) -> Job:
         """Notify a new consumer of the past and future revocations of the leases that it lists as held.
 
         The consumer's claim retains only the tokens that must be watched. The client chooses the list, and a
         unary consumer remains in memory for as long as its leases.
         """
-        consumer.notify_revoked(consumer.claim.held)
-        watched = frozenset(
-            token
-            for token in consumer.claim.held - consumer.held.keys()
-            if self.leases.is_open_in(token, consumer.namespaces)
-            and len(self._claims.get(token, ())) < _MAX_CLAIMS_PER_LEASE
-        )
-        for token in watched:
-            self._claims.setdefault(token, {})[consumer] = None
-        consumer.claim = consumer.claim._replace(held=watched)
+        watched, revoked = [], self.context.state.revoked().leases
+        for token in consumer.claim.held:
+            if token in revoked:
+                consumer.notify_revoked([token])
+            if (
+                token not in consumer.held
+                and self.leases.is_open_in(token, consumer.namespaces)
+                and len(self._claims.get(token, ())) < _MAX_CLAIMS_PER_LEASE
+            ):
+                self._claims.setdefault(token, {})[consumer] = None
+                watched.append(token)
+            yield 2 * VISIT
+        consumer.claim = consumer.claim._replace(held=frozenset(watched))
 
-    def on_left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
+    def on_left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> Job:
         """Stop delivering to a disconnected consumer, and keep ``leases`` for it in case it reconnects."""
         self.queues.remove(consumer)
         for token in consumer.claim.held:
             del self._claims[token][consumer]
             if not self._claims[token]:
                 del self._claims[token]
+            yield VISIT
         consumer.claim = consumer.claim._replace(held=frozenset())
         if consumer.held:
             self.between_calls.add(consumer)
-        else:
-            self.between_calls.discard(consumer)
         self.sessions.left(consumer, leases)
+
+    def on_last_lease_ended(self, consumer: Consumer) -> None:
+        self.between_calls.discard(consumer)
+        self.sessions.left(consumer, ())
 
     async def drain(self) -> None:
         """Stop leasing, release the tasks that were not sent, and wait until the releases are applied."""
         self.context.draining = True
-        self.leases.release_unsent()
+        self.context.jobs.run(self.leases.release_unsent(), "")
         await self.queues.idle()
         await self.leases.settled()
 
@@ -365,6 +403,7 @@ class _Leadership:
         if self.context.ended:
             return
         self.context.ended = True
+        self.context.jobs.stop()
         self._takeover.stop()
         self.effects.has_reader = False
         self._attempts.stop()
@@ -372,9 +411,15 @@ class _Leadership:
         self._scheduler.stop()
         self.sessions.stop()
         self.queues.stop()
-        for consumer in list(self.queues.consumers):
-            consumer.close(reason)
+        self._close_consumers(iter(list(self.queues.consumers)), reason)
         self.leases.stop()
+
+    def _close_consumers(self, consumers: Iterator[Consumer], reason: CloseReason) -> None:
+        for position, consumer in enumerate(consumers, 1):
+            consumer.close(reason)
+            if position == _CLOSES_PER_ITERATION:
+                asyncio.get_running_loop().call_soon(self._close_consumers, consumers, reason)
+                return
 
 
 class TimeSlice:

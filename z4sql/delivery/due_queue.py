@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left, insort
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from heapq import heappop, heappush, nsmallest
@@ -15,6 +15,7 @@ from raftcore import NotAccepted, Pacer, RaftError
 from z4sql.delivery.batching import PIPELINED_ITEMS
 from z4sql.delivery.consumer import Consumer
 from z4sql.delivery.context import DeliveryContext
+from z4sql.delivery.fair_queue import FairQueue
 from z4sql.delivery.leases import LeaseTable, TaskLease, choose_timeout_ms
 from z4sql.delivery.levels import NEVER_US, Levels
 from z4sql.delivery.pools import Pool, Queue
@@ -36,6 +37,10 @@ from z4sql.tasks.record import State
 
 MAX_TASKS_PER_ROUND: Final = 256
 MAX_ROUNDS_IN_FLIGHT: Final = 3
+MAX_COST_IN_FLIGHT: Final = 1_024
+"""The number of tasks that are being leased at which all queues wait, so that the log stays short."""
+_ROUND_COST: Final = 4
+"""The number of tasks that a lease command itself counts as."""
 MAX_SLEEP_S: Final = 60.0
 _MIN_SLEEP_S: Final = 0.0005
 _BUSY_PAUSE_S: Final = 0.02
@@ -77,13 +82,15 @@ class DueQueues:
         self._queues: dict[str, DueQueue] = {}
         self._by_prefix: dict[bytes, DueQueue] = {}
         """The queue of each namespace, keyed by the namespace's storage key prefix instead of its name."""
-        self._scheduled: deque[DueQueue] = deque()
+        self._scheduled: FairQueue[DueQueue] = FairQueue()
         self._running = False
         """True from the start of `_run` until no queue is scheduled, which can take several iterations."""
         self._round_finished = asyncio.Event()
         self.round_count = 0
         """The number of lease commands that all queues together have proposed."""
-        self.rounds_in_flight = 0
+        self.cost_in_flight = 0
+        self._is_blocked = False
+        """True if `_run` waits for a lease command to complete."""
 
     def register(self, consumer: Consumer) -> None:
         """Add a new consumer to the pools of its names and patterns."""
@@ -321,13 +328,16 @@ class DueQueues:
 
     async def idle(self) -> None:
         """Wait until none of the delivery queues has a Raft command in flight that leases tasks."""
-        while not self.context.ended and self.rounds_in_flight:
+        while not self.context.ended and self.cost_in_flight:
             self._round_finished.clear()
             await self._round_finished.wait()
 
-    def on_round_finished(self) -> None:
+    def on_round_finished(self, task_count: int) -> None:
         """Wake the coroutines that are waiting in `idle`. Called whenever a lease command completes."""
-        self.rounds_in_flight -= 1
+        self.cost_in_flight -= _ROUND_COST + task_count
+        if self._is_blocked:
+            self._is_blocked = False
+            self._loop.call_soon(self._run)
         self._round_finished.set()
 
     def schedule(self, queue: DueQueue) -> None:
@@ -335,7 +345,7 @@ class DueQueues:
         if queue.scheduled or self.context.ended:
             return
         queue.scheduled = True
-        self._scheduled.append(queue)
+        self._scheduled.push(queue.namespace, queue)
         if not self._running and (len(self._scheduled) == 1 or queue.is_urgent):
             self.context.gate.schedule(self._start, is_urgent=queue.is_urgent)
 
@@ -344,14 +354,17 @@ class DueQueues:
             self._run()
 
     def _run(self) -> None:
-        """Run the delivery queues that are scheduled to run, in the order in which they were scheduled.
+        """Run the delivery queues that are scheduled to run, in round-robin order.
 
         After `_SLICE_S` seconds, any remaining queues are left for the next event loop iteration.
         """
         self._running, until_s = True, self._loop.time() + _SLICE_S
         try:
             while self._scheduled and not self.context.ended:
-                queue = self._scheduled.popleft()
+                if self.cost_in_flight >= MAX_COST_IN_FLIGHT:
+                    self._is_blocked = True
+                    return
+                queue = self._scheduled.pop()
                 queue.scheduled = False
                 queue.run()
                 if self._loop.time() >= until_s:
@@ -698,7 +711,7 @@ class DueQueue:
                 return
             self._rounds -= 1
             consumer.leasing -= 1
-            self._queues.on_round_finished()
+            self._queues.on_round_finished(len(selected))
             for due_task in selected:
                 self._leasing.pop(due_task.task_key, None)
             if context.state.clock() is not steps:
@@ -740,7 +753,7 @@ class DueQueue:
             for _ in selected:
                 self._next_start_us = limits.after_start_us(self._next_start_us, now_us)
         self._rounds += 1
-        self._queues.rounds_in_flight += 1
+        self._queues.cost_in_flight += _ROUND_COST + len(selected)
         self._queues.round_count += 1
         self.latest_round = self._queues.round_count
         consumer.leasing += 1

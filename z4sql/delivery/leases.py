@@ -8,36 +8,34 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections import deque
+from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import groupby, islice
+from itertools import islice
 from typing import Final, NamedTuple, Protocol
 
-from raftcore import NotAccepted, Pacer, RaftError
-from z4sql.delivery.batching import PIPELINED_ITEMS, BatchGate
+from raftcore import NotAccepted, RaftError
 from z4sql.delivery.context import (
-    Applied,
     DeliveryContext,
-    DeliveryObserver,
     decode_namespace,
 )
+from z4sql.delivery.fair_queue import FairQueue
+from z4sql.delivery.jobs import CHANGE, VISIT, Job
 from z4sql.delivery.revocations import Revocations
+from z4sql.delivery.settlements import NO_TASK, SettleCallback, SettlementBatcher
 from z4sql.proto.failures import NO_REPORT, FailureReport
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import ClusterMoment
-from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.costs import BULK_STEP_ITEMS
 from z4sql.tasks.due import Due
 from z4sql.tasks.events import EventKind, decode_events
-from z4sql.tasks.keys import SEQUENCE_BITS, SUFFIX_BYTES
+from z4sql.tasks.keys import SEQUENCE_BITS
 from z4sql.tasks.lifecycle import (
-    MAX_RETIRED,
     SettleKind,
     Settlement,
     SettleOutcome,
     retire_outcome,
-    settle_outcome,
 )
 from z4sql.tasks.namespaces import NamespaceSettings, backoff_ms
 from z4sql.tasks.record import (
@@ -48,6 +46,7 @@ from z4sql.tasks.record import (
     State,
     decode_task_id,
     decode_token,
+    read_header,
 )
 
 _EXPIRED_ERROR: Final = "the lease expired before the task was acknowledged"
@@ -73,18 +72,7 @@ Every further loss of a worker counts as a failed attempt, even if a different t
 worker.
 """
 
-MAX_ITEMS_PER_COMMAND: Final = 500
-_RESULT_BYTES_PER_COMMAND: Final = 1 << 20
-"""A soft limit on the total size of the results and tracebacks in one settle command, in bytes."""
-MAX_COMMANDS_IN_FLIGHT: Final = 4
-_RETRY_S: Final = 0.02
-RELEASES_PER_ITERATION: Final = 1_000
-"""The number of leases that are released in one loop iteration."""
-
-SettleCallback = Callable[[Settlement, SettleOutcome], None]
 _ACK: Final = SettleKind.ACK
-_NO_TASK: Final = Settlement(bytes(1 + SUFFIX_BYTES), 0, SettleKind.ACK)
-"""An item that changes nothing. Its commit proves that this peer was still the leader."""
 
 
 class LeaseHolder(Protocol):
@@ -147,6 +135,8 @@ class TaskLease:
     sent_s: float = 0.0
     """The event loop time at which the task was sent."""
     sent: bool = False
+    weight_bytes: int = 0
+    """The approximate weight of the task's record (see `z4sql.tasks.weights`)."""
     settling: bool = False
     started: bool | None = None
     """Whether the consumer has started the task, or None if the consumer does not report task starts.
@@ -170,7 +160,7 @@ class TaskLease:
     was_prefetched: bool = False
     """True if the task was waiting for a slot while others were running, when this lease's stream broke."""
     process: LeaseProcess | None = field(default=None, repr=False, compare=False)
-    """The worker process, if it obtained the lease with a unary call and so has no stream that could end."""
+    """The worker process that received the task, until the end of its stream has set ``had_companion``."""
 
     @property
     def is_running(self) -> bool:
@@ -261,9 +251,7 @@ class LeaseTable:
         self._context = context
         self._loop = asyncio.get_running_loop()
         self._leases: dict[int, TaskLease] = {}
-        self._settlements = SettlementBatcher(
-            context.propose, context.commands, context.observer, context.gate
-        )
+        self._settlements = SettlementBatcher(context)
         self._revocations = Revocations(context)
         self._undecided: dict[int, list[Callable[[], None]]] | None = {}
         """The settlements that wait until the takeover has found their leases, by token.
@@ -272,12 +260,14 @@ class LeaseTable:
         """
         self._started: list[int] = []
         """The tokens of the leases that `take_started` has not returned yet."""
-        self._releases = Pacer(RELEASES_PER_ITERATION)
+        self._released: dict[int, TaskLease] = {}
+        """The leases whose releases wait for their turn as bulk work, by token."""
         self.reported_revocations: set[int] = set()
         """The tokens of the revoked leases that were reported to a consumer."""
         self._acked_s: list[float] = []
-        self._expiring: dict[bytes, int] = {}
-        """The tasks that are waiting to be marked as expired, as a mapping from task key to due time."""
+        self._expiring: FairQueue[tuple[bytes, int]] = FairQueue()
+        """The task key and due time of each task that is waiting to be marked as expired."""
+        self._is_retiring = False
         self._ending: dict[tuple[bytes, int], float] = {}
         """The releases and expirations that are in flight, tracked so that none is proposed twice.
 
@@ -350,6 +340,7 @@ class LeaseTable:
             attempts=record.attempts,
             task_id=decode_task_id(task_key, data),
             sent=True,
+            weight_bytes=len(data),
             started=record.last_attempt_at_us != terms.granted_us if terms.report_start else None,
             started_us=record.last_attempt_at_us,
             is_unary=terms.is_unary,
@@ -376,7 +367,7 @@ class LeaseTable:
         """Record that the table has every open lease, and reject the settlements that still wait for one."""
         undecided, self._undecided = self._undecided or {}, None
         for position, retry in enumerate(retry for retries in undecided.values() for retry in retries):
-            if position % MAX_ITEMS_PER_COMMAND == 0:
+            if position % BULK_STEP_ITEMS == 0:
                 await asyncio.sleep(0)
             retry()
 
@@ -407,7 +398,7 @@ class LeaseTable:
     def _submit(self, lease: TaskLease, item: Settlement, done: SettleCallback) -> None:
         if lease.has_unsaved_start:
             item, lease.has_unsaved_start = item._replace(started_us=lease.started_us), False
-        self._settlements.add(item, done)
+        self._settlements.add(item, done, lease.weight_bytes)
 
     def stop(self) -> None:
         self._settlements.stop()
@@ -427,14 +418,17 @@ class LeaseTable:
             elif self.is_ending(due):
                 continue
             elif due.lease_token:
-                self._expire_lease(due, settings, now.monotonic_us)
+                self._mark_ending(due.task_key, due.next_attempt_at_us)
+                self._settlements.defer(
+                    due.task_key, partial(self._expire_lease, due, settings, now.monotonic_us)
+                )
             else:
                 self._expire(due)
         return selected
 
     def is_ending(self, due: Due) -> bool:
         """Return True if a command to release or expire the task ``due`` is already in flight."""
-        return self._is_ending(due.task_key, due.next_attempt_at_us)
+        return due.lease_token in self._released or self._is_ending(due.task_key, due.next_attempt_at_us)
 
     def _is_ending(self, task_key: bytes, due_us: int) -> bool:
         started_s = self._ending.get((task_key, due_us))
@@ -471,7 +465,7 @@ class LeaseTable:
                 if lease.has_unsaved_start
                 else Settlement(lease.task_key, token, _ACK)
             )
-            self._settlements.add(item, ended)
+            self._settlements.add(item, ended, lease.weight_bytes)
 
     def settle(
         self, namespaces: Container[str], request: SettleRequest, done: Callable[[SettleResult], None]
@@ -485,6 +479,9 @@ class LeaseTable:
         if self._context.ended:
             return
         token, kind = request.token, request.kind
+        if token in self._released:
+            # Otherwise, the release could end a lease whose extension has been confirmed.
+            self._release_task(token)
         lease = self._leases.get(token) or self._find(token)
         if lease is None or decode_namespace(lease.task_key) not in namespaces:
             self._settle_unknown(namespaces, request, done)
@@ -508,6 +505,7 @@ class LeaseTable:
                 return
             if kind is SettleKind.EXTEND and outcome is SettleOutcome.DONE:
                 lease.until_us = item.at_us
+                lease.weight_bytes += 0 if item.step is None else item.step.ByteSize()
                 done(SettleResult(token, outcome, self._context.clock_us(item.at_us)))
                 return
             if token not in self._context.state.revoked().leases:
@@ -545,7 +543,7 @@ class LeaseTable:
 
         if token >> SEQUENCE_BITS > context.state.applied_index():
             # The token is either forged or from a newer leader that this peer has not heard of yet.
-            self._settlements.add(_NO_TASK, lambda _, outcome: respond(outcome))
+            self._settlements.add(NO_TASK, lambda _, outcome: respond(outcome))
             return
         task_key = context.state.grants().find_task_key(token)
         if task_key is None and self._undecided is not None and token not in self._leases:
@@ -653,10 +651,11 @@ class LeaseTable:
         `TaskLease.is_blameless` describes the exceptions.
         """
         self._remove(lease)
-        self._releases.submit(partial(self._release_task, lease))
+        self._released[lease.token] = lease
+        self._settlements.defer(lease.task_key, partial(self._release_task, lease.token))
 
-    def _release_task(self, lease: TaskLease) -> None:
-        if self._context.ended:
+    def _release_task(self, token: int) -> None:
+        if (lease := self._released.pop(token, None)) is None:
             return
         kind, at_us, error = SettleKind.RELEASE, self._due_again_us(lease), ""
         end = None
@@ -681,17 +680,21 @@ class LeaseTable:
             return lease.due_us
         return lease.at_time_us - self._context.state.clock().offset_us
 
-    def release_unsent(self) -> None:
+    def release_unsent(self) -> Job:
         """Release all leases whose tasks have not been sent, and replicate the starts of the others."""
         for lease in list(self._leases.values()):
-            if not lease.sent and not lease.settling:
-                self.release(lease)
-            elif not lease.settling:
+            if (lease.sent and not lease.has_unsaved_start) or lease.settling or lease not in self:
+                yield VISIT
+                continue
+            if lease.sent:
                 self.save_start(lease)
+            else:
+                self.release(lease)
+            yield CHANGE
 
     async def settled(self) -> None:
         """Wait until all pending acks, nacks, extensions and releases of leases have been applied."""
-        await self._releases.wait_until_idle()
+        await self._context.jobs.wait_until_idle()
         await self._settlements.drained()
 
     def survey(self) -> None:
@@ -733,10 +736,13 @@ class LeaseTable:
 
     def _expire_lease(self, due: Due, settings: NamespaceSettings, now_us: int) -> None:
         """Propose a retry of a task whose lease has expired, or mark the task dead if no attempts remain."""
-        task = self._context.reader.task_at(due.task_key, with_payload=False)
-        if task is None or task.lease_token != due.lease_token:
+        self._ending.pop((due.task_key, due.next_attempt_at_us), None)
+        token, (record,) = due.lease_token, self._context.reader.records_at([due.task_key])
+        if record is None or token in self._released:
             return
-        token = due.lease_token
+        task = read_header(record)
+        if (task.lease_token, task.lease_until_us) != (token, due.next_attempt_at_us):
+            return
         known = self._leases.get(token)
         if known is not None and known.is_known_unstarted and not known.settling:
             # The log or the consumer was slow and the task never started, so the attempt does not count.
@@ -752,10 +758,12 @@ class LeaseTable:
         is_dead = task.attempts >= settings.max_attempts and not (end is not None and end.is_refunded)
         kind = SettleKind.LEASE_EXPIRED_DEAD if is_dead else SettleKind.LEASE_EXPIRED
         self._propose_expiry(
-            Settlement(due.task_key, token, kind, now_us, _EXPIRED_ERROR, end=end), due.next_attempt_at_us
+            Settlement(due.task_key, token, kind, now_us, _EXPIRED_ERROR, end=end),
+            due.next_attempt_at_us,
+            len(record),
         )
 
-    def _propose_expiry(self, item: Settlement, until_us: int) -> None:
+    def _propose_expiry(self, item: Settlement, until_us: int, weight_bytes: int) -> None:
         clear_mark = self._mark_ending(item.task_key, until_us)
 
         def ended(_: Settlement, outcome: SettleOutcome) -> None:
@@ -764,153 +772,40 @@ class LeaseTable:
             if outcome is SettleOutcome.DONE and lease is not None:
                 self._drop_unsettled(lease)
 
-        self._settlements.add(item, ended)
+        self._settlements.add(item, ended, weight_bytes)
 
     def _expire(self, due: Due) -> None:
         """Queue a task to be marked as expired, because its ``expire_at`` time has passed.
 
         The queued tasks are proposed to the Raft log in batches.
         """
-        if not self._expiring:
-            self._loop.call_soon(self._retire_expiring)
-        self._expiring[due.task_key] = due.next_attempt_at_us
+        self._mark_ending(due.task_key, due.next_attempt_at_us)
+        self._expiring.push(decode_namespace(due.task_key), (due.task_key, due.next_attempt_at_us))
+        if not self._is_retiring:
+            self._is_retiring = True
+            self._loop.call_soon(self._retire_next)
 
-    def _retire_expiring(self) -> None:
-        while self._expiring and not self._context.ended:
-            batch = sorted(islice(self._expiring.items(), MAX_RETIRED))
-            try:
-                for _, group in groupby(batch, lambda key: key[0][:-SUFFIX_BYTES]):
-                    self._retire(list(group))
-            except NotAccepted:
-                self._loop.call_later(_BUSY_PAUSE_S, self._retire_expiring)
-                return
+    def _retire_next(self) -> None:
+        """Mark a batch of tasks as expired, with one command per namespace. Only one batch is in flight."""
+        context, groups = self._context, defaultdict[str, list[tuple[bytes, int]]](list)
+        self._is_retiring = bool(self._expiring)
+        for _ in range(0 if context.ended else min(len(self._expiring), BULK_STEP_ITEMS)):
+            key = self._expiring.pop()
+            groups[decode_namespace(key[0])].append(key)
 
-    def _retire(self, batch: list[tuple[bytes, int]]) -> None:
-        """Propose a Raft command that marks a batch of tasks as expired.
-
-        ``batch`` holds a pair of task key and due time for each task. All tasks must be in the same
-        namespace.
-
-        Raises:
-            NotAccepted: If the log rejects the command.
-        """
-        context = self._context
-
-        def retired(result: bytes | RaftError) -> None:
-            for key in batch:
-                self._ending.pop(key, None)
+        def retired(namespace: str, result: bytes | RaftError) -> None:
+            for key in groups.pop(namespace):
+                if isinstance(result, NotAccepted):
+                    self._expiring.push(namespace, key)
+                else:
+                    self._ending.pop(key, None)
             if isinstance(result, bytes):
-                context.observer.record_removed(
-                    "expired", decode_namespace(batch[0][0]), retire_outcome(result).expired
-                )
+                context.observer.record_removed("expired", namespace, retire_outcome(result).expired)
+            if not groups:
+                self._loop.call_later(0 if isinstance(result, bytes) else _BUSY_PAUSE_S, self._retire_next)
 
-        context.propose(context.commands.retire((), [task_key for task_key, _ in batch]), retired)
-        for key in batch:
-            del self._expiring[key[0]]
-            self._ending[key] = self._loop.time()
-
-
-class SettlementBatcher:
-    """Combines the acks, nacks and lease extensions of all consumers into batched Raft commands.
-
-    Each operation is submitted with a callback, which is called once with the outcome. Pending callbacks are
-    dropped if this peer stops being the leader.
-    """
-
-    def __init__(
-        self,
-        propose: Callable[[bytes, Applied], None],
-        commands: LifecycleCommands,
-        observer: DeliveryObserver,
-        gate: BatchGate,
-    ) -> None:
-        self._gate = gate
-        self._propose = propose
-        self._commands = commands
-        self._observer = observer
-        self._loop = asyncio.get_running_loop()
-        self._waiting: deque[tuple[Settlement, SettleCallback]] = deque()
-        self._in_flight = 0
-        self._scheduled = False
-        self._stopped = False
-        self._drained = asyncio.Event()
-        self._drained.set()
-
-    def add(self, item: Settlement, done: SettleCallback) -> None:
-        """Queue an ack, a nack or a lease extension for the next batch.
-
-        ``done`` is called after the change has been applied, and never before this method returns.
-        """
-        self._waiting.append((item, done))
-        self._drained.clear()
-        if not self._scheduled or len(self._waiting) == PIPELINED_ITEMS:
-            self._scheduled = True
-            self._gate.schedule(self._flush, is_urgent=len(self._waiting) >= PIPELINED_ITEMS)
-
-    def stop(self) -> None:
-        self._stopped = True
-        self._waiting.clear()
-        self._drained.set()
-
-    async def drained(self) -> None:
-        """Wait until every queued ack, nack and lease extension has been applied."""
-        await self._drained.wait()
-
-    def _flush(self) -> None:
-        self._scheduled = False
-        while self._waiting and not self._stopped and self._in_flight < MAX_COMMANDS_IN_FLIGHT:
-            batch = self._take_batch()
+        for namespace, keys in list(groups.items()):
             try:
-                self._propose(
-                    self._commands.settle([item for item, _ in batch]),
-                    lambda result, batch=batch: self._on_applied(batch, result),  # type: ignore[misc]  # bound early
-                )
-            except NotAccepted:
-                self._requeue(batch)
-                return
-            self._in_flight += 1
-
-    def _take_batch(self) -> list[tuple[Settlement, SettleCallback]]:
-        """Remove and return as many queued items as fit in one log command."""
-        batch, size = [], 0
-        for _ in range(min(len(self._waiting), MAX_ITEMS_PER_COMMAND)):
-            batch.append(waiting := self._waiting.popleft())
-            size += len(waiting[0].result) + len(waiting[0].report.traceback)
-            if (step := waiting[0].step) is not None:
-                size += step.ByteSize()
-            if size >= _RESULT_BYTES_PER_COMMAND:
-                break
-        return batch
-
-    def _requeue(self, batch: list[tuple[Settlement, SettleCallback]]) -> None:
-        """Requeue a batch that the Raft log rejected, and retry it after a delay.
-
-        The log rejects commands during a leadership transfer. If the transfer fails, this peer remains the
-        leader and the retry succeeds. If this peer stops being the leader, `stop` discards the batch.
-        """
-        self._waiting.extendleft(reversed(batch))
-        if not self._scheduled:
-            self._scheduled = True
-            self._loop.call_later(_RETRY_S, self._flush)
-
-    def _on_applied(self, batch: list[tuple[Settlement, SettleCallback]], result: bytes | RaftError) -> None:
-        self._in_flight -= 1
-        if self._stopped:
-            return
-        if isinstance(result, NotAccepted):
-            self._requeue(batch)
-            return
-        if isinstance(result, bytes):
-            counts: dict[tuple[SettleKind, SettleOutcome, bytes], int] = {}
-            for (item, done), outcome in zip(batch, settle_outcome(result), strict=True):
-                done(item, outcome)
-                if item is not _NO_TASK:
-                    key = item.kind, outcome, item.task_key[1:-SUFFIX_BYTES]
-                    counts[key] = counts.get(key, 0) + 1
-            for (kind, outcome, name), count in counts.items():
-                self._observer.record_settled(kind.name.lower(), outcome, name.decode(), count)
-        if self._waiting and not self._scheduled:
-            self._scheduled = True
-            self._loop.call_soon(self._flush)
-        elif not self._waiting and not self._in_flight:
-            self._drained.set()
+                context.propose(context.commands.retire((), sorted(dict(keys))), partial(retired, namespace))
+            except NotAccepted as error:
+                retired(namespace, error)

@@ -22,6 +22,7 @@ The time doubles whenever the task loses another worker.
 _TURN_S: Final = 0.1
 """How long a withheld suspect has to be sent before the next one is released, in seconds."""
 _MIN_DROPPED: Final = 2
+_MAX_DROPPED: Final = 512
 
 
 class SuspectHolder(Protocol):
@@ -54,8 +55,10 @@ class WorkerProcess:
 
     def add(self, tokens: Collection[int]) -> None:
         """Record that the process has received or resumed leases, which shows that it is alive."""
-        while tokens and self._lost_tokens:
-            self.remove(self._lost_tokens.pop())
+        if tokens and self._lost_tokens:
+            self.tokens.difference_update(self._lost_tokens)
+            self._suspect_tokens.difference_update(self._lost_tokens)
+            self._lost_tokens.clear()
         self.tokens.update(tokens)
 
     def isolate(self, lease: TaskLease) -> None:
@@ -113,6 +116,6 @@ class WorkerProcess:
                 token, holder = self._withheld.popitem(last=False)
                 if holder.requeue(token):
                     break
-            self._max_dropped = min(2 * self._max_dropped, len(self._withheld) + _MIN_DROPPED)
+            self._max_dropped = min(2 * self._max_dropped, len(self._withheld) + _MIN_DROPPED, _MAX_DROPPED)
         if self._withheld:
             self._schedule_turn(wait_s or _TURN_S)

@@ -21,6 +21,7 @@ from z4sql.delivery.leases import LeaseTable
 from z4sql.delivery.levels import Level
 from z4sql.tasks.archives import position_us, read_archive_progress
 from z4sql.tasks.clock_steps import ClusterMoment
+from z4sql.tasks.costs import BULK_STEP_ITEMS
 from z4sql.tasks.due import Due, cursor_before
 from z4sql.tasks.effects import Insertion
 from z4sql.tasks.holds import is_held
@@ -42,6 +43,7 @@ _PAUSE_S: Final = 0.5
 _IDLE_RATIO: Final = 10
 _DUES_PER_STEP: Final = 256
 _STEPS_PER_ROUND: Final = 20
+_DELETIONS_PER_ROUND: Final = 20_000
 _NAMESPACES_PER_STEP: Final = 64
 _LANES_PER_STEP: Final = 256
 _END: Final = bytes([NAMESPACE[0] + 1])
@@ -188,6 +190,8 @@ class Retention:
                     await self._check_lanes(key[1:], settings)
                 if surveying:
                     self._survey(name, settings)
+                    if running_s := await self._attempts.find_longest_s(key[1:]):
+                        self._context.observer.record_longest_attempt(name, running_s)
             if len(namespaces) < _NAMESPACES_PER_STEP:
                 break
         if checking:
@@ -227,7 +231,7 @@ class Retention:
             await asyncio.sleep(0)
             if not more:
                 break
-        for _ in range(_STEPS_PER_ROUND):
+        for _ in range(_DELETIONS_PER_ROUND // BULK_STEP_ITEMS):
             if not await self._delete_finished(name, settings):
                 break
 
@@ -383,8 +387,6 @@ class Retention:
         counts = {STATE_NAMES[state]: count for state, count in context.reader.counts(name).items()}
         due_tasks = self._due_counter.estimate(name, now_us, self._scan_start(name))
         context.observer.record_task_counts(name, counts, age_us / 1e6, due_tasks)
-        if running_s := self._attempts.find_longest_s(namespace_prefix(name.encode())):
-            context.observer.record_longest_attempt(name, running_s)
         self._worked_s += self._loop.time() - started_s
 
     async def _delete_finished(self, name: str, settings: NamespaceSettings) -> bool:
@@ -418,13 +420,13 @@ class Retention:
         if not context.reader.counts(name)[State.DEAD]:
             dead_us = others_us
         # Past both retention periods, tasks are selected without reading their records.
-        task_keys = context.due.finished_before(namespace, min(others_us, dead_us), MAX_RETIRED)
+        task_keys = context.due.finished_before(namespace, min(others_us, dead_us), BULK_STEP_ITEMS)
         if name in self._holding:
             task_keys = self._omit_held(name, task_keys)
         if task_keys or dead_us == others_us:
-            return task_keys, len(task_keys) == MAX_RETIRED
+            return task_keys, len(task_keys) == BULK_STEP_ITEMS
         task_keys, has_more = context.due.scan_finished(
-            namespace, max(others_us, dead_us), MAX_RETIRED, dead=dead_us > others_us
+            namespace, max(others_us, dead_us), BULK_STEP_ITEMS, dead=dead_us > others_us
         )
         if task_keys and name in self._holding:
             task_keys = self._omit_held(name, task_keys)

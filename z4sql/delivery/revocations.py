@@ -35,6 +35,8 @@ class Revocations:
         """The leases of each namespace and quota, in the order in which they were added."""
         self._deadlines: list[tuple[int, int]] = []
         """A min-heap of deadlines and tokens. Some of the leases may have ended."""
+        self._entries: dict[int, tuple[int, int]] = {}
+        """The entries of ``_deadlines`` whose leases have not ended, by token."""
 
     def add(self, tokens: Iterable[int]) -> list[int]:
         """Index revoked leases. Tokens that are already indexed or not revoked are ignored.
@@ -49,7 +51,7 @@ class Revocations:
             if token in self._scopes or token not in revoked:
                 continue
             limits = self._scopes[token] = read_limits(decode_namespace(revoked[token].task_key))
-            heappush(self._deadlines, (revoked[token].until_us, token))
+            heappush(self._deadlines, self._entries.setdefault(token, (revoked[token].until_us, token)))
             for scope in limits:
                 self._tokens[scope][token] = None
             for scope, limit in limits.items():
@@ -57,24 +59,27 @@ class Revocations:
                     excess.append(next(iter(self._tokens[scope])))
                     self.discard(excess[-1])
         if len(self._deadlines) > 2 * len(self._scopes):
-            self._deadlines = [entry for entry in self._deadlines if entry[1] in self._scopes]
+            self._deadlines = list(self._entries.values())
             heapify(self._deadlines)
         return excess
 
     def discard(self, token: int) -> None:
         """Remove a lease from the index, if it is there."""
+        self._entries.pop(token, None)
         for scope in self._scopes.pop(token, ()):
             del self._tokens[scope][token]
             if not self._tokens[scope]:
                 del self._tokens[scope]
 
     def take_expired(self, now_us: int, max_count: int) -> list[int]:
-        """Remove up to ``max_count`` leases whose deadlines have passed, and return their tokens."""
+        """Remove up to ``max_count`` leases that are past their deadlines, and return their tokens.
+
+        Some of them may have ended already.
+        """
         expired: list[int] = []
         while self._deadlines and self._deadlines[0][0] <= now_us and len(expired) < max_count:
-            if (token := heappop(self._deadlines)[1]) in self._scopes:
-                self.discard(token)
-                expired.append(token)
+            expired.append(heappop(self._deadlines)[1])
+            self.discard(expired[-1])
         return expired
 
     def _read_limits(self, namespace: str) -> dict[_Scope, int]:

@@ -9,6 +9,8 @@ Clients choose session IDs, so an ID proves nothing. A session is identified by 
 set of namespaces and patterns that its consumer subscribed to. A consumer can take over a session only if its
 own subscription, which was authorized, covers that scope. Grants do not record subscriptions, so a new
 leader creates one session for each ID and namespace.
+
+The jobs that resume, leave and expire the sessions of one ID run one after another.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from typing import Final
 from raftcore import require
 from z4sql.delivery.consumer import Consumer
 from z4sql.delivery.context import DeliveryContext, decode_namespace
+from z4sql.delivery.jobs import CHANGE, VISIT, Job
 from z4sql.delivery.leases import LeaseTable, TaskLease
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.namespaces import ANY
@@ -37,7 +40,7 @@ unreachable until a keepalive ping times out.
 """
 _SWEEP_S: Final = 30.0
 """The interval at which inherited sessions of unary callers are checked for having no leases, in seconds."""
-_LEASES_PER_STEP: Final = 5_000
+_SESSIONS_PER_SWEEP: Final = 2_500
 _MAX_MISMATCHES: Final = 64
 """How many sessions with a consumer's ID and one of its namespaces are examined in vain when it connects.
 
@@ -55,7 +58,7 @@ class _Session:
     """The sequence number of the session's newest stream."""
     consumer: Consumer | None = None
     """The connected consumer, or None while it is disconnected."""
-    leases: list[TaskLease] = field(default_factory=list)
+    leases: deque[TaskLease] = field(default_factory=deque)
     """The leases that a disconnected consumer may still be working on."""
     timer: asyncio.TimerHandle | None = None
     is_unary: bool = False
@@ -66,7 +69,7 @@ class Sessions:
 
     def __init__(self, context: DeliveryContext, leases: LeaseTable) -> None:
         self.found = asyncio.Event()
-        """An event that is set when the sessions of earlier leaders are known, or when delivery stops."""
+        """An event that is set when the sessions of earlier leaders can be resumed, or delivery stops."""
         self._context = context
         self._leases = leases
         self._loop = asyncio.get_running_loop()
@@ -85,7 +88,7 @@ class Sessions:
         """The consumers that have listed each token as held, or None once all inherited leases are known."""
         self._inherited: deque[tuple[bytes, frozenset[str], _Session]] = deque()
         """The ID and scope of each unary session of an earlier leader, and the session."""
-        self._sweeping = asyncio.create_task(self._sweep(), name="session sweep")
+        self._sweeping: asyncio.Task[None] | None = None
 
     def inherit(self, lease: TaskLease, terms: pb.LeaseTerms | None) -> None:
         """Add a lease of an earlier leader to its session. ``terms`` is None if the lease has no grant."""
@@ -100,35 +103,30 @@ class Sessions:
             scope = frozenset([namespace])
             if (session := self._sessions.get(terms.session, {}).get(scope)) is None:
                 self._add(terms.session, scope, session := _Session(0, is_unary=terms.is_unary))
+                if session.is_unary:
+                    self._inherited.append((terms.session, scope, session))
+                else:
+                    session.timer = self._loop.call_later(
+                        FAILOVER_RECONNECT_TIMEOUT_S, self._expire, terms.session, scope, session
+                    )
             session.stream = max(session.stream, terms.session_stream)
             session.leases.append(lease)
 
-    def open(self) -> None:
-        """Let consumers resume the inherited sessions, and start the time limit for doing so."""
-        if self.found.is_set():
-            return
-        for name, sessions in self._sessions.items():
-            for scope, session in sessions.items():
-                if session.is_unary:
-                    self._inherited.append((name, scope, session))
-                else:
-                    session.timer = self._loop.call_later(
-                        FAILOVER_RECONNECT_TIMEOUT_S, self._expire, name, scope
-                    )
-        self.found.set()
-
     def on_takeover_complete(self) -> None:
         self._claims = None
+        self._sweeping = asyncio.create_task(self._sweep(), name="session sweep")
 
     def stop(self) -> None:
-        self._sweeping.cancel()
-        for sessions in self._sessions.values():
-            for session in sessions.values():
-                if session.timer is not None:
-                    session.timer.cancel()
+        if self._sweeping is not None:
+            self._sweeping.cancel()
         self.found.set()
 
-    def begin(self, consumer: Consumer) -> None:
+    def is_outdated(self, consumer: Consumer) -> bool:
+        """Return True if the session of a new consumer has had a stream with the same or a higher number."""
+        session = self._sessions.get(consumer.claim.session, {}).get(consumer.namespaces.scope)
+        return session is not None and session.stream >= consumer.claim.stream
+
+    def begin(self, consumer: Consumer) -> Job:
         """Start or resume the session of a consumer that has just connected.
 
         A session lets a client keep its leases when it reconnects. The client sends its session ID and the
@@ -136,33 +134,42 @@ class Sessions:
         other leases are released.
 
         A session can be resumed only if ``consumer`` subscribes to all of the session's namespaces.
-
-        Raises:
-            SessionTakenOver: If the client has already resumed the session on a newer stream.
         """
         claim, scope = consumer.claim, consumer.namespaces.scope
-        if not claim.session:
-            return
         require(self.found.is_set(), "cannot start a session before session recovery has finished")
         sessions = self._sessions.get(claim.session, {})
-        # A client numbers its streams in increasing order, so this stream is outdated or a duplicate if its
-        # number is not the highest.
-        if scope in sessions and sessions[scope].stream >= claim.stream:
-            raise SessionTakenOver
-        leases: list[TaskLease] = []
+        if self.is_outdated(consumer):
+            consumer.on_taken_over()
+            return
         # One ID can have several sessions, each with a different scope. All that match are merged.
-        for previous_scope in dict.fromkeys(self._find_covered(consumer)):
-            previous = sessions[previous_scope]
-            if previous.consumer is not None:
+        covered, leases = {}, list[TaskLease]()
+        for previous_scope in self._find_covered(consumer):
+            covered[previous_scope] = sessions[previous_scope]
+            yield CHANGE
+        for previous_scope, previous in covered.items():
+            if (replaced := previous.consumer) is not None:
                 # Its stream broke, and this peer has not noticed yet.
-                previous.consumer.on_taken_over()
+                replaced.on_taken_over()
+                yield from replaced.departure
             if previous.timer is not None:
                 previous.timer.cancel()
-            leases += self._active_leases(previous)
+            leases += previous.leases
             self._delete(claim.session, previous_scope)
+            yield CHANGE
         self._add(claim.session, scope, _Session(claim.stream, consumer, is_unary=claim.is_unary))
-        leases += self._claim_unclaimed(consumer)
+        for token in claim.held if self._unclaimed or self._claims is not None else ():
+            if self._claims is not None:
+                self._claims[token] = consumer
+            if (
+                token in self._unclaimed
+                and decode_namespace(self._unclaimed[token].task_key) in consumer.namespaces
+            ):
+                leases.append(self._unclaimed.pop(token))
+            yield VISIT
         for lease in leases:
+            yield CHANGE
+            if not self._is_active(lease):
+                continue
             if lease.consumer is not None:
                 # The lease still belongs to the session's previous unary call.
                 lease.consumer.remove_lease(lease)
@@ -201,18 +208,6 @@ class Sessions:
         if not scopes:
             del self._sessions[name], self._scopes[name]
 
-    def _claim_unclaimed(self, consumer: Consumer) -> list[TaskLease]:
-        """Remove and return the leases without a known session that ``consumer`` lists as held."""
-        held = consumer.claim.held
-        if self._claims is not None:
-            self._claims.update(dict.fromkeys(held, consumer))
-        leases = [
-            self._unclaimed.pop(token)
-            for token in sorted(self._unclaimed.keys() & held if self._unclaimed else ())
-            if decode_namespace(self._unclaimed[token].task_key) in consumer.namespaces
-        ]
-        return [lease for lease in leases if lease in self._leases and not lease.settling]
-
     def left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
         """Save the ``leases`` of a disconnected consumer in its session, so that its client can resume them.
 
@@ -223,42 +218,43 @@ class Sessions:
         if session is not None and session.consumer is consumer:
             session.consumer = None
             session.leases += leases
-            session.timer = self._loop.call_later(RECONNECT_TIMEOUT_S, self._expire, name, scope)
+            session.timer = self._loop.call_later(RECONNECT_TIMEOUT_S, self._expire, name, scope, session)
         elif session is not None and session.consumer is None and session.timer is None:
             # The last lease of a unary caller has ended.
-            self._expire(name, scope)
+            self._expire(name, scope, session)
 
-    def _expire(self, name: bytes, scope: frozenset[str]) -> None:
+    def _expire(self, name: bytes, scope: frozenset[str], session: _Session) -> None:
+        session.timer = None
+        self._context.jobs.run(self._end(name, scope, session), min(scope), name)
+
+    def _end(self, name: bytes, scope: frozenset[str], session: _Session) -> Job:
         """End a session whose consumer did not reconnect in time, and release its leases.
 
         A session that uses unary `Lease` calls is kept for as long as it has active leases.
         """
-        session = self._sessions[name][scope]
-        session.leases = self._active_leases(session)
-        if session.is_unary and session.leases:
-            session.timer = None
+        if self._sessions.get(name, {}).get(scope) is not session:
             return
+        while session.leases:
+            if self._is_active(session.leases[0]):
+                if session.is_unary:
+                    return
+                self._leases.release(session.leases[0])
+            session.leases.popleft()
+            yield CHANGE
         self._delete(name, scope)
-        for lease in session.leases:
-            self._leases.release(lease)
 
-    def _active_leases(self, session: _Session) -> list[TaskLease]:
-        return [lease for lease in session.leases if lease in self._leases and not lease.settling]
+    def _is_active(self, lease: TaskLease) -> bool:
+        return lease in self._leases and not lease.settling
 
     async def _sweep(self) -> None:
         """Delete the inherited sessions of unary callers that do not call again, once their leases end."""
-        await self.found.wait()
         waiting, swept_index = self._inherited, 0
         while waiting:
             await asyncio.sleep(_SWEEP_S)
             if swept_index == (swept_index := self._context.state.applied_index()):
                 continue
-            examined = 0
-            for _ in range(len(waiting)):
+            for _ in range(min(len(waiting), _SESSIONS_PER_SWEEP)):
                 name, scope, session = entry = waiting.popleft()
                 if self._sessions.get(name, {}).get(scope) is session:
-                    self._expire(name, scope)
-                    if session.leases:
-                        waiting.append(entry)
-                if (examined := examined + 1 + len(session.leases)) >= _LEASES_PER_STEP:
-                    break
+                    self._expire(*entry)
+                    waiting.append(entry)

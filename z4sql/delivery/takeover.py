@@ -8,21 +8,24 @@ them.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
 from z4sql.delivery.consumer import MAX_LEASE_MS
 from z4sql.delivery.context import DeliveryContext, decode_namespace
+from z4sql.delivery.jobs import CHANGE, VISIT, Job
 from z4sql.delivery.leases import LeaseTable
 from z4sql.delivery.sessions import Sessions
 from z4sql.tasks.due import cursor_before
 from z4sql.tasks.keys import SEQUENCE_BITS
+from z4sql.tasks.leases.grants import Grant
 from z4sql.tasks.record import State
 
-LEASES_PER_STEP: Final = 500
+LEASES_PER_STEP: Final = 200
 """The maximum number of leases that are loaded in one event loop iteration."""
+_GRANTS_PER_STEP: Final = 2_000
 _SLICE_S: Final = 0.004
 _SESSION_WAIT_S: Final = 1.0
 """How long the scan for leases without a grant may delay consumers that have a session, in seconds."""
@@ -38,7 +41,8 @@ class Takeover:
     """A background job that fills a new leader's lease table and sessions.
 
     Tasks are delivered and settled while it runs. `LeaseTable` loads a lease that has a grant as soon as a
-    consumer presents its token, and delays the response to an unknown token until this job has finished.
+    consumer presents its token, and delays the response to an unknown token until this job has finished. A
+    consumer that resumes a session waits only for the leases of that session.
     """
 
     def __init__(self, context: DeliveryContext, leases: LeaseTable, sessions: Sessions) -> None:
@@ -54,23 +58,45 @@ class Takeover:
             {name: counts[State.LEASED] for name, counts in context.reader.counts_of_namespaces().items()}
         )
         """The number of leased tasks in each namespace that have not been found yet."""
+        self._unloaded = dict(self._grants)
+        self._by_session: defaultdict[bytes, list[Grant]] = defaultdict(list)
         self._task = asyncio.create_task(self._run(), name="lease takeover")
 
     def stop(self) -> None:
         self._task.cancel()
 
+    def load_session(self, session: bytes) -> Job:
+        """Load the leases of one session ID ahead of the others."""
+        for grant in self._by_session.pop(session, ()):
+            for token in grant.list_open_tokens():
+                if self._unloaded.pop(token, None):
+                    self._load({token: grant.get_task_key(token)})
+                    yield 2 * CHANGE
+                yield VISIT
+
+    async def _index_sessions(self) -> None:
+        for position, grant in enumerate(dict.fromkeys(self._grants.values()), 1):
+            self._by_session[grant.terms.session].append(grant)
+            if position % _GRANTS_PER_STEP == 0:
+                await asyncio.sleep(0)
+
     async def _run(self) -> None:
         try:
+            await self._index_sessions()
+            if self._missing.total() + len(self._revoked) == len(self._grants):
+                # Every lease has a grant, so `load_session` finds all leases of a session.
+                self._sessions.found.set()
             await self._load_known()
-            timer = self._loop.call_later(_SESSION_WAIT_S, self._sessions.open)
+            timer = self._loop.call_later(_SESSION_WAIT_S, self._sessions.found.set)
             await self._scan_missing()
             timer.cancel()
-            self._sessions.open()
+            self._sessions.found.set()
             self._sessions.on_takeover_complete()
             await self._leases.on_takeover_complete()
         except Exception as error:
             self._context.failed(error)
-        self._grants, self._revoked = {}, {}
+        self._grants, self._revoked, self._unloaded = {}, {}, {}
+        self._by_session.clear()
 
     async def _load_known(self) -> None:
         """Load the leases that have a grant or have been revoked."""
@@ -79,7 +105,9 @@ class Takeover:
             self._missing.subtract(
                 decode_namespace(task_key) for token, task_key in batch.items() if token not in self._revoked
             )
-            self._load(batch)
+            self._load(
+                {token: task_key for token, task_key in batch.items() if self._unloaded.pop(token, None)}
+            )
             await asyncio.sleep(0)
         revoked = ((token, lease.task_key) for token, lease in self._revoked.items())
         while batch := dict(islice(revoked, LEASES_PER_STEP)):

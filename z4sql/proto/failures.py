@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from hashlib import blake2b
 from itertools import groupby
 from typing import Final, NamedTuple
@@ -117,6 +118,11 @@ def compute_fingerprint(error_type: str, frames: Sequence[Frame], message: str, 
         calls = dict.fromkeys(f"{frame.path.rpartition('/')[2]} {frame.function}" for frame in own)
         return _hash(error_type, *calls, "".join(own[-1].source.split()))
     first_line = message.strip()[:_MAX_MESSAGE_CHARACTERS].partition("\n")[0]
+    return _hash_message(error_type, first_line)
+
+
+@lru_cache(64)  # All leases of a lost worker end with the same message.
+def _hash_message(error_type: str, first_line: str) -> str:
     return _hash(error_type, _PLACEHOLDERS.sub("\0", _VARIABLE.sub("\0", first_line)))
 
 

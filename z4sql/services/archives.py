@@ -18,6 +18,7 @@ from z4sql.rpc.forwarding import time_left_s
 from z4sql.rpc.messages import encode_failures, encode_task, varint
 from z4sql.rpc.methods import Context, Methods, require_open
 from z4sql.rpc.paging import page_limit
+from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.context import ServiceContext
 from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.archives import SET, check_archive, position_us
@@ -107,7 +108,7 @@ class Archives:
             found, end = reader.finishes(request.namespace, request.after, limit)
         clock, after, day = reader.clock(), request.after, None
         parts: list[bytes] = []
-        for item in found:
+        async for item in TimeSliced(found):
             task_day = clock.to_wall_clock(position_us(item.position)) // _DAY_US
             if day is not None and task_day != day:
                 end = None

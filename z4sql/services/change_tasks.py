@@ -6,7 +6,8 @@ import asyncio
 import os
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple, assert_never
@@ -29,6 +30,7 @@ from z4sql.rpc.errors import (
 from z4sql.rpc.forwarding import time_left_s
 from z4sql.rpc.messages import task_message, timestamp_us
 from z4sql.rpc.methods import Context, Methods, reject_pattern, require_open
+from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.context import ServiceContext
 from z4sql.services.read_tasks import (
     RESPONSE_MARGIN_S,
@@ -39,13 +41,13 @@ from z4sql.services.read_tasks import (
     time_range,
 )
 from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.costs import BULK_STEP_ITEMS
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, TaskHeld
 from z4sql.tasks.keys import SUFFIX_BYTES, decode_suffix, format_id, parse_id
 from z4sql.tasks.lanes import batch_lane
 from z4sql.tasks.lifecycle import (
     ALLOWED_STATES,
     CHANGE_OF_RANGE,
-    MAX_RANGE_LIMIT,
     ChangeKind,
     ChangeProblem,
     RangeChange,
@@ -67,7 +69,8 @@ from z4sql.tasks.namespaces import ANY
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FINISHED, FLAG_AWAITS_BATCH, FLAG_IN_BATCH, STATE_NAMES, State
 
-_IDS_PER_STEP: Final = 250
+_IDS_PER_STEP: Final = BULK_STEP_ITEMS // 2
+"""The number of tasks in a step that uses a separate command for each."""
 _CANCEL_ATTEMPTS: Final = 3
 _NO_TASK_ID: Final = format_id(0, 0)
 """A well-formed task ID that no task has, used as a placeholder when a task is selected by unique key.
@@ -159,6 +162,7 @@ class TaskChanges:
         self._forwarding = context.forwarding
         self._reports = context.reports
         self._metrics = context.metrics
+        self._turns = context.bulk_turns
         self._commands = LifecycleCommands(context.builder)
         self._partial_calls: dict[tuple[str, str, str], bytes] = {}
         """The bulk call that each page token continues, by user, namespace and token.
@@ -239,7 +243,7 @@ class TaskChanges:
             change = RangeChange(
                 lo, hi, kind, states_to_change, discard_steps=request.discard_steps, force=request.force
             )
-            steps = self._change_range(change, context, call)
+            steps = self._change_range(request.namespace, change, context, call)
         run = _BulkRun(context, allow_partial=request.allow_partial, dry_run=request.dry_run)
         try:
             next_page_token = await run.take_steps(steps)
@@ -288,8 +292,8 @@ class TaskChanges:
         async def cancel_all(flag: int) -> AsyncIterator[_Step]:
             while not is_complete(flag):
                 for tasks in self._search_flagged(request.namespace, flag):
-                    changes = [cancel(task, flag) for task in tasks if is_selected(task, flag)]
-                    outcomes = await asyncio.gather(*changes, return_exceptions=True)
+                    selected = [task for task in tasks if is_selected(task, flag)]
+                    outcomes = await self._change_each(selected, partial(cancel, flag=flag))
                     yield _Step(outcomes.count(True), _FROM_START)
                     if error := next((item for item in outcomes if isinstance(item, BaseException)), None):
                         raise error
@@ -323,6 +327,13 @@ class TaskChanges:
                 if position:
                     searches.append((name, position))
             yield tasks
+
+    async def _change_each(
+        self, tasks: Sequence[Task], change: Callable[[Task], Awaitable[bool]]
+    ) -> list[bool | BaseException]:
+        """Change tasks concurrently as one step of bulk work, and return the result or error for each."""
+        async with self._turns.take(tasks[0].namespace) if len(tasks) > 1 else nullcontext():
+            return await asyncio.gather(*map(change, tasks), return_exceptions=True)
 
     async def _change_unmodified(
         self,
@@ -360,11 +371,15 @@ class TaskChanges:
 
         purge = RangeChange(lo, hi, RangeKind.PURGE, force=request.force)
 
+        async def delete_next() -> bytes:
+            async with self._turns.take(request.namespace):
+                return await self._forwarding.execute_change(build_command, context, call)
+
         async def delete_in_steps() -> AsyncIterator[_Step]:
             # The command deletes schedules first. Otherwise a backlog could add tasks faster than the purge.
-            while (result := await self._forwarding.execute_change(build_command, context, call)) != b"\1":
+            while (result := await delete_next()) != b"\1":
                 if result != b"\2":
-                    async for step in self._change_range(purge, context, call):
+                    async for step in self._change_range(request.namespace, purge, context, call):
                         yield _Step(step.changed, _FROM_START)
                 yield _Step(0, _FROM_START)
 
@@ -375,17 +390,21 @@ class TaskChanges:
             self._metrics.record_removed("DeleteNamespace", request.namespace, run.count)
         return pb.DeleteNamespaceResponse(tasks=run.count, is_partial=is_partial)
 
-    async def _change_range(self, change: RangeChange, context: Context, call: bytes) -> AsyncIterator[_Step]:
+    async def _change_range(
+        self, namespace: str, change: RangeChange, context: Context, call: bytes
+    ) -> AsyncIterator[_Step]:
         """Change the tasks in a range of keys, and yield the result of each log command.
 
         Each command processes a limited number of tasks.
         """
         task_key: bytes | None = change.from_key
         while task_key is not None:
-            step = replace(change, from_key=task_key, limit=MAX_RANGE_LIMIT)
-            result = await self._forwarding.execute_change(
-                partial(self._commands.change_tasks, step), context, call
-            )
+            async with self._turns.take(namespace):
+                limit = self._open_reader().count_fitting(task_key, change.to_key, BULK_STEP_ITEMS)
+                step = replace(change, from_key=task_key, limit=limit)
+                result = await self._forwarding.execute_change(
+                    partial(self._commands.change_tasks, step), context, call
+                )
             outcome = range_outcome(result)
             task_key = outcome.next_key
             yield _Step(
@@ -420,12 +439,15 @@ class TaskChanges:
         )
         wanted = parse_filter(request)
         for at in range(0, len(ids), _IDS_PER_STEP):
-            reader, chunk = self._open_reader(), ids[at : at + _IDS_PER_STEP]
-            found = [reader.get(request.namespace, task_id, with_payload=False) for task_id in chunk]
+            chunk = ids[at : at + _IDS_PER_STEP]
+            found = [
+                self._open_reader().get(request.namespace, task_id, with_payload=False)
+                async for task_id in TimeSliced(chunk)
+            ]
             tasks = [
                 task for task in found if task is not None and task.state in states and wanted.matches(task)
             ]
-            outcomes = await asyncio.gather(*map(changed, tasks), return_exceptions=True)
+            outcomes = await self._change_each(tasks, changed)
             error = next((item for item in outcomes if isinstance(item, BaseException)), None)
             yield _Step(outcomes.count(True), "" if error or chunk[-1] == ids[-1] else chunk[-1])
             if error is not None:
@@ -465,7 +487,7 @@ class TaskChanges:
                     discard_steps=request.discard_steps,
                     force=request.force,
                 )
-                async for step in self._change_range(change, context, call):
+                async for step in self._change_range(request.namespace, change, context, call):
                     yield _Step(step.changed, "")
             yield _Step(len(page.tasks) if request.dry_run else 0, page.after or "")
             if (after := page.after) is None:

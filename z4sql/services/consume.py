@@ -101,6 +101,7 @@ class ConsumeStream:
         if not isinstance(data, bytes):
             return
         request = parse(pb.ConsumeRequest, data)
+        await self._dispatcher.wait_for_claim_capacity(len(request.start.held))
         if request.start.session:
             await self._dispatcher.wait_for_session_recovery()
         if not request.HasField("start"):
@@ -111,6 +112,7 @@ class ConsumeStream:
         settler = Settler(consumer, self._end.wake)
         broken = True
         try:
+            await self._end.wait_until_resumed(consumer)
             started = pb.ConsumeStarted(
                 consumer=consumer.name,
                 leader_service_address=self._own_address,
@@ -155,7 +157,7 @@ class ConsumeStream:
                     deliveries = consumer.take(MAX_DELIVERIES_PER_MESSAGE, MESSAGE_BYTES)
                     parts = encode_deliveries(deliveries)
                     if consumer.has_new_revocation:
-                        parts.append(encode_revocations(consumer.take_revocations()))
+                        parts.append(encode_revocations(consumer.take_revocations(MAX_OUTCOMES_PER_MESSAGE)))
                     parts.append(
                         settler.take(pb.ConsumeResponse.SETTLED_FIELD_NUMBER, MAX_OUTCOMES_PER_MESSAGE)
                     )
@@ -271,6 +273,17 @@ class StreamEnd:
     def on_closed(self, reason: CloseReason) -> None:
         self._closing = reason
         self.wake.set()
+
+    async def wait_until_resumed(self, consumer: Consumer) -> None:
+        """Wait until a new consumer has the leases of its session.
+
+        Raises:
+            CallError: If the dispatcher closes the consumer.
+        """
+        while not (consumer.is_resumed or consumer.closed):
+            self.wake.clear()
+            await self.wake.wait()
+        self.check_open()
 
     def track_reader(self, reading: asyncio.Task[None]) -> None:
         """Watch `reading`, the task that reads the client's messages, to detect when the client stops

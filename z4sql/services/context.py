@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from raftcore import Host
 from raftcore.cluster.registry import Registry
@@ -10,6 +10,7 @@ from z4sql.cluster.member_reports import MemberReports
 from z4sql.cluster.peer_state import ClusterClock, PeerState
 from z4sql.rpc.forwarding import Forwarding, Leadership
 from z4sql.runtime.metrics import Metrics
+from z4sql.services.bulk_turns import BulkTurns
 from z4sql.tasks.commands import CommandBuilder
 
 
@@ -39,3 +40,4 @@ class ServiceContext:
     reports: MemberReports
     """The members' latest status reports, which determine whether there is enough disk space for a write."""
     metrics: Metrics
+    bulk_turns: BulkTurns = field(default_factory=BulkTurns)

@@ -285,7 +285,7 @@ class TaskCreates:
             timeout_s + _CLOSE_TIMEOUT_S, lambda: finish(outcome_unknown())
         )
         try:
-            self._creator.create_batch(data, finish, None if is_from_peer else timeout_s)
+            self._creator.create_batch(data, finish, None if is_from_peer else timeout_s, headers.peer())
         except Exception as problem:
             finish(as_call_error(problem, method))
 

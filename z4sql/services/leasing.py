@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
 from grpc import StatusCode
 
-from z4sql.delivery.consumer import NO_SESSION, Consumer, Delivery, SessionClaim
+from z4sql.delivery.consumer import NO_SESSION, Consumer, SessionClaim
 from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -22,7 +21,13 @@ from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, invalid
 from z4sql.rpc.forwarding import TIMEOUT_S, broken_stream, time_left_s
 from z4sql.rpc.messages import encode_deliveries, encode_revocations, parse
 from z4sql.rpc.methods import Context, Methods
-from z4sql.services.consume import MESSAGE_BYTES, StreamEnd, check_session, register_consumer
+from z4sql.services.consume import (
+    MAX_DELIVERIES_PER_MESSAGE,
+    MESSAGE_BYTES,
+    StreamEnd,
+    check_session,
+    register_consumer,
+)
 from z4sql.services.context import ServiceContext
 from z4sql.services.read_tasks import MAX_WAIT_MS, RESPONSE_MARGIN_S
 from z4sql.services.settler import Settler
@@ -65,6 +70,7 @@ class Leasing:
             raise broken_stream() if problem.reason == OUTCOME_UNKNOWN else problem from None
         if forwarded_response is not None:
             return forwarded_response.data
+        await self._dispatcher.wait_for_claim_capacity(len(request.held))
         if request.session:
             await self._dispatcher.wait_for_session_recovery()
         start = pb.ConsumeStart(
@@ -88,6 +94,7 @@ class Leasing:
         until_s = asyncio.get_running_loop().time() + max(wait_s, _POLL_S)
         settled = b""
         try:
+            await end.wait_until_resumed(consumer)
             consumer.add_credit(count)
             if settling:
                 # Submit the acks and nacks in the same event loop iteration as the new leases, so that they
@@ -95,13 +102,11 @@ class Leasing:
                 settled = await apply_settlements(consumer, end, request, time_left_s(context))
             # A worker without a free slot can still wait for revocations.
             should_wait = count or (request.held and request.wait_ms)
-            deliveries = await self._wait_for_deliveries(consumer, end, until_s) if should_wait else ()
+            deliveries = await self._wait_for_deliveries(consumer, end, until_s) if should_wait else []
         finally:
             consumer.leave()
-        for namespace, count in Counter([item.namespace for item in deliveries]).items():
-            self._metrics.record_streamed("Lease", namespace, count)
         revoked = encode_revocations(consumer.take_revocations())
-        return b"".join([*encode_deliveries(deliveries), settled, revoked])
+        return b"".join([*deliveries, settled, revoked])
 
     def _check_lease(self, request: pb.LeaseRequest) -> None:
         """Validate a Lease request.
@@ -119,12 +124,10 @@ class Leasing:
                 "session_call", "must be at least 1, and must increase with each call of the session"
             )
 
-    async def _wait_for_deliveries(
-        self, consumer: Consumer, end: StreamEnd, until_s: float
-    ) -> Sequence[Delivery]:
-        """Wait until the dispatcher has leased tasks to `consumer`, and return those tasks.
+    async def _wait_for_deliveries(self, consumer: Consumer, end: StreamEnd, until_s: float) -> list[bytes]:
+        """Wait until the dispatcher has leased tasks to `consumer`, and return them encoded.
 
-        Return an empty sequence if there are none by `until_s`, which is a time on the event loop's clock, or
+        Return an empty list if there are none by `until_s`, which is a time on the event loop's clock, or
         as soon as one of the consumer's existing leases is revoked. In both cases, if a new lease for the
         consumer is still being committed to the Raft log, wait for that commit first.
 
@@ -137,17 +140,26 @@ class Leasing:
             end.check_open()
             if consumer.has_ready and consumer.leasing:
                 await _wait_for_leases_in_flight(consumer, end)
-            while consumer.has_ready:
-                async with self._dispatcher.time_slice:
-                    deliveries = consumer.take(MAX_TASKS, MESSAGE_BYTES)
-                if deliveries:
-                    return deliveries
+            if consumer.has_ready and (deliveries := await self._take_ready(consumer)):
+                return deliveries
             left_s = 0.0 if consumer.has_new_revocation else until_s - loop.time()
             if left_s <= 0 and not consumer.leasing:
-                return ()
+                return []
             with suppress(TimeoutError):
                 async with asyncio.timeout(max(left_s, _POLL_S)):
                     await end.wake.wait()
+
+    async def _take_ready(self, consumer: Consumer) -> list[bytes]:
+        """Encode the tasks that are ready in steps, until they fill a response."""
+        parts, left_bytes = list[bytes](), MESSAGE_BYTES
+        while consumer.has_ready and left_bytes > 0:
+            async with self._dispatcher.time_slice:
+                deliveries = consumer.take(MAX_DELIVERIES_PER_MESSAGE, left_bytes)
+                parts += (encoded := encode_deliveries(deliveries))
+            left_bytes -= sum(map(len, encoded))
+            for namespace, count in Counter([item.namespace for item in deliveries]).items():
+                self._metrics.record_streamed("Lease", namespace, count)
+        return parts
 
     async def settle(self, data: bytes, context: Context) -> bytes:
         """Handle a Settle call: apply its acks, nacks and lease extensions, and return the result of each."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import Final
 
@@ -26,6 +27,7 @@ from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.context import ServiceContext
 from z4sql.tasks.archives import position_us
 from z4sql.tasks.commands import settings_outcome
+from z4sql.tasks.costs import BULK_STEP_ITEMS
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.lanes import group_lane, limit_key_lane
 from z4sql.tasks.model import validate_name
@@ -50,6 +52,7 @@ class Namespaces:
         self._clock = context.clock
         self._builder = context.builder
         self._forwarding = context.forwarding
+        self._turns = context.bulk_turns
         self._due_counter = DueCounter(context.state)
 
     def register(self, methods: Methods) -> None:
@@ -100,13 +103,14 @@ class Namespaces:
         self, name: str, change: SettingsChange, context: Context, request_id: str, targets: Sequence[str]
     ) -> NamespaceSettings:
         command = partial(self._builder.set_namespace, name, change, request_id, targets)
-        return settings_outcome(await self._forwarding.execute_change(command, context))
+        async with self._turns.take(name) if name.endswith(ANY) else nullcontext():
+            return settings_outcome(await self._forwarding.execute_change(command, context))
 
     async def _set_in_steps(self, pattern: str, change: SettingsChange, context: Context) -> None:
         names = await self._find_matches(pattern)
-        for at in range(0, len(names), MAX_ATOMIC_MATCHES):
+        for at in range(0, len(names), BULK_STEP_ITEMS):
             try:
-                await self._set(pattern, change, context, "", names[at : at + MAX_ATOMIC_MATCHES])
+                await self._set(pattern, change, context, "", names[at : at + BULK_STEP_ITEMS])
             except (InvalidTask, CallError) as error:
                 progress = f"the pattern and at least {at} of its {len(names)} namespaces were changed"
                 if isinstance(error, InvalidTask):

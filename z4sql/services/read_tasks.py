@@ -20,6 +20,7 @@ from z4sql.rpc.errors import (
 from z4sql.rpc.messages import task_message, timestamp_us
 from z4sql.rpc.methods import CallHeaders, Context, Methods, reject_pattern, require_open
 from z4sql.rpc.paging import page_limit
+from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.context import ServiceContext
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.history import format_time_us
@@ -140,7 +141,8 @@ class TaskReads:
             else task
             for task in page.tasks
         )
-        return pb.ListTasksResponse(tasks=map(task_message, tasks), next_page_token=page.after or "")
+        messages = [task_message(task) async for task in TimeSliced(tasks)]
+        return pb.ListTasksResponse(tasks=messages, next_page_token=page.after or "")
 
 
 def poll_interval_s(waited_s: float, waiting: int) -> float:

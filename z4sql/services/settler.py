@@ -50,7 +50,7 @@ At this limit, the server stops reading from the consumer's stream.
 """
 _TRACEBACK_END_CHARACTERS: Final = 8_192
 """How much of each end of a traceback is searched for frames, which bounds the time on the event loop."""
-_STARTS_PER_STEP: Final = 500
+_TOKENS_PER_STEP: Final = 500
 _MAX_DELAY_MS: Final = 366 * 86_400_000
 _STALE: Final = "the lease has already expired or been settled"
 _STEP_REJECTED: Final = invalid(
@@ -99,20 +99,8 @@ class Settler:
                 f"cannot settle more than {MAX_SETTLEMENTS} leases in one message. Split them into several "
                 "messages",
             )
-        held = self._consumer.held  # It is empty once the consumer is closed.
-        tokens = [
-            token for ack in acks if (token := ack.lease_token) in held and not (ack.result or ack.running_ms)
-        ]
-        others = (
-            [ack for ack in acks if ack.result or ack.running_ms or ack.lease_token not in held]
-            if len(tokens) < len(acks)
-            else ()
-        )
-        if tokens:
-            self._on_submitted(len(tokens))
-            self._consumer.acknowledge(tokens, self._on_acknowledged)
         yield_at_s = time.perf_counter() + SLICE_S
-        for _ in self._submit_each(others, nacks, extensions, started_tokens):
+        for _ in self._submit_each(acks, nacks, extensions, started_tokens):
             if time.perf_counter() >= yield_at_s:
                 await asyncio.sleep(0)
                 yield_at_s = time.perf_counter() + SLICE_S
@@ -134,10 +122,21 @@ class Settler:
         extensions: Sequence[pb.Extension],
         started_tokens: Sequence[int],
     ) -> Iterator[None]:
-        """Submit items that may each read the store, and yield before each so that the caller can pause."""
-        for ack in acks:
+        """Submit the items in small steps, and yield before each step so that the caller can pause."""
+        for at in range(0, len(acks), _TOKENS_PER_STEP):
             yield
-            self._ack(ack)
+            held, tokens, others = self._consumer.held, [], []
+            for ack in acks[at : at + _TOKENS_PER_STEP]:
+                if (token := ack.lease_token) in held and not (ack.result or ack.running_ms):
+                    tokens.append(token)
+                else:
+                    others.append(ack)
+            if tokens:
+                self._on_submitted(len(tokens))
+                self._consumer.acknowledge(tokens, self._on_acknowledged)
+            for ack in others:
+                yield
+                self._ack(ack)
         # Extensions come first, so that one request can store a task's progress and then nack the task.
         for extension in extensions:
             yield
@@ -145,9 +144,9 @@ class Settler:
         for nack in nacks:
             yield
             self._nack(nack)
-        for at in range(0, len(started_tokens), _STARTS_PER_STEP):
+        for at in range(0, len(started_tokens), _TOKENS_PER_STEP):
             yield
-            self._consumer.begin(started_tokens[at : at + _STARTS_PER_STEP])
+            self._consumer.begin(started_tokens[at : at + _TOKENS_PER_STEP])
 
     def _ack(self, ack: pb.Ack) -> None:
         if len(ack.result) > MAX_RESULT_BYTES:

@@ -13,6 +13,8 @@ from google.protobuf.message import DecodeError
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.keys import TIME_BYTES
 
+BULK_STEP_ITEMS: Final = 200
+"""The number of tasks or namespaces in one command of bulk work, for which ordinary writes may wait."""
 _COMMAND_US: Final = 50
 _PLAIN_TASK_US: Final = 10
 """The estimated time to create a task without a key, group, priority or request ID, in microseconds."""
@@ -41,7 +43,9 @@ def estimate_cost_us(data: bytes) -> int:
         case "lease":
             items = len(command.lease.task_keys)
         case "settle":
-            items = len(command.settle.task_keys)
+            items = len(command.settle.task_keys) + 2 * (
+                len(command.settle.failures) + len(command.settle.steps)
+            )
         case "retire":
             items = len(command.retire.forget) + len(command.retire.expire)
         case "record_changes":

@@ -5,6 +5,7 @@ from __future__ import annotations
 import struct
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import islice, takewhile
@@ -64,6 +65,7 @@ from z4sql.tasks.schedules import (
 )
 from z4sql.tasks.table import decoded_counts, get_id_key
 from z4sql.tasks.unique_keys import decode_holder
+from z4sql.tasks.weights import ELEMENT_BYTES, weigh_record
 
 APPLIED_KEY = META + b"applied"
 FORMAT_KEY = META + b"format"
@@ -83,13 +85,10 @@ MAX_EXAMINED = 10_000
 _MAX_FILTERED = 250
 """The maximum number of tasks that are decoded and compared with a `TaskFilter` for one page."""
 PAGE_BYTES = 2 << 20
-"""The size limit of one page of a task listing, in bytes. A page may exceed it by one task."""
-_ELEMENT_BYTES = 128
-"""The overhead added for each metadata pair and event when a page of tasks is sized, in bytes.
+"""The limit on the weight of one page (see `z4sql.tasks.weights`). A page may exceed it by one task."""
 
-The overhead accounts for the CPU time needed to decode these items.
-"""
-
+_SKIP_SPEEDUP = 16
+"""How many bytes of skipped records count as one byte of a page."""
 _MAX_TIMESTAMP_US = (1 << 63) - 1
 _HASH_BATCH_SIZE = 64
 
@@ -258,6 +257,8 @@ class TaskReader:
                     size, max_decoded = size + _count_page_bytes(task, record), max_decoded - 1
                     if wanted.matches(task):
                         tasks.append(task)
+                else:
+                    size += len(record) // _SKIP_SPEEDUP
         finally:
             scan.close()
         return Page(tasks, None)
@@ -306,9 +307,7 @@ class TaskReader:
                 )
             task_id = format_id(*decode_suffix(original_key[-SUFFIX_BYTES:]))
             found.append(FinishedTask(position, task_id, current_key, data, payload))
-            # Each metadata entry has at least one colon, so counting colons bounds the number of entries
-            # without parsing them.
-            size += len(data) + len(payload) + _ELEMENT_BYTES * record.metadata.count(b":")
+            size += weigh_record(data, with_failures=True) + len(payload)
         return found, None if len(found) == limit else max(after, end)
 
     def has_finishes_after(self, namespace: str, position: bytes) -> bool:
@@ -439,6 +438,15 @@ class TaskReader:
             lanes += (home, *home.read_gates(self._store, 1))
         return lanes
 
+    def count_fitting(self, from_key: bytes, to_key: bytes, limit: int) -> int:
+        """Return how many of the next ``limit`` tasks in a range of task keys fit the weight of one page."""
+        size = 0
+        with closing(self._store.scan(TASK + from_key, TASK + to_key)) as scan:
+            for count, (_, record) in enumerate(islice(scan, limit), 1):
+                if (size := size + weigh_record(record, with_failures=False)) >= PAGE_BYTES:
+                    return count
+        return limit
+
     def find_flagged(self, namespace: str, flag: int, before: bytes, limit: int) -> tuple[list[Task], bytes]:
         """Search a namespace for unfinished tasks that have a record flag, from the latest to the earliest.
 
@@ -452,18 +460,18 @@ class TaskReader:
             The tasks without their payloads, and the next position, which is empty at the end.
         """
         start = TASK + namespace_prefix(validate_namespace(namespace))
+        tasks, size, clock = list[Task](), 0, self.clock()
         scan = self._store.scan(start, before or start + b"\xff" * (SUFFIX_BYTES + 1), backwards=True)
         try:
-            examined = list(islice(scan, limit))
+            for examined, (key, data) in enumerate(scan, 1):
+                if data[FLAGS_AT] & flag and data[STATE_AT] not in FINISHED:
+                    tasks.append(Task.from_record(key[1:], data, b"", clock))
+                    size += _count_page_bytes(tasks[-1], data)
+                if examined == limit or size >= PAGE_BYTES:
+                    return tasks, key
         finally:
             scan.close()
-        clock = self.clock()
-        tasks = [
-            Task.from_record(key[1:], data, b"", clock)
-            for key, data in examined
-            if data[FLAGS_AT] & flag and data[STATE_AT] not in FINISHED
-        ]
-        return tasks, examined[-1][0] if len(examined) == limit else b""
+        return tasks, b""
 
     def has_lanes(self, namespace: str) -> bool:
         """Return True if any group, limit key or batch in a namespace has stored state."""
@@ -557,8 +565,7 @@ class TaskReader:
 
 def _count_page_bytes(task: Task, record: bytes) -> int:
     """Return how many bytes a task counts toward the size limit of one page of a task listing."""
-    elements = len(task.metadata) + len(task.events)
-    return len(record) + len(task.payload) + _ELEMENT_BYTES * elements
+    return weigh_record(record, with_failures=True) + len(task.payload) + ELEMENT_BYTES * len(task.events)
 
 
 def _member(value: bytes) -> MemberAddresses:

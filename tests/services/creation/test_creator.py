@@ -196,6 +196,21 @@ async def test_buffer_is_limited_by_its_tasks_instead_of_its_requests(task: Task
         assert (sent - len(handled)) * size < MAX_GATHERED_TASKS
 
 
+async def test_large_batches_wait_outside_the_log_and_connections_take_turns(tmp_path: Path) -> None:
+    leader, finished = Leader(tmp_path), list[str]()
+    for name, size in {"a1": 500, "a2": 500, "a3": 500, "a4": 1, "b1": 500, "c1": 1}.items():
+        batch = pb.CreateTasksRequest(tasks=[Task(namespace="a", group="g")] * size).SerializeToString()
+        leader.creator.create_batch(batch, lambda _, name=name: finished.append(name), None, name[0])
+    async with asyncio.timeout(HANG_TIMEOUT_S):
+        while len(finished) < 6:
+            assert (
+                sum(len(Command.FromString(data).create_tasks.records) for data, _ in leader._proposed) <= 501
+            )
+            leader.commit()
+            await asyncio.sleep(0)
+    assert finished == ["a1", "c1", "a2", "b1", "a3", "a4"]
+
+
 async def test_responses_with_many_invalid_tasks_are_encoded_in_separate_iterations(tmp_path: Path) -> None:
     leader, responses = Leader(tmp_path), list[object]()
     data = pb.CreateTasksRequest(tasks=[TASKS[0], *[Task()] * MAX_GATHERED_TASKS]).SerializeToString()

@@ -31,6 +31,7 @@ from z4sql.rpc.limits import MAX_BATCH_METADATA_BYTES
 from z4sql.rpc.messages import parse, timestamp_us, varint
 from z4sql.rpc.methods import as_call_error, check_version, resolve
 from z4sql.services.context import ServiceContext
+from z4sql.services.creation.admission import Admission
 from z4sql.services.creation.batching import OpenBatch
 from z4sql.services.creation.forwarder import (
     GROUP_BYTES,
@@ -49,6 +50,7 @@ from z4sql.services.creation.responses import (
 )
 from z4sql.tasks import commands
 from z4sql.tasks.commands import CommandBuilder, CreateCommand
+from z4sql.tasks.costs import estimate_cost_us
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.model import NewTask, check_sizes
 
@@ -120,6 +122,7 @@ class _PendingBatch:
     """Whether the batch has one task and can share a command with other requests."""
     deadline_s: float | None
     """The `time.monotonic` time until which the batch may be forwarded, or None if it must not be."""
+    client: str
 
     def encode(self) -> bytes:
         return self.data
@@ -149,6 +152,7 @@ class Creator:
         self._pending: list[_Pending] = []
         self._pending_bytes = self._pending_tasks = 0
         self._batch = OpenBatch(dispatcher.propose_create, self._propose_pending)
+        self._admission = Admission()
         self._rejections = Pacer(MAX_GATHERED_TASKS)
         """The responses that report invalid tasks, whose number the cost of a log entry does not limit."""
         context.host.on_apply(self._batch.on_apply)
@@ -181,10 +185,13 @@ class Creator:
         check_version(Rpc.CREATE_TASK, request, self._builder.cluster_version())
         if not self._forwarding.is_ready_leader:
             return self._forwarder.add(data, done)
+        self._reports.check_disk_space()
         self._add(_PendingTask(data, request, done), pipelined=pipelined)
         return None
 
-    def create_batch(self, data: bytes, done: BatchCallback, forward_s: float | None) -> None:
+    def create_batch(
+        self, data: bytes, done: BatchCallback, forward_s: float | None, client: str = ""
+    ) -> None:
         """Execute a batch, locally on the leader or by forwarding it from a follower.
 
         Args:
@@ -192,6 +199,7 @@ class Creator:
             done: Called once with the response or the error, possibly before this method returns.
             forward_s: The time limit for forwarding, in seconds. It is None for a batch that another peer
                 forwarded, which is never forwarded a second time.
+            client: The address of the connection, whose batches are executed in order.
 
         Raises:
             CallError: If the batch is rejected immediately. In that case, `done` is not called.
@@ -206,16 +214,19 @@ class Creator:
             and len(batch_id.encode()) <= MAX_REQUEST_ID_BYTES
         )
         deadline_s = None if forward_s is None else time.monotonic() + forward_s
-        batch = _PendingBatch(data, tasks, done, batch_id, request.with_etags, is_single, deadline_s)
+        batch = _PendingBatch(data, tasks, done, batch_id, request.with_etags, is_single, deadline_s, client)
         if not self._forwarding.is_ready_leader:
             self._retry_or_fail(batch, NotLeader())
             return
+        self._reports.check_disk_space()
+        self._admission.submit(client, partial(self._add_batch, batch), len(tasks), len(data))
+
+    def _add_batch(self, batch: _PendingBatch) -> None:
         self._add(batch, pipelined=False)
-        if not is_single and len(data) > _MAX_SMALL_BATCH_BYTES:
+        if not batch.is_single and len(batch.data) > _MAX_SMALL_BATCH_BYTES:
             self._batch.end()
 
     def _add(self, pending: _Pending, *, pipelined: bool) -> None:
-        self._reports.check_disk_space()
         self._pending.append(pending)
         self._pending_bytes += len(pending.data)
         self._pending_tasks += 1 if pending.is_single else max(len(pending.tasks), 1)
@@ -254,8 +265,13 @@ class Creator:
                 with_etags=any(map(_needs_etags, group)),
                 batch_ids=batch_ids if any(batch_ids) else (),
             )
+        cost_us = 0
+        if batch is not None and not batch.is_single and command.data is not None:
+            self._admission.on_proposed(batch.client, cost_us := estimate_cost_us(command.data))
 
         def ended(result: bytes | RaftError | None) -> None:
+            if batch is not None and cost_us:
+                self._admission.on_completed(batch.client, cost_us)
             if isinstance(result, PayloadTooLarge) and len(group) > 1:
                 # Metadata can take more space in the log than in the request.
                 middle = len(group) // 2

@@ -16,6 +16,7 @@ from z4sql.tasks.record import NONE, Record
 
 _HEADER: Final = struct.Struct("<BHIqq")
 """The lengths of a step's name and value, and its numbers."""
+_LENGTHS: Final = struct.Struct(_HEADER.format[:3])
 
 
 class Step(NamedTuple):
@@ -34,17 +35,28 @@ def add_step(record: Record, step: pb.Step, stamp_us: int, wake_at_us: int | Non
     A repeated step retains its first value. A repeated sleep is rejected, so that `MAX_STEPS` bounds how
     often a task can sleep.
     """
-    steps, stored = read_steps(record), record.extras.get(Extra.STEPS, b"")
-    if any(known.name == step.name for known in steps):
+    stored = record.extras.get(Extra.STEPS, b"")
+    names, name, value = list_step_names(stored), step.name.encode(), step.value.encode()
+    if name in names:
         return wake_at_us is None
-    name, value = step.name.encode(), step.value.encode()
-    used_bytes = len(stored) - len(steps) * _HEADER.size
-    if len(steps) >= MAX_STEPS or used_bytes + len(name) + len(value) > MAX_STEP_BYTES:
+    used_bytes = len(stored) - len(names) * _HEADER.size
+    if len(names) >= MAX_STEPS or used_bytes + len(name) + len(value) > MAX_STEP_BYTES:
         return False
     times_us = stamp_us, NONE if wake_at_us is None else wake_at_us
     header = _HEADER.pack(len(name), len(value), record.attempts, *times_us)
     record.extras[Extra.STEPS], record.extras[Extra.LAST_STEP] = stored + header + name + value, name
     return True
+
+
+def list_step_names(data: bytes) -> list[bytes]:
+    """Return the encoded names in a value of `Extra.STEPS`. This is much faster than `read_steps`."""
+    names, at, header_bytes = [], 0, _HEADER.size
+    while at < len(data):
+        name_bytes, value_bytes = _LENGTHS.unpack_from(data, at)
+        at += header_bytes + name_bytes
+        names.append(data[at - name_bytes : at])
+        at += value_bytes
+    return names
 
 
 def read_steps(record: Record, clock: ClockSteps = NEVER_SET) -> tuple[Step, ...]:

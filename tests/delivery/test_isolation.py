@@ -1,0 +1,221 @@
+"""Tests that neither a loop iteration nor another tenant's wait grows with the size of a burst of work.
+
+Work is counted in executed lines of product code, at two sizes. The other tenant runs tasks without a pause,
+and the burst must still finish. All step sizes are divided by ten, so that the bursts can be small.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+from structlog.testing import capture_logs
+
+from tests.delivery.test_scaling import HOUR_MS, Client, Scenario, close, count_lines
+from tests.delivery.world import World, run
+from z4sql.delivery import attempts, dispatcher, due_queue, jobs, leases, retention, settlements, takeover
+from z4sql.delivery.leases import SettleRequest
+from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
+from z4sql.tasks.model import NewTask
+from z4sql.tasks.namespaces import SettingsChange
+from z4sql.tasks.record import State
+
+pytestmark = [pytest.mark.fast, pytest.mark.system]
+
+SMALL, LARGE = 200, 800
+STEP_SIZES = {
+    attempts: "_LEASES_PER_STEP",
+    dispatcher: "_CLOSES_PER_ITERATION",
+    due_queue: "MAX_TASKS_PER_ROUND MAX_COST_IN_FLIGHT",
+    jobs: "COST_PER_ITERATION _COST_PER_TURN",
+    leases: "BULK_STEP_ITEMS",
+    retention: "BULK_STEP_ITEMS _DUES_PER_STEP",
+    settlements: "COST_PER_COMMAND BULK_ITEMS",
+    takeover: "LEASES_PER_STEP",
+}
+
+
+@pytest.fixture(autouse=True)
+def _shrink_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module, names in STEP_SIZES.items():
+        for name in names.split():
+            monkeypatch.setattr(module, name, getattr(module, name) // 10)
+
+
+async def until(is_done: Callable[[], object]) -> None:
+    async with asyncio.timeout(120):
+        while not is_done():
+            await asyncio.sleep(0.1)
+
+
+async def until_none(world: World, state: State) -> None:
+    await until(lambda: not world.reader.counts("n")[state])
+
+
+async def hold(world: World, count: int, **options: Any) -> tuple[Client, list[int]]:
+    await world.create([NewTask("n")] * count)
+    client = Client(world, ["n"], count, **options)
+    return client, await client.receive(count)
+
+
+async def disconnect(world: World, size: int) -> AsyncIterator[None]:
+    client, _ = await hold(world, size)
+    yield
+    client.consumer.leave(broken=True)
+    await until_none(world, State.LEASED)
+
+
+async def abandoned_sessions(world: World, size: int) -> AsyncIterator[None]:
+    held = [await hold(world, 20, session=b"%d" % at, stream=1) for at in range(0, size, 20)]
+    yield
+    for client, _ in held:
+        client.consumer.leave(broken=True)
+    await until_none(world, State.LEASED)
+
+
+async def reconnects(world: World, size: int) -> AsyncIterator[None]:
+    """Each stream replaces one that is still resuming the session."""
+    _, tokens = await hold(world, size, session=b"s", stream=1)
+    yield
+    held = frozenset(tokens[::2])
+    *_, last = [Client(world, ["n"], 0, session=b"s", stream=stream, held=held) for stream in (2, 3, 4)]
+    await until(lambda: world.reader.counts("n")[State.LEASED] == len(held))
+    assert last.consumer.held.keys() == held
+
+
+async def nacks(world: World, size: int) -> AsyncIterator[None]:
+    client, tokens = await hold(world, size)
+    yield
+    for token in tokens:
+        client.consumer.settle(SettleRequest(token, SettleKind.NACK, HOUR_MS), lambda _: None)
+        await asyncio.sleep(0.001)
+    await until_none(world, State.LEASED)
+
+
+async def renewals(world: World, size: int) -> AsyncIterator[None]:
+    client, tokens = await hold(world, size, lease_ms=10_000)
+    await asyncio.sleep(3)
+    client.consumer.begin(tokens)
+    yield
+    await until(lambda: world.observed.settlements["extend", 0] >= size)
+
+
+async def expired_leases(world: World, size: int) -> AsyncIterator[None]:
+    await hold(world, size, lease_ms=2_000)
+    yield
+    await until_none(world, State.LEASED)
+
+
+async def timeouts(world: World, size: int) -> AsyncIterator[None]:
+    await hold(world, size, timeout_ms=2_000)
+    yield
+    await until_none(world, State.LEASED)
+
+
+async def expired_tasks(world: World, size: int) -> AsyncIterator[None]:
+    await world.create([NewTask("n", expire_at_us=world.clock_us() + 500_000)] * size)
+    yield
+    await until_none(world, State.SCHEDULED)
+
+
+async def old_tasks(world: World, size: int) -> AsyncIterator[None]:
+    async for _ in expired_tasks(world, size):
+        pass
+    yield
+    await world.configure("n", SettingsChange(retention_seconds=1))
+    await until_none(world, State.EXPIRED)
+
+
+async def backlogs(world: World, size: int) -> AsyncIterator[None]:
+    await world.create([NewTask(f"n.{number // 50}") for number in range(size)])
+    yield
+    await Client(world, ["n.*"], size).receive(size)
+
+
+async def election(world: World, size: int) -> AsyncIterator[None]:
+    _, tokens = await hold(world, size, session=b"s", stream=1)
+    world.depose()
+    yield
+    await world.dispatcher.wait_for_session_recovery()
+    assert world.dispatcher.lease_count < SMALL / 2, "sessions must not wait for the leases of others"
+    client = Client(world, ["n"], 0, session=b"s", stream=2, held=frozenset(tokens))
+    await until(lambda: len(client.consumer.held) == size)
+
+
+async def run_victim(world: World, waits: list[int]) -> None:
+    """Run one task after another, and record how many log entries each takes."""
+    await world.dispatcher.wait_for_session_recovery()
+    client = Client(world, ["victim"], 0, session=b"victim", stream=1)
+    while True:
+        start, acked = len(world.log), world.loop.create_future()
+        await world.create([NewTask("victim")])
+        client.consumer.add_credit(1)
+        client.consumer.settle(SettleRequest(*await client.receive(1), SettleKind.ACK), acked.set_result)
+        await acked
+        waits.append(len(world.log) - start)
+
+
+async def measure(path: Path, scenario: Scenario, size: int) -> tuple[int, int]:
+    """Return the most lines in one iteration, and the most log entries that a task of the victim took."""
+    world, marks, waits = World(path / str(size), 1), [0], list[int]()
+    world.log_delay_s = (0.05, 0.05)
+    steps = scenario(world, size)
+    await anext(steps)
+    with count_lines() as lines, pytest.MonkeyPatch.context() as patch:
+        run_once = world.loop._run_once
+        patch.setattr(world.loop, "_run_once", lambda: (marks.append(lines[0]), run_once()))
+        victim = asyncio.create_task(run_victim(world, waits))
+        await anext(steps, None)
+        await until(partial(lambda count: len(waits) > count, len(waits)))
+    victim.cancel()
+    await close(world)
+    return max(after - before for before, after in pairwise(marks)), max(waits)
+
+
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        *(disconnect, abandoned_sessions, reconnects, nacks, renewals),
+        *(expired_leases, timeouts, expired_tasks, old_tasks, backlogs, election),
+    ],
+)
+def test_burst_delays_neither_the_loop_nor_another_tenant(tmp_path: Path, scenario: Scenario) -> None:
+    with capture_logs() as events:
+        (small, _), (large, entries) = (run(measure(tmp_path, scenario, size)) for size in (SMALL, LARGE))
+    assert large <= 1.4 * small
+    assert entries <= 6
+    assert not [event for event in events if event["log_level"] == "error"]
+
+
+def test_lease_cannot_be_extended_while_its_release_waits(tmp_path: Path) -> None:
+    async def play() -> None:
+        world = World(tmp_path, 1)
+        client, tokens = await hold(world, SMALL)
+        client.consumer.leave(broken=True)
+        await until(lambda: not world.dispatcher.lease_count)
+        assert tokens[-1] in world.grants().by_token
+        result = world.loop.create_future()
+        Client(world, ["n"], 0).consumer.settle(
+            SettleRequest(tokens[-1], SettleKind.EXTEND), result.set_result
+        )
+        assert (await result).outcome is SettleOutcome.STALE
+        await close(world)
+
+    run(play())
+
+
+def test_deposed_leader_closes_its_streams_in_steps(tmp_path: Path) -> None:
+    async def play() -> None:
+        world = World(tmp_path, 1)
+        consumers = [Client(world, ["n"], 1).consumer for _ in range(SMALL)]
+        world.depose()
+        assert sum(consumer.closed for consumer in consumers) == dispatcher._CLOSES_PER_ITERATION
+        await until(lambda: all(consumer.closed for consumer in consumers))
+        await close(world)
+
+    run(play())

@@ -1,0 +1,84 @@
+"""Runs the leader's loops over leases in steps, with one budget per event loop iteration for all of them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from z4sql.delivery.fair_queue import FairQueue
+
+Job = Iterator[int]
+"""A generator that yields the cost of each step. Anything can change while it is suspended."""
+VISIT: Final = 1
+"""The cost of examining a lease in memory."""
+CHANGE: Final = 8
+"""The cost of loading, moving, renewing or releasing a lease."""
+COST_PER_ITERATION: Final = 2_000
+_COST_PER_TURN: Final = 100
+
+
+class Jobs:
+    """A round-robin scheduler of jobs. ``on_failure`` receives any exception that a job raises."""
+
+    def __init__(self, on_failure: Callable[[Exception], None]) -> None:
+        self._on_failure = on_failure
+        self._sequences: dict[object, deque[Job]] = {}
+        self._turns: FairQueue[tuple[str, object]] = FairQueue()
+        self._spent = 0
+        self._is_running = self._is_renewing = self._is_stopped = False
+
+    def run(self, job: Job, namespace: str, sequence: object = None) -> None:
+        """Start a job. A small job normally finishes before this method returns.
+
+        Args:
+            job: The job.
+            namespace: The namespace whose turns the job uses.
+            sequence: If given, the job starts only after the earlier jobs with the same value have finished.
+        """
+        if (sequence := sequence or job) not in self._sequences:
+            self._sequences[sequence] = deque()
+            self._turns.push(namespace, (namespace, sequence))
+        self._sequences[sequence].append(job)
+        if not self._is_running:
+            self._continue()
+
+    async def wait_until_idle(self) -> None:
+        """Wait until all jobs have finished, or until `stop` is called."""
+        while self._turns and not self._is_stopped:  # noqa: ASYNC110 - every iteration makes progress
+            await asyncio.sleep(0)
+
+    def stop(self) -> None:
+        self._is_stopped = True
+
+    def _continue(self) -> None:
+        self._is_running = True
+        try:
+            while self._turns and self._spent < COST_PER_ITERATION and not self._is_stopped:
+                self._take_turn(*self._turns.pop())
+        except Exception as error:
+            self._on_failure(error)
+        self._is_running = False
+        # Renewing the budget after every small job would cost a loop iteration each time.
+        if self._spent >= COST_PER_ITERATION // 4 and not self._is_renewing:
+            self._is_renewing = True
+            asyncio.get_running_loop().call_soon(self._renew)
+
+    def _take_turn(self, namespace: str, sequence: object) -> None:
+        jobs, limit = self._sequences[sequence], min(self._spent + _COST_PER_TURN, COST_PER_ITERATION)
+        for cost in jobs[0]:
+            self._spent += cost
+            if self._spent >= limit:
+                break
+        else:
+            self._spent += CHANGE
+            jobs.popleft()
+        if jobs:
+            self._turns.push(namespace, (namespace, sequence))
+        else:
+            del self._sequences[sequence]
+
+    def _renew(self) -> None:
+        self._spent, self._is_renewing = 0, False
+        self._continue()

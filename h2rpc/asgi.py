@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable, MutableMapping
+from functools import partial
 from typing import Any, ClassVar, Final
 from urllib.parse import unquote
 
@@ -164,10 +165,11 @@ class Request:
     def on_closed(self) -> int:
         self._disconnected = True
         self._release_unread()
-        _wake(self._data_ready)
-        _wake(self._writable)
         if self._task is not None and not self._complete:
-            self._connection.scheduler.cancellations.submit(self._task.cancel)
+            self._connection.scheduler.cancellations.submit(partial(self._cancel, self._task))
+        else:
+            _wake(self._data_ready)
+            _wake(self._writable)
         unread_bytes = sum(map(len, self._body))
         self._body.clear()
         return unread_bytes
@@ -206,6 +208,11 @@ class Request:
         self._release_unread()
         self._connection.engine.reset(self._stream_id, ENHANCE_YOUR_CALM)
         self._connection.flush_soon()
+
+    def _cancel(self, task: asyncio.Task[None]) -> None:
+        _wake(self._data_ready)
+        _wake(self._writable)
+        task.cancel()
 
     async def _run(self, charged_s: float) -> None:
         status = 500

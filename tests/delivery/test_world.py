@@ -13,6 +13,7 @@ from structlog.testing import capture_logs
 from tests.delivery.world import LEASE_MS, Caller, Worker, World, run
 from tests.samples import more_seeds
 from tests.tasks.audit import audit
+from z4sql.delivery import jobs, settlements
 from z4sql.delivery.consumer import MAX_AUTO_RENEWAL_S
 from z4sql.tasks.lifecycle import ChangeKind
 from z4sql.tasks.model import NewTask
@@ -201,6 +202,17 @@ def test_every_task_is_delivered_in_time_and_settled_once(
 @pytest.mark.parametrize("seed", [0, 1, *more_seeds(100)])
 def test_every_task_is_settled_once_when_workers_use_unary_calls(tmp_path: Path, seed: int) -> None:
     run(chaos(tmp_path / "state", seed, Caller))
+
+
+@pytest.mark.parametrize("seed", [0, 1, *more_seeds(50)])
+def test_every_task_is_settled_once_when_jobs_pause_after_each_lease(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    monkeypatch.setattr(jobs, "COST_PER_ITERATION", 4 * jobs.VISIT)
+    monkeypatch.setattr(settlements, "BULK_ITEMS", 2)
+    with capture_logs() as events:
+        run(chaos(tmp_path / "state", seed, Caller if seed % 2 else Worker))
+    assert not [event for event in events if event["log_level"] == "error"]
 
 
 def test_simulation_changes_the_leader_while_a_create_leases_its_tasks(tmp_path: Path) -> None:

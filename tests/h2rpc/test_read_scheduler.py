@@ -293,7 +293,7 @@ async def test_call_canceled_while_queued_does_not_start_unless_the_server_is_st
 
     During a server shutdown, the handler must still run so that it can notify the client.
     """
-    shared, seen = ReadScheduler(), []
+    shared, share, seen = ReadScheduler(), Share(is_authenticated=True), []
     shared.is_stopping = is_stopping
 
     async def respond() -> None:
@@ -304,9 +304,7 @@ async def test_call_canceled_while_queued_does_not_start_unless_the_server_is_st
             seen.append("cancelled")
             raise
 
-    calls = [
-        asyncio.ensure_future(Metered(shared, Share(is_authenticated=True), respond())) for _ in range(3)
-    ]
+    calls = [asyncio.ensure_future(Metered(shared, share, respond())) for _ in range(3)]
     for _ in range(3):
         await asyncio.sleep(0)
     for call in calls:

@@ -55,6 +55,9 @@ class Sender:
     def invocation_metadata(self) -> tuple[()]:
         return ()
 
+    def peer(self) -> str:
+        return "client"
+
     async def write(self, _answer: bytes) -> None:
         self.response_count += 1
 

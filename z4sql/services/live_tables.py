@@ -207,8 +207,11 @@ class LiveTables:
         """Return a row per consumer and namespace. Consumers with the most namespaces come last."""
         rows: list[Row] = []
         by_scope: dict[frozenset[str], list[str]] = {}
-        consumers = self._dispatcher.consumers
-        consumers.sort(key=lambda one: sum(map(len, one.namespaces.matches.values())))
+        sizes = {
+            one: sum(map(len, one.namespaces.matches.values()))
+            async for one in TimeSliced(self._dispatcher.consumers)
+        }
+        consumers = sorted(sizes, key=sizes.__getitem__)
         async for consumer in TimeSliced(consumers):
             if (namespaces := by_scope.get(scope := consumer.namespaces.scope)) is None:
                 namespaces = by_scope[scope] = list(filter(is_wanted, consumer.namespaces.list_names()))

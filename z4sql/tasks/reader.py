@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from raftcore import Store, require
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.archives import finishes, read_archive_progress
+from z4sql.tasks.archives import Finish, finishes, read_archive_progress
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.due import DueReader
 from z4sql.tasks.history_reader import HistoryReader
@@ -90,6 +90,7 @@ PAGE_BYTES = 2 << 20
 _SKIP_SPEEDUP = 16
 """How many bytes of skipped records count as one byte of a page."""
 _MAX_TIMESTAMP_US = (1 << 63) - 1
+_FINISHES_PER_READ = 100
 _HASH_BATCH_SIZE = 64
 
 
@@ -291,9 +292,7 @@ class TaskReader:
         end = time_bytes(newest_us)
         found: list[FinishedTask] = []
         size = 0
-        for position, current_key, data in finishes(
-            self._store, ns_prefix, after=after, until=end, limit=limit
-        ):
+        for position, current_key, data in islice(self._scan_finishes(ns_prefix, after, end), limit):
             if size >= PAGE_BYTES:
                 return found, None
             record = Record(data)
@@ -309,6 +308,12 @@ class TaskReader:
             found.append(FinishedTask(position, task_id, current_key, data, payload))
             size += weigh_record(data, with_failures=True) + len(payload)
         return found, None if len(found) == limit else max(after, end)
+
+    def _scan_finishes(self, ns_prefix: bytes, after: bytes, until: bytes) -> Iterator[Finish]:
+        """Yield finished tasks. They are read in small batches, because a few large ones can fill a page."""
+        while batch := finishes(self._store, ns_prefix, after=after, until=until, limit=_FINISHES_PER_READ):
+            yield from batch
+            after = batch[-1].position
 
     def has_finishes_after(self, namespace: str, position: bytes) -> bool:
         """Return True if a task has finished after ``position``, even if `finishes` cannot return it yet."""

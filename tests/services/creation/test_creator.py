@@ -191,7 +191,10 @@ async def test_buffer_is_limited_by_its_tasks_instead_of_its_requests(task: Task
     handled.clear()
     for sent in range(1, 2_000 // size):
         creator.create_batch(
-            pb.CreateTasksRequest(tasks=[task] * size).SerializeToString(), handled.append, None
+            pb.CreateTasksRequest(tasks=[task] * size).SerializeToString(),
+            handled.append,
+            None,
+            f"client{sent}",
         )
         assert (sent - len(handled)) * size < MAX_GATHERED_TASKS
 

@@ -249,7 +249,7 @@ def test_interrupted_range_change_reports_number_of_changed_tasks(steps: int) ->
             build_context(
                 forwarding=FailingForwarding(),
                 builder=CommandBuilder(lambda: 1, lambda: 0, lambda: NEWEST),
-                reader=SimpleNamespace(),
+                reader=SimpleNamespace(count_fitting=lambda *_: 1000),
                 metrics=SimpleNamespace(record_removed=lambda *one: removed.append(one)),
             )
         )

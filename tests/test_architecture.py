@@ -50,7 +50,8 @@ LAYERS = {
     "proto": "",
     "access": "",
     "tasks": "raftcore versions times urls proto",
-    "changefeed": "h2rpc raftcore tasks",
+    "pause_journal": "tasks",
+    "changefeed": "h2rpc raftcore tasks pause_journal",
     "runtime": "raftcore versions tasks",
     "client": "versions urls proto",
     "contrib": "",
@@ -63,23 +64,25 @@ LAYERS = {
     "sql.errors": "",
     "sql.memory": "sql.errors",
     "sql.values": "sql.errors sql.memory",
-    "sql.context": "access sql.values",
+    "sql.options": "access runtime",
+    "sql.context": "access sql.options sql.values",
     "sql.parser": "sql.errors sql.values",
-    "sql.catalog": "proto tasks sql.errors sql.values",
+    "sql.catalog": "proto tasks sql.errors sql.values sql.options",
     "sql.binder": "sql.errors sql.values sql.context sql.parser sql.catalog",
     "sql.planner": "tasks sql.errors sql.values sql.context sql.parser sql.catalog sql.binder",
     "sql.lowering": "arguments sql.errors sql.memory sql.values sql.context sql.parser sql.catalog "
     "sql.binder sql.planner",
     "sql.engine": "sql.errors sql.memory sql.lowering",
-    "sql.scan": "h2rpc raftcore versions times arguments proto changefeed tasks archive sql.errors "
-    "sql.values sql.context sql.catalog sql.planner",
+    "sql.scan": "h2rpc raftcore versions times arguments proto changefeed pause_journal tasks archive "
+    "sql.errors sql.values sql.context sql.catalog sql.planner",
     "sql.executor": "raftcore tasks archive sql.errors sql.memory sql.values sql.context sql.parser "
     "sql.catalog sql.binder sql.planner sql.lowering sql.engine sql.scan",
     "sql.statements": "access sql.errors sql.values sql.context sql.parser sql.catalog sql.lowering sql.scan "
     "sql.executor",
-    "sql.wire": "h2rpc access sql.errors sql.values sql.context sql.catalog sql.executor sql.statements",
+    "sql.wire": "h2rpc access sql.errors sql.values sql.options sql.context sql.catalog sql.executor "
+    "sql.statements",
     "sql": "access runtime archive sql.memory sql.context sql.catalog sql.engine sql.scan sql.executor "
-    "sql.statements sql.wire",
+    "sql.options sql.statements sql.wire",
     "rpc": "h2rpc raftcore raftcore.kv raftcore.cluster versions times urls proto access tasks delivery",
     "cluster": "raftcore raftcore.kv raftcore.cluster versions proto tasks runtime rpc",
     "backup": "h2rpc raftcore raftcore.kv raftcore.cluster versions tasks cluster",
@@ -88,7 +91,7 @@ LAYERS = {
     "web": "h2rpc raftcore raftcore.cluster versions times proto access tasks client diagnostics "
     "rpc cluster services",
     "server": "h2rpc raftcore raftcore.kv raftcore.cluster versions times urls proto changefeed access tasks "
-    "grpc_defaults runtime diagnostics delivery sql rpc cluster backup services web",
+    "grpc_defaults runtime diagnostics delivery sql sql.options rpc cluster backup services web",
     "testing": "proto grpc_defaults raftcore runtime client server",
     "cli.base": "h2rpc versions times urls proto client rpc",
     "cli.tasks": "versions times urls proto client archive server cli.base",

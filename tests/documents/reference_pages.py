@@ -24,6 +24,7 @@ import z4sql.testing
 from z4sql.cli import z4, z4t
 from z4sql.cli.base.parser import create_common_flags
 from z4sql.proto.rpcs import Idempotency, Rpc
+from z4sql.sql.catalog.help_topics import BOUNDS, RECIPES
 from z4sql.sql.catalog.views import build_views
 from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, TABLES
 from z4sql.sql.options import DEFAULT_RECENT_HOURS
@@ -249,8 +250,6 @@ def _render_sql_tables() -> Iterator[str]:
     for table in TABLES:
         yield f"## `{table.name}`"
         yield _escape(_capitalize(table.comment.removesuffix(" (read-only)"))) + "."
-        if table.bounded:
-            yield "A query on this table must specify a namespace, and either a time range or a task ID."
         rows = [
             (
                 f"`{column.name}`",
@@ -277,6 +276,9 @@ def _render_sql_tables() -> Iterator[str]:
         (f"`{view.name}`", f"`{view.base.name}`", view.comment) for view in build_views(DEFAULT_RECENT_HOURS)
     ]
     yield _render_table(("View", "Table", "Description"), rows)
+    for topic in (BOUNDS, RECIPES):
+        yield f"## `HELP '{topic.name}'`"
+        yield f"{topic.description}\n```sql\n{topic.example}```"
 
 
 class Metric(NamedTuple):

@@ -68,7 +68,10 @@ def statements(tool: str) -> list[Statement]:
 
 @contextmanager
 def filled_machine(directory: Path) -> Iterator[TaskMachine]:
-    """Yield a state machine with two namespaces, each with one task per hour for three days."""
+    """Yield a state machine with two namespaces, each with one task per hour for three days.
+
+    One namespace also has tasks that are due now.
+    """
     machine = open_machine(directory / "state")
     for namespace in ("welcome_emails", "other"):
         add_tasks(
@@ -78,6 +81,7 @@ def filled_machine(directory: Path) -> Iterator[TaskMachine]:
                 for at in range(-24, 48)
             ],
         )
+    add_tasks(machine, [NewTask("other", {}, b"[%d]" % at, NOW_US + at) for at in range(30)])
     yield machine
     machine.close()
 

@@ -77,7 +77,7 @@ def test_every_table_and_column_is_listed() -> None:
     assert len(listed) == len(SYSTEM) + len(CATALOG.tables("z4"))
     columns = rows("information_schema", "columns")
     assert len(columns) == sum(
-        len(table.columns) for name in CATALOG.databases() for table in CATALOG.tables(name)
+        len(table.columns + table.computed) for name in CATALOG.databases() for table in CATALOG.tables(name)
     )
     deliver_at = next(row for row in columns if row["COLUMN_NAME"] == "deliver_at")
     assert deliver_at["DATA_TYPE"] == "datetime"

@@ -13,14 +13,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.sql.front_driver import rows_of
+from tests.sql.front_driver import engine, rows_of
 from tests.sql.planner_tables import NOW_US
-from tests.sql.service import create_service, run_query
+from tests.sql.service import DirectCopy, create_service, run_query
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.access.users import Grant, User, UserRole
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import ResourceLimits
 from z4sql.sql.errors import SqlError, Unbounded
+from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.executor.result import ResultSet
 from z4sql.sql.statements.server import Front
 from z4sql.sql.wire.connections import ConnectionRegistry
@@ -164,7 +165,7 @@ async def test_default_settings_allow_one_row_of_selected_namespaces(server: Ser
     dataset = DATASET.format("= 'mail'")
     assert await run_query(service, f"{dataset} LIMIT 1") == [(None, "mail", "scheduled")]
     for sql in (f"{dataset} LIMIT 2", f"{dataset} LIMIT 1, 1", "SELECT * FROM tasks LIMIT 1"):
-        with pytest.raises(Unbounded, match="Z4_SQL_PREVIEW_ROWS"):
+        with pytest.raises(Unbounded, match="recent_tasks"):
             await run_query(service, sql)
     service.close()
 
@@ -237,3 +238,37 @@ async def test_documented_query_finds_a_task_of_the_current_second(server: Serve
 async def test_query_that_is_not_a_small_preview_is_rejected(server: Server, sql: str) -> None:
     with pytest.raises(Unbounded):
         await server.rows(sql)
+
+
+async def test_recent_view_warns_if_a_condition_exceeds_its_range(server: Server) -> None:
+    (old,), (new,), _ = await server.rows(f"SELECT id FROM tasks WHERE namespace = 'mail' AND {ANY_TIME}")
+    for condition, codes in (
+        (ANY_TIME, [1265]),
+        (f"id = '{old}'", [1265]),
+        (f"id IN ('{new}', 'x')", []),
+        ("deliver_at >= NOW() - INTERVAL 1 DAY", []),
+    ):
+        result = await server.run(f"SELECT id FROM recent_tasks WHERE {condition}")
+        await rows_of(result)
+        assert [warning.code for warning in result.warnings.conditions] == codes, condition
+
+
+async def test_recent_view_follows_its_setting_and_the_clock_when_cached(server: Server) -> None:
+    catalog, now_us = Z4Catalog(recent_hours=2), NOW_US + 7_200_000_000
+    service = QueryService(DirectCopy(server.machine), engine(), catalog)
+    server.front = Front(service, catalog, ConnectionRegistry(), lambda: now_us)
+    for expected in (1, 0):
+        assert await server.rows("SELECT COUNT(*) FROM recent_tasks WHERE namespace = 'mail'") == [
+            (expected,)
+        ]
+        now_us += 1_000_000
+    service.close()
+
+
+async def test_conditions_on_a_view_reach_its_scan(server: Server) -> None:
+    sql = "SELECT * FROM recent_tasks WHERE namespace LIKE 'shop.%' AND 'ada' MEMBER OF (argument_values)"
+    assert await server.scanned(sql) == SHOPS and await server.scanned(sql, "ann") == ["shop.eu"]
+    assert "search index" in str(await server.rows(f"EXPLAIN {sql}"))
+    add_tasks(server.machine, [NewTask("a", deliver_at_us=NOW_US)] * 1_000)
+    first_page = await server.run("SELECT * FROM recent_tasks LIMIT 10")
+    assert len(await rows_of(first_page)) == 10 and first_page.scanned_rows() < 1_000

@@ -90,11 +90,21 @@ def test_error_names_the_unbounded_or_branch() -> None:
     )
 
 
-def test_long_query_is_truncated_around_the_correction() -> None:
-    columns = ", ".join(f"metadata->>'$.column_{number}'" for number in range(100))
-    message = unbounded_error(f"SELECT {columns} FROM tasks WHERE namespace = 'a' ORDER BY {columns}")
-    assert len(message) < 700
-    assert f"FROM tasks WHERE namespace = 'a' AND {TIME} ORDER BY" in message
+@pytest.mark.parametrize(
+    "template",
+    [
+        "SELECT '{}' FROM tasks",
+        "SELECT 1 FROM tasks `a{0}`, tasks `b{0}`",
+        "SELECT 1 FROM tasks WHERE namespace = 'a' AND id = 'x' OR state = '{0}' OR state > '{0}'",
+    ],
+)
+def test_error_fits_in_the_client_buffer_without_cutting_the_query(template: str) -> None:
+    for length in range(0, 130, 7):
+        message = unbounded_error(template.format("☃" * length))
+        assert len(message.encode()) <= 511 and "HELP 'bounds'" in message
+        if suggested := message.partition("Suggested query: ")[2]:
+            assert suggested.endswith(TIME)
+            planned(suggested)
 
 
 def test_error_names_the_first_unbounded_reference() -> None:
@@ -159,5 +169,5 @@ def test_error_points_to_on_clause_and_counts_remaining_references() -> None:
     outer = unbounded_error("SELECT 1 FROM namespaces n LEFT JOIN tasks t ON n.name > t.namespace")
     assert f'add "AND {prefixed("t")}" to its ON.' in outer
     many = unbounded_error(" UNION ALL ".join(["SELECT 1 FROM tasks"] * 200))
-    assert "; and for 196 more." in many and "Suggested" not in many
-    assert len(many) < 1000
+    assert "; and for 199 more." in many and "Suggested" not in many
+    assert len(many) <= 511

@@ -17,6 +17,7 @@ from pathlib import Path
 import pymysql
 import pytest
 
+from tests.sql.front_driver import NOW_US
 from tests.sql.reference.reference_server import ReferenceServer
 from tests.sql.tool_results import TOOLS, Statement, create_front, drain, filled_machine, statements
 from z4sql.sql.catalog.catalog import SYSTEM_TABLES
@@ -101,6 +102,7 @@ class Reference:
     def run_query(self, statement: Statement) -> QueryOutcome:
         with self._server.connect() as connection, connection.cursor() as cursor:
             cursor.execute("USE z4")
+            cursor.execute(f"SET timestamp = {NOW_US // 1_000_000}")
             for sql in statement.before:
                 with suppress(pymysql.err.MySQLError):
                     cursor.execute(sql)

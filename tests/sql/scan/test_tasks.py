@@ -14,7 +14,7 @@ import pytest
 from raftcore.core.codec import encode_group
 from raftcore.core.types import Entry, EntryKind, Index, Term
 from raftcore.storage.kv import Batch
-from tests.sql.service import create_service
+from tests.sql.service import create_service, run_query
 from tests.tasks.stores import CREATED_US, add_tasks, open_machine
 from z4sql.access.users import Grant
 from z4sql.proto.fields import TASK_FIELDS, FieldType
@@ -352,4 +352,7 @@ async def test_row_limit_applies_after_the_grant_and_the_filter(
         result = await service.run(parse(text), text, StatementContext(CREATED_US, grant=Grant((pattern,))))
         count = sum([batch.num_rows async for batch in result.batches])
         assert (count, [warning.code for warning in result.warnings.conditions]) == expected
+    with pytest.raises(LimitExceeded, match="fewer namespaces"):
+        await run_query(service, f"SELECT 1 FROM {table} WHERE name = 'b1'")
+    assert await run_query(service, f"SELECT 1 FROM {table} WHERE name = 'b1' AND namespace = 'b'") == [(1,)]
     service.close()

@@ -90,10 +90,12 @@ async def test_view_matches_its_query_over_all_namespaces(
     witness.close()
 
 
-async def test_view_is_correct_before_the_state_index_is_built(
+async def test_view_is_correct_when_the_state_index_is_incomplete(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(nearest, "_MAX_INDEX_CHUNKS", 0)
+    monkeypatch.setattr(nearest, "NEAREST_ROWS", 1)
+    monkeypatch.setattr(state_index, "_MAX_HEADERS", 2)
     witness = opened(tmp_path / "witness")
     history = History(3, witness)
     history.grow(200)
@@ -243,7 +245,7 @@ QUERIES = (
 )
 
 
-@pytest.mark.parametrize("index_chunks", [0, 32])
+@pytest.mark.parametrize("index_chunks", [32, pytest.param(0, marks=pytest.mark.long)])
 async def test_query_on_a_view_matches_the_query_on_its_definition(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, index_chunks: int
 ) -> None:

@@ -70,7 +70,7 @@ async def test_driver_reads_variables_and_show_output_with_correct_types() -> No
     assert limit == ((2**64 - 1,),)
     assert ("tasks", "BASE TABLE") in tables and ("due_next", "VIEW") in tables
     assert status[0][11] == datetime(2025, 1, 1)
-    assert [column[0] for column in described] == [column.name for column in TASKS.columns]
+    assert [column[0] for column in described] == [column.name for column in TASKS.columns + TASKS.computed]
     assert processes[0][1] == "root" and processes[0][7] == "SHOW FULL PROCESSLIST"
     assert query == ((1,),)
 

@@ -71,6 +71,7 @@ async def test_describe_shows_the_definition() -> None:
     rows = await FrontDriver().rows("DESCRIBE tasks")
     assert rows[0] == ("namespace", "varchar(255)", "NO", "PRI", None, "")
     assert rows[2] == ("deliver_at", "datetime(6)", "NO", "", None, "")
+    assert ("arguments", "varchar(1000)", "YES", "", None, "INVISIBLE") in rows
 
 
 async def test_create_table_has_the_layout_of_mysql() -> None:
@@ -94,7 +95,7 @@ async def test_sqlalchemy_understands_create_table() -> None:
     dialect = base.MySQLDialect()
     parser = mysql.MySQLTableDefinitionParser(dialect, dialect.identifier_preparer)
     state = parser.parse(text, "utf8mb4")
-    assert len(state.columns) == len(TASKS.columns)
+    assert len(state.columns) == len(TASKS.columns + TASKS.computed)
     assert [key["columns"] for key in state.keys][0] == [("namespace", None, ""), ("id", None, "")]
 
 

@@ -231,7 +231,8 @@ def test_payload_is_split_at_16_mib_and_ends_with_a_short_packet(length: int) ->
         (SqlType(Kind.DATE), 10, 63, 10, 0, 128),
         (SqlType(Kind.TIME, scale=6), 11, 63, 17, 6, 128),
         (SqlType(Kind.DATETIME, scale=6), 12, 63, 26, 6, 128),
-        (SqlType(Kind.TIMESTAMP), 7, 63, 19, 0, 128),
+        (SqlType(Kind.TIMESTAMP), 12, 63, 19, 0, 128),
+        (SqlType(Kind.TIMESTAMP, declared="timestamp"), 7, 63, 19, 0, 128),
     ],
     ids=lambda value: value.kind.name if isinstance(value, SqlType) else "",
 )

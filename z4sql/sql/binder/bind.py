@@ -259,6 +259,7 @@ class BoundQuery:
     query: exp.Expression
     blocks: Sequence[QueryBlock]
     tables: Sequence[TableReference]
+    catalog: Catalog
 
 
 def bind(query: exp.Expression, catalog: Catalog, database: str | None) -> BoundQuery:
@@ -282,7 +283,7 @@ def bind(query: exp.Expression, catalog: Catalog, database: str | None) -> Bound
         if len(table.readers) == 1 and not table.recursive:
             # A non-recursive CTE that is referenced once is equivalent to a derived table.
             _derive(table.readers[0], table.arms)
-    return BoundQuery(query, binder.blocks, binder.tables)
+    return BoundQuery(query, binder.blocks, binder.tables, catalog)
 
 
 def list_item(node: exp.Expression) -> ListItem | None:

@@ -342,8 +342,9 @@ class Types:
         headers = []
         for at, (name, type_) in enumerate(zip(blocks[0].headers, self.columns(query), strict=True)):
             metadata = self._column_metadata(blocks, at)
-            is_same = metadata.name == name and metadata.type is type_
-            headers.append(metadata if is_same else replace(metadata, name=name, type=type_))
+            sent = metadata.type if metadata.type.declared else type_
+            is_same = metadata.name == name and metadata.type is sent
+            headers.append(metadata if is_same else replace(metadata, name=name, type=sent))
         return tuple(headers)
 
     def header(self, column: BoundColumn) -> ResultColumn:
@@ -353,13 +354,15 @@ class Types:
         if table.definition is not None and declared is not None:
             source = table.view or table.definition
             original = source.name, name, source.database, "" if table.view else declared.key
-            return ResultColumn(name, type_, declared.nullable or table.optional, table.alias, *original)
+            return ResultColumn(
+                name, declared.result_type, declared.nullable or table.optional, table.alias, *original
+            )
         is_recursive = table.with_table is not None and table.with_table.recursive
         inner = self._column_metadata(() if is_recursive else table.result_blocks, table.columns.index(name))
         return replace(
             inner,
             name=name,
-            type=type_,
+            type=inner.type if inner.type.declared else type_,
             nullable=inner.nullable or table.optional,
             table=table.alias,
             original_name=inner.original_name if inner.original_name.lower() == name.lower() else name,

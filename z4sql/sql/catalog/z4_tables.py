@@ -97,7 +97,7 @@ ARCHIVED_TASKS = replace(
     TASKS,
     name="archived_tasks",
     unlisted=(),
-    comment="Finished tasks in the archive (read-only)",
+    comment="Finished tasks in the archive. Requires a filter on namespace and deliver_at (read-only)",
     columns=tuple(replace(column, key="") for column in TASKS.columns),
     one_row_per_key=False,
 )

@@ -28,7 +28,7 @@ from z4sql.sql.catalog.z4_tables import (
 )
 from z4sql.sql.context import Catalog, Consistency, StatementContext
 from z4sql.sql.engine.engine import Engine
-from z4sql.sql.errors import Interrupted, SqlError, TimedOut
+from z4sql.sql.errors import Interrupted, LimitExceeded, ReplicaUnavailable, SqlError, TimedOut
 from z4sql.sql.executor.access_paths import RunnableQuery, remove_paths
 from z4sql.sql.executor.admission import Admission
 from z4sql.sql.executor.compiled_query import CompiledQuery, PlannedRun
@@ -37,6 +37,7 @@ from z4sql.sql.executor.explanations import LiveRows, QueryExplanations, RowFetc
 from z4sql.sql.executor.grants import filter_granted_rows, require_granted, select_patterns
 from z4sql.sql.executor.query_run import QueryRun, ScannedRelation
 from z4sql.sql.executor.result import ResultSet, build_batch
+from z4sql.sql.executor.row_estimates import TABLE_ROWS, add_estimates, estimate_rows
 from z4sql.sql.executor.statement_cache import CachedShape, StatementCache
 from z4sql.sql.lowering.statement import Lowered, lower
 from z4sql.sql.planner.fold import NO_ENGINE, EngineNeeded, Evaluator
@@ -67,6 +68,7 @@ if TYPE_CHECKING:
     from z4sql.archive.reader import ArchiveReader
 
 _STALE_TIMEOUT_S: Final = 10.0
+_ESTIMATE_TIMEOUT_S: Final = 2.0
 _LIVE_TABLE_TIMEOUT_S: Final = 10.0
 _MAX_DEPENDENCIES: Final = 16
 _UNCONDITIONAL_PATHS: Final = frozenset(
@@ -85,6 +87,10 @@ _EXPANSIONS: Final[dict[str, type[EventSource | FailureSource | StepSource]]] = 
 _TRUNCATED_MESSAGE: Final = (
     "The result may be incomplete, because the table '{}' has reached its row limit. Restrict the query to "
     "fewer namespaces"
+)
+_EXCEEDED_MESSAGE: Final = (
+    "The view '{view.name}' covers only tasks that are due within {view.window_hours} hours of now. To find "
+    "other tasks, query the table '{view.base.name}'"
 )
 _SHORT: Final = 2 << 10
 """The maximum length, in characters, of a statement that is compiled on the event loop.
@@ -143,6 +149,7 @@ class _Request:
     system_rows: SystemRows | None = None
     live_rows: Mapping[str, LiveRows] = field(default_factory=dict)
     """The rows fetched from the peer for tables that are not in the store, keyed by source name."""
+    row_estimates: Mapping[str, int] = field(default_factory=dict)
 
 
 class QueryService:
@@ -270,10 +277,21 @@ class QueryService:
         if len(text) > _SHORT:
             await _run_in_thread(limits, compiled.runnable, planned.plan, context)
         live_rows = await self._fetch_live_rows(planned.plan, context)
-        request = _Request(compiled, planned, context, limits, system_rows, live_rows)
+        estimates = await self._estimate_rows(compiled, context)
+        request = _Request(compiled, planned, context, limits, system_rows, live_rows, estimates)
         run = await self._admit(request)
         assert run is not None, "a newly compiled query must be runnable"
         return run, compiled
+
+    async def _estimate_rows(self, compiled: CompiledQuery, context: StatementContext) -> dict[str, int]:
+        """Return the row estimates if the query reads them. The catalog works without the SQL replica too."""
+        query = compiled.runnable(compiled.first.plan, context)
+        if query is not None and any(TABLE_ROWS in use.columns for use in query.lowered.sources.values()):
+            with suppress(ReplicaUnavailable), self._replica.activity.query():
+                await self._replica.wake(_ESTIMATE_TIMEOUT_S)
+                with self._replica.acquire() as view:
+                    return estimate_rows(view.store, context)
+        return {}
 
     async def _admit(self, request: _Request) -> QueryRun | None:
         """Wait for a query slot and start the query. Return None if it must be recompiled."""
@@ -499,6 +517,9 @@ class QueryService:
             )
         else:
             run = self._engine_run(request, planned, query, view, held)
+        for table in planned.references.values():
+            if table.exceeded_view is not None:
+                run.warnings.add_once(TRUNCATED, _EXCEEDED_MESSAGE.format(view=table.exceeded_view))
         if request.planned.keyed and request.compiled.keeps:
             run.dependencies = _dependencies(planned, lowered, view)
         return run
@@ -520,6 +541,11 @@ class QueryService:
             if scan is None:
                 rows, is_truncated = _whole_table(name, use.table, view, request)
                 relations[name] = filter_granted_rows(use.table, rows, context)
+                if is_truncated and name in planned.searched:
+                    raise LimitExceeded(
+                        f"Cannot search the table '{use.table.name}', because it has reached its row limit. "
+                        "Restrict the query to fewer namespaces, or remove its other conditions"
+                    )
                 if is_truncated:
                     truncated.append(use.table.name)
                 continue
@@ -658,7 +684,7 @@ def _whole_table(
 def _system_table(table: TableDefinition, request: _Request) -> pa.Table:
     if request.system_rows is None:
         raise SqlError(f"Table '{table.database}.{table.name}' cannot be read by this server")
-    return request.system_rows(table)
+    return add_estimates(request.system_rows(table), request.row_estimates)
 
 
 def _has_rescheduled_tasks(source: TaskSource, planned: Plan) -> bool:

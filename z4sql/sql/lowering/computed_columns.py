@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from z4sql.sql.lowering.explanations import explain_key
 from z4sql.sql.lowering.tree import Constant, Node, call, sql
+
+PAYLOAD_COLUMNS: Final = frozenset({"arguments", "argument_values", "payload_json"})
+"""The computed columns that parse the payload."""
 
 
 def compute_column(name: str, read: Callable[[str], Node]) -> Node:

@@ -28,6 +28,7 @@ from z4sql.sql.binder.bind import (
 )
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError, mysql_error, udf_error, unsupported
+from z4sql.sql.lowering.computed_columns import PAYLOAD_COLUMNS
 from z4sql.sql.lowering.explanations import (
     LateColumns,
     explain_key,
@@ -367,6 +368,11 @@ def _output_column(cell: Typed, name: str) -> Node:
     return clause("{} as {}", cell, quote_identifier(name))
 
 
+def _parses_payload(item: exp.Expression) -> bool:
+    column = get_column(item)
+    return column is not None and column.table.definition is not None and column.name in PAYLOAD_COLUMNS
+
+
 def _is_too_long(value: Value) -> bool:
     """Return whether ``value`` is a number with more than 38 digits, which DuckDB rejects."""
     if isinstance(value, int):
@@ -406,7 +412,7 @@ class _Select:
         names = unique_names(self._block.headers)
         if self._uses_row_scale:
             self._cells = [cell if cell.text is None else cell.like(cell.text) for cell in self._cells]
-        task_keys, late = self._defer_explanations(names)
+        task_keys, late = self._defer_columns(names)
         cells = [_output_column(cell, name) for cell, name in zip(self._cells, names, strict=True)]
         cells += [
             clause("{} + 1 as {}", Column(table.engine_alias, step), quote_identifier(step))
@@ -428,16 +434,20 @@ class _Select:
             node = with_running_totals(node, names, self._running)
         return LoweredQuery(late.apply(node), query, task_keys=task_keys, row=self._row())
 
-    def _defer_explanations(self, names: Sequence[str]) -> tuple[tuple[int, ...], LateColumns]:
-        """Remove explanations from the select list. Return the positions of keys, and the other columns."""
+    def _defer_columns(self, names: Sequence[str]) -> tuple[tuple[int, ...], LateColumns]:
+        """Remove expensive columns from the select list. Return the positions of keys, and the others."""
         task_keys, late = [], LateColumns()
-        if not self._lowering.has_explanations or self._distinct or self._running:
+        is_top_n = self._query.args.get("order") and self._query.args.get("limit") and not self._aggregated
+        defers_payloads = is_top_n and self._lowering.steady and self._query is self._lowering.outermost
+        if not (self._lowering.has_explanations or defers_payloads) or self._distinct or self._running:
             return (), late
         for at, (item, cell) in enumerate(zip(self._block.items, self._cells, strict=True)):
             if get_column(strip_parentheses(item)) and (key := find_key(cell.node)):
                 task_keys.append(at)
                 self._cells[at] = cell.like(key)
-            elif has_explanation(cell.node) and not (self._aggregated or item.find(exp.Window, exp.Query)):
+            elif (has_explanation(cell.node) or (defers_payloads and _parses_payload(item))) and not (
+                self._aggregated or item.find(exp.Window, exp.Query)
+            ):
                 late.add(names[at], cell.node)
                 self._cells[at] = cell.like(Constant(None))
         return tuple(task_keys), late

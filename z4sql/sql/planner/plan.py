@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import cached_property, reduce
+from itertools import chain
 from json.encoder import encode_basestring as _quote
 from operator import and_
 from typing import Final, NamedTuple, TypeAlias
@@ -35,6 +37,7 @@ from z4sql.sql.parser.nodes import aggregates, conjuncts, function_name, strip_p
 from z4sql.sql.planner.enclosure import Values
 from z4sql.sql.planner.exemptions import is_preview, lists_namespaces
 from z4sql.sql.planner.fold import NO_ENGINE, ConstantFolder, Evaluator
+from z4sql.sql.planner.key_joins import find_key_sources
 from z4sql.sql.planner.predicates import (
     ALL_TIME,
     DELIVER_AT,
@@ -43,6 +46,7 @@ from z4sql.sql.planner.predicates import (
     NEVER,
     TRUE,
     Bounds,
+    Intervals,
     Predicates,
     Region,
     interval,
@@ -64,6 +68,8 @@ from z4sql.sql.planner.unbounded import UnboundedReference, unbounded
 from z4sql.sql.values.json_paths import path_legs
 from z4sql.sql.values.temporal import from_utc_us, naive_text
 from z4sql.sql.values.types import Collation, Kind, SqlType, TableDefinition
+from z4sql.tasks.errors import InvalidTask
+from z4sql.tasks.keys import parse_id
 
 _BATCH_ROWS: Final = 16_384
 _MAX_BRANCH_CHARS: Final = 80
@@ -111,6 +117,8 @@ class TablePlan:
     """Whether one task from each range is enough to compute the query's result."""
     state_view: View | None = None
     """A view by state that has all tasks that the query needs, if the state index should find them."""
+    exceeded_view: View | None = None
+    """The view that the query reads, if its conditions name a time or a task outside the view's range."""
 
     @property
     def has_both_ends(self) -> bool:
@@ -153,6 +161,8 @@ class Plan:
     sorted_by_id: bool = False
     views: Mapping[str, frozenset[str]] = field(default_factory=dict)
     """The namespaces to which the query restricts each table with a row limit, by source name."""
+    searched: frozenset[str] = frozenset()
+    """The source names of the tables with a row limit that have a condition on any other column."""
     live: Mapping[str, str] = field(default_factory=dict)
     """The names of the tables whose rows are fetched from the peer when the query runs, by source name."""
     explained: Mapping[str, Sequence[tuple[str, str]]] = field(default_factory=dict)
@@ -198,6 +208,10 @@ class Planner:
         """The table reference, namespace conditions and namespace columns of each table with a row limit."""
         self._read: dict[TableReference, tuple[TimeRange, ...]] = {}
         """The ranges of the tables that have been planned so far."""
+        self._key_sources: dict[TableReference, list[TableReference]] = {}
+        """The tables to which each table is joined on the task's key."""
+        self._planned: dict[TableReference, tuple[Bounds, TablePlan]] = {}
+        """The bounds and plans that such joins can inherit."""
         self._literals: dict[int, list[exp.Literal]] = {}
         """The literals of each condition whose analysis depends on nothing else, keyed by its index."""
         self._analyses: dict[int, tuple[list[object], _Analysis]] = {}
@@ -222,7 +236,9 @@ class Planner:
                     table_conditions,
                     _find_key_roles(table, table_conditions, self._types),
                 )
-                if len(self._bound.tables) == 1:
+                if len(self._bound.tables) > 1:
+                    self._key_sources[table] = find_key_sources(table, table_conditions)
+                else:
                     self._literals = {
                         at: list(condition.find_all(exp.Literal))
                         for at, condition in enumerate(table_conditions)
@@ -250,12 +266,14 @@ class Planner:
 
     def _build_plan(self) -> Plan:
         self._read.clear()
+        self._planned.clear()
         found = {name: self._table_plan(name, *known) for name, known in self._conditions.items()}
         for _ in range(_MAX_PASSES if len(found) > 1 else 0):
             # The ranges of one table can bound another table, so repeat until nothing changes.
             before = dict(found)
             for name, table_plan in before.items():
-                if table_plan is None or not table_plan.has_both_ends:
+                is_joined = self._key_sources[self._conditions[name][0]]
+                if table_plan is None or not table_plan.has_both_ends or is_joined:
                     found[name] = self._table_plan(name, *self._conditions[name])
             if found == before:
                 break
@@ -266,7 +284,7 @@ class Planner:
             if table_plan is None
         ]
         if references:
-            raise unbounded(references, self._text)
+            raise unbounded(references, self._text, self._bound)
         plans = {name: table_plan for name, table_plan in found.items() if table_plan is not None}
         tables = [table.definition for table in self._bound.tables if table.definition is not None]
         return replace(
@@ -276,6 +294,7 @@ class Planner:
                 for name, known in self._views.items()
                 if (names := self._namespaces(*known)) is not None
             },
+            searched=frozenset(name for name, (table, *_) in self._views.items() if _is_searched(table)),
             live={
                 table.relation: table.definition.name
                 for table in self._bound.tables
@@ -316,9 +335,6 @@ class Planner:
 
         Return None for any other query. Unless the conditions select namespaces, the plan covers every
         namespace that the user may read.
-
-        Raises:
-            Unbounded: If a preview has more rows than the server allows (MySQL error 1104).
         """
         table, table_conditions, roles = self._conditions[name]
         assert table.definition is not None
@@ -334,8 +350,7 @@ class Planner:
             # Tools such as Superset request one row to discover the columns of a user's query.
             allowed_rows = max(self._context.limits.preview_rows, int(bounds.has_namespace))
             if limit + (offset or 0) > allowed_rows:
-                reference = self._describe_unbounded(table, table_conditions, roles)
-                raise unbounded([reference], self._text, allowed_preview_rows=allowed_rows)
+                return None
             plan = replace(plan, batch_rows=limit + (offset or 0), exact=True)
         elif table.definition is not ARCHIVED_TASKS and lists_namespaces(table, remaining):
             plan = replace(plan, lists_namespaces=True)
@@ -358,12 +373,21 @@ class Planner:
         values = {at: [literal.this for literal in literals] for at, literals in self._literals.items()}
         known = {at: analysis for at, (old, analysis) in self._analyses.items() if old == values[at]}
         _, found, whole = self._analyze(table, table_conditions, roles, known)
+        exceeded_view = None
         if table.view is not None:
-            whole &= self._bound_view(table.view, whole)
+            times = self._find_view_times(table.view)
+            exceeded_view = table.view if _names_time_outside(whole, *times[0]) else None
+            region = Region({}, times)
+            if not whole.has_namespace:
+                region = Region(dict.fromkeys(self._folder.find_namespaces(exp.true()) or (), times), NEVER)
+            whole &= Bounds(region, exact=not table.view.states)
+        joined = [self._planned[one] for one in self._key_sources.get(table, ()) if one in self._planned]
+        for inherited, _ in joined:
+            whole &= Bounds(inherited.region, inherited.ids)
         bounds = resolve_pending(whole, self._folder)
-        if table.view is None and not (bounds.has_namespace and bounds.has_deliver_at):
+        if not (table.view or joined) and not (bounds.has_namespace and bounds.has_deliver_at):
             return None
-        state_view = table.view if table.view is not None and table.view.states else None
+        is_by_state = table.view is not None and bool(table.view.states)
         ranges = () if bounds.ids == frozenset() else bounds.region.ranges()
         if bounds.ids is None:
             self._read[table] = ranges
@@ -375,7 +399,10 @@ class Planner:
         self._analyses = {at: (current, analyses[at]) for at, current in values.items()}
         is_searchable = table.definition.name in ("tasks", ARCHIVED_TASKS.name) and bounds.ids is None
         search = [clause for item in analyses for clause in item.search] if is_searchable else []
-        return TablePlan(
+        search += [clause for _, one in joined for clause in one.search if is_searchable]
+        views = [table.view] if is_by_state and _prefers_state_index(table, search) else []
+        views += [one.state_view for _, one in joined if one.state_view and one.state_view.is_indexed]
+        plan = TablePlan(
             name,
             table.definition,
             table.alias.lower(),
@@ -383,23 +410,22 @@ class Planner:
             tuple(dict.fromkeys([item.needle for item in analyses if item.needle is not None])),
             bounds.ids,
             exact=bounds.exact and bounds.ids is None,
-            exact_with_needles=state_view is None
+            exact_with_needles=not is_by_state
             and all(item.bounds.exact or item.needle is not None for item in analyses),
             implied=tuple([at for at, item in enumerate(found) if item.exact and item.ids != frozenset()]),
             finished_us=self._bound_finished_at(table, table_conditions),
             search=tuple(dict.fromkeys(search))[:MAX_SEARCH_CLAUSES],
-            state_view=state_view if bounds.ids is None and _prefers_state_index(table, search) else None,
+            exceeded_view=exceeded_view,
+            state_view=views[0] if views and bounds.ids is None else None,
         )
+        self._planned[table] = bounds, plan
+        return plan
 
-    def _bound_view(self, view: View, own: Bounds) -> Bounds:
-        """Return the bounds that ``view`` adds to ``own``, which are those of the query's conditions."""
+    def _find_view_times(self, view: View) -> Intervals:
+        """Return the range of `deliver_at` that ``view`` covers."""
         # Reading the time also prevents the caching of a view by state, whose order depends on it.
         now_us, reach_us = self._context.now_us // 1_000_000 * 1_000_000, view.window_hours * 3_600_000_000
-        times = interval(now_us - reach_us, now_us + reach_us + 1) if reach_us else ALL_TIME
-        if own.has_namespace:
-            return Bounds(Region({}, times), exact=not view.states)
-        names = self._folder.find_namespaces(exp.true()) or ()
-        return Bounds(Region(dict.fromkeys(names, times), NEVER), exact=not view.states)
+        return interval(now_us - reach_us, now_us + reach_us + 1) if reach_us else ALL_TIME
 
     def _bound_finished_at(
         self, table: TableReference, table_conditions: list[exp.Expression]
@@ -508,6 +534,12 @@ class Planner:
             descending, by_id = single.key_order
             plans[name] = replace(table, batch_rows=single.first_rows, descending=descending)
             return Plan(plans, sorted=True, sorted_by_id=by_id)
+        if single.namespace_order is not None and table.ids is None:
+            ranges = tuple(sorted(table.ranges))
+            plans[name] = replace(
+                table, ranges=ranges, batch_rows=single.first_rows, descending=single.namespace_order
+            )
+            return Plan(plans, sorted=True)
         if not single.is_ordered:
             plans[name] = replace(table, batch_rows=single.first_rows)
         elif table.exact:
@@ -530,13 +562,29 @@ class Planner:
 
 
 def _prefers_state_index(table: TableReference, search: Sequence[SearchClause]) -> bool:
-    """Return whether the state index is the best way to read ``table``, if it is a view by state.
+    """Return whether the state index is the best way to read ``table``, which is a view by state.
 
     The index has only the first tasks of some views. It does not help to search, sort or aggregate those.
     """
     select = table.block.select
     reads_all = search or aggregates(select) or select.args.get("order") or select.args.get("distinct")
     return table.view is not None and (table.view.is_indexed or not reads_all)
+
+
+def _names_time_outside(bounds: Bounds, from_us: int, to_us: int) -> bool:
+    """Return whether an explicit end of a range, or the time in a task ID, is outside the given range."""
+    ranges = chain(bounds.region.others, *bounds.region.named.values())
+    times_us = {*chain(*ranges)}.difference(ANY_TIME)
+    for task_id in bounds.ids or ():
+        with suppress(InvalidTask, ValueError, OverflowError):
+            times_us.add(parse_id(task_id)[0])
+    return any(not from_us <= time_us <= to_us for time_us in times_us)
+
+
+def _is_searched(table: TableReference) -> bool:
+    """Return whether a condition reads a column of ``table`` other than its namespace."""
+    found = (table_column(node, table) for one in conditions(table) for node in one.find_all(exp.Column))
+    return any(column and column.table is table and column.name != NAMESPACE for column in found)
 
 
 def _is_self_contained(node: exp.Expr) -> bool:
@@ -790,6 +838,17 @@ class _SingleTableQuery:
         if self._limit is None or len(directions) != 1 or names != [DELIVER_AT, ID][: len(names)]:
             return None
         return directions.pop(), len(names) > 1
+
+    @cached_property
+    def namespace_order(self) -> bool | None:
+        """For ``ORDER BY namespace LIMIT n``, whether the order is descending. None for other queries.
+
+        Some tools sort by the first column when they open a view.
+        """
+        columns = [table_column(key.this, self._table) for key in self._keys]
+        if self._limit is None or columns != [self._table.column(NAMESPACE)]:
+            return None
+        return bool(self._keys[0].args.get("desc"))
 
     @cached_property
     def first_by_time(self) -> TopN | None:

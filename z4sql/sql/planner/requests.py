@@ -118,7 +118,7 @@ class ScanRequest:
     """A request to read rows from a table that is scanned by namespace and time range.
 
     Attributes:
-        ranges: The namespaces and time ranges to read. They are sorted and do not overlap.
+        ranges: The namespaces and time ranges to read. They do not overlap, and are read in order.
         columns: The columns to return, in order. The scan builds no other columns.
         needles: Byte strings that must all occur in a row's stored metadata. A row can contain them without
             satisfying the query, so the query's conditions must still be evaluated afterward.

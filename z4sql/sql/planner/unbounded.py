@@ -9,8 +9,8 @@ from typing import Final
 
 from sqlglot import exp
 
-from z4sql.sql.binder.bind import Join, TableReference
-from z4sql.sql.catalog.z4_tables import TASKS
+from z4sql.sql.binder.bind import BoundQuery, Join, TableReference
+from z4sql.sql.catalog.views import RECENT_VIEWS, View
 from z4sql.sql.errors import Unbounded
 from z4sql.sql.parser.nodes import SOURCE_SPAN
 from z4sql.sql.planner.predicates import DELIVER_AT, NAMESPACE
@@ -20,8 +20,9 @@ _EXAMPLES: Final = {NAMESPACE: "namespace LIKE '%'", DELIVER_AT: "deliver_at >= 
 
 Every task satisfies these conditions, so the suggested query returns the rows that the user asked for.
 """
-_MAX_STATEMENT_CHARS: Final = 400
-_CONTEXT_CHARS: Final = 120
+_MAX_MESSAGE_BYTES: Final = 511
+"""The length at which MySQL's client library truncates an error message."""
+_MAX_ALIAS_CHARS: Final = 32
 _MAX_REPORTED_REFERENCES: Final = 4
 """The maximum number of table references that the error about missing filters describes.
 
@@ -47,7 +48,7 @@ class UnboundedReference:
         """The table's quoted name and alias, for use in the error message."""
         assert self.table.definition is not None
         name, alias = self.table.definition.name, self.table.alias
-        return f"'{name}'" if alias.lower() == name.lower() else f"'{name}' (as '{alias}')"
+        return f"'{name}'" if alias.lower() == name.lower() else f"'{name}' (as '{alias[:_MAX_ALIAS_CHARS]}')"
 
     def addition(self, *, inside: bool = False) -> str:
         """Return example SQL conditions that would supply the missing bounds.
@@ -67,66 +68,62 @@ class UnboundedReference:
         return f'"{"AND" if has_where else "WHERE"} {self.addition()}"'
 
 
-def unbounded(
-    references: Sequence[UnboundedReference], text: str, *, allowed_preview_rows: int | None = None
-) -> Unbounded:
+def unbounded(references: Sequence[UnboundedReference], text: str, bound: BoundQuery) -> Unbounded:
     """Create MySQL error 1104 for a statement that lacks a required namespace or time filter.
 
-    The message lists the missing filters and, if possible, suggests a corrected statement.
+    Each part of the message is either complete or omitted, so that no client shows half of a query.
 
     Args:
         references: The table references that lack a filter.
         text: The text of the statement.
-        allowed_preview_rows: The largest LIMIT that the server allows in a query without filters. Pass it if
-            the statement was rejected for exceeding this limit, so that the message mentions it.
+        bound: The statement, with its names resolved.
     """
-    first = references[0]
-    message = f"Query on {first.display_name} requires a filter on {' and '.join(first.missing)}"
-    if first.branches:
-        listed = ", ".join(f'"{branch}"' for branch in first.branches)
-        message += f" in every branch of OR; missing in: {listed}"
-    message += f". For example, add {first.hint}"
-    for other in references[1:_MAX_REPORTED_REFERENCES]:
-        message += f"; and for {other.display_name} {other.hint}"
+    first, table = references[0], references[0].table.definition
+    assert table is not None
+    problem = f"Query on {first.display_name} requires a filter on {' and '.join(first.missing)}"
+    listed = ", ".join(f'"{branch}"' for branch in first.branches)
+    branches = listed and f" in every branch of OR; missing in: {listed}"
+    example = f". For example, add {first.hint}"
+    corrected = suggested = None
     if len(references) > _MAX_REPORTED_REFERENCES:
-        message += f"; and for {len(references) - _MAX_REPORTED_REFERENCES} more"
-    message += ". Narrower filters are faster"
-    if allowed_preview_rows is not None:
-        message += (
-            f". Without a filter, LIMIT must not exceed {allowed_preview_rows} (set by Z4_SQL_PREVIEW_ROWS)"
+        others = f"; and for {len(references) - 1} more"
+    else:
+        others = "".join(f"; and for {other.display_name} {other.hint}" for other in references[1:])
+        corrected = suggested = _apply_edits(text, _edits(references))
+    advice = ". See HELP 'bounds'"
+    view = bound.catalog.table(table.database, RECENT_VIEWS.get(table.name, ""))
+    if isinstance(view, View) and DELIVER_AT in first.missing:
+        advice = (
+            f". The view {view.name} (due within {view.window_hours} hours of now) needs no filter{advice}"
         )
-    if first.table.definition is TASKS and len(first.missing) > 1:
-        message += ". The view recent_tasks requires no filter"
-    if len(references) > _MAX_REPORTED_REFERENCES:
-        return Unbounded(message)
-    corrected, display_name = _correct_statement(references, text)
-    return Unbounded(
-        message if display_name is None else f"{message}. Suggested query: {display_name}", corrected
+        # A query that mentions a time or an ID is probably looking for tasks that the view may not have.
+        where = bound.query.args.get("where") or exp.true()
+        is_specific = any(
+            one.name.lower() in (DELIVER_AT, "id", "task_id") for one in where.find_all(exp.Column)
+        )
+        if NAMESPACE in first.missing and len(bound.blocks) == len(bound.tables) == 1 and not is_specific:
+            node = first.table.node
+            name = f"{view.database}.{view.name}" if node.text("db") else view.name
+            if not node.alias and any(column.table for column in bound.query.find_all(exp.Column)):
+                name += f" {node.name}"
+            start, end = node.meta[SOURCE_SPAN]
+            suggested = _apply_edits(text, [(start, end, name)])
+    query = f". Suggested query: {suggested}" if suggested else ""
+    messages = (
+        problem + branches + example + others + advice + query,
+        problem + branches + advice + query,
+        problem + branches + example + others + advice,
+        problem + example + advice,
+        problem + advice,
     )
+    fitting = (one for one in messages if len(one.encode(errors="replace")) <= _MAX_MESSAGE_BYTES)
+    return Unbounded(next(fitting), corrected)
 
 
-def _correct_statement(references: Sequence[UnboundedReference], text: str) -> tuple[str, str | None]:
-    """Add example conditions for the missing filters to the statement ``text``.
-
-    Returns:
-        The corrected statement, and the excerpt of it to show in the error message. The excerpt is None if
-        the statement is long and several table references needed a filter.
-    """
-    text = text.rstrip(" \t\r\n;")
-    parts: list[str] = []
-    at = 0
-    for start, end, replacement in _edits(references):
-        parts += [text[at:start], replacement]
-        at = end
-    before, added, after = "".join(parts[:-1]).lstrip(), parts[-1], text[at:]
-    whole = f"{before}{added}{after}"
-    if len(whole) <= _MAX_STATEMENT_CHARS:
-        return whole, whole
-    if len(before) > _CONTEXT_CHARS:
-        before = f"... {before[-_CONTEXT_CHARS:]}"
-    if len(after) > _CONTEXT_CHARS:
-        after = f"{after[:_CONTEXT_CHARS]} ..."
-    return whole, f"{before}{added}{after}" if len(references) == 1 else None
+def _apply_edits(text: str, edits: Sequence[tuple[int, int, str]]) -> str:
+    for start, end, replacement in reversed(edits):
+        text = text[:start] + replacement + text[end:]
+    return text.lstrip().rstrip(" \t\r\n;")
 
 
 def _edits(references: Sequence[UnboundedReference]) -> list[tuple[int, int, str]]:

@@ -86,7 +86,10 @@ class NearestSource(TaskSource):
     def _find_tasks(self, bounds: _Bounds) -> tuple[Iterator[Item], ClockSteps, StoreSnapshot]:
         """Return the view's tasks, the clock adjustments and a snapshot, all as of the same moment."""
         parts = 0
-        while parts < _MAX_INDEX_CHUNKS and self._segments.load_state_index(self._store):
+        # No counter shows how many tasks have failed, so the alternative to loading would be a full scan.
+        while (self._view.failed or parts < _MAX_INDEX_CHUNKS) and self._segments.load_state_index(
+            self._store
+        ):
             self._limits.check(0)
             parts += 1
         is_waiting_view = self._view.time == "next_attempt_at"
@@ -105,7 +108,7 @@ class NearestSource(TaskSource):
         found, distances = self._sorted(known, clock)
         if (
             is_waiting_view
-            or parts == _MAX_INDEX_CHUNKS
+            or parts >= _MAX_INDEX_CHUNKS
             or len(known) < min(NEAREST_ROWS, sum(spaces.values()))
         ):
             # Try the radius from the previous query first. Without it, the first namespaces would yield many
@@ -146,8 +149,9 @@ class NearestSource(TaskSource):
             for lo, hi in bounds[space]:
                 item = cursor.seek(lo)
                 while missing[space] and item is not None and item[0] < hi:
-                    if item[1][STATE_AT] in self._view.states and item[0] not in known:
-                        missing[space] -= 1
+                    is_counted = item[1][STATE_AT] in self._view.states and item[0] not in known
+                    missing[space] -= is_counted
+                    if is_counted and (not self._view.failed or read_header(item[1]).attempts):
                         yield item
                     else:
                         self._limits.check(1)

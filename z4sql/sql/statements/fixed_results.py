@@ -48,11 +48,11 @@ def definition(kind: str, name: str, text: str) -> ResultSet:
 
 
 def table_columns(table: TableDefinition) -> tuple[ResultColumn, ...]:
-    """Return the result columns that ``SELECT *`` would produce for `table`."""
+    """Return the stored and computed columns of `table` as result columns."""
     return tuple(
         ResultColumn(
             column.name,
-            column.type,
+            column.result_type,
             column.nullable,
             table=table.name,
             original_table=table.name,
@@ -60,5 +60,5 @@ def table_columns(table: TableDefinition) -> tuple[ResultColumn, ...]:
             database=table.database,
             key=column.key,
         )
-        for column in table.columns
+        for column in (*table.columns, *table.computed)
     )

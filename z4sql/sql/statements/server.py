@@ -16,6 +16,7 @@ from sqlglot.tokenizer_core import TokenType as T
 
 from z4sql.access.users import EVERYTHING, Grant, UserRole
 from z4sql.sql.catalog.catalog import Z4Catalog
+from z4sql.sql.catalog.help_topics import HelpTopic, list_help_topics
 from z4sql.sql.catalog.system_variables import Value
 from z4sql.sql.context import NO_REPLICA, ReplicaPosition, ResourceLimits, StatementContext
 from z4sql.sql.errors import SqlError, SqlSyntaxError, UnknownDatabase, UnknownTable, mysql_error
@@ -65,6 +66,7 @@ from z4sql.sql.statements.show import (
 )
 from z4sql.sql.statements.system_rows import ServerState, static_rows
 from z4sql.sql.statements.user_variables import assign_row, cell_value
+from z4sql.sql.values.like_patterns import LikePattern
 from z4sql.sql.values.types import ResultColumn, Scalar
 
 _TIME_HINT = re.compile(r"MAX_EXECUTION_TIME\s*\(\s*(\d{1,10})\s*\)", re.IGNORECASE)
@@ -277,7 +279,7 @@ class Front:
                 await self._execute_command(session, "SELECT " + Cursor(source, 1).rest())
                 return Ok(session.diagnostics.count)
             case Verb.HELP:
-                return help_statement(source)
+                return help_statement(source, self._catalog)
             case Verb.PREPARE:
                 await self._prepare_named(session, source)
             case Verb.EXECUTE:
@@ -511,7 +513,7 @@ class Front:
             case Verb.CHECK:
                 return self._show(session, source).check().columns
             case Verb.HELP:
-                return help_statement(source).columns
+                return help_statement(source, self._catalog).columns
             case Verb.SET if source.word(1) == "STATEMENT":
                 return await self._columns(session, split_set_statement(source)[1])
             case Verb.EXPLAIN:
@@ -638,15 +640,19 @@ def without_limit(query: exp.Expression, source: Statement) -> tuple[exp.Express
     return query, (skipped, skipped + int(limit.expression.name))
 
 
-def help_statement(source: Statement) -> ResultSet:
-    """Return the result of a HELP statement, which is always empty because there are no help tables.
+def help_statement(source: Statement, catalog: Z4Catalog) -> ResultSet:
+    """Return the topic that a HELP statement matches, or a list of names unless there is exactly one.
 
     See "HELP Statement" in the MySQL manual.
     """
     cursor = Cursor(source, 1)
-    cursor.string()
+    wanted = (cursor.name() if source.word(1) else cursor.string()).lower()
     cursor.end()
-    return result_set(text_columns("name", "is_it_category"), [])
+    pattern = LikePattern("%" if wanted == "contents" else wanted, "\\")
+    topics = [topic for topic in list_help_topics(catalog) if pattern.matches(topic.name)]
+    if len(topics) == 1:
+        return result_set(text_columns(*HelpTopic._fields), topics)
+    return result_set(text_columns("name", "is_it_category"), [(topic.name, "N") for topic in topics])
 
 
 def parse_use(source: Statement) -> str:

@@ -481,8 +481,6 @@ def _column(column: ColumnDefinition, *, is_invisible: bool) -> str:
         parts.append(f"CHARACTER SET utf8mb4 COLLATE {column.type.collation.value}")
     if not column.nullable:
         parts.append("NOT NULL")
-    elif column.type.kind is Kind.TIMESTAMP:
-        parts.append("NULL DEFAULT NULL")
     elif column.column_type not in ("text", "longtext", "longblob"):
         parts.append("DEFAULT NULL")
     if is_invisible:

@@ -13,6 +13,7 @@ import pyarrow as pa
 
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.charsets import CHARACTER_SETS, COLLATIONS
+from z4sql.sql.catalog.help_topics import list_help_topics
 from z4sql.sql.catalog.system_variables import VARIABLES
 from z4sql.sql.catalog.views import VIEW_DEFINER, View
 from z4sql.sql.catalog.z4_tables import DATABASE, KEYS
@@ -114,7 +115,7 @@ _COUNTED_IN_CHARACTERS = frozenset({"char", "varchar", "enum", "set"})
 
 
 def _column_row(table: TableDefinition, column: ColumnDefinition, position: int) -> Row:
-    data_type = column.column_type.partition("(")[0].partition(" ")[0]
+    data_type = column.data_type
     characters = octets = digits = scale = fraction = None
     collation = get_column_collation(column, table)
     match column.type.kind:
@@ -260,6 +261,11 @@ _FIXED: dict[tuple[str, str], Callable[[Z4Catalog], Iterable[Row]]] = {
         for name, *_ in KEYS.get(table.name, ())
     ),
     ("information_schema", "views"): _views,
+    ("mysql", "help_category"): lambda _: [(0, "Contents", 0, "")],
+    ("mysql", "help_topic"): lambda catalog: (
+        (number, topic.name, 0, topic.description, topic.example, "")
+        for number, topic in enumerate(list_help_topics(catalog))
+    ),
     ("mysql", "time_zone_name"): lambda _: (
         (name, number) for number, name in enumerate(sorted(available_timezones()), 1)
     ),
@@ -289,6 +295,7 @@ _SERVER_STATE_TABLES: dict[tuple[str, str], Callable[[ServerState], Iterable[Row
 
 _NEVER_COUNTED: Final = (
     *("Aborted_clients", "Aborted_connects", "Bytes_received", "Bytes_sent"),
+    *("Flush_commands", "Open_files", "Open_tables", "Opened_files", "Opened_tables"),
     *("Slow_launch_threads", "Slow_queries", "Threads_cached"),
 )
 
@@ -339,7 +346,8 @@ class ServerState:
             **dict.fromkeys(
                 ("Com_select", "Queries", "Questions"), 0 if self.is_restricted else self.statements
             ),
-            **dict.fromkeys(("Uptime", "Uptime_since_flush_status"), self.uptime_s),
+            # Clients divide by the uptime.
+            **dict.fromkeys(("Uptime", "Uptime_since_flush_status"), max(self.uptime_s, 1)),
             "Compression": "OFF",
             "Connections": max((one.connection_id for one in known), default=0),
             "Ssl_cipher": own.get(SSL_CIPHER, ""),

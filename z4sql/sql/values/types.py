@@ -18,7 +18,7 @@ TIME                            int64, microseconds, may exceed a day or be nega
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from enum import Enum, auto
 from typing import Final
@@ -96,6 +96,8 @@ class SqlType:
     """Whether the value is a JSON document whose members are all strings, as task metadata is."""
     string: bool = False
     """Whether the value is known to be a JSON string or NULL, as a value extracted from task metadata is."""
+    declared: str = ""
+    """For a result column that comes unchanged from a table, the `ColumnDefinition.data_type`."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -108,6 +110,16 @@ class ColumnDefinition:
     nullable: bool = True
     key: str = ""
     comment: str = ""
+
+    @property
+    def data_type(self) -> str:
+        """The name of the type without its parameters and attributes, such as ``int``."""
+        return self.column_type.partition("(")[0].partition(" ")[0]
+
+    @property
+    def result_type(self) -> SqlType:
+        """The type with which the column is sent to clients."""
+        return replace(self.type, declared=self.data_type)
 
 
 @dataclass(slots=True, frozen=True)

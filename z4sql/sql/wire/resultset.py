@@ -84,13 +84,27 @@ _WIRE_TYPES: Final = {
     Kind.JSON: WireType(ColumnType.JSON, _BINARY_CHARSET, _LONG_BYTES, 0, _BLOB | _BINARY),
     Kind.DATE: WireType(ColumnType.DATE, _BINARY_CHARSET, 10, 0, _BINARY),
     Kind.DATETIME: WireType(ColumnType.DATETIME, _BINARY_CHARSET, 19, 0, _BINARY),
-    Kind.TIMESTAMP: WireType(ColumnType.TIMESTAMP, _BINARY_CHARSET, 19, 0, _BINARY),
+    # z4 declares its timestamps as DATETIME, because a TIMESTAMP cannot be later than 2038.
+    Kind.TIMESTAMP: WireType(ColumnType.DATETIME, _BINARY_CHARSET, 19, 0, _BINARY),
     Kind.TIME: WireType(ColumnType.TIME, _BINARY_CHARSET, 10, 0, _BINARY),
 }
 """The wire type of each SQL type that has no parameters, and of time types without fractional seconds.
 
 See "Column Definition" in the MySQL manual.
 """
+_DECLARED_TYPES: Final = {
+    "tinyint": ColumnType.TINY,
+    "smallint": ColumnType.SHORT,
+    "mediumint": ColumnType.INT24,
+    "int": ColumnType.LONG,
+    "float": ColumnType.FLOAT,
+    "timestamp": ColumnType.TIMESTAMP,
+    **dict.fromkeys(("varchar", "varbinary"), ColumnType.VAR_STRING),
+    **dict.fromkeys(("char", "enum", "set"), ColumnType.STRING),
+    **dict.fromkeys(("blob", "mediumblob"), ColumnType.BLOB),
+}
+"""The wire types of the declared column types that their `Kind` does not determine."""
+_DECLARED_FLAGS: Final = {"enum": 0x0100, "set": 0x0800, "blob": _BLOB, "mediumblob": _BLOB}
 
 
 def wire_type(sql_type: SqlType, *, json_as_text: bool = False) -> WireType:
@@ -99,6 +113,15 @@ def wire_type(sql_type: SqlType, *, json_as_text: bool = False) -> WireType:
     Args:
         json_as_text: Whether to report JSON as text, for libmariadb, which does not know the JSON type (245).
     """
+    wire, declared = _for_kind(sql_type, json_as_text=json_as_text), sql_type.declared
+    if declared not in _DECLARED_TYPES:
+        return wire
+    length = sql_type.length if sql_type.kind in (Kind.INT, Kind.UINT, Kind.BINARY) else wire.length
+    flags = wire.flags & ~_BLOB | _DECLARED_FLAGS.get(declared, 0)
+    return replace(wire, type=_DECLARED_TYPES[declared], length=length, flags=flags)
+
+
+def _for_kind(sql_type: SqlType, *, json_as_text: bool) -> WireType:
     match sql_type.kind:
         case Kind.DECIMAL:
             length = (sql_type.length or _DECIMAL_DIGITS) + 2
@@ -351,8 +374,8 @@ def _text_cells(texts: Sequence[bytes | None]) -> list[bytes]:
 
 Bytes = npt.NDArray[np.uint8]
 
-_NUMBER_TYPES: Final = {Kind.BOOL: "<i1", Kind.INT: "<i8", Kind.UINT: "<u8", Kind.DOUBLE: "<f8"}
-_PACK: Final = {Kind.BOOL: "<b", Kind.INT: "<q", Kind.UINT: "<Q", Kind.DOUBLE: "<d"}
+_NUMBER_TYPES: Final = {Kind.BOOL: "<b", Kind.INT: "<q", Kind.UINT: "<Q", Kind.DOUBLE: "<d"}
+_NARROW_TYPES: Final = {"tinyint": "<b", "smallint": "<h", "mediumint": "<i", "int": "<i", "float": "<f"}
 _INSTANTS: Final = (Kind.DATE, Kind.DATETIME, Kind.TIMESTAMP)
 _SECOND_US: Final = 1_000_000
 _DAY_US: Final = 86_400 * _SECOND_US
@@ -375,6 +398,12 @@ def encode_binary_rows(batch: pa.RecordBatch, types: Sequence[SqlType], sequence
     return frame_one_by_one(_binary_rows(columns, types, heads), sequence)
 
 
+def _get_number_format(sql_type: SqlType) -> str:
+    """Return the format of a number for `struct` and NumPy, or "" if the type is not sent as a number."""
+    signed = _NARROW_TYPES.get(sql_type.declared) or _NUMBER_TYPES.get(sql_type.kind, "")
+    return signed.upper() if sql_type.kind is Kind.UINT else signed
+
+
 def _normalize(column: pa.Array, sql_type: SqlType) -> pa.Array:
     """Prepare a column for the binary protocol. Types without a binary encoding are converted to text."""
     kind = sql_type.kind
@@ -385,10 +414,10 @@ def _normalize(column: pa.Array, sql_type: SqlType) -> pa.Array:
         return pc.if_else(pc.is_finite(column), column, pa.scalar(None, pa.float64()))
     if kind is Kind.BOOL:
         return column.cast(pa.int8())
-    if kind in _NUMBER_TYPES and pa.types.is_decimal(column.type):
+    if kind in _NUMBER_TYPES and (pa.types.is_decimal(column.type) or sql_type.declared in _NARROW_TYPES):
         # DuckDB returns a mix of signed and unsigned integers, as in a UNION, as 128-bit numbers.
         try:
-            return column.cast(pa.from_numpy_dtype(np.dtype(_NUMBER_TYPES[kind])))
+            return column.cast(pa.from_numpy_dtype(np.dtype(_get_number_format(sql_type))))
         except pa.ArrowInvalid:
             raise mysql_error(1690) from None
     if kind in _NUMBER_TYPES or kind in _INSTANTS or kind is Kind.TIME:
@@ -412,7 +441,7 @@ def _add(parts: RowBuilder, column: pa.Array, sql_type: SqlType) -> bool:
     if column.null_count:
         present = column.is_valid().to_numpy(zero_copy_only=False)
     if kind in _NUMBER_TYPES:
-        values = _values(column).astype(_NUMBER_TYPES[kind])
+        values = _values(column).astype(_get_number_format(sql_type))
         width = values.dtype.itemsize
         parts.add_fixed(values.view(np.uint8).reshape(rows, width), np.where(present, width, 0))
     elif kind in _INSTANTS:
@@ -491,16 +520,16 @@ def _put_time(packed: npt.NDArray[np.void], of_day: Lengths) -> None:
 
 
 def _binary_rows(columns: Sequence[pa.Array], types: Sequence[SqlType], heads: Bytes) -> Iterator[bytes]:
-    kinds = [sql_type.kind for sql_type in types]
+    kinds = [(sql_type.kind, _get_number_format(sql_type)) for sql_type in types]
     rows = zip(*(column.to_pylist() for column in columns), strict=True)
     for head, row in zip(heads, rows, strict=True):
-        values = [_cell(value, kind) for value, kind in zip(row, kinds, strict=True) if value is not None]
+        values = [_cell(value, *kind) for value, kind in zip(row, kinds, strict=True) if value is not None]
         yield head.tobytes() + b"".join(values)
 
 
-def _cell(value: Any, kind: Kind) -> bytes:
-    if kind in _PACK:
-        return struct.pack(_PACK[kind], value)
+def _cell(value: Any, kind: Kind, number_format: str) -> bytes:
+    if number_format:
+        return struct.pack(number_format, value)
     if isinstance(value, datetime):
         whole = struct.pack("<HBBBBB", *value.timetuple()[:6])
         return _datetime(whole, value.microsecond)

@@ -158,7 +158,7 @@ export async function fetchNamespaces() {
   return results.sort((one, other) => Number(other.size) - Number(one.size));
 }
 
-// The SQL view for each state. A view contains the 2,000 tasks closest to now, across all namespaces.
+// The SQL view for each state. A view starts with the 2,000 tasks closest to now, across all namespaces.
 const STATE_VIEWS = {
   scheduled: "due_next",
   overdue: "due_next",
@@ -212,9 +212,10 @@ export async function planSearch(query, { all: isExhaustive = false } = {}) {
   const parts = [];
   for (let index = 0; index < named.length; index += MAX_NAMESPACES_PER_QUERY)
     parts.push(new Search(named.slice(index, index + MAX_NAMESPACES_PER_QUERY), from, to, texts, filter));
-  const table = STATE_VIEWS[query.get("state")];
-  if (table && !isExhaustive && !query.get("ns") && !texts.length && isLargeCluster(known)) {
-    const where = `deliver_at >= ? AND deliver_at < ?${filter}`;
+  const view = STATE_VIEWS[query.get("state")];
+  if (view && !isExhaustive && !query.get("ns") && !texts.length && isLargeCluster(known)) {
+    const where = `deliver_at >= ? AND deliver_at < ?${filter}`,
+      table = `(SELECT * FROM ${view} LIMIT 2000) AS nearest`;
     return {
       from,
       to,

@@ -20,10 +20,10 @@ from sqlglot import exp
 
 from z4sql.arguments import format_argument_values, format_arguments
 from z4sql.sql.binder.expression_types import BOOL, JSON, NUMBERS, TIMESTAMP_KINDS
-from z4sql.sql.errors import UdfError, mysql_error, udf_error
+from z4sql.sql.errors import SqlError, UdfError, mysql_error, udf_error
 from z4sql.sql.lowering.expressions import Lowering
 from z4sql.sql.lowering.functions.python_code import in_python
-from z4sql.sql.lowering.tree import Constant, Node, join_operands, sql
+from z4sql.sql.lowering.tree import Column, Constant, Node, join_operands, sql
 from z4sql.sql.lowering.typed import Typed, as_text, number
 from z4sql.sql.memory import cache_patterns, reserve
 from z4sql.sql.values.json_paths import (
@@ -503,7 +503,14 @@ def document(value: Typed, argument: int, function: str) -> Typed:
         case Kind.NULL:
             return Typed(sql("null::json"), JSON)
         case Kind.BINARY:
-            raise mysql_error(3144)
+            error = mysql_error(3144)
+            if any(isinstance(node, Column) and node.name == "payload" for node in value.node.walk()):
+                raise SqlError(
+                    f"{error.message} Use the column payload_json instead of payload.",
+                    code=error.code,
+                    state=error.state,
+                )
+            raise error
     raise mysql_error(3146, argument, function)
 
 

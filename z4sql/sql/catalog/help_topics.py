@@ -1,0 +1,57 @@
+"""The topics of the HELP statement. The reference of the SQL tables is built from the same text."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from z4sql.sql.catalog.catalog import Z4Catalog
+from z4sql.sql.catalog.z4_tables import DATABASE
+
+
+class HelpTopic(NamedTuple):
+    """A topic, with the fields that HELP returns for it."""
+
+    name: str
+    description: str
+    example: str
+
+
+BOUNDS: Final = HelpTopic(
+    "bounds",
+    """\
+A query on tasks, task_events, task_failures or task_steps must select namespaces, and
+either a range of deliver_at or task IDs. Otherwise, it fails with error 1104.
+Views such as recent_tasks need no bounds. Neither does a table that is joined to a view
+or to a bounded table on the namespace and the task ID.
+""",
+    """\
+SELECT id, arguments, state FROM tasks
+WHERE namespace LIKE '%' AND deliver_at > NOW() - INTERVAL 7 DAY LIMIT 20;
+
+SELECT d.arguments, f.error FROM dead d
+JOIN task_failures f ON f.namespace = d.namespace AND f.task_id = d.id LIMIT 20;
+""",
+)
+RECIPES: Final = HelpTopic(
+    "recipes",
+    """\
+These queries explain the tasks of one customer, group failures by their cause, and list
+the conditions that need attention. The column explanation is expensive, so SELECT * and
+DESCRIBE omit it. Select it by name, and only for the tasks that you are investigating.
+""",
+    """\
+SELECT namespace, arguments, state, explanation FROM recent_tasks
+WHERE 'ada@example.com' MEMBER OF (argument_values);
+
+SELECT fingerprint, ANY_VALUE(error) AS error, COUNT(*) AS tasks FROM recent_failures
+GROUP BY fingerprint ORDER BY tasks DESC LIMIT 10;
+
+SELECT kind, message FROM alerts;
+""",
+)
+
+
+def list_help_topics(catalog: Z4Catalog) -> list[HelpTopic]:
+    """Return all topics, sorted by name."""
+    tables = "".join(f"{table.name:18} {table.comment}\n" for table in catalog.tables(DATABASE))
+    return [BOUNDS, RECIPES, HelpTopic("tables", tables, "SHOW FULL COLUMNS FROM tasks;\n")]

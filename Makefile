@@ -125,7 +125,7 @@ test-console: $(STAMP) .axe
 .axe:
 	-npm install --silent --no-audit --no-fund --no-save --prefix $@ axe-core@4.14.1
 
-## Test with MySQL clients in many languages. Installing them needs root.
+## Test with MySQL clients in many languages, Adminer and DbGate. Installing them needs root.
 test-clients: $(STAMP)
 	PYTHON=$(CURDIR)/$(BIN)/python tests/sql/clients/install
 	$(BIN)/pytest -q -m client tests/sql/clients $(ARGS)

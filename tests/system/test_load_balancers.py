@@ -170,16 +170,23 @@ def test_z4t_finds_a_peer_that_has_a_leader(site: Site, tmp_path: Path) -> None:
         assert backup["peer"] == site.peers["follower"].name
 
 
-def test_wait_leaves_a_peer_that_becomes_partitioned(site: Site) -> None:
+def test_wait_and_watch_leave_a_peer_that_becomes_partitioned(site: Site) -> None:
     peer = site.peers["leaderless"]
     site.heal(peer)
     with (
         LoadBalancer(site.list_ports("leaderless", "follower")) as balancer,
         Client(balancer.address, timeout_s=HANG_TIMEOUT_S) as client,
         Client(site.leader.service_address, timeout_s=HANG_TIMEOUT_S) as direct,
+        LoadBalancer(site.list_ports("leaderless", "follower")) as second,
+        Client(second.address) as watcher,
     ):
         task = client.get("awaited", direct.create("awaited"))
+        with watcher.keys.mirror("watched") as keys:
+            assert not keys
         site.isolate(peer)
+        direct.keys.set("watched", "")
+        with watcher.keys.mirror("watched") as keys:
+            assert list(keys) == ["watched"]
         direct.cancel("awaited", task.id)
         with pytest.raises(TaskFailed):
             client.wait("awaited", task.id, timeout_s=HANG_TIMEOUT_S)

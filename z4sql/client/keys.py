@@ -27,6 +27,7 @@ from typing import Final, Self
 from z4sql.client.connection import ClusterConnection, Retries
 from z4sql.client.errors import (
     AccessDenied,
+    Code,
     NotFound,
     Unavailable,
     Z4Error,
@@ -34,6 +35,7 @@ from z4sql.client.errors import (
 )
 from z4sql.client.lease_loss import SAFE_FRACTION, LeaseLoss, lease_clock_s
 from z4sql.client.model import KeyChange, build_message, to_ms, to_timedelta
+from z4sql.client.transports.base import AttemptFailed
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
@@ -326,7 +328,7 @@ class AsyncKeys:
             call = await self._connection.stream(endpoint, Rpc.WATCH_KEYS, pb.WatchKeysResponse)
             has_response = False
             try:
-                async with asyncio.timeout(retries.remaining_s):
+                async with asyncio.timeout(retries.start_attempt()):
                     await call.write(request.SerializeToString())
                     response = await call.read()
                 while response is not grpc.aio.EOF:
@@ -341,7 +343,9 @@ class AsyncKeys:
                     response = await call.read()
                 await call.code()
             except TimeoutError:
-                raise self._connection.discovery.timeout_error(self._timeout_s) from None
+                failure = AttemptFailed(Code.DEADLINE_EXCEEDED, "timed out")
+                retries.on_failure(failure)
+                self._connection.on_stream_failed(endpoint, call, failure, has_response=False)
             except grpc.aio.AioRpcError as error:
                 failure = decode_failure(error)
                 if not self._connection.on_stream_failed(endpoint, call, failure, has_response=has_response):

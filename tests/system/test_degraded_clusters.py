@@ -25,8 +25,9 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def restart(cluster: FaultyCluster, **settings: str) -> None:
-    cluster.members[0].kill()
-    cluster.members[0].environment |= settings
+    for peer in cluster.members:
+        peer.kill()
+        peer.environment |= settings
     cluster.revive()
 
 
@@ -36,19 +37,21 @@ def wait_for_declarations(client: Client, name: str) -> None:
 
 
 def test_new_workers_drain_a_cluster_with_low_disks(tmp_path: Path, directory: Path) -> None:
-    with FaultyCluster(tmp_path, 1) as cluster:
+    with FaultyCluster(tmp_path, 2) as cluster:
         cluster.form()
         address = cluster.members[0].service_address
         fleet = Fleet("disks", directory, address)
         with Client(address, timeout_s=HANG_TIMEOUT_S) as client, fleet.connect_celery() as celery:
             results = [celery.AsyncResult(fleet.enqueue()), celery.send_task("double", (-1,))]
             restart(cluster, Z4_DISK_RESERVE="1000000GB")
-            wait_for(lambda: "creates_rejected" in cluster.members[0].log_text(), "low disks")
+            wait_for(lambda: "creates_rejected" in cluster.leader().log_text(), "low disks")
             with raises_api_error(Overloaded, "DISK_LOW"):
-                client.keys.set("permanent", "")
-            with fleet.run():
+                client.keys.set("other", "")
+            (follower,) = cluster.others(cluster.leader())
+            with LoadBalancer([follower.ports.service]) as balancer, fleet.run(lambda: balancer.address):
                 fleet.wait_until_done()
                 assert [result.get(timeout=HANG_TIMEOUT_S) for result in results] == [42, -2]
+                assert not celery.backend.cluster.read_key(f"celery-task-meta-{results[0].id}").ttl_ms
                 with celery.connection() as connection:
                     assert celery.control.ping(timeout=HANG_TIMEOUT_S, limit=1, connection=connection)
                 assert client.namespaces.get("disks.typed").max_attempts == 7

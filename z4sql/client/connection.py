@@ -29,7 +29,7 @@ from z4sql.client.errors import (
 )
 from z4sql.client.transports.base import AttemptFailed, Transport
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.fields import REASON_HEADER
+from z4sql.proto.fields import AUTOMATIC_PREFIX, REASON_HEADER
 from z4sql.proto.rpcs import DECLARATIONS, Idempotency, Rpc
 
 R = TypeVar("R", bound=Message)
@@ -328,7 +328,9 @@ class ClusterConnection(ABC):
         deadline_s = time.monotonic() + timeout_s
         metadata = await self._read_metadata(address, self.cluster_id, timeout_s)
         timeout_s = max(0.0, deadline_s - time.monotonic())
-        if (reason := current_reason.get()) and DECLARATIONS[path].audit:
+        if (reason := current_reason.get()) and (
+            DECLARATIONS[path].audit or reason.startswith(AUTOMATIC_PREFIX)
+        ):
             metadata = (*(metadata or ()), (REASON_HEADER, quote(reason)))
         return _parse(address, response, await self._transport.send(address, path, data, metadata, timeout_s))
 

@@ -6,7 +6,7 @@ from typing import Final
 from urllib.parse import quote, unquote
 
 from z4sql.access.users import PEER
-from z4sql.proto.fields import MAX_REASON_BYTES, REASON_HEADER
+from z4sql.proto.fields import AUTOMATIC_PREFIX, MAX_REASON_BYTES, REASON_HEADER
 from z4sql.rpc.auth import FORWARDED, Metadata
 from z4sql.rpc.errors import invalid
 from z4sql.rpc.methods import AuthorizedHeaders, CallHeaders
@@ -37,6 +37,13 @@ def read_author(context: CallHeaders, *, is_checked: bool = True) -> pb.Author:
         # grpcio prefixes the address with its family and percent-encodes it.
         address = unquote(context.peer().removeprefix("ipv4:").removeprefix("ipv6:"))
     return pb.Author(user=user, address=address, reason=reason[:MAX_REASON_BYTES])
+
+
+def is_automatic(context: CallHeaders) -> bool:
+    """Return True if the call's reason marks it as the bookkeeping of a framework such as Celery."""
+    return unquote(dict(context.invocation_metadata() or ()).get(REASON_HEADER, "")).startswith(
+        AUTOMATIC_PREFIX
+    )
 
 
 def encode_author(author: pb.Author) -> Metadata:

@@ -15,9 +15,8 @@ from typing import Final, NamedTuple, assert_never
 from grpc import StatusCode
 
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.fields import AUTOMATIC_PREFIX
 from z4sql.proto.rpcs import Rpc
-from z4sql.rpc.authors import read_author
+from z4sql.rpc.authors import is_automatic, read_author
 from z4sql.rpc.errors import (
     OUTCOME_UNKNOWN,
     CallError,
@@ -180,8 +179,7 @@ class TaskChanges:
         change = _change(request)
         if change.kind is ChangeKind.UPDATE:
             # A Celery worker updates a task to retry it.
-            is_automatic = read_author(context).reason.startswith(AUTOMATIC_PREFIX)
-            self._reports.check_disk_space(may_use_reserve=is_automatic)
+            self._reports.check_disk_space(may_use_reserve=is_automatic(context))
         before = lookup_task(self._open_reader(), request)
 
         build_command = partial(self._commands.change_task, change, request.request_id)

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from itertools import count
 from typing import Final, Protocol, TypeVar, cast
+from urllib.parse import quote
 
 import grpc
 from google.protobuf.message import Message
@@ -24,9 +25,11 @@ from raftcore.kv.shard import KvShard
 from z4sql.cluster.kv_stores import KvStores
 from z4sql.cluster.shards import KEYS
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import AUTOMATIC_PREFIX, REASON_HEADER
 from z4sql.proto.message_types import get_response_type
 from z4sql.proto.rpcs import Rpc
-from z4sql.rpc.auth import FORWARDED
+from z4sql.rpc.auth import FORWARDED, Metadata
+from z4sql.rpc.authors import is_automatic
 from z4sql.rpc.errors import (
     OUTCOME_UNKNOWN,
     QUOTA_EXCEEDED,
@@ -234,8 +237,7 @@ class KeyValue:
         async def write(store: KvShard, left_s: float) -> R:
             return build_response(await store.write(command, left_s, replicate_limit=True))
 
-        sets = [item.set for item in command.batch.operations if item.HasField("set")]
-        sets += [command.set] if command.HasField("set") else []
+        sets = any(item.HasField("set") for item in (command, *command.batch.operations))
         return await self._serve_or_forward(rpc, request, context, write, sets=sets)
 
     async def _serve_or_forward(
@@ -245,12 +247,12 @@ class KeyValue:
         context: Context,
         handler: KvHandler[R],
         *,
-        sets: Sequence[kv.Set] = (),
+        sets: bool = False,
     ) -> R:
         """Run `handler` on the local store, or forward `request` if another peer must handle it.
 
         While there is no leader, the call is retried until its deadline. Writes carry a request ID, so they
-        are applied at most once. If the call has `sets`, which add data, disk space is checked first.
+        are applied at most once. If `sets` is True, the call adds data, so disk space is checked first.
 
         Raises:
             CallError: If the store rejects the call, no leader is found in time, or the outcome is unknown.
@@ -258,10 +260,10 @@ class KeyValue:
         loop, tries = asyncio.get_running_loop(), count()
         deadline_s = loop.time() + time_left_s(context)
         shard = await self._stores.find(request.shard)
+        may_use_reserve = sets and shard == KEYS and is_automatic(context)
         if sets:
-            # Workers need expiring keys for Celery's results, chords and remote control.
-            is_temporary = shard == KEYS and all(item.ttl_ms or item.lease for item in sets)
-            self._reports.check_disk_space(shard, may_use_reserve=is_temporary)
+            self._reports.check_disk_space(shard, may_use_reserve=may_use_reserve)
+        marker = ((REASON_HEADER, quote(AUTOMATIC_PREFIX)),) if may_use_reserve else ()
         is_possibly_applied = False
         while True:
             left_s, pause_s = max(deadline_s - loop.time(), _PAUSE_S), _PAUSE_S
@@ -277,7 +279,10 @@ class KeyValue:
                     other, target = leader, _FOR_RECEIVER
                 else:
                     other, target, pause_s = others[next(tries) % len(others)], _FOR_LEADER, _FORWARD_PAUSE_S
-                return cast("R", await _forward(other, rpc, request, min(left_s, _ATTEMPT_TIMEOUT_S), target))
+                headers = ((FORWARDED, target), *marker)
+                return cast(
+                    "R", await _forward(other, rpc, request, min(left_s, _ATTEMPT_TIMEOUT_S), headers)
+                )
             except (NotTheLeader, Unavailable) as error:
                 problem = _convert_store_error(error)
             except OutcomeUnknown as error:
@@ -300,7 +305,7 @@ def _is_forwarded_to_leader(context: Context) -> bool:
 
 
 async def _forward(
-    other: grpc.aio.Channel, rpc: Rpc, request: _StoreRequest, timeout_s: float, target: str
+    other: grpc.aio.Channel, rpc: Rpc, request: _StoreRequest, timeout_s: float, headers: Metadata
 ) -> Message:
     """Forward a unary call to another peer, and return the response.
 
@@ -309,17 +314,15 @@ async def _forward(
         rpc: The method to call.
         request: The request.
         timeout_s: The timeout of the call, in seconds.
-        target: `_FOR_RECEIVER` if the other peer must execute the call itself, or `_FOR_LEADER` if it may
-            forward the call to the leader.
+        headers: The call's metadata. `FORWARDED` is `_FOR_RECEIVER` if the other peer must execute the call
+            itself, or `_FOR_LEADER` if it may forward the call to the leader.
 
     Raises:
         CallError: If the forwarded call fails.
     """
     call = other.unary_unary(rpc)
     try:
-        response: bytes = await call(
-            request.SerializeToString(), timeout=timeout_s, metadata=((FORWARDED, target),)
-        )
+        response: bytes = await call(request.SerializeToString(), timeout=timeout_s, metadata=headers)
     except grpc.aio.AioRpcError as error:
         raise CallError.from_forwarded(error) from None
     return get_response_type(rpc).FromString(response)

@@ -75,11 +75,6 @@ class Backend(KeyValueStoreBackend):
         try:
             packed = large_values.pack(self.cluster, name, str_to_bytes(value), ttl_ms)
             self.cluster.set_key(name, packed, ttl_ms, expected_version=version)
-        except QuotaExceeded as error:
-            if ttl_ms or error.reason != "DISK_LOW":
-                raise
-            _log.warning("the result %s will expire in 366 days, because the disks are low", name)
-            self.set(key, value, MAX_TTL_MS / 1000, version)
         except InvalidArgument as error:
             raise exceptions.BackendStoreError(f"cannot store the result in z4: {error}") from error
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import nullcontext
 from typing import Any, ClassVar, Final
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from celery import current_task
 from google.protobuf.message import Message
 
-from z4sql.client.access import Access, Tls, TokenFile, resolve_endpoints
+from z4sql.client.access import Access, Tls, TokenFile, change_reason, resolve_endpoints
 from z4sql.client.connection import R
 from z4sql.client.errors import (
     Closed,
@@ -24,6 +25,7 @@ from z4sql.client.errors import (
 )
 from z4sql.client.http_connection import HttpConnection
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import AUTOMATIC_PREFIX
 from z4sql.proto.rpcs import Rpc
 
 DEFAULT_PORT: Final = 6355
@@ -39,6 +41,8 @@ _OUTAGE_TIMEOUT_S: Final = 0.25
 """The timeout during the `_OUTAGE_S` after a call has timed out, so that Celery's retries do not add up."""
 _TLS_FILES: Final = ("ca_file", "certificate_file", "key_file")
 _PARAMETERS: Final = ("peer", "timeout", "token_file", "tls", *_TLS_FILES)
+_KEYS_REASON: Final = AUTOMATIC_PREFIX + "Celery"
+"""The reason that lets results and other keys use the disk reserve, so that workers can finish tasks."""
 _KEYS_PER_PAGE: Final = 1_000
 
 
@@ -110,12 +114,12 @@ class Cluster:
         """
         is_outage = time.monotonic() < self._outage_until_s.get(self._endpoint, 0) and not self._is_patient()
         timeout_s = _OUTAGE_TIMEOUT_S if is_outage else timeout_s or self.timeout_s
+        sets_keys = rpc in (Rpc.SET_KEY, Rpc.WRITE_KEYS)
         try:
-            return self.connection.call(rpc, request, response, timeout_s)
+            with change_reason(_KEYS_REASON) if sets_keys else nullcontext():
+                return self.connection.call(rpc, request, response, timeout_s)
         except (Unavailable, OutcomeUnknown, Overloaded) as error:
-            if error.reason == "STORE_FULL" or (
-                error.reason == "DISK_LOW" and rpc in (Rpc.SET_KEY, Rpc.WRITE_KEYS)
-            ):
+            if error.reason == "STORE_FULL" or (error.reason == "DISK_LOW" and sets_keys):
                 # kombu would treat `Overloaded` as a lost connection, and reconnect until keys are deleted.
                 raise QuotaExceeded(str(error), reason=error.reason) from None
             if not is_outage:

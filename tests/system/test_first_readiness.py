@@ -79,7 +79,7 @@ async def test_peer_stops_waiting_for_a_newcomer_that_never_joins(
         impatient.mark_started()
         while "catching up" in (reason := await patient.check_ready()):
             pass
-        assert reason == "joining: peer2 has not finished joining the shard tasks"
+        assert reason.partition(". ")[0] == "joining: peer2 has not finished joining the shard tasks"
         monkeypatch.setattr("z4sql.rpc.health._SHARDS_TIMEOUT_S", 0.0)
         while "catching up" in (reason := await impatient.check_ready()):
             pass

@@ -189,7 +189,10 @@ class Health:
     async def run(self) -> None:
         """Update the readiness every second and after each role change, until cancelled."""
         while True:
-            await self.check_ready()
+            try:
+                await self.check_ready()
+            except Exception:
+                _log.exception("readiness_report_failed")
             with suppress(TimeoutError):
                 async with asyncio.timeout(_POLL_S):
                     await self._changed.wait()

@@ -5,7 +5,7 @@ due-time index.
 
 A small backlog is counted on every request. A large backlog is counted in the background, and the result is
 cached. To limit CPU use, expensive results are cached for longer: the cache lifetime is the scan's CPU time
-multiplied by `_REUSE_RATIO`.
+multiplied by `_REUSE_RATIO`. No count is repeated unless an entry was applied or a task may have become due.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import State
 
 _REUSE_RATIO: Final = 25
+_MIN_CACHED_TASKS: Final = 64
 _PAUSE_S: Final = 0.001
 """The pause between two chunks of a background index scan, in seconds."""
 MAX_WAIT_S: Final = 1.0
@@ -31,7 +32,7 @@ MAX_WAIT_S: Final = 1.0
 
 @dataclass(slots=True)
 class _Backlog:
-    """The cached number of due tasks in a namespace that has too many to count on every request."""
+    """The cached number of due tasks in a namespace."""
 
     due_tasks: int = 0
     """The number of due tasks that the last complete scan found.
@@ -40,6 +41,9 @@ class _Backlog:
     """
     scan: asyncio.Task[None] | None = None
     reuse_until_s: float = 0.0
+    applied_index: int = -1
+    counted_us: int = 0
+    """The time at which the last count started, when the log had been applied up to `applied_index`."""
 
 
 class DueCounter:
@@ -70,14 +74,27 @@ class DueCounter:
             return 0
         backlog = self._backlogs.get(namespace) or _Backlog()
         if backlog.scan is None and time.monotonic() >= backlog.reuse_until_s:
-            steps = DueReader(store).count_due_in_steps(namespace.encode(), after, now_us)
+            reader, applied_index = DueReader(store), self._state.applied_index()
+            if (
+                applied_index == backlog.applied_index
+                and now_us >= backlog.counted_us
+                and (
+                    backlog.due_tasks >= scheduled
+                    or not reader.may_become_due(namespace.encode(), backlog.counted_us, now_us)
+                )
+            ):
+                return min(backlog.due_tasks, scheduled)
+            backlog.applied_index, backlog.counted_us = applied_index, now_us
+            steps = reader.count_due_in_steps(namespace.encode(), after, now_us)
             total = next(steps)
             if (larger_total := next(steps, None)) is None:
-                self._backlogs.pop(namespace, None)
-                return min(total, scheduled)
-            backlog.due_tasks = max(backlog.due_tasks, larger_total)
-            backlog.scan = asyncio.create_task(self._finish_scan(store, backlog, steps, larger_total))
+                backlog.due_tasks = total
+            else:
+                backlog.due_tasks = max(backlog.due_tasks, larger_total)
+                backlog.scan = asyncio.create_task(self._finish_scan(store, backlog, steps, larger_total))
             self._backlogs[namespace] = backlog
+            if backlog.scan is None and total < _MIN_CACHED_TASKS:
+                del self._backlogs[namespace]
         return min(backlog.due_tasks, scheduled)
 
     async def count(self, namespace: str, now_us: int, deadline_s: float) -> int:
@@ -103,6 +120,7 @@ class DueCounter:
                 total, worked_s = next_total, worked_s + time.thread_time() - started_s
                 backlog.due_tasks = max(backlog.due_tasks, total)
                 await asyncio.sleep(_PAUSE_S)
+            backlog.applied_index = -1
         finally:
             backlog.scan = None
             backlog.reuse_until_s = time.monotonic() + _PAUSE_S + worked_s * _REUSE_RATIO

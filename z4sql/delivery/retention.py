@@ -1,12 +1,15 @@
 """Expires leases and tasks, and deletes finished tasks when their retention period ends.
 
 A background loop visits every namespace and does a limited amount of work in each. To limit CPU use, the loop
-then sleeps for at least its working time multiplied by `_IDLE_RATIO`.
+then sleeps for at least its working time multiplied by `_IDLE_RATIO`. While nothing is written and no task is
+running, many namespaces are visited less often.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
+from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
@@ -41,6 +44,8 @@ from z4sql.tasks.record import STATE_NAMES, Record, State
 
 _PAUSE_S: Final = 0.5
 _IDLE_RATIO: Final = 10
+_QUIET_PAUSE_PER_NAMESPACE_S: Final = 0.05
+_MAX_QUIET_PAUSE_S: Final = 10.0
 _DUES_PER_STEP: Final = 256
 _STEPS_PER_ROUND: Final = 20
 _DELETIONS_PER_ROUND: Final = 20_000
@@ -69,6 +74,14 @@ single step.
 _log = structlog.get_logger()
 
 
+@dataclass(slots=True)
+class _Examined:
+    """The due tasks before `cursor`, of which none expires before the wall-clock time `until_us`."""
+
+    cursor: bytes
+    until_us: float = math.inf
+
+
 class Retention:
     """A background job on the leader that expires leases and tasks, and deletes old finished tasks."""
 
@@ -87,6 +100,8 @@ class Retention:
         self._queues = queues
         self._positions: dict[str, bytes | None] = {}
         """For each namespace, the cursor at which the scan of its due tasks resumes."""
+        self._examined: dict[bytes, _Examined] = {}
+        """For each namespace's key prefix, the part of its backlog that the next scan can skip."""
         self._floors: dict[bytes, bytes] = {}
         """A position in the due-time index that precedes all due tasks, for each namespace's key prefix.
 
@@ -110,6 +125,8 @@ class Retention:
         self._loop = asyncio.get_running_loop()
         self._checked_s = self._loop.time()
         self._surveyed_s = self._checked_s
+        self._quiet_index: int | None = None
+        """The applied index at the start of the last survey, or None if that survey found a leased task."""
         self._worked_s = 0.0
         self._sweeping: asyncio.Task[None] | None = None
 
@@ -124,11 +141,14 @@ class Retention:
         """Discard all saved scan positions, because a change of the cluster's clock has invalidated them."""
         self._positions.clear()
         self._floors.clear()
+        self._examined.clear()
         self._expiring.clear()
 
     def on_insert(self, insertion: Insertion) -> None:
         """Move the saved scan positions back, so that later scans find the new index entries."""
         level = insertion.level
+        if examined := self._examined.get(level):
+            examined.cursor = min(examined.cursor, insertion.cursor)
         if level in self._floors:
             self._floors[level] = min(self._floors[level], insertion.cursor)
         elif not level[0] and level[-1] == EXPIRING and namespace_of_level(level) in self._expiring:
@@ -155,12 +175,16 @@ class Retention:
 
     async def _round(self) -> None:
         now_s = self._loop.time()
+        applied_index = self._context.state.applied_index()
+        pause_s = min(len(self._key_limits) * _QUIET_PAUSE_PER_NAMESPACE_S, _MAX_QUIET_PAUSE_S)
+        if applied_index == self._quiet_index and not self._positions and now_s - self._surveyed_s < pause_s:
+            return
         checking = now_s - self._checked_s >= _CHECK_S
         if checking:
             self._checked_s = now_s
         surveying = now_s - self._surveyed_s >= _SURVEY_S
         if surveying:
-            self._surveyed_s = now_s
+            self._surveyed_s, self._quiet_index = now_s, applied_index
         await self._measure_quotas()
         key, existing = NAMESPACE, set[bytes]()
         while True:
@@ -200,7 +224,7 @@ class Retention:
             self._positions.pop(ns_prefix[1:].decode(), None)
             self._holding.discard(ns_prefix[1:].decode())
             self.overdue_us.pop(ns_prefix[1:].decode(), None)
-            for saved in (self._floors, self._expiring, self._key_limits):
+            for saved in (self._floors, self._examined, self._expiring, self._key_limits):
                 saved.pop(ns_prefix, None)
         if surveying:
             self._context.observer.on_survey_complete()
@@ -243,18 +267,37 @@ class Retention:
         """
         context = self._context
         now_us = context.builder.stamp_us()
-        started = name not in self._positions
-        after = self._positions.pop(name, None) or self._scan_start(name)
-        found, first, next_cursor = context.due.find_expirable(
+        now, ns_prefix = ClusterMoment(now_us, context.clock_us(now_us)), namespace_prefix(name.encode())
+        after = self._positions.pop(name, None) or self._start_scan(name, now)
+        if after is None:
+            return False
+        found, _, next_cursor = context.due.find_expirable(
             name.encode(), after=after, until_us=now_us, max_examined=_DUES_PER_STEP
         )
-        if started:
-            self._floors[namespace_prefix(name.encode())] = first or cursor_before(name.encode(), now_us + 1)
-        self._leases.leasable(found, settings, ClusterMoment(now_us, context.clock_us(now_us)))
+        examined = self._examined[ns_prefix]
+        for due in found:
+            # An expired lease is examined again, because the command that ends it may fail.
+            examined.until_us = min(examined.until_us, 0 if due.lease_token else due.expire_at_us or 0)
+        self._leases.leasable(found, settings, now)
         if next_cursor is None:
             return False
         self._positions[name] = next_cursor
         return True
+
+    def _start_scan(self, name: str, now: ClusterMoment) -> bytes | None:
+        """Return the cursor after which a namespace's due tasks must be examined, or None if it has none."""
+        ns_prefix, end = namespace_prefix(name.encode()), cursor_before(name.encode(), now.monotonic_us + 1)
+        _, first, _ = self._context.due.find_expirable(
+            name.encode(), after=self._scan_start(name), until_us=now.monotonic_us, max_examined=1
+        )
+        self._floors[ns_prefix] = first or end
+        previous = self._examined.pop(ns_prefix, None)
+        if first is None:
+            return None
+        if previous is None or previous.until_us <= now.clock_us:
+            previous = _Examined(first)
+        self._examined[ns_prefix] = _Examined(end, previous.until_us)
+        return max(first, previous.cursor)
 
     def _expire_waiting(self, name: str, settings: NamespaceSettings) -> None:
         """Expire a batch of waiting tasks whose ``expire_at`` time has passed.
@@ -385,6 +428,8 @@ class Retention:
         age_us = 0 if first_us is None else max(now_us - first_us, 0)
         self.overdue_us[name] = age_us
         counts = {STATE_NAMES[state]: count for state, count in context.reader.counts(name).items()}
+        if counts["leased"]:
+            self._quiet_index = None
         due_tasks = self._due_counter.estimate(name, now_us, self._scan_start(name))
         context.observer.record_task_counts(name, counts, age_us / 1e6, due_tasks)
         self._worked_s += self._loop.time() - started_s

@@ -293,6 +293,15 @@ class DueReader:
                 return
             lo = items[-1][0] + b"\0"
 
+    def may_become_due(self, namespace: bytes, from_us: int, until_us: int) -> bool:
+        """Return False if no task becomes due after ``from_us`` and by ``until_us``, without a scan."""
+        ns_prefix = namespace_prefix(namespace)
+        starts, ends = (self._due_ranges(ns_prefix, None, at_us) for at_us in (from_us, until_us))
+        ranges = [(lo, hi) for (_, lo), (_, hi) in zip(starts, ends, strict=True)]
+        # The tasks in lanes are not ordered by time.
+        ranges.append((WAITING + ns_prefix, WAITING + ns_prefix + b"\xff"))
+        return any(self._items(bounds, 1, None) for bounds in ranges)
+
     def _due_ranges(self, ns_prefix: bytes, after: bytes | None, until_us: int) -> list[tuple[bytes, bytes]]:
         """Return the index key ranges to scan for a namespace's due tasks.
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import time
+import timeit
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any
@@ -147,3 +149,29 @@ def test_masked_value_is_neither_shown_nor_found(
 ) -> None:
     payload = celery_payload(*before, "secret", *after, argsrepr=repr((*before, mask, *after)))
     assert "secret" not in f"{format_arguments(payload)} {read_values(payload)}"
+
+
+@pytest.mark.parametrize("kind", ["constants", "numbers", "substrings", "quotes"])
+def test_hostile_repr_costs_about_as_much_as_an_ordinary_one(kind: str) -> None:
+    """The test compares CPU times for the same amount of data, so it does not depend on the machine."""
+
+    def measure_s_per_byte(values: object, shown: str) -> float:
+        envelope = json.loads(celery_payload(argsrepr=shown)) | {"body": [values, {}, {}]}
+        payload = json.dumps(envelope).encode()
+        runs_s = timeit.repeat(lambda: format_arguments(payload), timer=time.thread_time, repeat=3, number=1)
+        return min(runs_s) / len(payload)
+
+    digits = "".join(map(str, range(1_300)))
+    values, shown = {
+        "constants": ([True] * 20_000, "True" * 20_000),
+        "numbers": ([None, 1] * 10_000, "None1" * 10_000),
+        "substrings": ([digits[at : at + 4] for at in range(4_000)], digits),
+        "quotes": (None, "'\\" * 2_048),
+    }[kind]
+    assert measure_s_per_byte(values, shown) < 15 * measure_s_per_byte([True] * 20_000, "True, " * 20_000)
+
+
+@pytest.mark.parametrize("compression", ["zlib", "bzip2", "lzma"])
+def test_body_is_unreadable_if_it_expands_far_beyond_its_stored_size(compression: str) -> None:
+    for count, is_read in ((1_000, True), (300_000, False)):
+        assert ("Ada" in read_values(celery_payload([0] * count, "Ada", compression=compression))) == is_read

@@ -7,7 +7,8 @@ A payload has one of three forms:
 - A JSON object with only the members ``args`` and ``kwargs``, as the Django backend stores it.
 - Any other JSON document. The members of an object are named arguments, as in a typed task.
 
-Payloads are untrusted, so reading one never raises an error and never unpickles data.
+Payloads are untrusted, so reading one never raises an error and never unpickles data. It takes time in
+proportion to the payload's size.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ ENCRYPTED_PREFIX: Final = "z4enc:"
 _ENCRYPTED: Final = re.compile(rf"'{ENCRYPTED_PREFIX}[^']*'")
 _NOTE_SUFFIX: Final = ":types"
 """The end of the name of a member that holds the Python types of an argument."""
-ENCODING_MARKERS: Final = ("\\", "body_base64", '"hex"')
-"""A payload that has none of these substrings contains each of its string and integer values verbatim."""
+ENCODING_MARKERS: Final = ("body_base64", '"hex"')
+"""A payload without these substrings and without escapes contains its strings and integers verbatim."""
 _JSON_START: Final = re.compile(rb'\s*+[-\[{"\dtfnNI]')
 """Rejects empty and most binary payloads, for which the parser's exception costs as much as parsing JSON."""
 _MAX_DEPTH: Final = 100
@@ -37,6 +38,10 @@ _MAX_ARGUMENT_CHARACTERS: Final = 200
 _MAX_SUMMARY_CHARACTERS: Final = 1_000
 _MAX_BODY_BYTES: Final = 4 << 20
 """The size above which a compressed Celery body is treated as unreadable."""
+_MAX_EXPANSION: Final = 1_000
+"""The size of the largest readable Celery body, as a multiple of the size of its payload."""
+_MAX_VALUES_PER_BYTE: Final = 10
+"""The number of values that a compressed body may have for each byte of its payload."""
 _DECOMPRESSORS: Final[dict[str, Any]] = {
     "application/x-gzip": zlib.decompressobj,
     "application/x-bz2": bz2.BZ2Decompressor,
@@ -108,7 +113,8 @@ def read_arguments(payload: bytes) -> TaskArguments | None:
             arguments.add(document)
         elif "content-type" in document and "properties" in document and _is_envelope(document):
             arguments.covers_payload = False
-            _add_celery_arguments(arguments, document)
+            body = _read_body(document, len(payload))
+            _add_celery_arguments(arguments, document["headers"], body)
         elif len(document) == 2 and _is_call(document.get("args"), document.get("kwargs")):
             arguments.add(document["args"])
             arguments.add(document["kwargs"])
@@ -158,9 +164,8 @@ def _is_envelope(document: dict[str, Any]) -> bool:
     return has_body and type(document.get("headers")) is dict
 
 
-def _add_celery_arguments(arguments: TaskArguments, envelope: dict[str, Any]) -> None:
+def _add_celery_arguments(arguments: TaskArguments, headers: dict[str, Any], body: Any) -> None:
     """Add the arguments of a Celery message, except those that ``argsrepr`` or ``kwargsrepr`` hides."""
-    headers, body = envelope["headers"], _read_body(envelope)
     call: list[Any] = [None, None]
     if "task" in headers:
         call = body[:2] if type(body) is list and len(body) > 1 else call
@@ -176,16 +181,20 @@ def _add_celery_arguments(arguments: TaskArguments, envelope: dict[str, Any]) ->
         if text not in ("", "()", "[]", "{}"):
             is_tuple = text[0] == "(" and text[-1] == ")"
             arguments.items.append(("", _Verbatim(text[1:-1].removesuffix(",") if is_tuple else text)))
-        arguments.add_values(_find_shown_values(text, value))
+        if type(shown) is str:
+            arguments.add_values(_find_shown_values(text, value))
 
 
-def _read_body(envelope: dict[str, Any]) -> Any:
+def _read_body(envelope: dict[str, Any], payload_bytes: int) -> Any:
     """Return the body of a message, or None if it is not JSON, too large or stored outside the payload."""
     if envelope["content-type"] != "application/json" or "body_base64" not in envelope:
         return envelope.get("body")
     with suppress(KeyError, TypeError, ValueError, OSError, zlib.error, lzma.LZMAError):
         decompressor = _DECOMPRESSORS[envelope["headers"]["compression"]]()
-        return json.loads(decompressor.decompress(b64decode(envelope["body_base64"]), _MAX_BODY_BYTES))
+        max_bytes = min(_MAX_EXPANSION * payload_bytes, _MAX_BODY_BYTES)
+        body = decompressor.decompress(b64decode(envelope["body_base64"]), max_bytes)
+        if sum(map(body.count, b",[{")) <= _MAX_VALUES_PER_BYTE * payload_bytes:
+            return json.loads(body)
     return None
 
 
@@ -210,12 +219,15 @@ _REPR_CHARACTERS: Final = 1_024
 """The length at which Celery truncates its default ``argsrepr`` and ``kwargsrepr``."""
 _REPR_LEVELS: Final = 3
 """The depth from which Celery's default repr replaces the contents of a container with an ellipsis."""
-_PUNCTUATION: Final = re.compile(r"(?:[ ,:()\[\]{}]|[A-Za-z_]\w*+\((?=[\[{]))*+")
+_PUNCTUATION: Final = re.compile(r"(?:[ ,:()\[\]{}]|\b[A-Za-z_]\w*+\((?=[\[{]))*+")
 _WRAPPED_REPR: Final = re.compile(
     r"[\w.]++\((?:[^()]|\((?:[^()]|\([^()]*+\))*+\))*+\)|b'.*?'(?=[,)\]}])", re.S
 )
 _MAX_WRAPPED_CHARACTERS: Final = 200
-_SHOWN_VALUE: Final = re.compile(r"'((?:[^'\\]|\\.)*+)'(:?)|(?<![\w.])(-?\d++(?:\.\d++)?+)(?![\w.:])", re.S)
+_SHOWN_VALUE: Final = re.compile(
+    r"(?<!\\)'((?:[^'\\]|\\.)*+)'(:?)|(?<![\w.])(-?\d++(?:\.\d++)?+)(?![\w.:])", re.S
+)
+_NOT_WORD: Final = re.compile(r"(\W)")
 _MAX_SHOWN_CHARACTERS: Final = 4 * _REPR_CHARACTERS
 
 
@@ -286,6 +298,12 @@ def _find_shown_values(text: str, value: object) -> list[str]:
     stored = TaskArguments()
     stored.add(_unwrap(value))
     text = text.replace("\\'", "'")
-    return [
-        each for each in stored.values if each in text and re.search(rf"(?<!\w){re.escape(each)}(?!\w)", text)
-    ]
+    marked = _mark_words(text)
+    return [each for each in stored.values if each in text and _mark_words(each) in marked]
+
+
+def _mark_words(text: str) -> str:
+    """Enclose each word of `text`, even an empty one, so that a search cannot match a part of it."""
+    parts = _NOT_WORD.split(text)
+    parts[::2] = [f"<{word}>" for word in parts[::2]]
+    return "".join(parts)

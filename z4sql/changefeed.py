@@ -9,8 +9,7 @@ Each frame wakes the subscriber's process, so entries are sent in batches if the
 A linearizable read sends the batch immediately.
 
 A subscriber that is not using its copy can pause the feed. It then receives only heartbeats, and later
-resumes from a new checkpoint. During the pause, the peer records the namespaces and time ranges (*buckets*)
-in which tasks change, so that the subscriber can keep its cached data for all other ranges.
+resumes from a new checkpoint. During the pause, `z4sql.pause_journal` records where tasks change.
 """
 
 from __future__ import annotations
@@ -21,8 +20,7 @@ import os
 import shutil
 import struct
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import asdict, dataclass, fields
 from enum import IntEnum
 from itertools import count
@@ -33,10 +31,10 @@ import structlog
 
 from h2rpc.sockets import socket_name
 from raftcore import Entry, Index, RaftError, StateDamaged, encode_entry
-from z4sql.tasks.keys import get_buckets
+from z4sql.pause_journal import PauseJournal
 from z4sql.tasks.machine import TaskMachine
 
-FEED_VERSION: Final = 6
+FEED_VERSION: Final = 7
 MAX_FRAME_BYTES: Final = 64 << 20
 HEAD = struct.Struct("<IB")
 APPLIED = struct.Struct("<Q")
@@ -69,7 +67,10 @@ class FrameType(IntEnum):
     PAUSE = 11
     """Sent by a subscriber to ask the peer to stop sending log entries."""
     PAUSED = 12
-    """Sent by the peer to confirm that it has stopped sending log entries."""
+    """Sent by the peer to confirm that it has stopped sending log entries.
+
+    The body is the ID of the pause, or empty if the peer does not record the changes during it.
+    """
     RESUME = 13
     """Sent by a paused subscriber to request a new checkpoint and all later entries. The body is a
     `Hello`.
@@ -92,6 +93,7 @@ class Hello:
         holds: The paths of the checkpoints that the subscriber uses, including any that it took over from an
             earlier process. The peer deletes the checkpoints that no subscriber uses.
         is_paused: Whether the feed should start paused, without a checkpoint.
+        pause_id: The ID of the pause from whose start the subscriber has retained cached data.
     """
 
     copy: str
@@ -103,6 +105,7 @@ class Hello:
     term: int = 0
     version: int = FEED_VERSION
     is_paused: bool = False
+    pause_id: str = ""
 
     def encode(self) -> bytes:
         return json.dumps(asdict(self)).encode()
@@ -189,7 +192,6 @@ _MAX_READS: Final = 1024
 _HELLO_TIMEOUT_S: Final = 5.0
 _MEMBERSHIP_POLL_S: Final = 0.05
 _LOG_REPEAT_INTERVAL_S: Final = 60.0
-_MAX_CHANGED_BUCKETS: Final = 16_384
 
 _RESPONSE_TYPES: Final = {FrameType.READ: FrameType.READ_INDEX, FrameType.FETCH_ROWS: FrameType.ROWS}
 
@@ -265,6 +267,8 @@ class ChangeFeed:
         self._socket_path = socket_path
         self._max_buffer_bytes = max_buffer_bytes
         self._checkpoints = _Checkpoints(directory)
+        self.journal = PauseJournal(socket_path.with_name("pause-journal"))
+        """The record of the current pause. Save it once more after the peer has applied its last entry."""
         self._subscribers: set[_Subscriber] = set()
         self._server: asyncio.Server | None = None
         self._heartbeat_task: asyncio.Task[None] | None = None
@@ -277,6 +281,7 @@ class ChangeFeed:
         behind.
         """
         self._checkpoints.start(discard_checkpoints=discard_checkpoints)
+        self.journal.restore(self._source.machine, self._source.identity())
         with socket_name(self._socket_path) as name:
             self._server = await asyncio.start_unix_server(self._serve, name)
         self._heartbeat_task = asyncio.create_task(self._send_heartbeats(), name="feed contact")
@@ -291,6 +296,8 @@ class ChangeFeed:
 
     def applied(self, entries: Sequence[Entry]) -> None:
         """Send newly applied entries to the subscribers. Entries must be passed in log order."""
+        if entries:
+            self.journal.on_applied(entries[-1].index)
         for subscriber in self._subscribers:
             if entries and not subscriber.is_paused:
                 subscriber.offer(entries)
@@ -313,6 +320,7 @@ class ChangeFeed:
         This frees disk space, because old checkpoints hold hard links to files that the peer no longer needs.
         """
         self._checkpoints.invalidate()
+        self.journal.erase()
         self._disconnect_all()
 
     async def _send_heartbeats(self) -> None:
@@ -323,6 +331,7 @@ class ChangeFeed:
             since_contact_ms = self._source.since_contact_ms()
             for subscriber in self._subscribers:
                 subscriber.send_heartbeat(since_contact_ms)
+            await self.journal.save()
             await asyncio.sleep(CONTACT_INTERVAL_S)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -336,7 +345,9 @@ class ChangeFeed:
             while True:
                 kind, body = await read_frame(reader)
                 if kind is FrameType.PAUSE:
-                    subscriber.pause()
+                    # If the subscriber is behind, the changes of the entries that it lacks are unknown.
+                    machine = self._source.machine if subscriber.is_caught_up else None
+                    subscriber.pause(self.journal.start(machine, self._source.identity()) if machine else "")
                     continue
                 if kind is FrameType.RESUME and subscriber.is_paused:
                     await self._resume(subscriber, Hello.decode(body), writer)
@@ -403,8 +414,9 @@ class ChangeFeed:
         is_outdated = self._checkpoints.are_outdated(hello)
         if hello.is_paused:
             subscriber = _Subscriber(self._source, identity, writer, 0, self._max_buffer_bytes)
-            subscriber.pause()
+            subscriber.pause(hello.pause_id if self.journal.covers(hello.pause_id) else "")
             return subscriber
+        self.journal.erase()
         if (hello.cluster, hello.replica) == identity and not is_outdated and self._can_resume(hello):
             index = hello.index
             header |= {"index": self._source.applied()}
@@ -421,7 +433,7 @@ class ChangeFeed:
         # A query is waiting, and verification would read the whole state. Each block is still verified when
         # it is read. A subscriber that finds damage reconnects, and then receives a verified checkpoint.
         path, index = await self._create_checkpoint(hello, writer, verify=False)
-        subscriber.resume(path, index)
+        subscriber.resume(path, index, self.journal.finish(hello.pause_id))
 
     async def _create_checkpoint(
         self, hello: Hello, writer: asyncio.StreamWriter, *, verify: bool
@@ -563,44 +575,6 @@ def _is_alive(process: int) -> bool:
     return True
 
 
-class _ChangedBuckets:
-    """Records which ranges of tasks change while a subscriber is paused, so it can keep its other caches.
-
-    Each range, or *bucket*, covers one namespace and 71 minutes of delivery times. Recording stops if too
-    many buckets change or the cluster clock is adjusted. This class implements
-    `z4sql.tasks.machine.ChangeObserver`.
-    """
-
-    def __init__(self, machine: TaskMachine) -> None:
-        self._machine = machine
-        self._store = machine.open_store
-        self._buckets: set[bytes] = set()
-        machine.observer = self
-
-    def changing(self, task_keys: Collection[bytes]) -> AbstractContextManager[None]:
-        self._buckets |= get_buckets(task_keys)
-        return nullcontext()
-
-    def changed(self, records: Mapping[bytes, bytes | None]) -> None:
-        if len(self._buckets) > _MAX_CHANGED_BUCKETS:
-            self.stop()
-
-    def clock_set(self) -> None:
-        self.stop()
-
-    def stop(self) -> list[bytes] | None:
-        """Stop recording, and return the key prefixes of the changed task ranges.
-
-        Return None if the record is incomplete, in which case any task may have changed.
-        """
-        buckets, self._buckets = self._buckets, set()
-        if self._machine.observer is not self:
-            return None
-        self._machine.observer = None
-        # Installing a snapshot replaces the store without notifying the observer.
-        return list(buckets) if self._machine.open_store is self._store else None
-
-
 class _Subscriber:
     """The peer's side of the connection to one change feed subscriber.
 
@@ -628,34 +602,35 @@ class _Subscriber:
         self._next_frame_at_s = 0.0
         """The time from which the rate limit allows another frame, in `time.monotonic` seconds."""
         self._catching_up: asyncio.Task[None] | None = None
-        self._changes: _ChangedBuckets | None = None
         self.is_paused = False
 
     def start(self) -> None:
         if not self.is_paused and self._next <= self._source.applied():
             self._start_catch_up()
 
-    def pause(self) -> None:
-        """Stop sending log entries, and start recording which ranges of tasks change during the pause."""
+    @property
+    def is_caught_up(self) -> bool:
+        machine = self._source.machine
+        is_same_replica = self._source.identity() == self._identity and not self._writer.is_closing()
+        return is_same_replica and machine is not None and machine.applied_index == self._next - 1
+
+    def pause(self, pause_id: str) -> None:
+        """Stop sending log entries."""
         self._stop_background_work()
         self.is_paused = True
-        machine = self._source.machine
-        # If the subscriber is behind, the changes of the entries that it lacks cannot be recorded any more.
-        if machine is not None and machine.applied_index == self._next - 1:
-            self._changes = _ChangedBuckets(machine)
-        _send(self._writer, frame(FrameType.PAUSED))
+        _send(self._writer, frame(FrameType.PAUSED, pause_id.encode()))
 
-    def resume(self, path: Path, index: int) -> None:
+    def resume(self, path: Path, index: int, changed: Collection[bytes] | None) -> None:
         """End a pause by sending the checkpoint at `path`, followed by all log entries after `index`.
 
-        `index` is the last entry that the checkpoint includes.
+        `index` is the last entry that the checkpoint includes. `changed` has the buckets in which tasks
+        changed during the pause, or is None if they are unknown.
 
         Raises:
             FeedProtocolError: If the peer's replica was replaced during the pause.
         """
         if self._source.identity() != self._identity:
             raise FeedProtocolError("the replica was replaced")
-        changed = None if self._changes is None else self._changes.stop()
         header = {
             "cluster": self._identity[0],
             "replica": self._identity[1],
@@ -731,9 +706,7 @@ class _Subscriber:
         self._send_batch()
         if self._catching_up is not None:
             self._catching_up.cancel()
-        if self._changes is not None:
-            self._changes.stop()
-        self._catching_up = self._changes = None
+        self._catching_up = None
 
     def _start_catch_up(self) -> None:
         self._send_batch()

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
+from urllib.error import HTTPError
 from urllib.request import Request, urlopen
+from zipfile import is_zipfile
 
 import pymysql
 import pytest
@@ -12,7 +15,7 @@ import pytest
 from tests.metrics import read_metrics
 from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
-from z4sql.client import Client
+from z4sql.client import Client, NewTask
 
 pytestmark = pytest.mark.system
 
@@ -70,3 +73,37 @@ def test_only_queries_on_z4_tables_wake_a_replica_and_they_see_every_write(tmp_p
                 wait_for(lambda: not is_idle(peer))
             wait_for(is_idle_despite_probes)
             wait_for(lambda: query("SELECT z4_lag_ms()") == (0,))
+
+
+def test_index_survives_a_restart_while_idle_and_the_statement_limits_apply(tmp_path: Path) -> None:
+    """The row limit is so low that only a search with the index succeeds."""
+    search = f"{COUNT} AND 'user7' MEMBER OF (argument_values)"
+    with LocalCluster(tmp_path, free_ports(1)) as cluster:
+        (peer,) = cluster.peers
+        limits = {"Z4_SQL_MAX_SCANNED_ROWS": "500", "Z4_SQL_STATEMENT_TIMEOUT": "5s"}
+        peer.environment |= {"Z4_SQL_IDLE_SECONDS": "1", **limits}
+        cluster.form()
+        files = peer.directory / "db" / "sql"
+
+        def run(sql: str) -> object:
+            try:
+                return query_json(peer, sql, consistency="linearizable")
+            except HTTPError as error:
+                with error:
+                    return json.load(error)["message"]
+
+        with Client(peer.service_address) as client:
+            for first in (0, 1_000):
+                client.create_many([NewTask("n", payload=b'"user%d"' % (first + n)) for n in range(1_000)])
+            wait_for(lambda: run(search) == [[1]])
+            wait_for(lambda: is_zipfile(files / "search-index"))
+            client.create("n", payload=b'"user7"', delay=86_400)
+        cluster.stop()
+        cluster.form()
+        assert run(search) == [[2]]
+        assert re.search(
+            r"index_segments\W+[1-9]",
+            peer.log.read_text().rpartition("peer_stopped")[2].split("sql_replica_idle")[0],
+        )
+        assert "Z4_SQL_MAX_SCANNED_ROWS" in str(run(f"SELECT MAX(id) FROM {TASKS}"))
+        assert "Z4_SQL_STATEMENT_TIMEOUT" in str(run("SELECT SLEEP(20)"))

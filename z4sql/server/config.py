@@ -26,7 +26,12 @@ from z4sql.runtime.budget import (
     MIN_QUERY_BYTES,
     read_available_bytes,
 )
-from z4sql.sql.options import DEFAULT_RECENT_HOURS
+from z4sql.sql.options import (
+    DEFAULT_MAX_SCANNED_ROWS,
+    DEFAULT_RECENT_HOURS,
+    DEFAULT_TIMEOUT_MS,
+    MAX_TIMEOUT_MS,
+)
 from z4sql.times import parse_duration
 from z4sql.urls import Redactor, is_ambiguous
 
@@ -138,6 +143,12 @@ def _parse_seconds(text: object) -> int:
 def _parse_recent_hours(text: object) -> int:
     if not str(text).isdecimal() or not 1 <= int(str(text)) <= _MAX_RECENT_HOURS:
         raise ValueError(f"must be a number of hours from 1 to {_MAX_RECENT_HOURS}")
+    return int(str(text))
+
+
+def _parse_row_count(text: object) -> int:
+    if not str(text).isdecimal():
+        raise ValueError("must be a whole number of rows, or 0 for no limit")
     return int(str(text))
 
 
@@ -423,6 +434,19 @@ class Settings:
         "8",
         f"maximum number of SQL queries that run concurrently, from 1 to {_MAX_QUERIES}",
         details="Further queries wait. One user can occupy about three quarters of this number.",
+    )
+    sql_statement_timeout: timedelta = _setting(
+        partial(_parse_duration_between, minimum="100ms", maximum=f"{MAX_TIMEOUT_MS // 60_000}m"),
+        f"{DEFAULT_TIMEOUT_MS // 1000}s",
+        f"longest time that a SQL statement may run, from 100ms to {MAX_TIMEOUT_MS // 60_000}m",
+        details="A slower statement fails with MySQL error 3024. A session can choose a shorter timeout with "
+        "`max_execution_time`.",
+    )
+    sql_max_scanned_rows: int = _setting(
+        _parse_row_count,
+        str(DEFAULT_MAX_SCANNED_ROWS),
+        "maximum number of tasks that a SQL statement may read, or 0 for no limit",
+        details="A statement that reads more fails with MySQL error 1104.",
     )
     sql_idle_seconds: int = _setting(
         _parse_seconds,

@@ -204,6 +204,8 @@ def _build_sql_options(settings: Settings, budget_bytes: int) -> ProcessOptions:
         max_queries=settings.sql_max_queries,
         idle_s=settings.sql_idle_seconds,
         recent_hours=settings.sql_recent_hours,
+        timeout_ms=round(settings.sql_statement_timeout.total_seconds() * 1000),
+        max_scanned_rows=settings.sql_max_scanned_rows,
         preview_rows=settings.sql_preview_rows,
         archive_location=settings.archive_location,
         debug=settings.debug_logging_enabled,

@@ -12,6 +12,7 @@ from enum import Enum
 from typing import Final, NamedTuple, Protocol
 
 from z4sql.access.users import EVERYTHING, Grant
+from z4sql.sql.options import DEFAULT_MAX_SCANNED_ROWS, DEFAULT_TIMEOUT_MS
 from z4sql.sql.values.types import Collation, TableDefinition
 
 
@@ -33,8 +34,8 @@ class ResourceLimits:
     A value of 0 disables ``execution_time_ms``, ``max_scanned_rows`` or ``max_result_bytes``.
     """
 
-    execution_time_ms: int = 30_000
-    max_scanned_rows: int = 20_000_000
+    execution_time_ms: int = DEFAULT_TIMEOUT_MS
+    max_scanned_rows: int = DEFAULT_MAX_SCANNED_ROWS
     max_result_bytes: int = 4 << 30
     select_limit: int | None = None
     """Maximum rows returned by a query that has no LIMIT clause. None means no limit, and 0 means no rows."""

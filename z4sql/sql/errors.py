@@ -144,7 +144,11 @@ class Interrupted(SqlError):
 
 class TimedOut(SqlError):
     code, state = 3024, "HY000"
-    text = "Query execution was interrupted, maximum statement execution time exceeded"
+    text = (
+        "Query execution was interrupted, maximum statement execution time exceeded. Select fewer namespaces "
+        "or a shorter range of deliver_at, or raise the timeout (the lower of the session's "
+        "max_execution_time and the peer's Z4_SQL_STATEMENT_TIMEOUT)"
+    )
 
 
 class ReplicaUnavailable(SqlError):

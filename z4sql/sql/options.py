@@ -16,6 +16,9 @@ OPTIONS_VARIABLE: Final = "Z4_SQL_PROCESS_OPTIONS"
 They may contain credentials, so they are not passed on the command line, which other users can read.
 """
 DEFAULT_RECENT_HOURS: Final = 24
+DEFAULT_TIMEOUT_MS: Final = 30_000
+MAX_TIMEOUT_MS: Final = 3_600_000
+DEFAULT_MAX_SCANNED_ROWS: Final = 20_000_000
 _DEFAULT_CACHES: Final = CacheSizes.of(MAX_DEFAULT_BUDGET_BYTES)
 
 
@@ -44,6 +47,8 @@ class ProcessOptions:
     idle_s: int = 0
     preview_rows: int = 0
     recent_hours: int = DEFAULT_RECENT_HOURS
+    timeout_ms: int = DEFAULT_TIMEOUT_MS
+    max_scanned_rows: int = DEFAULT_MAX_SCANNED_ROWS
     archive_location: str | None = None
     debug: bool = False
     access_file: Path | None = None

@@ -120,7 +120,9 @@ async def _serve(options: ProcessOptions) -> int:
         catalog,
         connections,
         lambda: time.time_ns() // 1000,
-        limits=ResourceLimits(preview_rows=options.preview_rows),
+        limits=ResourceLimits(
+            options.timeout_ms, options.max_scanned_rows, preview_rows=options.preview_rows
+        ),
         users=book or NO_ACCOUNTS,
         position=replica,
         facts=facts,

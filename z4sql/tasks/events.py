@@ -47,7 +47,8 @@ class EventKind(IntEnum):
 
 
 _EXTENDED: Final = EventKind.EXTENDED.value
-_CHANGES: Final = range(EventKind.CANCELED, EventKind.REDRIVEN + 1)
+CHANGE_KINDS: Final = range(EventKind.CANCELED, EventKind.REDRIVEN + 1)
+LEASE_KINDS: Final = (EventKind.LEASED, EventKind.EXTENDED)
 _REPLACED: Final = re.compile(r"replaced(?: (\d+) times)?")
 EVENT_NAMES: Final = tuple(kind.name.lower() for kind in EventKind)
 
@@ -112,7 +113,7 @@ def decode_events(events: bytes) -> tuple[TaskEvent, ...]:
     for start in _starts(events):
         kind, at_us, attempt, length = EVENT.unpack_from(events, start)
         detail = events[start + _DETAIL_AT : start + _DETAIL_AT + length].decode()
-        texts = detail.split("\0", 2) if kind in _CHANGES else (detail,)
+        texts = detail.split("\0", 2) if kind in CHANGE_KINDS else (detail,)
         found.append(TaskEvent(EventKind(kind), at_us, attempt, *texts))
     return tuple(found)
 
@@ -121,10 +122,10 @@ def list_workers(events: Sequence[TaskEvent]) -> list[str]:
     """Return the worker of each event's attempt, or an empty string if the event is not part of one."""
     workers, worker = [], ""
     for event in events:
-        if event.kind in (EventKind.LEASED, EventKind.EXTENDED):
+        if event.kind in LEASE_KINDS:
             worker = event.detail
         workers.append(worker)
-        if event.kind not in (EventKind.LEASED, EventKind.EXTENDED):
+        if event.kind not in LEASE_KINDS:
             worker = ""
     return workers
 

@@ -141,7 +141,7 @@ _LAST_HOUR: Final = (
     " FROM tasks WHERE {where} GROUP BY namespace"
 )
 _SELECT_ERRORS: Final = (
-    "SELECT error_fingerprint AS error, namespace, MIN(last_error) AS example,"
+    "SELECT error_fingerprint AS error, namespace, MIN(last_error COLLATE utf8mb4_0900_bin) AS example,"
     " COUNT(*) AS n, SUM(state = 'dead') AS dead, SUM(state = 'dead' AND finished_at >= ?) AS died,"
     " MAX(last_attempt_at) AS last"
 )

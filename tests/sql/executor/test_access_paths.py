@@ -26,6 +26,7 @@ from z4sql.sql.parser.grammar import parse
 from z4sql.sql.planner.requests import AccessPath
 from z4sql.sql.scan.builder import BuilderSettings, SegmentBuilder
 from z4sql.sql.scan.column_cache import SegmentCache, SegmentSettings
+from z4sql.sql.scan.list_scan import CACHED_FAILURE_COLUMNS
 from z4sql.sql.values.temporal import from_utc_us, naive_text
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
@@ -45,6 +46,7 @@ VALUES = ("", "a", "a ", "b", "B", "é", "10", "9", " ", "z" * 30, '"', "\\", "\
 # states, with equal times, and some of them were rescheduled.
 SHOP = "FROM tasks WHERE namespace = 'shop' AND {times}"
 MIXED = "FROM tasks WHERE namespace IN ('a', 'é') AND {times}"
+FAILURES = MIXED.replace("tasks", "task_failures")
 K, USER = "metadata->>'$.k'", "JSON_EXTRACT(metadata, '$.user') = 'u3'"
 QUERIES = {
     AccessPath.STORE_SCAN: (
@@ -87,6 +89,7 @@ QUERIES = {
         f"SELECT id, payload {SHOP} AND JSON_VALUE(metadata, '$.n') IN ('{{number}}', 'absent')",
     ),
     AccessPath.COLUMN_CACHE: (
+        f"SELECT task_name, {', '.join(sorted(CACHED_FAILURE_COLUMNS))} {FAILURES}",
         f"SELECT id, {K}, JSON_EXTRACT(metadata, '$.missing') {SHOP} AND state LIKE 's%'",
         f"SELECT state, MIN(deliver_at), COUNT(id) {MIXED} GROUP BY state",
         f"SELECT DATE_FORMAT(deliver_at + INTERVAL 7 MINUTE, '%H'), COUNT(*) {SHOP} GROUP BY 1",

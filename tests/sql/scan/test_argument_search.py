@@ -8,8 +8,16 @@ from __future__ import annotations
 import json
 import random
 from collections.abc import Iterator
+from datetime import UTC, datetime
+from decimal import Decimal
+from itertools import chain
 from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+from uuid import UUID
 
+import numpy as np
+import pyarrow as pa
 import pytest
 
 from tests.sql.planner_tables import NOW_US
@@ -27,9 +35,14 @@ from tests.sql.scan.test_search_index import (
 from tests.sql.service import create_service, run_query
 from tests.tasks.task_log import TaskLog
 from tests.test_arguments import celery_payload
+from z4sql import arguments
+from z4sql.arguments import format_argument_values
 from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import Engine
+from z4sql.sql.planner.requests import SearchClause, SearchTerm, TermSource
+from z4sql.sql.planner.search_terms import TERM
 from z4sql.sql.scan import search_index
+from z4sql.sql.scan.substring_search import SubstringSearch
 from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.lifecycle import ChangeKind, TaskChange
 from z4sql.tasks.machine import TaskMachine
@@ -115,6 +128,45 @@ async def test_results_are_exact_for_any_payload(
         found_by_index += bool(rows) and scanned < len(tasks)
     assert found_by_index >= 10
     service.close()
+    machine.close()
+
+
+@pytest.mark.parametrize("is_exact", [True, False])
+def test_substring_search_passes_every_payload_for_each_value_that_sql_reads_from_it(
+    engine: Engine, is_exact: bool
+) -> None:
+    """A payload must also pass for each term that the broadest collation treats as equal to its values."""
+    typed = (UUID(int=7), Decimal("1.50"), datetime(2030, 1, 2, tzinfo=UTC), b"bytes", b"\xff", "it's", "a/b")
+    options: list[dict[str, Any]] = [{}, {"protocol": 1}, {"serializer": "pickle"}, {"compression": "bzip2"}]
+    payloads = [celery_payload(value, **one) for value in (*VALUES, *typed) for one in options]
+    payloads += [json.dumps([value], ensure_ascii=one).encode() for value in VALUES for one in (True, False)]
+    spellings = rb'1e2 1E+22 0.00001 -0 -0.0 1.50 1e999 -1e999 NaN -Infinity "\u0061na" "a\/b" "\ud800" true'
+    payloads += [b"[%b]" % text for text in spellings.split()]
+    payloads.append(celery_payload(serializer="pickle", argsrepr=["it's", None, "a"]))
+    payloads += [b"\xff\xfe", rb'"ab\ud800cd"', json.dumps(["Zo\u00eb Ada", "x\ny", "ana"]).encode()]
+    values = [json.loads(format_argument_values(payload)) for payload in payloads]
+    texts = sorted({*chain(*values), "ínf", "1é+22", "10\u03010.0"})
+    folded = engine.evaluate("select rtrim(my_ci(text), ' ') from input", pa.table({"text": texts}))
+    keys, excluded = dict(zip(texts, texts if is_exact else folded.to_pylist(), strict=True)), set[object]()
+    for text, key in keys.items():
+        if search := SubstringSearch.of(
+            SearchClause({SearchTerm(TERM.findall(text)[0], TermSource.ARGUMENTS, is_exact)})
+        ):
+            for row in np.flatnonzero(~search.match({"payload": pa.array(payloads)})):
+                assert key not in map(keys.get, values[row]), (text, payloads[row])
+                excluded.add((text, payloads[row]))
+    assert excluded >= {("ana", b'["anx"]'), ("ana", rb'["\n"]'), ("ana", celery_payload("anx", protocol=1))}
+    assert (("ana", '["한"]'.encode()) in excluded) == is_exact
+
+
+async def test_search_without_an_index_parses_only_the_payloads_that_may_match(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine, _ = start_process(tmp_path, NO_COLUMNS)
+    create_orders(TaskLog(), machine, range(160))
+    monkeypatch.setattr(arguments, "read_arguments", read := Mock(wraps=arguments.read_arguments))
+    assert await count_scanned(machine, "'user77' MEMBER OF (argument_values)") == 160
+    assert len({call.args for call in read.call_args_list}) == 1
     machine.close()
 
 

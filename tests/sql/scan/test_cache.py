@@ -41,12 +41,14 @@ from z4sql.sql.planner.requests import (
     is_member,
     member_column,
 )
+from z4sql.sql.scan import column_cache
 from z4sql.sql.scan.builder import BuilderSettings, SegmentBuilder
 from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import SegmentCache, SegmentSettings, is_narrow
 from z4sql.sql.scan.limits import QueryLimits
-from z4sql.sql.scan.record_columns import KEY_COLUMNS, member_key
+from z4sql.sql.scan.record_columns import FAILURE_ROWS, KEY_COLUMNS, member_key
 from z4sql.sql.scan.store_scan import TaskSource
+from z4sql.tasks import keys
 from z4sql.tasks.clock_steps import CLOCK_KEY, ClockSteps
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
@@ -101,7 +103,6 @@ def random_request(choose: random.Random, now_us: int) -> tuple[ScanRequest, lis
     ranges = []
     for namespace in sorted(choose.sample(NAMESPACES, choose.choice((1, 1, 2)))):
         lo, hi = sorted(choose.sample(bounds, 2))
-        # Segments serve only some ranges of a scan. The others are read from the store.
         count = choose.choice((1, 1, 1, 1, 20))
         edges = [lo + (hi - lo) * at // count for at in range(count + 1)]
         ranges += [TimeRange(namespace, *pair) for pair in pairwise(edges)]
@@ -177,7 +178,12 @@ def size_bytes(cache: SegmentCache) -> int:
 
 @pytest.mark.parametrize("seed", sampled(range(12), 5))
 @pytest.mark.long_after(2)
-def test_cached_scans_see_a_snapshot_from_their_start(tmp_path: Path, engine: Engine, seed: int) -> None:
+def test_cached_scans_see_a_snapshot_from_their_start(
+    tmp_path: Path, engine: Engine, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # With small buckets, a write leaves parts of its segment in the cache.
+    for module in (keys, column_cache):
+        monkeypatch.setattr(module, "BUCKET_BYTES", 4 + seed % 2 * 2)
     check_history(tmp_path, engine, seed, steps=60)
 
 
@@ -326,4 +332,43 @@ def test_clock_change_applies_atomically_to_cache_and_store(tmp_path: Path, engi
     former, latter = seen
     assert len(former) == len(latter) == 2
     assert former != latter
+    machine.close()
+
+
+def test_moving_bounds_over_many_namespaces_read_only_changed_tasks(tmp_path: Path, engine: Engine) -> None:
+    cache, log = SegmentCache(SegmentSettings(min_cached_rows=8)), TaskLog()
+    machine, names, hour_us = observed(tmp_path, cache), [f"n{n:02}" for n in range(100)], 3_600 * SECOND_US
+    for name in names:
+        log.create(machine, [NewTask(name, deliver_at_us=START_US + n * hour_us) for n in range(40)])
+
+    def count_uncached(column: str, first: int, last: int) -> int:
+        ranges = tuple(
+            TimeRange(name, START_US + first * hour_us, START_US + last * hour_us) for name in names
+        )
+        found, batches = (
+            cache.rows_found,
+            CachedSource(machine.store, None, cache, engine).scan(ScanRequest(ranges, (column,))),
+        )
+        return sum(map(len, batches)) - (cache.rows_found - found)
+
+    assert count_uncached("state", 0, 40) == 4_000
+    for column in ("attempts", FAILURE_ROWS):
+        assert [count_uncached(column, 8 + n, 28 + n) for n in range(3)] == [2_000, 100, 100]
+    assert count_uncached("attempts", 11, 30) == count_uncached("state", 0, 40) == 0
+    assert len(cache) == 3 * len(names)
+    log.create(machine, [NewTask(name, deliver_at_us=START_US + 19 * hour_us) for name in names])
+    assert 200 <= count_uncached("attempts", 11, 30) <= 300
+    machine.close()
+
+
+def test_late_ranges_do_not_cache_timestamps_of_an_earlier_clock(tmp_path: Path, engine: Engine) -> None:
+    cache, log = SegmentCache(SegmentSettings(min_cached_rows=1)), TaskLog()
+    machine = observed(tmp_path, cache)
+    ranges = tuple(TimeRange(f"n{n:02}", MIN_TIMESTAMP_US, MAX_TIMESTAMP_US) for n in range(100))
+    log.create(machine, [NewTask(one.namespace, tts_ms=5_000) for one in ranges])
+    sources = TaskSource(machine.store), CachedSource(machine.store, None, cache, engine)
+    earlier = begin(*sources, ScanRequest(ranges, ("next_attempt_at",)), [])
+    log.execute_command(machine, log.builder.set_clock(7 * SECOND_US))
+    finish(earlier)
+    finish(begin(*sources, earlier.request, []))
     machine.close()

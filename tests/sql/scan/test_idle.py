@@ -18,11 +18,12 @@ from tests.sql.feeding_peer import FeedingPeer
 from tests.sql.front_driver import engine
 from tests.sql.planner_tables import NOW_US
 from tests.sql.scan.test_cache import begin, finish, random_request
+from tests.sql.scan.test_search_index import EAGER, run_counting
 from tests.sql.service import create_service, run_query
 from tests.tasks.life_history import NAMESPACES, SECOND_US, History
 from tests.tasks.task_log import opened
 from tests.waiting import HANG_TIMEOUT_S, until
-from z4sql import changefeed
+from z4sql import changefeed, pause_journal
 from z4sql.changefeed import ChangeFeed
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.views import STATE_VIEWS
@@ -31,6 +32,7 @@ from z4sql.sql.errors import ReplicaUnavailable
 from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.scan import column_cache, follower, state_index
+from z4sql.sql.scan.builder import SegmentBuilder
 from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import ReplicaView, SegmentCache, SegmentSettings
 from z4sql.sql.scan.follower import SqlReplica
@@ -112,6 +114,7 @@ async def running(directory: Path, idle_after_s: float = 1e-9) -> AsyncIterator[
         await asyncio.gather(following, return_exceptions=True)
         await peer.feed.stop()
         peer.machine.close()
+        await peer.feed.journal.save()
 
 
 @pytest.fixture(autouse=True)
@@ -228,7 +231,7 @@ async def test_cached_columns_are_reused_only_if_all_changes_are_known(
         entry = log.add(log.builder.set_clock(7 * SECOND_US))
         machine.apply([Entry(entry.term, Index(machine.applied_index + 1), entry.kind, entry.data)])
     elif event == "many buckets":
-        monkeypatch.setattr(changefeed, "_MAX_CHANGED_BUCKETS", 0)
+        monkeypatch.setattr(pause_journal, "_MAX_BUCKETS", 0)
     world.add(1, day=20_000)
     with world.copy.activity.query():
         await world.copy.wake(HANG_TIMEOUT_S)
@@ -238,6 +241,59 @@ async def test_cached_columns_are_reused_only_if_all_changes_are_known(
                 2_000 if event == "write" else 0
             )
         assert await world.query(ATTEMPTS) == [(2_001, 0)]
+
+
+async def index_and_pause(world: World) -> None:
+    world.peer.add([NewTask("n", {}, b'"user%d"' % n, NOW_US + n * DAY_US) for n in range(800)])
+    with world.copy.activity.query():
+        await world.query(COUNT, Consistency.LINEARIZABLE)
+        builder = SegmentBuilder(world.copy, engine(), EAGER)
+        while builder.visit():
+            continue
+    await world.wait_idle()
+
+
+@pytest.mark.parametrize(
+    "event", ["none", "unrecorded write", "older state", "search-index", "pause-journal"]
+)
+async def test_search_index_survives_an_idle_restart_unless_it_may_be_wrong(
+    tmp_path: Path, event: str
+) -> None:
+    """An event that names a file damages it."""
+    tasks = [NewTask("n", {}, b'"user7"', NOW_US + day * DAY_US) for day in (-5, 300, 500, 900)]
+    async with running(tmp_path) as world:
+        world.peer.add([NewTask("other")])
+        world.peer.machine.checkpoint(tmp_path / "older")
+        await index_and_pause(world)
+        world.peer.add(tasks[:3])
+    with closing(opened(tmp_path / "state")) as machine:
+        if event == "unrecorded write":
+            FeedingPeer(machine).add(tasks[3:])
+        elif event == "older state":
+            machine.install(tmp_path / "older")
+        elif event != "none":
+            data = bytearray((tmp_path / event).read_bytes())
+            data[len(data) * 3 // 4] ^= 1
+            (tmp_path / event).write_bytes(data)
+    async with running(tmp_path, idle_after_s=0) as world:
+        sql = f"SELECT id FROM {TASKS} AND 'user7' MEMBER OF (argument_values)"
+        rows, scanned = await run_counting(world.service, sql, StatementContext(NOW_US))
+        assert len(rows) == {"unrecorded write": 5, "older state": 0}.get(event, 4)
+        assert bool(world.copy.measure_caches()["search_index"]) == (0 < scanned < 100) == (event == "none")
+        assert not (tmp_path / "search-index").exists()
+
+
+async def test_rewrite_erases_the_retained_index_and_wakes_the_replica_to_rebuild_it(world: World) -> None:
+    await index_and_pause(world)
+    files = [world.directory / name for name in ("search-index", "pause-journal")]
+    await until(lambda: all(map(Path.exists, files)))
+    assert world.peer.feed is not None
+    with world.copy.activity.query():
+        world.peer.feed.renew()
+        assert not any(map(Path.exists, files))
+        await until(lambda: not world.copy.is_idle)
+        await world.copy.wait_ready()
+        assert world.copy.measure_caches()["search_index"] == 0
 
 
 async def test_first_query_reports_a_damaged_peer_and_works_after_its_repair(world: World) -> None:

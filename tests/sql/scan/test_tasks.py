@@ -15,7 +15,9 @@ from raftcore.core.codec import encode_group
 from raftcore.core.types import Entry, EntryKind, Index, Term
 from raftcore.storage.kv import Batch
 from tests.sql.service import create_service, run_query
+from tests.tasks.life_history import NAMESPACES, History
 from tests.tasks.stores import CREATED_US, add_tasks, open_machine
+from tests.tasks.task_log import opened
 from z4sql.access.users import Grant
 from z4sql.proto.fields import TASK_FIELDS, FieldType
 from z4sql.sql.catalog.z4_tables import LANES, SCHEDULES
@@ -24,12 +26,14 @@ from z4sql.sql.errors import Interrupted, LimitExceeded, SqlError, TimedOut
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, ScanRequest, TimeRange
 from z4sql.sql.scan import store_scan
+from z4sql.sql.scan.event_scan import EventSource
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.record_columns import TYPES
-from z4sql.sql.scan.store_scan import EventSource, TaskSource, build_lanes_table, build_schedules_table
+from z4sql.sql.scan.store_scan import TaskSource, build_lanes_table, build_schedules_table
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import CLOCK_KEY, ClockSteps
 from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
+from z4sql.tasks.events import EVENT_NAMES, decode_events, list_workers
 from z4sql.tasks.keys import MOVED, TASK, encode_suffix, namespace_prefix, parse_id, time_bytes
 from z4sql.tasks.lifecycle import ChangeKind, TaskChange
 from z4sql.tasks.machine import TaskMachine
@@ -356,3 +360,19 @@ async def test_row_limit_applies_after_the_grant_and_the_filter(
         await run_query(service, f"SELECT 1 FROM {table} WHERE name = 'b1'")
     assert await run_query(service, f"SELECT 1 FROM {table} WHERE name = 'b1' AND namespace = 'b'") == [(1,)]
     service.close()
+
+
+def test_event_rows_equal_the_events_that_each_record_decodes_to(tmp_path: Path) -> None:
+    machine, ranges, expected = opened(tmp_path / "history"), whole(*sorted(NAMESPACES)), list[object]()
+    History(3, machine).grow(200)
+    tasks = TaskSource(machine.store)
+    for task in pa.Table.from_batches(tasks.scan(ScanRequest(ranges, ("id", "events")))).to_pylist():
+        events = decode_events(task["events"])
+        expected.append((task["id"], "created", 0, "", None, None, None))
+        for one, worker in zip(events, list_workers(events), strict=True):
+            texts = (text or None for text in (worker, one.user, one.reason))
+            expected.append((task["id"], EVENT_NAMES[one.kind], one.attempt, one.detail, *texts))
+    request = ScanRequest(ranges, ("task_id", "kind", "attempt", "detail", "worker", "user", "reason"))
+    rows = pa.Table.from_batches(EventSource(tasks).scan(request)).to_pylist()
+    assert [tuple(row.values()) for row in rows] == expected
+    machine.close()

@@ -47,11 +47,11 @@ from z4sql.sql.scan.archive_scan import ArchiveSource
 from z4sql.sql.scan.builder import QueryActivity, ReplicaSource, SegmentBuilder
 from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import Dependencies, ReplicaView
+from z4sql.sql.scan.event_scan import EventSource
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.list_scan import FailureSource, StepSource
 from z4sql.sql.scan.nearest import NearestSource
 from z4sql.sql.scan.store_scan import (
-    EventSource,
     TaskSource,
     build_batches_table,
     build_changes_table,

@@ -686,7 +686,7 @@ def _table(table: TablePlan, context: StatementContext) -> list[tuple[str, str]]
 def _describe_search(clause: SearchClause) -> str:
     terms = dict.fromkeys(
         f"an error with {text!r}" if source is TermSource.ERROR else repr(text)
-        for text, source in sorted(clause)
+        for text, source, _ in sorted(clause)
     )
     return f"search for {' or '.join(terms)}"
 

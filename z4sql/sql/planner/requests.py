@@ -103,6 +103,8 @@ class SearchTerm(NamedTuple):
 
     text: str
     source: TermSource = TermSource.FIELDS
+    is_exact: bool = False
+    """Whether the comparison is known to be byte by byte, without a collation."""
 
     @property
     def is_in_payload(self) -> bool:

@@ -106,7 +106,8 @@ class _TermFinder:
             is_number = (
                 source is TermSource.ARGUMENTS and isinstance(node.this, exp.Literal) and node.this.is_int
             )
-            return _any_of([str(int(node.this.name)) if is_number else _string(node.this)], source)
+            member = str(int(node.this.name)) if is_number else _string(node.this)
+            return _any_of([member], source, is_exact=source is TermSource.ARGUMENTS)
         if function_name(node) == "JSON_CONTAINS" and len(node.expressions) > 1:
             document, candidate, *_ = node.expressions
             if source := self._find_source(document):
@@ -167,7 +168,9 @@ class _TermFinder:
         return column.name if column is not None and column.table is self._table else ""
 
 
-def _any_of(values: Sequence[str | None], source: TermSource = TermSource.FIELDS) -> list[SearchClause]:
+def _any_of(
+    values: Sequence[str | None], source: TermSource = TermSource.FIELDS, *, is_exact: bool = False
+) -> list[SearchClause]:
     """Return a list with one search clause that matches any of ``values``.
 
     Return an empty list if any value is None, which stands for a value that is not known during planning.
@@ -175,7 +178,7 @@ def _any_of(values: Sequence[str | None], source: TermSource = TermSource.FIELDS
     # The index splits text at the characters that JSON escapes, such as a double quote. Each term is
     # therefore the part of the value before the first such character.
     found = [None if value is None else TERM.match(value) for value in values]
-    terms = SearchClause(SearchTerm(match[0], source) for match in found if match is not None)
+    terms = SearchClause(SearchTerm(match[0], source, is_exact) for match in found if match is not None)
     return [terms] if terms and None not in found else []
 
 

@@ -13,11 +13,10 @@ A scan avoids reading data in three ways:
 from __future__ import annotations
 
 import json
-import re
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import lru_cache, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
@@ -26,18 +25,14 @@ import pyarrow.compute as pc
 import structlog
 from numpy.typing import NDArray
 
-from z4sql.arguments import ENCODING_MARKERS
 from z4sql.proto.fields import TASK_FIELDS, FieldType
 from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS
 from z4sql.sql.errors import SqlError, mysql_error
 from z4sql.sql.planner.requests import (
-    ID_SUFFIX_CHARACTERS,
-    INDEXED_COLUMNS,
     ScanRequest,
-    SearchClause,
-    TermSource,
 )
 from z4sql.sql.scan.limits import QueryLimits
+from z4sql.sql.scan.substring_search import SubstringSearch, contains_any
 from z4sql.sql.values.temporal import DAY_US, EPOCH
 from z4sql.sql.values.types import arrow_type
 from z4sql.tasks.record import metadata_json
@@ -52,10 +47,6 @@ _BATCH_ROWS: Final = 8_192
 _LONG_BATCH_ROWS: Final = 128
 """The number of rows to read at a time if they include one of `_LONG_COLUMNS`. A payload can be 1 MiB."""
 _LONG_COLUMNS: Final = {"payload", *(row.column for row in TASK_FIELDS if row.type is FieldType.BYTES)}
-_MAX_SEPARATE_SEARCHES: Final = 4
-"""The maximum number of substrings to search for one by one. For more, a regular expression is faster."""
-_NOT_ASCII: Final = re.compile(r"[^ -~]")
-_DOUBLE: Final = re.compile(r"-?(?:inf|[0-9]+[.e][-+e0-9]*)")
 _STORED_COLUMNS: Final = {
     "namespace": ("namespace", "namespace_name"),
     "lateness_ms": ("deliver_at", "last_attempt_at"),
@@ -300,9 +291,9 @@ class _Selection:
         for needle in self._request.needles:
             yield ["metadata"], partial(_has_needle, needle.decode())
         for clause in () if self._request.needles else self._request.search:
-            columns, texts = _plan_search(clause)
-            if texts:
-                yield columns, partial(_may_match_search, texts)
+            # A namespace may be stored only in the name of a folder.
+            if (search := SubstringSearch.of(clause)) and "namespace" not in search.columns:
+                yield list(search.columns), partial(_may_match_search, search)
         yield ["namespace", "deliver_at"], partial(self._is_in_ranges, group)
 
     def _is_in_ranges(self, group: _RowGroup, batch: pa.RecordBatch) -> NDArray[np.bool_]:
@@ -316,61 +307,8 @@ class _Selection:
 
 
 def _has_needle(needle: str, batch: pa.RecordBatch) -> NDArray[np.bool_]:
-    return _contains_any(batch["metadata"], [needle])
+    return contains_any(batch["metadata"], [needle])
 
 
-@lru_cache(maxsize=16)
-def _plan_search(clause: SearchClause) -> tuple[list[str], list[str]]:
-    """Convert a search clause to a substring search, because the archive has no search index.
-
-    The search may match more rows than the clause does.
-
-    Returns:
-        The names of the columns to search, and the substrings to search for. There are no substrings if the
-        clause cannot be converted.
-    """
-    has_id_suffix = any(len(term.text) == ID_SUFFIX_CHARACTERS for term in clause)
-    # Reduce each term to its longest run of printable ASCII characters. Under every collation, an ASCII value
-    # that matches the term contains this substring, ignoring case and trailing spaces.
-    texts = {max(_NOT_ASCII.split(term.text), key=len).rstrip(" ").lower() for term in clause}
-    has_payload = any(term.is_in_payload for term in clause)
-    # A task name may come from the name of a folder, and a double may be stored in another notation.
-    if any(term.source is TermSource.NAME for term in clause) or (
-        has_payload and any(map(_DOUBLE.fullmatch, texts))
-    ):
-        return [], []
-    optional = ["id"] * has_id_suffix + ["payload"] * has_payload
-    return ["metadata", "last_error", *INDEXED_COLUMNS, *optional], sorted(texts)
-
-
-def _may_match_search(texts: Sequence[str], batch: pa.RecordBatch) -> NDArray[np.bool_]:
-    """Return a mask of the rows that may contain one of ``texts`` in any column, ignoring case.
-
-    Rows with non-ASCII text are always included and left for the engine to check, because a collation may
-    treat those characters as equal to ASCII letters.
-    """
-    found = np.zeros(len(batch), np.bool_)
-    for name, stored in zip(batch.schema.names, batch.columns, strict=True):
-        values = stored.view(pa.string())
-        if name == "payload":
-            found |= _contains_any(values, ENCODING_MARKERS)
-        if values.null_count < len(values):
-            found |= _contains_any(pc.ascii_lower(values), texts)
-            if not _concatenate(values).isascii():
-                found |= ~np.asarray(pc.string_is_ascii(values).fill_null(True))
-    return found
-
-
-def _contains_any(values: pa.Array, texts: Sequence[str]) -> NDArray[np.bool_]:
-    """Return a mask of the strings in ``values`` that contain at least one of ``texts``."""
-    # Most batches have no match, so search the whole batch as one buffer first. That is several times faster
-    # than searching each row.
-    data = _concatenate(values)
-    if len(texts) <= _MAX_SEPARATE_SEARCHES and not any(text.encode() in data for text in texts):
-        return np.zeros(len(values), np.bool_)
-    return np.asarray(pc.match_substring_regex(values, "|".join(map(re.escape, texts))).fill_null(False))
-
-
-def _concatenate(values: pa.Array) -> bytes:
-    """Return the data buffer of the string array ``values``, which holds its strings in UTF-8."""
-    return bytes(values.buffers()[2] or b"")
+def _may_match_search(search: SubstringSearch, batch: pa.RecordBatch) -> NDArray[np.bool_]:
+    return search.match(dict(zip(batch.schema.names, batch.columns, strict=True)))

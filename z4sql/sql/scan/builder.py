@@ -41,7 +41,7 @@ _POLL_INTERVAL_S: Final = 0.01
 """The interval, in seconds, at which a paused builder checks whether queries are still running."""
 _MAX_RANGES: Final = 16
 _MAX_NAMESPACES: Final = 1_000
-_MIN_FREE_DISK_DIVISOR: Final = 10
+MIN_FREE_DISK_DIVISOR: Final = 10
 """The free disk space needed to save the column cache, as a divisor: 1/N of the disk must be free."""
 _MAX_INDEX_CHUNKS: Final = 16
 """The maximum number of chunks of tasks that one `SegmentBuilder.visit` loads into the state index."""
@@ -246,7 +246,7 @@ class SegmentBuilder:
         of `BuilderSettings.flush_s` while it is being written to.
         """
         disk = shutil.disk_usage(store.path)
-        if disk.free < disk.total // _MIN_FREE_DISK_DIVISOR:
+        if disk.free < disk.total // MIN_FREE_DISK_DIVISOR:
             return False
         rows, now_s = cache.save(self.settings.save_after_s, self.settings.max_rows), time.monotonic()
         flushed_s, changes = self._flushed
@@ -302,7 +302,7 @@ class SegmentBuilder:
             counts = TaskReader(store).counts_of_namespaces()
             sizes = [(name, sum(states.values())) for name, states in counts.items()]
             self._sizes = dict(sorted(sizes, key=lambda size: -size[1])[:_MAX_NAMESPACES])
-        queried_names = [space[1:].decode() for space in cache.accesses.spaces()]
+        queried_names = dict.fromkeys(space[1:].decode() for space in cache.accesses.spaces())
         min_rows = cache.settings.min_cached_rows
         for name in dict.fromkeys((*queried_names, *(() if busy else self._sizes))):
             is_large = self._sizes.get(name, min_rows) >= min_rows

@@ -10,8 +10,10 @@ stored metadata, and acts as a pre-filter on one member.
 from __future__ import annotations
 
 import json
+import math
 import re
 import time
+from collections import deque
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice
@@ -46,6 +48,8 @@ from z4sql.sql.scan.counted_rows import GroupCounts, Grouping, add
 from z4sql.sql.scan.first_rows import Part, TopNSelector
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.record_columns import (
+    FAILURE_ROW,
+    FAILURE_ROWS,
     KEY_COLUMNS,
     MAX_PYTHON_PARSED_DOCUMENTS,
     MEMBER_TYPE,
@@ -64,6 +68,7 @@ from z4sql.sql.scan.record_columns import (
 )
 from z4sql.sql.scan.search_index import Candidates, IndexSearch
 from z4sql.sql.scan.store_scan import BATCH_BYTES, MAX_BATCH_ROWS, MAX_OPEN_RANGES, TaskSource
+from z4sql.sql.scan.substring_search import SubstringSearch
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.keys import COUNTER, SUFFIX_BYTES, TASK, namespace_prefix
 from z4sql.tasks.reader import task_bounds
@@ -146,12 +151,14 @@ Piece = CachedPiece | UncachedPiece
 class OpenedRange:
     """A key range that is ready to be scanned, with the cache entries and store iterators that cover it.
 
-    All of these reflect the same point in time, as does the store snapshot `view`.
+    All of these reflect the same point in time, as does the store snapshot `view`. If the store's counters
+    give the result, it is in `tally`, and there are no pieces.
     """
 
     namespace: str
     pieces: list[Piece]
     view: StoreSnapshot
+    tally: GroupCounts | None = None
 
 
 class ScanState:
@@ -170,6 +177,10 @@ class ScanState:
         self.settings = settings
         self.clock = clock
         self.is_prefetch = is_prefetch
+        self.min_cached_rows = max(1, settings.min_cached_rows // max(1, len(request.ranges)))
+        """The number of rows from which a part of a range is cached. The costs of small ranges add up."""
+        self.budget_bytes = settings.max_bytes // 2
+        """How much the scan may still cache. A larger scan would evict the rows that it has just cached."""
         self.search: IndexSearch | None = None
         """The search index lookup for this scan, or None if the request has no search terms."""
         self.size = max(1, min(request.batch_rows, settings.max_rows))
@@ -211,6 +222,17 @@ class ScanState:
         self.size = min(max(found.rows, self.size) * _GROWTH_FACTOR, self.settings.max_rows)
         if found.read_bytes > BATCH_BYTES // _GROWTH_FACTOR:
             self.size = max(1, min(self.size, BATCH_BYTES * found.rows // found.read_bytes))
+
+    def filter_by_substrings(self, namespace: str, items: list[Item]) -> list[Item]:
+        """Drop the tasks that cannot match a search in payloads, which the engine would have to parse."""
+        for clause in self.request.search:
+            if items and (search := SubstringSearch.of(clause)) and "payload" in search.columns:
+                keys, records = list(map(_KEY, items)), list(map(_RECORD, items))
+                rows = Rows(namespace, join_key_suffixes(keys), JoinedRecords.of(records))
+                found = search.match({name: rows.column(name) for name in search.columns})
+                found[rows.external_payload_rows] = True
+                items = [items[row] for row in np.flatnonzero(found).tolist()]
+        return items
 
     def is_covered_by(self, segment: Segment) -> bool:
         """Return True if `segment` has every column that this scan needs from the cache."""
@@ -376,8 +398,7 @@ def find_uncached_pieces(scan_state: ScanState, segments: list[Segment], lo: byt
     """Return the parts of the key range ``[lo, hi)`` that a background prefetch must read from the store.
 
     `segments` lists the cache entries that overlap the range. If an entry extends beyond the range, its rows
-    are skipped and it is removed from `segments`. A column can be added to an entry only by reading all of
-    the entry's rows.
+    are skipped and it is removed from `segments`. Adding a column to a part of it would split it.
     """
     if segments and segments[0].lo < lo:
         lo = segments.pop(0).hi
@@ -403,8 +424,8 @@ _MAX_ITERATORS: Final = 48
 
 If there are more uncached parts, the query reads the whole range from the store with one iterator.
 """
-_MAX_RANGES: Final = 16
-"""The maximum number of ranges per scan that use the cache. Further ranges are read from the store."""
+_MAX_PROBED_RANGES: Final = 16
+"""The number of ranges above which a count reads only a sample of the tasks outside each range."""
 _MAX_FETCH_ROWS: Final = 1_024
 _MAX_OUTSIDE_ROWS: Final = 1_024
 _OUTSIDE_SAMPLE_ROWS: Final = 32
@@ -449,7 +470,6 @@ class CachedSource(TaskSource):
             SqlError: If a query limit is reached or the store cannot be read.
         """
         ranges = request.ranges[::-1] if request.descending else request.ranges
-        first, others = ranges[:_MAX_RANGES], ranges[_MAX_RANGES:]
         with self.translate_errors(), self._cache.reading():
             scan_state = ScanState(request, self._cache.settings, read_clock(self._store))
             if request.search:
@@ -459,17 +479,11 @@ class CachedSource(TaskSource):
                 self._cache.search_index.searched_s = time.monotonic()
                 if scan_state.search.reads_payloads:
                     self._cache.search_index.arguments_searched_s = time.monotonic()
-            counts_states = AccessPath.STATE_COUNTERS in request.paths
-            tallies = {entry: self._tally(entry) for entry in first} if counts_states else {}
-            opened = [self._open_range(scan_state, entry) for entry in first if tallies.get(entry) is None]
-            opened += [
-                self._open_range(scan_state, entry, cached=False) for entry in others[:MAX_OPEN_RANGES]
-            ]
-        counted = [(entry.namespace, tally) for entry, tally in tallies.items() if tally]
-        remaining_ranges = (self._open_late_range(scan_state, entry) for entry in others[MAX_OPEN_RANGES:])
-        return self.with_translated_errors(
-            self._iter_batches(scan_state, chain(opened, remaining_ranges), counted)
-        )
+            opened = deque(self._open_range(scan_state, entry) for entry in ranges[:MAX_OPEN_RANGES])
+        # A range is released when it has been read, because it refers to segments that may be replaced.
+        first = (opened.popleft() for _ in range(len(opened)))
+        later = (self._open_late_range(scan_state, entry) for entry in ranges[MAX_OPEN_RANGES:])
+        return self.with_translated_errors(self._iter_batches(scan_state, chain(first, later)))
 
     def count(self, request: ScanRequest) -> int:
         """Return the number of tasks in the request's ranges, using counters and the cache if possible.
@@ -477,27 +491,14 @@ class CachedSource(TaskSource):
         Raises:
             SqlError: If a query limit is reached or the store cannot be read.
         """
-        if len(request.ranges) > _MAX_RANGES:
-            return super().count(request)
-        total: int = 0
-        scanned_ranges = []
-        with self.translate_errors(), self._cache.reading():
-            for entry in request.ranges:
-                tally = self._tally(entry) if AccessPath.STATE_COUNTERS in request.paths else None
-                if tally is None:
-                    scanned_ranges.append(entry)
-                else:
-                    total += sum(tally.values())
-            batches = self.scan(ScanRequest(tuple(scanned_ranges), ("namespace",)))
-        for batch in batches:
-            total += batch.num_rows
-        return total
+        batches = self.scan(ScanRequest(request.ranges, (ROWS,), paths=request.paths))
+        return sum(int(batch.column(ROWS).to_numpy().sum()) for batch in batches)
 
-    def _tally(self, time_range: TimeRange) -> GroupCounts | None:
+    def _tally(self, time_range: TimeRange, *, may_probe: bool) -> GroupCounts | None:
         """Return the number of tasks in each state in the range `time_range`, without reading the range.
 
         The result is the namespace's stored totals minus the tasks outside the range, which are read instead.
-        Return None if too many tasks are outside the range.
+        Return None if too many tasks are outside the range. Without `may_probe`, that limit is much lower.
         """
         lo, hi = task_bounds(time_range.namespace, time_range.from_us, time_range.to_us)
         first, last = task_bounds(time_range.namespace, MIN_TIMESTAMP_US, MAX_TIMESTAMP_US + 1)
@@ -506,7 +507,7 @@ class CachedSource(TaskSource):
         for bounds in ((first, lo), (hi, last)):
             outside = iter(self._store.scan(*bounds))
             sample_states = [record[STATE_AT] for _, record in islice(outside, _OUTSIDE_SAMPLE_ROWS)]
-            if len(sample_states) == _OUTSIDE_SAMPLE_ROWS and self._has_many_tasks(lo, hi):
+            if may_probe and len(sample_states) == _OUTSIDE_SAMPLE_ROWS and self._has_many_tasks(lo, hi):
                 sample_states += [record[STATE_AT] for _, record in islice(outside, _MAX_OUTSIDE_ROWS)]
             states += bytes(sample_states)
             if len(sample_states) == _OUTSIDE_SAMPLE_ROWS or len(states) > _MAX_OUTSIDE_ROWS:
@@ -530,9 +531,9 @@ class CachedSource(TaskSource):
     def _build_count_batch(self, scan_state: ScanState, namespace: str, tally: GroupCounts) -> pa.RecordBatch:
         """Return a batch with one row per group in `tally`, with the group's size in the `ROWS` column."""
         assert scan_state.grouping is not None
-        self._limits.used_paths.add(AccessPath.COUNTED_ROWS)
+        self._limits.used_paths |= scan_state.request.paths & {AccessPath.COUNTED_ROWS}
         names = (*filter(None, (scan_state.grouping.unit,)), *scan_state.grouping.columns)
-        cells = dict(zip(names, zip(*tally, strict=True), strict=True))
+        cells = dict(zip(names, zip(*tally, strict=True), strict=True)) if names else {}
         arrays = []
         for name in scan_state.request.columns:
             if name == "namespace":
@@ -560,16 +561,22 @@ class CachedSource(TaskSource):
             yield batch.num_rows
 
     def _open_late_range(self, scan_state: ScanState, entry: TimeRange) -> OpenedRange:
-        """Open a time range after the scan has started, without using the column cache.
+        """Open a time range after the scan has started.
 
         To limit its memory use, a scan opens only its first ranges at the start. It calls this method when it
         reaches each of the others.
         """
         with self._cache.reading():
-            return self._open_range(scan_state, entry, cached=False)
+            # The cache holds timestamps that were converted with the current clock adjustments.
+            has_same_clock = read_clock(self._store).encode() == scan_state.clock.encode()
+            return self._open_range(scan_state, entry, cached=has_same_clock)
 
     def _open_range(self, scan_state: ScanState, entry: TimeRange, *, cached: bool = True) -> OpenedRange:
         """Prepare a time range for scanning. The caller must hold the column cache's lock."""
+        if AccessPath.STATE_COUNTERS in scan_state.request.paths:
+            tally = self._tally(entry, may_probe=len(scan_state.request.ranges) <= _MAX_PROBED_RANGES)
+            if tally is not None:
+                return OpenedRange(entry.namespace, [], self._store.snapshot(), tally)
         lo, hi = task_bounds(entry.namespace, entry.from_us, entry.to_us)
         candidates = self._search(scan_state, lo, hi)
         space = namespace_prefix(entry.namespace.encode())
@@ -622,18 +629,10 @@ class CachedSource(TaskSource):
         return found[::-1] if scan_state.request.descending else found
 
     def _iter_batches(
-        self,
-        scan_state: ScanState,
-        opened: Iterable[OpenedRange],
-        counted: Sequence[tuple[str, GroupCounts]] = (),
+        self, scan_state: ScanState, opened: Iterable[OpenedRange]
     ) -> Generator[pa.RecordBatch, None, None]:
-        """Yield the batches of a scan, first for the precomputed counts and then for the opened ranges.
-
-        `counted` holds a namespace and its row counts for each range that does not need to be read.
-        """
-        for namespace, tally in counted:
-            yield self._build_count_batch(scan_state, namespace, tally)
         for entry in opened:
+            scan_state.tally = entry.tally or {}
             found: list[Item] = []
             for piece in entry.pieces:
                 if isinstance(piece, CachedPiece) and piece.selected is not None:
@@ -654,7 +653,6 @@ class CachedSource(TaskSource):
                 yield from self._emit_records(scan_state, entry, found)
             if scan_state.tally:
                 yield self._build_count_batch(scan_state, entry.namespace, scan_state.tally)
-                scan_state.tally = {}
 
     def _read_cached(
         self, scan_state: ScanState, namespace: str, piece: CachedPiece
@@ -701,54 +699,41 @@ class CachedSource(TaskSource):
             if (scan_state.needles or scan_state.search) and piece.cache_fill is None:
                 # These rows will not be cached, so only the matching records need to be decoded.
                 for found in self.parts(scan_state.request, piece.walk):
-                    yield from self._emit_filtered(scan_state, opened, found)
+                    if matches := scan_state.filter_by_substrings(opened.namespace, found):
+                        yield from self._emit_filtered(scan_state, opened, matches)
                 return
             items = cast("Items", iter(piece.walk))
-            if piece.segments:
-                segments = piece.segments[::-1] if scan_state.request.descending else piece.segments
-                for segment in segments:
-                    yield from self._reread_segment(scan_state, opened, piece, items, segment)
-            else:
-                yield from self._read_gap(scan_state, opened, piece, items)
+            for segment in piece.segments[::-1] if scan_state.request.descending else piece.segments:
+                # The segments lack a column. Reading them separately preserves their bounds.
+                lo, hi = max(segment.lo, piece.lo), min(segment.hi, piece.hi)
+                rows = segment.position(hi) - segment.position(lo)
+                yield from self._read_part(
+                    scan_state, opened, ReadRange(lo, hi, piece.cache_fill), items, rows
+                )
+            if not piece.segments:
+                yield from self._read_part(
+                    scan_state, opened, ReadRange(piece.lo, piece.hi, piece.cache_fill), items
+                )
         finally:
             piece.walk.close()
 
-    def _reread_segment(
+    def _read_part(
         self,
         scan_state: ScanState,
         opened: OpenedRange,
-        piece: UncachedPiece,
+        piece: ReadRange,
         items: Items,
-        segment: Segment,
+        rows: float = math.inf,
     ) -> Generator[pa.RecordBatch, None, None]:
-        """Yield the rows of a cached `segment` as batches, reading them from the store again.
-
-        This is necessary if the segment lacks a column that the scan needs.
-        """
-        lo, hi = max(segment.lo, piece.lo), min(segment.hi, piece.hi)
-        remaining = segment.position(hi) - segment.position(lo)
-        while remaining:
-            found = RawBatch(scan_state, items, min(remaining, scan_state.size), self._limits)
-            require(found.rows > 0, "a cached segment must match the store")
-            # Cache only a complete segment. This scan does not track writes to rows outside its range.
-            whole = found.rows == segment.rows and (lo, hi) == (segment.lo, segment.hi)
-            remaining -= found.rows
-            part = ReadRange(segment.lo, segment.hi, piece.cache_fill if whole else None)
-            yield from self._decode_and_emit(scan_state, opened, found, part)
-
-    def _read_gap(
-        self,
-        scan_state: ScanState,
-        opened: OpenedRange,
-        piece: UncachedPiece,
-        items: Items,
-    ) -> Generator[pa.RecordBatch, None, None]:
+        """Yield and cache the tasks of `piece`, which are the next `rows` of `items`, or all by default."""
         lo, hi = piece.lo, piece.hi
         descending = scan_state.request.descending
         ended = False
         while not ended:
-            found = RawBatch(scan_state, items, scan_state.size, self._limits)
-            ended = found.ended
+            found = RawBatch(scan_state, items, int(min(rows, scan_state.size)), self._limits)
+            require(rows == math.inf or not found.ended, "a cached segment must match the store")
+            rows -= found.rows
+            ended = found.ended or not rows
             if descending:
                 part_lo, part_hi = (lo if ended else found.suffixes[:SUFFIX_BYTES]), hi
                 hi = part_lo
@@ -758,11 +743,13 @@ class CachedSource(TaskSource):
             is_whole_piece = part_lo == piece.lo and part_hi == piece.hi
             cacheable = (
                 scan_state.is_prefetch
-                or found.rows >= scan_state.settings.min_cached_rows
+                or found.rows
+                >= (scan_state.min_cached_rows if ended else scan_state.settings.min_cached_rows)
                 or (ended and not is_whole_piece)
             )
             extra_columns = None
-            if piece.cache_fill is not None and part_lo < part_hi and not scan_state.keys_only:
+            may_merge = not scan_state.keys_only and (rows == math.inf or not cacheable)
+            if piece.cache_fill is not None and part_lo < part_hi and may_merge:
                 extra_columns = self._cache.find_merge_columns(piece.cache_fill, part_lo, part_hi, found.rows)
             cache_fill = (
                 piece.cache_fill if (cacheable or extra_columns is not None) and part_lo < part_hi else None
@@ -779,11 +766,11 @@ class CachedSource(TaskSource):
         scan_state.grow(found)
         if found.records is None and not scan_state.keys_only:
             empty = {name: pa.array([], _type(name)) for name in (*scan_state.read, *part.columns)}
-            self._cache_rows(part, found, empty)
+            self._cache_rows(scan_state, part, found, empty)
             return
         rows = Rows(opened.namespace, found.suffixes, found.records, scan_state.clock)
         columns = self._columns(scan_state, rows, part.columns, cacheable=part.cache_fill is not None)
-        self._cache_rows(part, found, columns)
+        self._cache_rows(scan_state, part, found, columns)
         if scan_state.is_selective:
             self._limits.used_paths |= scan_state.request.paths & {AccessPath.TOP_N}
             selected = scan_state.selected(columns, 0, found.rows)
@@ -848,9 +835,13 @@ class CachedSource(TaskSource):
         batch = pa.RecordBatch.from_arrays(arrays, schema=self.schema(scan_state.request.columns))
         yield _reverse_batch(batch) if scan_state.request.descending and not scan_state.is_prefetch else batch
 
-    def _cache_rows(self, part: ReadRange, found: RawBatch, columns: dict[str, pa.Array]) -> None:
-        if part.cache_fill is not None:
-            self._cache.put_rows(part.cache_fill, part.lo, part.hi, found.suffixes, columns)
+    def _cache_rows(
+        self, scan_state: ScanState, part: ReadRange, found: RawBatch, columns: dict[str, pa.Array]
+    ) -> None:
+        if part.cache_fill is not None and scan_state.budget_bytes >= 0:
+            scan_state.budget_bytes -= self._cache.put_rows(
+                part.cache_fill, part.lo, part.hi, found.suffixes, columns
+            )
 
     def _columns(
         self, scan_state: ScanState, rows: Rows, extra_names: Sequence[str] = (), *, cacheable: bool
@@ -921,6 +912,8 @@ def _type(name: str) -> pa.DataType:
         return _NAME_TYPE
     if name == ROWS:
         return pa.int64()
+    if name == FAILURE_ROWS:
+        return pa.list_(FAILURE_ROW)
     if stored_column(name) == "deliver_at":
         return TYPES["deliver_at"]
     return MEMBER_TYPE if is_member(name) else TYPES[name]

@@ -1,7 +1,7 @@
 """The column cache, which holds decoded task columns in memory until the tasks change.
 
 A *segment* is a contiguous key range of one namespace, read at a single point in time, with the columns that
-queries requested. Any write inside the range invalidates the segment, so the cache always matches the store
+queries requested. A write removes the rows around it from the segment, so the cache always matches the store
 (see `SegmentCache.changing`). When the cache is full, the least recently used segments are evicted. Segments
 that stay unchanged for a while are also saved in the store for the next SQL process (see
 `SegmentCache.save`).
@@ -24,7 +24,8 @@ from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from itertools import islice, takewhile
+from functools import cache
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 import pyarrow as pa
@@ -39,7 +40,8 @@ from z4sql.sql.scan.search_index import IndexSegment, SearchIndex
 from z4sql.sql.scan.state_index import Gap, StateIndex
 from z4sql.tasks.keys import BIAS, BUCKET_BYTES, SUFFIX_BYTES, TIME_BYTES, get_buckets, namespace_prefix
 
-_MAX_ACCESS_RECORDS: Final = 512
+_MAX_RECORDED_NAMESPACES: Final = 1_024
+_MAX_RECORDED_COLUMNS: Final = 32
 _MAX_COLUMNS: Final = 8
 OWNING_TYPES: Final = {pa.string_view(): pa.string(), pa.binary_view(): pa.binary()}
 """A mapping from Arrow view types, which point into records, to the types that own their values."""
@@ -57,40 +59,32 @@ class AccessStatistics:
     def __init__(self, clock_s: Callable[[], float] = time.monotonic) -> None:
         self._clock_s = clock_s
         self._lock = threading.Lock()
-        self._times_s: OrderedDict[tuple[bytes, str], float] = OrderedDict()
+        self._times_s: dict[bytes, dict[str, float]] = {}
+        """The time of the last request by namespace and column. Both levels have the most recent last."""
 
     def note(self, space: bytes, columns: Collection[str]) -> bool:
         """Record a request for `columns` of a namespace, and return True if all were requested before."""
-        now_s = self._clock_s()
+        requested = dict.fromkeys(columns or (_KEYS_ONLY,), self._clock_s())
         with self._lock:
-            known = all((space, name) in self._times_s for name in columns)
-            for name in columns or (_KEYS_ONLY,):
-                self._times_s[space, name] = now_s
-                self._times_s.move_to_end((space, name))
-            while len(self._times_s) > _MAX_ACCESS_RECORDS:
-                self._times_s.popitem(last=False)
-        return known
+            known = self._times_s.pop(space, {})
+            others = [item for item in known.items() if item[0] not in requested]
+            self._times_s[space] = dict([*others, *requested.items()][-_MAX_RECORDED_COLUMNS:])
+            if len(self._times_s) > _MAX_RECORDED_NAMESPACES:
+                del self._times_s[next(iter(self._times_s))]
+        return all(name in known for name in columns)
 
     def spaces(self) -> list[bytes]:
         """Return the key-encoded namespaces queried in the last 15 minutes, most recent first."""
-        return list(dict.fromkeys(space for space, _ in self._recent_accesses()))
+        since_s = self._clock_s() - _RECENT_S
+        with self._lock:
+            return [space for space, at_s in reversed(self._times_s.items()) if max(at_s.values()) >= since_s]
 
     def columns(self, space: bytes) -> list[str]:
         """Return up to `_MAX_COLUMNS` recently requested columns of a namespace, most recent first."""
-        recent = (name for known, name in self._recent_accesses() if known == space and name != _KEYS_ONLY)
-        return list(islice(recent, _MAX_COLUMNS))
-
-    def _recent_accesses(self) -> list[tuple[bytes, str]]:
-        since_s = self._clock_s() - _RECENT_S
-        with self._lock:
-            return [key for key, requested_s in reversed(self._times_s.items()) if requested_s >= since_s]
+        since_s, requests = self._clock_s() - _RECENT_S, reversed(self._times_s.get(space, {}).items())
+        return [name for name, at_s in requests if at_s >= since_s and name != _KEYS_ONLY][:_MAX_COLUMNS]
 
 
-_SCAN_SHARE: Final = 2
-"""The limit on how much of the cache one scan may fill: about 1/N, where N is this value.
-
-The limit prevents a large scan from evicting the data that it has just cached.
-"""
 _SPARE_SHARE: Final = 4
 """The threshold for caching columns that no query has requested yet.
 
@@ -106,6 +100,7 @@ _SEGMENT_BYTES: Final = 1_000
 _MAX_TALLIES: Final = 4
 """The maximum number of GROUP BY count results that are cached with one segment."""
 _MAX_CHANGED_BUCKETS: Final = 4_096
+_SHARED_NULLS: Final = 16_384
 _PAUSE_S: Final = 0.0001
 _MAX_CHECKED_BUCKETS: Final = 64
 """The maximum number of recently written time ranges to examine when validating a cached query result.
@@ -123,8 +118,8 @@ class SegmentSettings:
         max_rows: The maximum number of rows in a segment.
         small_rows: The number of rows below which a segment is merged with an adjacent one. Merging keeps the
             number of segments low.
-        min_cached_rows: The minimum number of rows that a key range must have to be cached. Reading a smaller
-            range from the store is as fast as a cache lookup.
+        min_cached_rows: The minimum number of rows that a scan must read for them to be cached. Reading
+            fewer from the store is as fast as a cache lookup.
         max_selected_rows: The threshold for fetching matching rows individually by key. A scan reads the
             whole range sequentially instead if the matches exceed both this number and 1/32 of the rows in
             the range.
@@ -202,6 +197,17 @@ class Segment:
             return self.rows
         return bisect_left(range(self.rows), bound, key=self.get_suffix)
 
+    def cut(self, lo: bytes, hi: bytes) -> Segment:
+        """Return a new segment with the rows in ``[lo, hi)``, which does not keep the others in memory."""
+        first, last = self.position(lo), self.position(hi)
+        columns = {
+            name: column
+            if last - first == self.rows
+            else _detach_values(pa.concat_arrays([column[first:last]]))
+            for name, column in self.columns.items()
+        }
+        return Segment(self.space, lo, hi, self.suffixes[first * SUFFIX_BYTES : last * SUFFIX_BYTES], columns)
+
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
 class CacheFill:
@@ -211,14 +217,12 @@ class CacheFill:
 
     Attributes:
         touched: The last 16 bytes of each key in the range that was written since the scan started.
-        cached_bytes: The number of bytes that the scan has added to the cache through this handle.
     """
 
     space: bytes
     lo: bytes
     hi: bytes
     touched: list[bytes] = field(default_factory=list)
-    cached_bytes: int = 0
     is_outdated: bool = False
     """Whether the cluster clock was adjusted during the scan, which invalidates its timestamps."""
 
@@ -386,11 +390,8 @@ class SegmentCache:
             `time.monotonic` time of the latest write to that range.
         """
         with self._lock:
-            found = [
-                (bucket, change.at_s)
-                for bucket, change in self._changed.items()
-                if change.at_s >= since_s and bucket[:-BUCKET_BYTES] == space
-            ]
+            recent = takewhile(lambda item: item[1].at_s >= since_s, reversed(self._changed.items()))
+            found = [(bucket, change.at_s) for bucket, change in recent if bucket[:-BUCKET_BYTES] == space]
         return {_bucket_times(bucket): changed_s for bucket, changed_s in sorted(found)}
 
     def unchanged(self, ranges: Collection[tuple[bytes, int, int]], since: int) -> bool:
@@ -459,11 +460,11 @@ class SegmentCache:
 
     def put_rows(
         self, cache_fill: CacheFill, lo: bytes, hi: bytes, suffixes: bytes, columns: Mapping[str, pa.Array]
-    ) -> None:
-        """Add the rows that a scan read from the key range ``[lo, hi)`` to the cache.
+    ) -> int:
+        """Add the rows that a scan read from ``[lo, hi)`` to the cache, and return its growth in bytes.
 
-        Nothing is cached if a task in the range was written during the scan, or if the scan has already added
-        the maximum amount of data that one scan may add.
+        Rows that are already cached retain their other columns. Nothing is cached if a task in the range was
+        written during the scan.
 
         Args:
             cache_fill: The object returned by `fill`, which tracks writes during the scan. Its key range must
@@ -473,29 +474,41 @@ class SegmentCache:
         """
         require(cache_fill.lo <= lo < hi <= cache_fill.hi, "cached rows must be within the tracked range")
         columns = {name: _detach_values(column) for name, column in columns.items()}
+        new = Segment(cache_fill.space, lo, hi, suffixes, columns)
         with self._lock:
             outdated = self.retired or cache_fill.is_outdated
             if outdated or any(lo <= task_key < hi for task_key in cache_fill.touched):
-                return
-            if cache_fill.cached_bytes > self._max_bytes // _SCAN_SHARE:
-                return
-            space = self._spaces.get(cache_fill.space) or _NamespaceSegments()
-            for segment in space.overlapping(lo, hi):
-                if (segment.lo, segment.hi) == (lo, hi):
-                    require(segment.suffixes == suffixes, "a cached segment must match the store")
-                    columns = segment.columns | columns
-                self._drop(segment)
-            for neighbor in space.find_adjacent(lo, hi):
-                if (
-                    self._can_merge(neighbor, len(suffixes) // SUFFIX_BYTES)
-                    and neighbor.columns.keys() == columns.keys()
-                ):
-                    lo, hi, suffixes, columns = _merge(neighbor, lo, hi, suffixes, columns)
-                    self._drop(neighbor)
-            segment = Segment(cache_fill.space, lo, hi, suffixes, dict(columns))
-            self._add(segment)
-            cache_fill.cached_bytes += segment.size_bytes
+                return 0
+            previous_bytes, parts, at = self.size_bytes, [], lo
+            for old in self.find(new.space, lo, hi, used=False):
+                if at < old.lo:
+                    parts.append(new.cut(at, old.lo))
+                at = min(hi, old.hi)
+                part, added = old.cut(max(lo, old.lo), at), new.cut(max(lo, old.lo), at)
+                require(part.suffixes == added.suffixes, "a cached segment must match the store")
+                part.columns |= added.columns
+                parts.append(part)
+                self._remove_rows(old, lo, hi)
+            for part in (*parts, new.cut(at, hi)) if at < hi else parts:
+                self._add_merged(part)
+            added_bytes = self.size_bytes - previous_bytes
             self._evict()
+        return added_bytes
+
+    def _add_merged(self, segment: Segment) -> None:
+        space = self._spaces.get(segment.space)
+        for neighbor in space.find_adjacent(segment.lo, segment.hi) if space else ():
+            if self._can_merge(neighbor, segment.rows) and neighbor.columns.keys() == segment.columns.keys():
+                segment = _merge(neighbor, segment) if neighbor.lo < segment.lo else _merge(segment, neighbor)
+                self._drop(neighbor)
+        self._add(segment)
+
+    def _remove_rows(self, segment: Segment, lo: bytes, hi: bytes) -> None:
+        """Replace `segment` with its parts outside ``[lo, hi)``, unless they are too small to cache."""
+        self._drop(segment)
+        for first, last in ((segment.lo, lo), (hi, segment.hi)):
+            if segment.position(last) - segment.position(first) >= max(self.settings.min_cached_rows, 1):
+                self._add(segment.cut(first, last))
 
     def restore(self, store: Store) -> None:
         """Load the cache entries and the search index that an earlier process saved in `store`.
@@ -544,7 +557,7 @@ class SegmentCache:
             for bucket in changed:
                 space, lo = bucket[:-BUCKET_BYTES], bucket[-BUCKET_BYTES:]
                 for segment in self.find(space, lo, lo + b"\xff" * SUFFIX_BYTES, used=False):
-                    self._drop(segment)
+                    self._remove_rows(segment, lo, lo + b"\xff" * SUFFIX_BYTES)
 
     def save(self, save_after_s: float, max_rows: int) -> int:
         """Save the segments that have been unchanged for `save_after_s` seconds to the store.
@@ -628,16 +641,19 @@ class SegmentCache:
             self.clear()
 
     def _invalidate(self, task_keys: Collection[bytes]) -> None:
-        cache_fills = list(self._cache_fills)
+        cache_fills: dict[bytes, list[CacheFill]] = {}
+        for cache_fill in self._cache_fills:
+            cache_fills.setdefault(cache_fill.space, []).append(cache_fill)
         for task_key in task_keys:
             name, suffix = task_key[:-SUFFIX_BYTES], task_key[-SUFFIX_BYTES:]
             space = self._spaces.get(name)
             if space is not None:
                 segment = space.find_containing(suffix)
                 if segment is not None:
-                    self._drop(segment)
-            for cache_fill in cache_fills:
-                if cache_fill.space == name and cache_fill.lo <= suffix < cache_fill.hi:
+                    lo = suffix[:BUCKET_BYTES]
+                    self._remove_rows(segment, lo, lo + b"\xff" * SUFFIX_BYTES)
+            for cache_fill in cache_fills.get(name, ()):
+                if cache_fill.lo <= suffix < cache_fill.hi:
                     cache_fill.touched.append(suffix)
 
     def _add(self, segment: Segment) -> None:
@@ -729,29 +745,35 @@ def _bucket_times(bucket: bytes) -> tuple[int, int]:
 def _detach_values(column: pa.Array) -> pa.Array:
     """Return `column` in a form that does not keep whole task records in memory.
 
-    An Arrow view column points into the records, so its values are copied. Other columns are unchanged.
+    An Arrow view column points into the records, so its values are copied. Columns that have only NULL share
+    their memory.
     """
+    if _is_shared(column):
+        return _create_nulls(column.type)[: len(column)]
     owning_type = OWNING_TYPES.get(column.type)
     return column if owning_type is None else column.cast(owning_type).cast(column.type)
 
 
-def _merge(
-    neighbor: Segment, lo: bytes, hi: bytes, suffixes: bytes, columns: Mapping[str, pa.Array]
-) -> tuple[bytes, bytes, bytes, dict[str, pa.Array]]:
-    """Merge the rows of ``[lo, hi)`` with the adjacent segment `neighbor`.
+def _is_shared(column: pa.Array) -> bool:
+    return bool(column.null_count == len(column) <= _SHARED_NULLS)
 
-    Return the bounds, key suffixes and columns of the merged segment.
-    """
-    is_first = neighbor.hi == lo
-    pairs = {name: (neighbor.columns[name], column) for name, column in columns.items()}
-    joined = {name: pa.concat_arrays(pair if is_first else pair[::-1]) for name, pair in pairs.items()}
-    if is_first:
-        return neighbor.lo, hi, neighbor.suffixes + suffixes, joined
-    return lo, neighbor.hi, suffixes + neighbor.suffixes, joined
+
+@cache
+def _create_nulls(kind: pa.DataType) -> pa.Array:
+    return pa.nulls(_SHARED_NULLS, kind)
+
+
+def _merge(first: Segment, second: Segment) -> Segment:
+    """Return one segment with the rows of two adjacent segments that have the same columns."""
+    columns = {
+        name: _detach_values(pa.concat_arrays([column, second.columns[name]]))
+        for name, column in first.columns.items()
+    }
+    return Segment(first.space, first.lo, second.hi, first.suffixes + second.suffixes, columns)
 
 
 def _size_bytes(column: pa.Array) -> int:
-    return int(column.get_total_buffer_size())
+    return 0 if _is_shared(column) else int(column.get_total_buffer_size())
 
 
 @dataclass(slots=True, frozen=True, eq=False)

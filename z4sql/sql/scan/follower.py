@@ -17,8 +17,8 @@ When the SQL process restarts, it reuses the existing SQL replica and the cached
 If no query reads the replica for a configured time, `SqlReplica` becomes *idle*: it pauses the change feed
 and deletes the replica. The next query resumes replication from a new checkpoint.
 
-The column cache stays in memory while replication is paused. When replication resumes, cached data is evicted
-for each namespace and time interval in which tasks have changed.
+The column cache and the search index stay in memory while replication is paused, and the index is also
+written to a file. When replication resumes, the peer reports the ranges in which tasks have changed.
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ import secrets
 import shutil
 import threading
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Final
@@ -55,8 +56,9 @@ from z4sql.changefeed import (
     frame,
     read_frame,
 )
+from z4sql.pause_journal import INDEX_FILE
 from z4sql.sql.errors import ReplicaUnavailable
-from z4sql.sql.scan.builder import QueryActivity
+from z4sql.sql.scan.builder import MIN_FREE_DISK_DIVISOR, QueryActivity
 from z4sql.sql.scan.column_cache import (
     AccessStatistics,
     CacheContents,
@@ -64,6 +66,8 @@ from z4sql.sql.scan.column_cache import (
     SegmentCache,
     SegmentSettings,
 )
+from z4sql.sql.scan.index_file import read_index, write_index
+from z4sql.sql.scan.state_index import StateIndex
 from z4sql.tasks.errors import TaskError
 from z4sql.tasks.machine import TaskMachine
 from z4sql.versions import RELEASE
@@ -174,7 +178,7 @@ class SqlReplica:
                 deleted, or 0 to never pause.
             cache_settings: The size limits of the column cache and the search index.
         """
-        self._cache_settings = cache_settings
+        self._cache_settings = cache_settings or SegmentSettings()
         self.activity = QueryActivity()
         """The tracker of queries that are reading the replica.
 
@@ -188,15 +192,19 @@ class SqlReplica:
         self._idle_cache: CacheContents | None = None
         """The contents of the column cache, retained for reuse while the change feed is paused.
 
-        They are discarded if the connection to the peer is lost.
+        They are discarded if the peer has not recorded all changes during the pause `_pause_id`.
         """
+        self._pause_id = ""
+        self._idle_clock = b""
+        """The clock adjustments with which the timestamps in `_idle_cache` were converted."""
+        self._index_file = socket_path.with_name(INDEX_FILE)
         self._socket_path = socket_path
         self._handover_file = handover_file
         self._name = secrets.token_hex(8)
         self._generation: _Generation | None = None
         self._open_generations: set[_Generation] = set()
         self._lock = threading.Lock()  # Guards `_generation`, `_open_generations` and the reader counts.
-        self._disposals: set[asyncio.Future[None]] = set()
+        self._disk_work: set[asyncio.Future[None]] = set()
         self._writer: asyncio.StreamWriter | None = None
         self._pending_requests: dict[int, asyncio.Future[bytes]] = {}
         """The requests that are waiting for a response from the peer, keyed by request number.
@@ -302,6 +310,8 @@ class SqlReplica:
             await self._adopt_previous_replica()
             if self._generation is not None:
                 scrub = asyncio.create_task(self._scrub(self._generation))
+            elif self._handover_file is not None:
+                await self._load_index()
             while True:
                 try:
                     await self._follow()
@@ -322,10 +332,13 @@ class SqlReplica:
                 self._generation.keep_files = (
                     self._generation.is_handover_written and not self._generation.failed
                 )
+                with suppress(RaftError):
+                    while self._generation.keep_files and self._generation.segments.save_search_segment():
+                        continue
             unused = self._replace(None)
             if unused is not None:
                 self._dispose(unused)
-            await asyncio.gather(*self._disposals)
+            await asyncio.gather(*self._disk_work)
 
     async def wait_ready(self) -> None:
         """Wait until a replica exists and is ready for queries."""
@@ -384,18 +397,45 @@ class SqlReplica:
         self.is_idle = True
         writer.write(frame(FrameType.PAUSE))
 
-    def _on_paused(self) -> None:
+    def _on_paused(self, pause_id: str) -> None:
         """Handle a PAUSED frame, with which the peer confirms that it has paused the change feed.
 
         The replica is deleted, but its cached columns stay in memory for reuse when the feed resumes.
         """
         if self._generation is not None:
             self._idle_cache = self._generation.segments.detach()
+            self._pause_id, self._idle_clock = pause_id, self._generation.machine.clock.encode()
             if self._handover_file is not None:
                 self._handover_file.unlink(missing_ok=True)
             _log.info("sql_replica_idle", index=self.applied_index)
             self._dispose_later(self._replace(None))
+            if pause_id and self._idle_cache.index_segments and self.is_idle:
+                self._save_index(self._idle_cache)
+        if not pause_id:
+            if self.is_idle and self._idle_cache is not None and self._idle_cache.index_segments:
+                # Stay awake for another period, so that the index is rebuilt before a search needs it.
+                self.is_idle, self._is_waking, self._started_s = False, True, time.monotonic()
+                self._request_resume()
+            self._discard_idle_cache()
         self._behind_since_s = None
+
+    def _save_index(self, contents: CacheContents) -> None:
+        with suppress(OSError):
+            disk = shutil.disk_usage(self._index_file.parent)
+            if disk.free >= disk.total // MIN_FREE_DISK_DIVISOR:
+                # The file is opened here, so that the thread cannot recreate it after it has been erased.
+                self._run_in_thread(
+                    partial(write_index, self._index_file.open("wb"), self._pause_id, contents.index_segments)
+                )
+
+    async def _load_index(self) -> None:
+        max_bytes = self._cache_settings.max_index_bytes
+        self._pause_id, segments = await asyncio.to_thread(read_index, self._index_file, max_bytes)
+        self._idle_cache = CacheContents([], StateIndex(), segments) if segments else None
+
+    def _discard_idle_cache(self) -> None:
+        self._idle_cache, self._pause_id = None, ""
+        self._index_file.unlink(missing_ok=True)
 
     async def wait_for(self, index: int, timeout_s: float) -> None:
         """Wait until the log entry `index` has been applied to the replica.
@@ -505,14 +545,14 @@ class SqlReplica:
             elif kind is FrameType.TAIL:
                 self._on_tail(body)
             elif kind is FrameType.PAUSED:
-                self._on_paused()
+                self._on_paused(body.decode())
                 self._pause_s = _INITIAL_BACKOFF_S
             else:
                 raise FeedProtocolError(f"unexpected {kind.name} frame")
             self._writer = writer
             self._connected.set()
             if kind is FrameType.PAUSED and not self.is_idle:
-                # A query arrived during the handshake.
+                # A query is waiting, or this process has started with a saved index.
                 self._request_resume()
             if self.lag == 0:
                 self._behind_since_s = None
@@ -539,7 +579,7 @@ class SqlReplica:
             if future is not None and not future.done():
                 future.set_result(body[READ.size :])
         elif kind is FrameType.PAUSED:
-            self._on_paused()
+            self._on_paused(body.decode())
         elif kind is FrameType.CHECKPOINT:
             self._on_checkpoint(body)
         elif kind is FrameType.ABSENT:
@@ -552,7 +592,13 @@ class SqlReplica:
         with self._lock:
             holds = [str(held.path) for held in self._open_generations]
         if generation is None or generation.failed or self.is_idle:
-            return Hello(self._name, os.getpid(), holds, is_paused=self.is_idle)
+            return Hello(
+                self._name,
+                os.getpid(),
+                holds,
+                is_paused=self.is_idle or self._idle_cache is not None,
+                pause_id=self._pause_id,
+            )
         machine = generation.machine
         return Hello(
             self._name,
@@ -581,17 +627,27 @@ class SqlReplica:
             changed = None if reply.get("changed") is None else list(map(bytes.fromhex, reply["changed"]))
         except (KeyError, TypeError, ValueError) as error:
             raise FeedProtocolError(f"invalid CHECKPOINT frame: {error}") from None
+        # If the checkpoint is damaged, the next handshake must request a verified one instead of resuming.
+        retained = self._idle_cache
+        self._discard_idle_cache()
         generation = self._open_generation(path, cluster, replica)
         if generation.machine.applied_index < index:
             # RocksDB ignores a damaged last record of the MANIFEST, and then presents an older state.
             self._dispose_later(generation)
             raise FeedProtocolError(f"the checkpoint {path} does not include the entry {index}")
-        if changed is not None and self._idle_cache is not None:
-            generation.segments.adopt(self._idle_cache, changed)
-        self._idle_cache, generation.ready_from = None, peer_applied
+        if changed is not None and retained is not None:
+            if generation.machine.clock.encode() != self._idle_clock:
+                retained.segments.clear()
+            generation.segments.adopt(retained, changed)
+        _log.info(
+            "sql_replica_started",
+            index=index,
+            cached_segments=len(generation.segments),
+            index_segments=len(generation.segments.search_index.segments),
+        )
+        generation.ready_from = peer_applied
         self._dispose_later(self._replace(generation))
         self._write_handover_file(generation)
-        _log.info("sql_replica_started", index=index, cached_segments=len(generation.segments))
 
     def _open_generation(self, path: Path, cluster: str, replica: int) -> _Generation:
         """Open the replica of the task store at `path`.
@@ -727,9 +783,13 @@ class SqlReplica:
         Closing flushes the store to disk, so it runs in a worker thread to avoid blocking queries.
         """
         if unused is not None:
-            disposal = asyncio.get_running_loop().run_in_executor(None, self._dispose, unused)
-            self._disposals.add(disposal)
-            disposal.add_done_callback(self._disposals.discard)
+            self._run_in_thread(partial(self._dispose, unused))
+
+    def _run_in_thread(self, work: Callable[[], None]) -> None:
+        """Start disk work that `run` waits for before it returns."""
+        future = asyncio.get_running_loop().run_in_executor(None, work)
+        self._disk_work.add(future)
+        future.add_done_callback(self._disk_work.discard)
 
     def _replace(self, generation: _Generation | None) -> _Generation | None:
         """Make `generation` the replica that new queries read.
@@ -794,8 +854,8 @@ class SqlReplica:
 
     def _on_disconnect(self) -> None:
         self._writer = None
-        # The peer records changes only for as long as the connection lasts.
-        self._idle_cache = None
+        if self._is_waking and self._unavailable_reason:
+            self._discard_idle_cache()
         if self._behind_since_s is None:
             self._behind_since_s = time.monotonic()
         for future in self._pending_requests.values():

@@ -65,7 +65,8 @@ class QueryLimits:
             raise TimedOut
         if self._max_rows and self.scanned_rows > self._max_rows:
             error = LimitExceeded(
-                f"The SELECT examined more than {self._max_rows} rows; narrow the range of deliver_at"
+                f"The SELECT examined more than {self._max_rows} rows. Select fewer namespaces or a shorter "
+                "range of deliver_at, or raise the peer's Z4_SQL_MAX_SCANNED_ROWS"
             )
             self.stop(error)
             raise error

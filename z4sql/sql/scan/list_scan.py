@@ -8,8 +8,18 @@ from typing import ClassVar, Final
 
 import pyarrow as pa
 
-from z4sql.sql.planner.requests import ScanRequest
-from z4sql.sql.scan.record_columns import CALL_COLUMNS, LISTS, TYPES, RecordList, take_rows
+from z4sql.sql.planner.requests import AccessPath, ScanRequest
+from z4sql.sql.scan.record_columns import (
+    CALL_COLUMNS,
+    FAILURE_ROW,
+    FAILURE_ROWS,
+    KEY_COLUMNS,
+    LISTS,
+    TYPES,
+    RecordList,
+    build_item_column,
+    take_rows,
+)
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.record import Record
@@ -28,6 +38,8 @@ _TYPES: Final = {
     **{name: TYPES[column] for name, column in _TASK_COLUMNS.items()},
 }
 """The types of the columns that are not strings."""
+CACHED_FAILURE_COLUMNS: Final = KEY_COLUMNS.union(FAILURE_ROW.names)
+"""The columns of ``task_failures`` that the column cache can serve."""
 
 
 class _ListSource:
@@ -59,9 +71,7 @@ class _ListSource:
             if field.name in _TASK_COLUMNS:
                 arrays.append(take_rows(batch.column(_TASK_COLUMNS[field.name]), rows))
             else:
-                name = f"{field.name}_us" if pa.types.is_timestamp(field.type) else field.name
-                values = [getattr(item, name) for _, item in found]
-                arrays.append(pa.array([None if value == "" else value for value in values], field.type))
+                arrays.append(build_item_column([item for _, item in found], field))
         return pa.RecordBatch.from_arrays(arrays, schema=schema)
 
 
@@ -69,6 +79,25 @@ class FailureSource(_ListSource):
     """The source of ``task_failures``."""
 
     _list = LISTS["failures"]
+
+    def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
+        if AccessPath.COLUMN_CACHE not in request.paths:
+            return super().scan(request)
+        columns, schema = (
+            (FAILURE_ROWS, *KEY_COLUMNS.intersection(request.columns)),
+            self.schema(request.columns),
+        )
+        batches = self._tasks.scan(ScanRequest(request.ranges, columns, batch_rows=request.batch_rows))
+        return (_flatten(batch, schema) for batch in batches if batch[FAILURE_ROWS].null_count < len(batch))
+
+
+def _flatten(batch: pa.RecordBatch, schema: pa.Schema) -> pa.RecordBatch:
+    """Return one row for each item in the column `FAILURE_ROWS` of a batch of tasks."""
+    failures, rows = batch[FAILURE_ROWS].flatten(), batch[FAILURE_ROWS].value_parent_indices()
+    arrays = [
+        batch[name].take(rows) if name in KEY_COLUMNS else failures.field(name) for name in schema.names
+    ]
+    return pa.RecordBatch.from_arrays(arrays, schema=schema)
 
 
 class StepSource(_ListSource):

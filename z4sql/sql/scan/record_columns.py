@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, lru_cache
+from operator import attrgetter
 from typing import Any, Final, NamedTuple, Protocol
 
 import numpy as np
@@ -35,6 +36,7 @@ from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.keys import BIAS, ID_CHARACTERS, SUFFIX_BYTES, decode_suffix, format_id, format_ids
 from z4sql.tasks.model import BatchResult
 from z4sql.tasks.record import (
+    EXTRA,
     EXTRAS_LENGTH_BYTES,
     FLAG_BY_CLOCK,
     FLAG_EXTERNAL_PAYLOAD,
@@ -48,8 +50,6 @@ from z4sql.tasks.record import (
     Header,
     Record,
     State,
-    decode_extras,
-    extras_length,
 )
 
 _HEADER: Final = np.dtype(Header)
@@ -93,6 +93,19 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 _EXTRAS: Final = {row.column: row for row in TASK_FIELDS}
 _EXTRA_TYPES: Final = {FieldType.INTEGER: pa.uint64(), FieldType.BYTES: pa.binary_view()}
+FAILURE_ROWS: Final = "failure rows"
+"""The internal column that lists a task's rows of ``task_failures``, without the largest values.
+
+It takes little memory for tasks that have not failed, so the column cache can hold it for many tasks.
+"""
+_FAILURE_FIELDS: Final = {
+    **dict.fromkeys(("fingerprint", "error_type", "error", "worker", "last_worker"), pa.string()),
+    **dict.fromkeys(("occurrences", "first_attempt"), pa.uint64()),
+    **dict.fromkeys(("first_at", "last_at"), _TIMESTAMP),
+}
+FAILURE_ROW: Final = pa.struct(
+    {**dict.fromkeys(("task_id", "state", "metadata"), pa.string()), **_FAILURE_FIELDS}
+)
 TYPES: Final[dict[str, pa.DataType]] = {
     "namespace": pa.string(),
     "id": pa.string(),
@@ -146,6 +159,12 @@ def _read_list_column(name: str, data: bytes, clock: ClockSteps) -> str | bytes 
             at_us = item.pop(key)
             item[key.removesuffix("_us")] = None if at_us is None else _EPOCH + timedelta(microseconds=at_us)
     return format_json_list(items)
+
+
+def build_item_column(items: Sequence[Failure | Step], field: pa.Field) -> pa.Array:
+    """Return one attribute of failures or steps as a column, in which an empty string is NULL."""
+    values = map(attrgetter(f"{field.name}_us" if field.type == _TIMESTAMP else field.name), items)
+    return pa.array([None if value == "" else value for value in values], field.type)
 
 
 def join_key_suffixes(keys: Sequence[bytes]) -> bytes:
@@ -248,7 +267,7 @@ class Rows:
 
         Args:
             payloads: For the ``payload`` column, the separately stored payloads in the order of
-                `external_payload_rows`.
+                `external_payload_rows`. Without them, these rows are empty.
         """
         match name:
             case "namespace":
@@ -277,6 +296,8 @@ class Rows:
                 return self._payload(payloads)
             case "metadata" | "lease_owner" | "last_error" | "request_id":
                 return self._text(name)
+            case _ if name == FAILURE_ROWS:
+                return self._build_failure_rows()
             case _ if name in _LIST_COLUMNS:
                 return self._list_column(name)
             case _ if name in _EXTRAS:
@@ -341,32 +362,71 @@ class Rows:
         origin: NDArray[np.int64] = 8 * ((self._header["flags"] & FLAG_MOVED) != 0).astype(np.int64)
         return self._offset_after("request_id") + origin
 
+    def _locate_extra(self, extra: int) -> NDArray[np.int64]:
+        """Return three arrays: the rows that have an optional field, and its start and end in the buffer."""
+        found = [np.empty((3, 0), np.int64)]
+        rows = np.flatnonzero(self._header["flags"] & FLAG_EXTRAS)
+        if not len(rows):
+            return found[0]
+        kinds = np.frombuffer(self._data, np.uint8)
+        lengths = np.ndarray((len(kinds) - 1,), "<u2", buffer=self._data, strides=(1,))
+        at = self._extras_at()[rows] + EXTRAS_LENGTH_BYTES
+        ends = at + lengths[at - EXTRAS_LENGTH_BYTES]
+        # Each pass examines the next field of every record that has one.
+        while len(rows):
+            after = at + EXTRA.size + lengths[at + 1]
+            found.append(np.stack((rows, at + EXTRA.size, after))[:, kinds[at] == extra])
+            rows, at, ends = (values[after < ends] for values in (rows, after, ends))
+        return np.concatenate(found, axis=1)
+
     def _extra(self, name: str) -> pa.Array:
-        """Return the optional column `name`, decoding only the records that have optional fields."""
-        extra_rows = np.flatnonzero(self._header["flags"] & FLAG_EXTRAS)
-        field, data, stored = _EXTRAS[name], self._data, []
-        for start in self._extras_at()[extra_rows].tolist() if len(extra_rows) else ():
-            end = start + EXTRAS_LENGTH_BYTES + extras_length(data, start)
-            stored.append(decode_extras(data[start:end]).get(field.extra))
+        """Return the optional column `name`, decoding only the records that have it."""
+        field, data = _EXTRAS[name], self._data
+        rows, starts, ends = self._locate_extra(field.extra).tolist()
+        if not rows and TYPES[name] == pa.string_view():
+            return pa.nulls(self.count, TYPES[name])
+        stored = [data[start:end] for start, end in zip(starts, ends, strict=True)]
         values: list[object] = [0 if field.type is FieldType.INTEGER else None] * self.count
-        for row, value in zip(extra_rows.tolist(), _convert_extras(name, stored), strict=True):
+        for row, value in zip(rows, _convert_extras(name, stored), strict=True):
             values[row] = value
         if name == "result":
             for row in np.flatnonzero(self._header["flags"] & FLAG_LARGE_RESULT).tolist():
                 values[row] = Record(data[self._starts[row] : self._ends[row]]).result
         return pa.array(values, TYPES[name])
 
-    def _list_column(self, name: str) -> pa.Array:
-        """Return one of `_LIST_COLUMNS`, decoding only the records of tasks that may have a list."""
+    def _slice_listing_records(self) -> Iterator[tuple[int, bytes]]:
+        """Yield the row and the record of each task that may have failures or steps."""
         header = self._header
-        values: list[object] = [None] * self.count
-        has_extras = (header["flags"] & FLAG_EXTRAS != 0) & (header["events_length"] > 0)
-        rows = np.flatnonzero((header["last_error_length"] > 0) | has_extras)
+        has_list = header["last_error_length"] > 0
+        for extra in (Extra.FAILURES, Extra.STEPS, Extra.ERROR_FINGERPRINT):
+            has_list[self._locate_extra(extra)[0]] = True
+        rows = np.flatnonzero(has_list)
         for row, start, end in zip(
             rows.tolist(), self._starts[rows].tolist(), self._ends[rows].tolist(), strict=True
         ):
-            values[row] = _read_list_column(name, self._data[start:end], self._clock)
+            yield row, self._data[start:end]
+
+    def _list_column(self, name: str) -> pa.Array:
+        values: list[object] = [None] * self.count
+        for row, record in self._slice_listing_records():
+            values[row] = _read_list_column(name, record, self._clock)
         return pa.array(values, TYPES[name])
+
+    def _build_failure_rows(self) -> pa.Array:
+        rows, failures = [], []
+        for row, record in self._slice_listing_records():
+            for failure in read_failures(Record(record), self._clock):
+                rows.append(row)
+                failures.append(failure)
+        if not rows:
+            return pa.nulls(self.count, pa.list_(FAILURE_ROW))
+        indexes = pa.array(rows)
+        arrays = [
+            take_rows(self.column(name), indexes).cast(pa.string()) for name in ("id", "state", "metadata")
+        ]
+        arrays += [build_item_column(failures, FAILURE_ROW.field(name)) for name in _FAILURE_FIELDS]
+        offsets = np.searchsorted(rows, np.arange(self.count + 1)).astype(np.int32)
+        return pa.ListArray.from_arrays(offsets, pa.StructArray.from_arrays(arrays, type=FAILURE_ROW))
 
     def _events_at(self) -> NDArray[np.int64]:
         at = self._extras_at()
@@ -403,6 +463,8 @@ class Rows:
             )
             starts[external] = len(data) - len(_PADDING) + np.cumsum(sizes) - sizes
             data = b"".join((data[: -len(_PADDING)], *payloads, _PADDING))
+        else:
+            lengths[self.external_payload_rows] = 0
         return self._views(pa.binary_view(), starts, lengths, data, None)
 
     def _views(

@@ -60,6 +60,8 @@ _TOO_MANY_ARGUMENTS: Final = 2 << 10
 """The reserved digest that marks the blocks containing a task with more than `_MAX_ARGUMENT_VALUES`."""
 _HAS_OTHER_SCALARS: Final = 3 << 10
 """The reserved digest that marks the blocks containing a payload with scalars that are not arguments."""
+_HAS_CHANGED: Final = 4 << 10
+"""The reserved digest that marks the blocks whose tasks may have changed while the replica was idle."""
 _UNINDEXED: Final = {
     TermSource.ARGUMENTS: (_ARGUMENTS_OMITTED, _TOO_MANY_ARGUMENTS),
     TermSource.PAYLOAD: (_ARGUMENTS_OMITTED, _TOO_MANY_ARGUMENTS, _HAS_OTHER_SCALARS),
@@ -88,8 +90,8 @@ _TOLERATED_WRITES: Final = 1_024
 """Segments are rebuilt only if the whole index tracks more than this number of modified tasks."""
 _MIN_REBUILD_WRITES: Final = 8
 
-_DIGEST: Final = "(greatest(hash(rtrim(term, ' ')) >> 42, 4) << 10)::uinteger"
-"""The SQL expression for the digest of a term. The four lowest digests are reserved."""
+_DIGEST: Final = "(greatest(hash(rtrim(term, ' ')) >> 42, 5) << 10)::uinteger"
+"""The SQL expression for the digest of a term. The five lowest digests are reserved."""
 _TERM_DIGESTS: Final = f"select {_DIGEST} from (select my_ci(text) as term from input)"  # noqa: S608
 _AS_JSON: Final = ", ".join(f"to_json({name})" for name in INDEXED_COLUMNS)
 _ENTRIES: Final = f"""
@@ -104,7 +106,7 @@ _ARGUMENT_ENTRIES: Final = f"""
     select {_DIGEST} | block from (select block, unnest(string_split(my_ci(text), '"')) as term from input)
 """  # noqa: S608 - built from constants
 _ERRORS: Final = "select coalesce(string_agg(distinct my_ci(last_error)), '') from input"
-_ENGINE_VERSION: Final = f"{version('duckdb')}/2"
+_ENGINE_VERSION: Final = f"{version('duckdb')}/3"
 """The versions of the engine and of the terms. Segments that were saved with other versions are discarded."""
 
 _SAVED_SEGMENT: Final = SEARCH_INDEX + b"s"
@@ -158,6 +160,34 @@ class IndexSegment:
         self.hi: bytes = self.bounds[-1].as_py()
         self.size_bytes: int = self.bounds.nbytes + self.entries.nbytes + len(self.errors or "")
         self.has_arguments = not self.find_matching_blocks(np.array([_ARGUMENTS_OMITTED], np.uint32), ())
+        self.has_changed_blocks = bool(self.find_matching_blocks(np.array([_HAS_CHANGED], np.uint32), ()))
+
+    def encode(self) -> bytes:
+        """Serialize the segment without `written`."""
+        row = [self.bounds], [self.entries], [self.errors], [self.is_full], [_ENGINE_VERSION]
+        return bytes(pa.record_batch(list(row), schema=_SAVED_SCHEMA).serialize())
+
+    @classmethod
+    def decode(cls, data: bytes) -> tuple[IndexSegment, bool]:
+        """Return a serialized segment, and whether this version of the engine can use it."""
+        batch = pa.ipc.read_record_batch(pa.py_buffer(data), _SAVED_SCHEMA)
+        bounds, entries, errors, is_full, engine = (column[0] for column in batch.columns)
+        segment = cls(bounds.values, entries.values.to_numpy(), errors.as_py(), is_full.as_py())
+        return segment, engine.as_py() == _ENGINE_VERSION
+
+    def mark_changed(self, prefixes: Collection[bytes]) -> IndexSegment:
+        """Return an unsaved copy in which every search reads the blocks that overlap the key `prefixes`."""
+        entries = self.entries
+        if prefixes:
+            starts, blocks = self.bounds.to_pylist()[:-1], set[int]()
+            for lo in prefixes:
+                blocks.update(
+                    range(max(bisect_right(starts, lo) - 1, 0), bisect_left(starts, lo + _AFTER_KEYS))
+                )
+            marks = np.array(sorted(blocks), np.uint32) | np.uint32(_HAS_CHANGED)
+            marks = np.setdiff1d(marks, entries[: entries.searchsorted(_HAS_CHANGED | _BLOCK_MASK, "right")])
+            entries = np.insert(entries, entries.searchsorted(marks), marks)
+        return replace(self, entries=entries, written=set(self.written), is_saved=False)
 
     @classmethod
     def build(
@@ -365,6 +395,8 @@ class SearchIndex:
             if sum(writes) > _TOLERATED_WRITES and max(writes) >= _MIN_REBUILD_WRITES:
                 stale = self.segments[writes.index(max(writes))]
                 self.builds_arguments = needs_arguments and (has_capacity or stale.has_arguments)
+            elif changed := [one for one in self.segments if one.has_changed_blocks]:
+                stale = changed[0]
             elif omitted and has_capacity:
                 stale = omitted[0]
             else:
@@ -393,17 +425,19 @@ class SearchIndex:
     def adopt(self, segments: Iterable[IndexSegment], changed: Collection[bytes]) -> None:
         """Initialize this empty index with the index segments of a previous SQL replica.
 
-        Segments that cover changed tasks are discarded.
+        Searches read the blocks that may have changed until their segments are rebuilt.
 
         Args:
             segments: The segments of the previous replica's index.
             changed: Key prefixes that cover every task written since that replica was closed. They omit the
                 one-byte prefix that all task keys share.
         """
-        self.segments = [replace(old, written=set(old.written), is_saved=False) for old in segments]
+        self.segments = list(segments)
+        prefixes: dict[IndexSegment, list[bytes]] = {segment: [] for segment in self.segments}
         for prefix in changed:
             for segment in self.find(TASK + prefix, TASK + prefix + _AFTER_KEYS):
-                self._drop(segment)
+                prefixes[segment].append(TASK + prefix)
+        self.segments = [segment.mark_changed(found) for segment, found in prefixes.items()]
 
     def restore(self, store: Store) -> None:
         """Load the index that a previous SQL process saved in `store`.
@@ -415,14 +449,12 @@ class SearchIndex:
         """
         self._store, size_bytes = store, 0
         for _, data in store.scan(_SAVED_SEGMENT, _SAVED_SEGMENT + _AFTER_KEYS):
-            batch = pa.ipc.read_record_batch(pa.py_buffer(data), _SAVED_SCHEMA)
-            bounds, entries, errors, is_full, engine = (column[0] for column in batch.columns)
-            segment = IndexSegment(bounds.values, entries.values.to_numpy(), errors.as_py(), is_full.as_py())
+            segment, is_usable = IndexSegment.decode(data)
             keys = store.keys(_SAVED_WRITE + segment.lo, _SAVED_WRITE + segment.hi)
             segment.written, segment.is_saved = {key.removeprefix(_SAVED_WRITE) for key in keys}, True
             self.segments.append(segment)
             # The previous process may have had a larger memory budget.
-            if engine.as_py() != _ENGINE_VERSION or size_bytes > self._max_bytes:
+            if not is_usable or size_bytes > self._max_bytes:
                 self._drop(segment)
             else:
                 size_bytes += segment.size_bytes
@@ -438,9 +470,7 @@ class SearchIndex:
         segment = next((segment for segment in self.segments if not segment.is_saved), None)
         if segment is None or self._store is None:
             return False
-        row = [segment.bounds], [segment.entries], [segment.errors], [segment.is_full], [_ENGINE_VERSION]
-        data = pa.record_batch(list(row), schema=_SAVED_SCHEMA).serialize().to_pybytes()
-        self._pending[_SAVED_SEGMENT + segment.lo] = data
+        self._pending[_SAVED_SEGMENT + segment.lo] = segment.encode()
         self._pending.update((_SAVED_WRITE + key, b"") for key in segment.written)
         segment.is_saved = True
         self._write_pending()
@@ -504,7 +534,7 @@ class IndexSearch:
                 [term.text for term in clause if term.source is not TermSource.ERROR], pa.string()
             )
             digests = self._engine.evaluate(_TERM_DIGESTS, pa.table({"text": texts})).to_numpy()
-            marks = {mark for term in clause for mark in _UNINDEXED.get(term.source, ())}
+            marks = {_HAS_CHANGED, *(mark for term in clause for mark in _UNINDEXED.get(term.source, ()))}
             error_parts = [term.text for term in clause if term.source is TermSource.ERROR]
             lookups.append((np.append(digests, np.fromiter(marks, np.uint32)), error_parts))
         return lookups

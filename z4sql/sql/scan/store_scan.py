@@ -6,7 +6,7 @@ import json
 from bisect import bisect_right
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import fields, replace
+from dataclasses import fields
 from heapq import heappush, heappushpop
 from itertools import accumulate, chain, groupby, islice, pairwise
 from operator import attrgetter, itemgetter
@@ -22,7 +22,6 @@ from z4sql.sql.planner.requests import AccessPath, ScanRequest, TimeRange, TopN
 from z4sql.sql.scan.column_cache import SegmentCache
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.record_columns import (
-    CALL_COLUMNS,
     KEY_COLUMNS,
     MAX_SMALL_BATCH_ROWS,
     TYPES,
@@ -30,13 +29,11 @@ from z4sql.sql.scan.record_columns import (
     Rows,
     SmallRowBatch,
     join_key_suffixes,
-    take_rows,
 )
 from z4sql.sql.values.types import ColumnDefinition, Kind, TableDefinition, arrow_type
 from z4sql.tasks.archives import archives_in, position_us
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.events import EVENT_NAMES, EventKind, decode_events, list_workers
 from z4sql.tasks.history_reader import HistoryReader
 from z4sql.tasks.keys import (
     MOVED,
@@ -239,7 +236,7 @@ class TaskSource:
                     records = [record for _, record in part]
                     part = [part[row] for row in find_matching_rows(request.needles, records)]
                 if not isinstance(iterator, Keys):
-                    read_bytes += sum([len(record) for _, record in part])
+                    read_bytes += sum(map(len, map(itemgetter(1), part)))
                 found += part
             size = min(
                 rows * _GROWTH_FACTOR, MAX_BATCH_ROWS, max(BATCH_BYTES * rows // max(read_bytes, 1), 1)
@@ -436,83 +433,6 @@ def find_matching_rows(needles: Sequence[bytes], records: Sequence[bytes]) -> It
 
 def _require_keys_suffice(request: ScanRequest) -> None:
     require(not request.needles and request.ids is None, "a key-only scan cannot filter by metadata or ID")
-
-
-# The task events table has one row for each event that is stored in a task's record.
-
-_TASK_COLUMNS: Final = ("namespace", "id", "deliver_at", "created_at", "events")
-_EVENT_TYPES: Final = {
-    "namespace": TYPES["namespace"],
-    "task_id": TYPES["id"],
-    "deliver_at": TYPES["deliver_at"],
-    **{name: TYPES[name] for name in CALL_COLUMNS},
-    "at": TYPES["created_at"],
-    "kind": pa.string(),
-    "attempt": pa.uint64(),
-    "detail": pa.string(),
-    "worker": pa.string(),
-    "user": pa.string(),
-    "reason": pa.string(),
-}
-
-
-class EventSource:
-    """A `TableSource` for task events, which expands each task of a `TaskSource` into its events."""
-
-    def __init__(self, tasks: TaskSource) -> None:
-        self._tasks = tasks
-
-    def schema(self, columns: tuple[str, ...]) -> pa.Schema:
-        return pa.schema([(name, _EVENT_TYPES[name]) for name in columns])
-
-    def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
-        columns = (*_TASK_COLUMNS, *(name for name in CALL_COLUMNS if name in request.columns))
-        tasks, clock = self._tasks.scan_and_clock(replace(request, columns=columns))
-        return self._expand_events(tasks, clock, request.columns)
-
-    def _expand_events(
-        self, batches: Iterator[pa.RecordBatch], clock: ClockSteps, columns: tuple[str, ...]
-    ) -> Iterator[pa.RecordBatch]:
-        schema = self.schema(columns)
-        for batch in batches:
-            rows = _events(batch, clock)
-            tasks, at, *others = zip(*rows, strict=True) if rows else [()] * 8
-            indices = pa.array(tasks, pa.int64())
-            task_columns = {"namespace": "namespace", "task_id": "id", "deliver_at": "deliver_at"}
-            task_columns |= {name: name for name in CALL_COLUMNS if name in columns}
-            arrays = {name: take_rows(batch.column(column), indices) for name, column in task_columns.items()}
-            arrays["at"] = pa.array(at, pa.int64()).cast(_EVENT_TYPES["at"])
-            for name, cells in zip(
-                ("kind", "attempt", "detail", "worker", "user", "reason"), others, strict=True
-            ):
-                arrays[name] = pa.array(cells, _EVENT_TYPES[name])
-            yield pa.RecordBatch.from_arrays([arrays[name] for name in columns], schema=schema)
-
-
-def _events(batch: pa.RecordBatch, clock: ClockSteps) -> list[tuple[object, ...]]:
-    """Return the task's row index and the columns from ``at`` on, for every event in `batch`.
-
-    The events are ordered by task, and oldest first within a task.
-    """
-    rows: list[tuple[object, ...]] = []
-    created = batch.column("created_at").cast(pa.int64()).to_pylist()
-    for row, (at_us, events) in enumerate(zip(created, batch.column("events").to_pylist(), strict=True)):
-        rows.append((row, at_us, EVENT_NAMES[EventKind.CREATED], 0, "", None, None, None))
-        decoded = decode_events(events)
-        rows += [
-            (
-                row,
-                clock.to_wall_clock(event.at_us),
-                EVENT_NAMES[event.kind],
-                event.attempt,
-                event.detail,
-                worker or None,
-                event.user or None,
-                event.reason or None,
-            )
-            for event, worker in zip(decoded, list_workers(decoded), strict=True)
-        ]
-    return rows
 
 
 # Tables that are always read in full, either from the store or from rows that the peer sends.

@@ -30,6 +30,7 @@ from z4sql.sql.catalog.z4_tables import DATABASE
 from z4sql.sql.context import ReplicaPosition
 from z4sql.sql.errors import Interrupted, SqlError, Unbounded, mysql_error
 from z4sql.sql.executor.result import Ok, Result, ResultSet, size_bytes
+from z4sql.sql.options import MAX_TIMEOUT_MS
 from z4sql.sql.statements.process_list import ConnectionInfo
 from z4sql.sql.statements.session import SessionView
 from z4sql.sql.values.text_encoding import encode_short_column
@@ -41,7 +42,6 @@ from z4sql.sql.wire.resultset import closing_batches
 
 MAX_ROWS: Final = 10_000
 _ROWS: Final = 1_000
-_TIMEOUT_MS: Final = 30_000
 _MAX_RESPONSE_BYTES: Final = 16 << 20
 _MAX_INLINE_BYTES: Final = 64 << 10
 _MAX_SESSIONS: Final = 64
@@ -52,7 +52,11 @@ _MAX_CACHED_BYTES: Final = 256 << 10
 _MAX_EXACT: Final = 1 << 53
 """The magnitude up to which JSON parsers that use doubles represent every integer exactly."""
 _EXACT_DIGITS: Final = 15
-_BOUNDS: Final = {"max_rows": (1, MAX_ROWS), "timeout_ms": (1, _TIMEOUT_MS), "max_age_ms": (0, _MAX_AGE_MS)}
+_BOUNDS: Final = {
+    "max_rows": (1, MAX_ROWS),
+    "timeout_ms": (1, MAX_TIMEOUT_MS),
+    "max_age_ms": (0, _MAX_AGE_MS),
+}
 _CONSISTENCIES: Final = ("local", "linearizable")
 
 
@@ -61,7 +65,7 @@ class _Request:
     query: str = ""
     params: Sequence[str | int | float | None] = ()
     max_rows: int = _ROWS
-    timeout_ms: int = _TIMEOUT_MS
+    timeout_ms: int = MAX_TIMEOUT_MS
     consistency: str = "local"
     max_age_ms: int = 0
 

@@ -1,0 +1,95 @@
+"""Rules out tasks for a search clause without an index, by looking for substrings in their stored text."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from numpy.typing import NDArray
+
+from z4sql.arguments import ENCODING_MARKERS
+from z4sql.sql.planner.requests import ID_SUFFIX_CHARACTERS, INDEXED_COLUMNS, SearchClause, TermSource
+
+_MAX_SEPARATE_SEARCHES: Final = 7
+"""The maximum number of substrings to search for one by one. For more, a regular expression is faster."""
+_UNCERTAIN: Final = re.compile(r"[^ -~]|['?]")
+"""Matches non-ASCII characters, the quote that a repr escapes, and the replacement of a lone surrogate."""
+_NOT_VERBATIM: Final = re.compile(r"-?(?:i?n?f?|[0-9]*(?:\.[0-9]*)?(?:e?[-+]?[0-9]{0,3}))|,")
+"""Matches any part of a double, which may be stored in another notation, and the separator of an array."""
+_COLUMNS: Final = {
+    TermSource.FIELDS: ("metadata", *INDEXED_COLUMNS),
+    TermSource.NAME: ("metadata", "namespace"),
+    TermSource.ERROR: ("last_error",),
+    TermSource.ARGUMENTS: ("payload",),
+    TermSource.PAYLOAD: ("payload",),
+}
+
+
+class SubstringSearch(NamedTuple):
+    """A test that every task passes if it matches a search clause. Other tasks may pass it too.
+
+    Attributes:
+        columns: The columns to search.
+        texts: The lowercase substrings, of which one must occur in one of the columns.
+        is_exact: Whether only ASCII characters can match those of `texts`. A collation also accepts others.
+    """
+
+    columns: tuple[str, ...]
+    texts: tuple[str, ...]
+    is_exact: bool
+
+    @staticmethod
+    @lru_cache(maxsize=16)
+    def of(clause: SearchClause) -> SubstringSearch | None:
+        """Return the test for `clause`, or None if substrings cannot rule out any task."""
+        columns, texts = set[str](), set[str]()
+        for term in clause:
+            # Under every collation, an ASCII value that matches the term contains the term's longest run of
+            # ASCII characters, ignoring case and trailing spaces.
+            text = max(_UNCERTAIN.split(term.text), key=len).rstrip(" ").lower()
+            if not text or (term.is_in_payload and _may_be_formatted(term.text, text)):
+                return None
+            texts.add(text)
+            columns.update(_COLUMNS[term.source])
+            if term.source is TermSource.FIELDS and len(term.text) == ID_SUFFIX_CHARACTERS:
+                columns.add("id")
+        return SubstringSearch(
+            tuple(sorted(columns)), tuple(sorted(texts)), all(term.is_exact for term in clause)
+        )
+
+    def match(self, columns: Mapping[str, pa.Array]) -> NDArray[np.bool_]:
+        """Return a mask of the rows that pass the test."""
+        found = np.zeros(len(next(iter(columns.values()))), np.bool_)
+        for name, stored in columns.items():
+            if stored.null_count < len(stored):
+                values = stored.cast(pa.binary()).view(pa.string())
+                texts = self.texts + ENCODING_MARKERS if name == "payload" else self.texts
+                found |= contains_any(pc.ascii_lower(values), texts)
+                if name == "payload" and contains_any(values, ["\\"]).any():
+                    escapes = r"\\(/|u00[2-7])" if self.is_exact else r"\\[/u]"
+                    found |= np.asarray(pc.match_substring_regex(values, escapes).fill_null(False))
+                if not self.is_exact:
+                    found |= ~np.asarray(pc.string_is_ascii(values).fill_null(True))
+        return found
+
+
+def _may_be_formatted(term: str, text: str) -> bool:
+    """Return whether `term`, whose substring is `text`, may equal text that only the engine has produced."""
+    return bool(_NOT_VERBATIM.fullmatch(text)) and not (text.removeprefix("-").isdigit() and term.isascii())
+
+
+def contains_any(values: pa.Array, texts: Sequence[str]) -> NDArray[np.bool_]:
+    """Return a mask of the strings in ``values`` that contain at least one of ``texts``."""
+    # Most batches have no match, so search the whole batch as one buffer first. That is several times faster
+    # than searching each row.
+    if len(texts) <= _MAX_SEPARATE_SEARCHES:
+        data = bytes(values.buffers()[2] or b"")
+        texts = [text for text in texts if text.encode() in data]
+    if not texts:
+        return np.zeros(len(values), np.bool_)
+    return np.asarray(pc.match_substring_regex(values, "|".join(map(re.escape, texts))).fill_null(False))

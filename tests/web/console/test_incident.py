@@ -15,7 +15,7 @@ from pathlib import Path
 from urllib.parse import parse_qs
 
 import pytest
-from playwright.sync_api import Browser, Locator, Page, Route, expect, sync_playwright
+from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
 from tests.waiting import wait_for
 from tests.web.console.test_scenarios import (
@@ -188,19 +188,6 @@ def test_errors_view_groups_by_cause_and_shows_the_faulty_release(page: Page) ->
     page.get_by_role("link", name="Search and export").click()
     expect(title(page)).to_have_text("Tasks")
     expect(rows(page)).to_have_count(2)
-
-
-def test_errors_are_estimated_if_reading_every_failure_times_out(page: Page) -> None:
-    def time_out(route: Route) -> None:
-        if "task_failures" in route.request.post_data_json["query"]:
-            route.fulfill(status=400, json={"code": 3024, "message": "Query execution was interrupted"})
-        else:
-            route.continue_()
-
-    page.route("**/v1/sql", time_out)
-    open_error(page, "GatewayError")
-    expect(page.locator("main .notice")).to_contain_text("Only the last error of each task is counted")
-    expect(section(page, "Affected tasks").locator("tbody tr")).to_have_count(4)
 
 
 def test_task_view_shows_celery_retries_with_their_failures_and_the_chain(page: Page) -> None:

@@ -57,6 +57,8 @@ export class ApiError extends Error {
 }
 // The MySQL error code for a query timeout.
 export const QUERY_TIMEOUT = 3024;
+// The longest timeout that a query can request. The peer shortens it to its statement timeout.
+export const LONG_TIMEOUT_MS = 3_600_000;
 export class UnreachableError extends Error {}
 export class AbortedError extends Error {}
 // Return true if a query failed because the peer's SQL process is disabled, starting or not responding.

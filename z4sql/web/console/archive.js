@@ -1,9 +1,9 @@
 // Looks up tasks in the SQL table `archived_tasks`, which exists only if the peer is configured with an archive.
 
-import { queryRows } from "./api.js";
+import { LONG_TIMEOUT_MS, queryRows } from "./api.js";
 
 // Reading files, possibly from an object store, takes much longer than reading live tasks.
-export const ARCHIVE_QUERY_OPTIONS = { timeout_ms: 30_000 };
+export const ARCHIVE_QUERY_OPTIONS = { timeout_ms: LONG_TIMEOUT_MS };
 export const ARCHIVED_TASK_QUERY =
   "SELECT task_name, arguments, archived_tasks.* FROM archived_tasks WHERE namespace = ? AND id = ? ORDER BY finished_at DESC LIMIT 1";
 

@@ -2,7 +2,7 @@
 
 import { showDialog, h, reasonField } from "./dom.js";
 import { download } from "./download.js";
-import { call, placeholders, queryRows } from "./api.js";
+import { LONG_TIMEOUT_MS, call, placeholders, queryRows } from "./api.js";
 import { stateFilter, fetchTasks } from "./search.js";
 import { formatCount, plural, parseTimestamp } from "./times.js";
 
@@ -139,7 +139,7 @@ export async function formatTasks(tasks) {
       const page = await queryRows(
         `SELECT * FROM tasks WHERE namespace = ? AND id IN (${placeholders(left)}) ORDER BY id`,
         [left[0].namespace, ...left.map(({ id }) => id)],
-        { timeout_ms: 30_000 },
+        { timeout_ms: LONG_TIMEOUT_MS },
       );
       const seen = new Set(page.map(({ id }) => id));
       inputs.push(...page.map(toProduceInput));

@@ -1,6 +1,6 @@
 // The Errors view, which groups failures by their cause, and the view of one such group.
 
-import { QUERY_TIMEOUT, describeShown, placeholders, queryRows } from "./api.js";
+import { describeShown, placeholders, queryRows } from "./api.js";
 import { findEligibleTasks, runBulkAction } from "./bulk_actions.js";
 import { barsFromRows, chooseStep_s, legend, sparkline, taskHistogram } from "./charts.js";
 import { deferred } from "./deferred.js";
@@ -28,8 +28,7 @@ const MAX_GROUPS = 50,
   MAX_WORKERS = 10,
   MIN_TREND_MS = 600_000,
   SPARK_BARS = 24,
-  CHART_BARS = 60,
-  EXACT_TIMEOUT_MS = 5000;
+  CHART_BARS = 60;
 // A worker's name is HOST:PID or HOST:PID/RELEASE.
 const hostOf = (worker) => `SUBSTRING_INDEX(${worker}, ':', 1)`;
 const releaseOf = (worker) => `IF(LOCATE('/', ${worker}), SUBSTRING(${worker}, LOCATE('/', ${worker}) + 1), NULL)`;
@@ -38,26 +37,17 @@ const listDistinct = (expression) => `GROUP_CONCAT(DISTINCT ${expression} SEPARA
 const mergeLists = (...lists) =>
   [...new Set(lists.flatMap((list) => list?.split("\n") ?? []))].filter(Boolean).sort().join(", ");
 
-// The failures of the tasks that match a search, as the FROM and WHERE clauses of a query on `task_failures`. An
-// estimate has only the last failure of each task, but it is read from the column cache, which is much faster.
+// The failures of the tasks that match a search, as the FROM and WHERE clauses of a query on `task_failures`.
+// The server caches all columns except the traceback, the log and the arguments.
 class Failures {
-  constructor(search, isEstimate) {
+  constructor(search) {
     this.search = search;
-    this.isEstimate = isEstimate;
-    this.options = isEstimate ? SUMMARY_OPTIONS : { timeout_ms: EXACT_TIMEOUT_MS };
   }
 
   // Return the clauses and their parameters. `fingerprints` optionally selects some groups.
   clauses(fingerprints = []) {
     const { bounds, boundParams, where, params } = this.search,
       selected = fingerprints.length ? `IN (${placeholders(fingerprints)})` : "IS NOT NULL";
-    if (this.isEstimate)
-      return [
-        `FROM (SELECT namespace, id AS task_id, task_name, state, error_fingerprint AS fingerprint, last_error AS error, traceback,
-    NULL AS log, '' AS worker, '' AS last_worker, 1 AS occurrences, deliver_at AS first_at, COALESCE(last_attempt_at, deliver_at) AS last_at
-  FROM tasks WHERE ${where} AND error_fingerprint ${selected}) AS failures`,
-        [...params, ...fingerprints],
-      ];
     const hasTerms = where !== bounds;
     return [
       `FROM task_failures WHERE ${bounds} AND fingerprint ${selected}${hasTerms ? ` AND task_id IN (SELECT id FROM tasks WHERE ${where})` : ""}`,
@@ -67,43 +57,32 @@ class Failures {
 
   select(columns, fingerprints, rest) {
     const [clauses, params] = this.clauses(fingerprints);
-    return queryRows(`SELECT ${columns}\n${clauses}\n${rest}`, params, { ...this.options, max_rows: 10_000 });
+    return queryRows(`SELECT ${columns}\n${clauses}\n${rest}`, params, { ...SUMMARY_OPTIONS, max_rows: 10_000 });
   }
 }
 
-// The URL whose exact queries timed out. Its automatic refreshes do not repeat them.
-let estimatedHash = "";
-// Call `load` with the exact failures of `search`, and again with an estimate if that times out.
-async function loadFailures(search, force, load) {
-  if (force || estimatedHash !== location.hash)
-    try {
-      estimatedHash = "";
-      return await load(new Failures(search, false));
-    } catch (error) {
-      if (error.code !== QUERY_TIMEOUT) throw error;
-    }
-  estimatedHash = location.hash;
-  return {
-    ...(await load(new Failures(search, true))),
-    estimateNote: h("p", { class: "notice below" }, ESTIMATE_NOTE),
-  };
-}
-const ESTIMATE_NOTE =
-  "This range has too many tasks to read every failure. Only the last error of each task is counted, from its due time, and logs are omitted. Select a namespace or a shorter time range for exact results.";
-
-const fetchGroups = (failures, fingerprints) =>
-  failures.select(
-    `fingerprint, MAX(error) AS error, COUNT(*) AS tasks, SUM(occurrences) AS occurrences,
-  SUM(state = 'dead') AS dead, SUM(state IN ('scheduled', 'leased')) AS retrying, SUM(state = 'done') AS done,
+// The inner query merges similar failures, so that the expensive string functions run on few rows.
+function fetchGroups(failures, fingerprints) {
+  const [clauses, params] = failures.clauses(fingerprints);
+  return queryRows(
+    `WITH similar AS (
+  SELECT fingerprint, task_name, state, worker, last_worker, MAX(error COLLATE utf8mb4_0900_bin) AS error, COUNT(*) AS n,
+    SUM(occurrences) AS occurrences, MIN(first_at) AS first_at, MAX(last_at) AS last_at
+  ${clauses}
+  GROUP BY fingerprint, task_name, state, worker, last_worker)
+SELECT fingerprint, MAX(error) AS error, SUM(n) AS tasks, SUM(occurrences) AS occurrences, SUM(n * (state = 'dead')) AS dead,
+  SUM(n * (state IN ('scheduled', 'leased'))) AS retrying, SUM(n * (state = 'done')) AS done,
   MIN(first_at) AS first_at, MAX(last_at) AS last_at, ${listDistinct("task_name")} AS names,
   ${listDistinct(hostOf("worker"))} AS first_hosts,
   ${listDistinct(hostOf("last_worker"))} AS last_hosts,
   ${listDistinct(releaseOf("worker"))} AS first_releases,
   ${listDistinct(releaseOf("last_worker"))} AS last_releases,
-  COUNT(*) OVER () AS row_count`,
-    fingerprints,
-    `GROUP BY fingerprint ORDER BY tasks DESC, fingerprint LIMIT ${MAX_GROUPS}`,
+  COUNT(*) OVER () AS row_count
+FROM similar GROUP BY fingerprint ORDER BY tasks DESC, fingerprint LIMIT ${MAX_GROUPS}`,
+    params,
+    SUMMARY_OPTIONS,
   );
+}
 
 // Count the tasks of each group by the time at which they first had its error. Resolves to a function that returns the
 // bars of a fingerprint. All groups share one time axis, which starts shortly before the first failure.
@@ -139,15 +118,14 @@ const redriveButton = (search, { fingerprint, dead }, { hasRole, runAction }, ki
 
 const twoLines = (first, second) => [h("div", {}, first), h("div", { class: "muted", title: second }, second)];
 
-// Return a notice that offers to extend the time range, if tasks that were due before it have failed since it began.
-async function fetchOldTasksNote({ names, from }, filters) {
+// Return the earliest due time of the tasks that were due before the time range, but have failed since it began.
+async function fetchFirstOldDue({ names, from }) {
   const [tasks, params] = selectOldFailedTasks("deliver_at", names, from),
     sql = `SELECT MIN(deliver_at) AS first_due FROM (${tasks}) AS failed`;
-  // The page is useful without the note, so a slow query must not fail it.
-  const [{ first_due: due }] = await queryRows(sql, params, { timeout_ms: EXACT_TIMEOUT_MS }).catch((error) => {
-    if (error.code !== QUERY_TIMEOUT) throw error;
-    return [{}];
-  });
+  return (await queryRows(sql, params, SUMMARY_OPTIONS))[0].first_due;
+}
+
+function oldTasksNote(due, filters) {
   if (!due) return null;
   const href = toErrors({ ...filters, from: new Date(parseTimestamp(due) - 1000).toISOString() });
   return h(
@@ -161,12 +139,9 @@ async function fetchOldTasksNote({ names, from }, filters) {
 export async function errorListView({ query }, context) {
   const { filters, search, note, sharedFilters } = await planSummary(query),
     canRedrive = context.hasRole("operate");
-  const load = async (failures) => {
-    const groups = await fetchGroups(failures);
-    return { groups, trendOf: groups.length > 0 && (await fetchTrends(failures, groups, SPARK_BARS)) };
-  };
-  const { groups = [], trendOf, estimateNote } = search ? await loadFailures(search, context.force, load) : {};
-  const oldTasksNote = search && (await fetchOldTasksNote(search, filters));
+  const failures = new Failures(search),
+    groups = search ? await fetchGroups(failures) : [],
+    trendOf = groups.length ? await fetchTrends(failures, groups, SPARK_BARS) : null;
   const cells = (group) => [
     twoLines(
       h(
@@ -176,7 +151,7 @@ export async function errorListView({ query }, context) {
       ),
       mergeLists(group.names),
     ),
-    sparkline(trendOf(group.fingerprint)),
+    trendOf && sparkline(trendOf(group.fingerprint)),
     countCell(group.tasks),
     countCell(group.retrying),
     countCell(group.dead),
@@ -203,8 +178,8 @@ export async function errorListView({ query }, context) {
     nodes: [
       viewHeader(h("h1", {}, "Errors"), sqlLink(groups.sql)),
       filterForm(filters, toErrors),
-      oldTasksNote,
-      estimateNote,
+      search &&
+        deferred("old tasks", { load: () => fetchFirstOldDue(search), render: (due) => oldTasksNote(due, filters) }),
       h(
         "section",
         { class: "panel" },
@@ -220,20 +195,49 @@ export async function errorListView({ query }, context) {
   };
 }
 
+// Find the most recent failure of a group, and then read its traceback and log.
+async function fetchLatest(failures, fingerprint) {
+  const [found] = await failures.select("namespace, task_id", [fingerprint], "ORDER BY first_at DESC LIMIT 1");
+  if (!found) return [];
+  return queryRows(
+    "SELECT namespace, task_id, error, traceback, log, worker FROM task_failures WHERE namespace = ? AND task_id = ? AND fingerprint = ?",
+    [found.namespace, found.task_id, fingerprint],
+    SUMMARY_OPTIONS,
+  );
+}
+
+// Find the latest tasks of a group, and then look them up by ID.
+async function fetchAffected(failures, fingerprint) {
+  const order = `ORDER BY deliver_at DESC, id DESC LIMIT ${MAX_TASKS}`,
+    found = await failures.select("namespace, task_id AS id", [fingerprint], order),
+    names = [...new Set(found.map(({ namespace }) => namespace))];
+  if (!found.length) return found;
+  const tasks = await queryRows(
+    `SELECT ${TASK_COLUMNS} FROM tasks WHERE namespace IN (${placeholders(names)}) AND id IN (${placeholders(found)}) ${order}`,
+    [...names, ...found.map(({ id }) => id)],
+    SUMMARY_OPTIONS,
+  );
+  return Object.assign(tasks, { sql: found.sql });
+}
+
 // Count all attempts of the affected namespaces by host and release, and those that failed while their task had
 // this error.
-function fetchWorkers(failures, fingerprint) {
-  const [clauses, params] = failures.clauses([fingerprint]),
+async function fetchWorkers(failures, fingerprint) {
+  const found = await failures.select("DISTINCT namespace", [fingerprint], ""),
+    names = found.map(({ namespace }) => namespace),
+    [clauses, params] = failures.clauses([fingerprint]),
     { bounds, boundParams } = failures.search;
+  if (!found.length) return found;
   return queryRows(
     `WITH affected AS (SELECT namespace, task_id, first_at, last_at ${clauses})
-SELECT ${hostOf("worker")} AS host, ${releaseOf("worker")} AS app_release, COUNT(*) AS attempts,
-  SUM(kind <> 'acked' AND at >= first_at${failures.isEstimate ? "" : " AND at <= last_at"}) AS failed
-FROM task_events LEFT JOIN affected USING (namespace, task_id)
-WHERE ${bounds} AND namespace IN (SELECT namespace FROM affected)
-  AND worker IS NOT NULL AND kind IN ('acked', 'nacked', 'dead', 'lease_expired')
+SELECT ${hostOf("worker")} AS host, ${releaseOf("worker")} AS app_release, SUM(attempts) AS attempts, SUM(failed) AS failed
+FROM (SELECT worker, COUNT(*) AS attempts, SUM(kind <> 'acked' AND at >= first_at AND at <= last_at) AS failed
+  FROM task_events LEFT JOIN affected USING (namespace, task_id)
+  WHERE ${bounds} AND namespace IN (${placeholders(names)})
+    AND worker IS NOT NULL AND kind IN ('acked', 'nacked', 'dead', 'lease_expired')
+  GROUP BY worker) AS workers
 GROUP BY host, app_release ORDER BY failed DESC`,
-    [...params, ...boundParams],
+    [...params, ...boundParams, ...names],
     SUMMARY_OPTIONS,
   );
 }
@@ -280,40 +284,15 @@ export async function errorView({ names: [fingerprint], query }, context) {
       " / ",
       h("span", { class: "mono" }, fingerprint),
     ),
-    ids = [fingerprint];
-  const load = async (failures) => {
-    const [clauses, params] = failures.clauses(ids);
-    const [groups, [latest], tasks] = await Promise.all([
-      fetchGroups(failures, ids),
-      failures.select("namespace, task_id, error, traceback, log, worker", ids, "ORDER BY first_at DESC LIMIT 1"),
-      queryRows(
-        `SELECT ${TASK_COLUMNS} FROM tasks WHERE ${search.bounds} AND id IN (SELECT task_id ${clauses}) ORDER BY deliver_at DESC, id DESC LIMIT ${MAX_TASKS}`,
-        [...search.boundParams, ...params],
-        failures.options,
-      ),
-    ]);
-    return {
-      failures,
-      groups,
-      latest,
-      tasks,
-      trendOf: groups.length > 0 && (await fetchTrends(failures, groups, CHART_BARS)),
-    };
-  };
-  const {
-      failures,
-      groups = [],
-      latest,
-      tasks,
-      trendOf,
-      estimateNote,
-    } = search ? await loadFailures(search, context.force, load) : {},
+    failures = new Failures(search);
+  // This query runs alone, because it fills the cache from which the others read.
+  const groups = search ? await fetchGroups(failures, [fingerprint]) : [],
     [group] = groups;
   const page = (title, ...nodes) => ({
     title,
     refreshInterval_s: SUMMARY_REFRESH_S,
     share: toView(sharedFilters),
-    nodes: [viewHeader(crumbs, sqlLink(groups.sql)), filterForm(filters, toView), estimateNote, ...nodes, note],
+    nodes: [viewHeader(crumbs, sqlLink(groups.sql)), filterForm(filters, toView), ...nodes, note],
   });
   if (!group)
     return page(
@@ -325,6 +304,11 @@ export async function errorView({ names: [fingerprint], query }, context) {
         h("p", {}, "No matching task that is due in this time range has had this error."),
       ),
     );
+  const [trendOf, [latest], tasks] = await Promise.all([
+    fetchTrends(failures, groups, CHART_BARS),
+    fetchLatest(failures, fingerprint),
+    fetchAffected(failures, fingerprint),
+  ]);
   const ofGroup = { ...filters, q: [...filters.q, exactTerm(fingerprint, "fingerprint")] };
   const statistic = (name, value, detail) =>
     h("div", {}, h("dt", {}, name), h("dd", {}, value), h("dd", { class: "note" }, detail));

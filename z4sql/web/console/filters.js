@@ -1,5 +1,6 @@
 // The form that selects tasks by namespace, time range and search terms. The Tasks, Names and Errors views share it.
 
+import { LONG_TIMEOUT_MS } from "./api.js";
 import { h, readField } from "./dom.js";
 import { encodeListItem } from "./links.js";
 import { EARLIEST, LATEST, fetchNamespaces, planSearch } from "./search.js";
@@ -7,7 +8,7 @@ import { formatCount, formatDateTime, parseTimeInput, plural, toInputBound, toUr
 
 const MAX_SUGGESTIONS = 5000;
 // A summary reads every task in its range, so it gets a long timeout and is refreshed rarely.
-export const SUMMARY_OPTIONS = { timeout_ms: 30_000 },
+export const SUMMARY_OPTIONS = { timeout_ms: LONG_TIMEOUT_MS },
   SUMMARY_REFRESH_S = 15;
 
 // Return the URL parameters as an object. Invalid time bounds are removed from `query`.

@@ -2,7 +2,7 @@
 
 import { decodeList } from "./links.js";
 import { ARCHIVE_QUERY_OPTIONS, hasArchive } from "./archive.js";
-import { placeholders, queryRows, queryPage } from "./api.js";
+import { LONG_TIMEOUT_MS, placeholders, queryRows, queryPage } from "./api.js";
 import { parseTimeInput, toSqlTimestamp } from "./times.js";
 
 export const STATES = ["scheduled", "failing", "leased", "done", "dead", "expired", "canceled"];
@@ -246,7 +246,7 @@ export async function fetchTasks(parts, columns, limit, filter, values = []) {
       const [page, more] = await queryPage(
         `SELECT ${columns} FROM tasks WHERE ${where}${filter}${after.length ? " AND (deliver_at, id) > (?, ?)" : ""} ORDER BY deliver_at, id LIMIT ${PAGE_SIZE}`,
         [...params, ...values, ...after],
-        { max_rows: PAGE_SIZE, timeout_ms: 30_000 },
+        { max_rows: PAGE_SIZE, timeout_ms: LONG_TIMEOUT_MS },
       );
       results.push(...page);
       after = (more || page.length === PAGE_SIZE) && [page.at(-1).deliver_at, page.at(-1).id];

@@ -3,7 +3,7 @@
 import { h, stateIcon, panel, table } from "./dom.js";
 import { toCsv, download } from "./download.js";
 import { toSql } from "./links.js";
-import { call, queryRows, runQuery, abortViewRequests, decodeText } from "./api.js";
+import { LONG_TIMEOUT_MS, call, queryRows, runQuery, abortViewRequests, decodeText } from "./api.js";
 import { formatCount, plural } from "./times.js";
 
 const TIME_RANGE = "deliver_at BETWEEN NOW() - INTERVAL 1 DAY AND NOW() + INTERVAL 1 DAY";
@@ -82,7 +82,7 @@ export async function sqlView({ query: params }, { session, copy }) {
     stop.hidden = false;
     try {
       result.replaceChildren(
-        resultPanel(await runQuery(statement, [], { timeout_ms: 30_000, max_rows: MAX_FETCHED_ROWS })),
+        resultPanel(await runQuery(statement, [], { timeout_ms: LONG_TIMEOUT_MS, max_rows: MAX_FETCHED_ROWS })),
       );
     } catch (error) {
       result.replaceChildren(

@@ -23,7 +23,7 @@ import { filterForm, readFilters, toUrlRange } from "./filters.js";
 import { decodeList, encodeListItem, toNamespaces, toTask, toTasks, toTasksBetween } from "./links.js";
 import { missingTaskPanel } from "./missing.js";
 import { patchChildren } from "./patch.js";
-import { AbortedError, QUERY_TIMEOUT, queryRows } from "./api.js";
+import { LONG_TIMEOUT_MS, AbortedError, QUERY_TIMEOUT, queryRows } from "./api.js";
 import {
   EARLIEST,
   LATEST,
@@ -49,7 +49,6 @@ import {
 
 const PAGE_SIZE = 50,
   MAX_CHARTED_NAMESPACES = 50,
-  SEARCH_TIMEOUT_S = 30,
   MAX_EXPORTED_TASKS = 10_000,
   MAX_BARS = 72,
   // A chart zooms in if its bars are longer than a minute, and its tasks span at most this many of them.
@@ -121,7 +120,7 @@ let longTimeoutHash = "";
 // Count the matching tasks by time slot and state. The chart spans only the matching tasks if the time range is open,
 // or if they would fill only a few of its bars.
 export async function fetchCounts({ where, params, from, to }) {
-  const options = longTimeoutHash === location.hash ? { timeout_ms: 30_000, max_age_ms: 60_000 } : {};
+  const options = longTimeoutHash === location.hash ? { timeout_ms: LONG_TIMEOUT_MS, max_age_ms: 60_000 } : {};
   if (from === EARLIEST || to === LATEST) {
     const [{ earliest, latest }] = await queryRows(
       `SELECT MIN(deliver_at) AS earliest, MAX(deliver_at) AS latest FROM tasks WHERE ${where}`,
@@ -325,12 +324,10 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
   // A search across namespaces stops once it has a full page. The chart is shown only if a single query can count it.
   /** @type {{results: {id: string, deliver_at: string}[], sql: string, ahead?: boolean, stopped?: boolean}} */
   const list = { results: [], sql: "" };
-  const countsPromise =
+  const canCount =
     isExhaustive &&
     parts.length === 1 &&
-    (names.length <= MAX_CHARTED_NAMESPACES || filters.q.length || longTimeoutHash === location.hash)
-      ? fetchCounts(parts[0]).catch(() => null)
-      : null;
+    (names.length <= MAX_CHARTED_NAMESPACES || filters.q.length || longTimeoutHash === location.hash);
   const activeAnchor = !force && anchor?.address === location.hash ? anchor : null;
   // The suffix "z" sorts after the ID itself, which makes the cursor inclusive.
   const pageQuery = new URLSearchParams(query);
@@ -341,7 +338,7 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
       : 0;
   let searchedCount = 0;
   // A search that the user started gets a long timeout. Automatic refreshes use the short default.
-  const queryOptions = force ? { timeout_ms: SEARCH_TIMEOUT_S * 1000 } : {};
+  const queryOptions = force ? { timeout_ms: LONG_TIMEOUT_MS } : {};
   for (const part of parts) {
     let next;
     try {
@@ -350,7 +347,7 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
       // If the user stops the search, show the results found so far.
       if (!(error instanceof AbortedError && list.results.length)) {
         if (force && error.code === QUERY_TIMEOUT)
-          error.message = `The search timed out after ${SEARCH_TIMEOUT_S} s. Specify a namespace or a shorter time range.`;
+          error.message = "The search timed out. Specify a namespace or a shorter time range.";
         throw error;
       }
       list.stopped = true;
@@ -369,7 +366,8 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
   }
   if (activeAnchor) list.ahead = activeAnchor.ahead;
   const similar = list.results.length ? null : await findSimilarNamespaces(filters.ns);
-  const { counts = null, chart } = (await countsPromise) ?? {},
+  // The count runs last, so that the search does not use up its short timeout.
+  const { counts = null, chart } = (canCount ? await fetchCounts(parts[0]).catch(() => null) : null) ?? {},
     more = list.results.length > PAGE_SIZE,
     results = list.results.slice(0, PAGE_SIZE),
     newCount = await newer;
@@ -473,7 +471,7 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
                       reload();
                     },
                   },
-                  "Retry with a 30 s timeout",
+                  "Retry with a longer timeout",
                 ),
               )
             : h("div", { class: "gap" }),

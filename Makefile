@@ -23,7 +23,7 @@ SYSTEM_TOOLS := $(SYSTEM_STAMP) $(MYSQL) .tools $(TYPESCRIPT)
 
 .PHONY: help setup accelerator fuzz-accelerator upgrade-deps demo test test-main test-system test-compose test-kubernetes test-fast test-long coverage lint sim sql-corpus test-clients \
 	test-console fuzz bench bench-reads bench-queues bench-apps rivals bench-consensus bench-backups bench-stalls screenshots proto \
-	soak bench-bytecodes bench-archive bench-failures test-celery test-apps test-engines bench-celery dist docs settings-doc compose_up compose_down clean
+	soak bench-bytecodes bench-archive bench-mysql test-celery test-apps test-engines bench-celery dist docs settings-doc compose_up compose_down clean
 
 ## List the targets.
 help:
@@ -229,7 +229,7 @@ bench-bytecodes: $(STAMP)
 	$(BIN)/python -m benchmarks.bytecodes $(ARGS)
 
 ## Benchmark queries and metadata searches against MySQL.
-bench-reads: $(STAMP) $(MYSQL)
+bench-mysql: $(STAMP) $(MYSQL)
 	$(BIN)/python -m benchmarks.reads $(ARGS)
 	$(BIN)/python -m benchmarks.search $(SEARCH_ARGS)
 
@@ -237,9 +237,9 @@ bench-reads: $(STAMP) $(MYSQL)
 bench-archive: $(STAMP)
 	$(BIN)/python -m benchmarks.archive $(ARGS)
 
-## Benchmark grouping a million failed tasks by cause.
-bench-failures: $(STAMP)
-	$(BIN)/python -m benchmarks.failures $(ARGS)
+## Benchmark troubleshooting queries on two million tasks in 100 namespaces against PostgreSQL.
+bench-reads: rivals
+	$(BIN)/python -m benchmarks.diagnosis $(ARGS)
 
 ## Benchmark Raft, failover, restarts and snapshots against etcd.
 bench-consensus: $(STAMP)

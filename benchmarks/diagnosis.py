@@ -1,0 +1,223 @@
+"""Compares troubleshooting queries in z4 and PostgreSQL, on the same tasks in 100 namespaces.
+
+Half of the tasks are done, 45% wait, and 5% have failed with a traceback. Both servers have their default
+settings, and their files are in the page cache. Each query is measured in these situations:
+
+- cold: The first query on a server that has no index. z4 has just started, and has cached nothing.
+- warm: The median of three runs with moving time bounds, after both servers have built their indexes.
+- idle restart: The first query after z4 was restarted while its SQL replica was idle. To reach that state
+  sooner, the process before the restart runs with a short ``Z4_SQL_IDLE_SECONDS``.
+"""
+
+from __future__ import annotations
+
+import argparse
+import random
+import shutil
+import statistics
+import struct
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import psycopg
+
+from benchmarks.apps.servers import start_postgresql
+from benchmarks.reads import wait_until_idle, wait_until_indexed, z4_server
+from raftcore import Batch, Store
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
+from z4sql.client import Client
+from z4sql.cluster.shards import TASKS
+from z4sql.proto.fields import Extra
+from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.attempts.failures import add_failure
+from z4sql.tasks.events import EventKind
+from z4sql.tasks.keys import COUNTER, TASK, encode_suffix, namespace_prefix
+from z4sql.tasks.record import NONE, STATE_NAMES, Record, State, new_record
+
+NAMESPACES: Final = [f"shop.function_{number:02}" for number in range(100)]
+HOUR_US: Final = 3_600_000_000
+TRACEBACK: Final = "".join(f'  File "/srv/shop/module{n}.py", line {37 * n}, in call{n}\n' for n in range(40))
+LAST_DAY: Final = "WHERE namespace LIKE 'shop.%' AND deliver_at > NOW() - INTERVAL '1' DAY"
+SEARCH: Final = f"SELECT namespace, state, payload FROM tasks {LAST_DAY} AND "
+FAILURES: Final = (
+    "SELECT fingerprint, COUNT(*), MIN(error), COUNT(DISTINCT worker)"
+    f" FROM task_failures {LAST_DAY} GROUP BY 1"
+)
+RUN_TIMES: Final = (
+    "SELECT {}, COUNT(*), PERCENTILE_CONT(0.95) WITHIN GROUP (ORDER BY duration_ms)"
+    f" FROM tasks {LAST_DAY} GROUP BY 1"
+)
+QUERIES: Final = {
+    "Find a customer": (
+        SEARCH + "'customer77@example.com' MEMBER OF (argument_values)",
+        SEARCH + """payload @> '{"email": "customer77@example.com"}'""",
+    ),
+    "Group failures": (FAILURES, FAILURES),
+    "Run times by name": (RUN_TIMES.format("task_name"), RUN_TIMES.format("namespace")),
+}
+"""The statement for z4 and for PostgreSQL. The first two columns of their results must be equal."""
+TABLES: Final = """
+    CREATE UNLOGGED TABLE tasks (
+        namespace text, deliver_at timestamptz, state text, metadata jsonb, payload jsonb, duration_ms int);
+    CREATE UNLOGGED TABLE task_failures (
+        namespace text, deliver_at timestamptz, fingerprint text, error text, worker text, traceback text)
+"""
+INDEXES: Final = (
+    "CREATE INDEX ON tasks USING gin (payload jsonb_path_ops); CREATE INDEX ON task_failures (deliver_at)"
+)
+
+
+class Task(NamedTuple):
+    due_us: int
+    state: State
+    metadata: str
+    payload: str
+    duration_ms: int | None
+    worker: str
+    fingerprint: str
+    error: str
+
+    def encode(self) -> bytes:
+        """Return the record that z4 stores for this task."""
+        data = new_record(
+            created_at_us=self.due_us,
+            due_us=self.due_us,
+            metadata_text=self.metadata.encode(),
+            payload=self.payload.encode(),
+            request_id=b"",
+        )
+        if self.duration_ms is None:
+            return data
+        record, finished_us = Record(data), self.due_us + 1_000 * self.duration_ms
+        record.attempts, record.last_attempt_at_us, record.lease_owner = 1, self.due_us, self.worker.encode()
+        record.add_event(EventKind.LEASED, self.due_us, record.lease_owner)
+        if self.state is State.DEAD:
+            error, traceback = self.error.encode(), TRACEBACK.encode()
+            add_failure(record, error, traceback, pb.Failure(fingerprint=self.fingerprint), finished_us)
+            record.last_error, record.extras[Extra.TRACEBACK] = error, traceback
+        record.add_event(
+            EventKind.DEAD if record.last_error else EventKind.ACKED, finished_us, record.last_error
+        )
+        record.state, record.finished_at_us = self.state, finished_us
+        record.next_attempt_at_us, record.lease_owner = NONE, b""
+        return record.encode()
+
+
+def generate_tasks(count: int, customers: int, choose: random.Random) -> Iterator[Task]:
+    now_us = time.time_ns() // 1_000
+    for number, state in enumerate(
+        choose.choices((State.DONE, State.SCHEDULED, State.DEAD), (50, 45, 5), k=count)
+    ):
+        email, key = f"customer{choose.randrange(customers)}@example.com", choose.randbytes(16).hex()
+        first_h, last_h = {State.DONE: (-22, 0), State.SCHEDULED: (3, 8_760), State.DEAD: (-3, -1)}[state]
+        yield Task(
+            now_us + int(choose.uniform(first_h, last_h) * HOUR_US),
+            state,
+            f'{{"traceparent": "00-{key[::-1]}-{key[::2]}-01"}}',
+            f'{{"email":"{email}","order_id":"{key}","amount_cents":{number % 9_973},"locale":"en"}}',
+            None if state is State.SCHEDULED else int(key[:3], 16),
+            f"worker-{number % 20}:8/2030.1",
+            f"{0 if number % 10 else number % 400:016x}",
+            f"ProviderError: request {key} for {email} was refused",
+        )
+
+
+def load(store: Store, cursor: psycopg.Cursor[Any], count: int) -> None:
+    """Write the same tasks to both servers. The sizes of the namespaces follow Zipf's law."""
+    cursor.execute(TABLES)
+    choose, weights = random.Random(1), [1 / rank for rank, _ in enumerate(NAMESPACES, 1)]
+    for name, weight in zip(NAMESPACES, weights, strict=True):
+        tasks = sorted(generate_tasks(round(count * weight / sum(weights)), count // 25, choose))
+        batch, space, failures = Batch(), namespace_prefix(name.encode()), []
+        with cursor.copy("COPY tasks FROM STDIN") as copy:
+            for number, task in enumerate(tasks):
+                batch.put(TASK + space + encode_suffix(task.due_us, number), task.encode())
+                due = datetime.fromtimestamp(task.due_us / 1e6, UTC)
+                copy.write_row(
+                    (name, due, STATE_NAMES[task.state], task.metadata, task.payload, task.duration_ms)
+                )
+                if task.state is State.DEAD:
+                    failures.append((name, due, task.fingerprint, task.error, task.worker, TRACEBACK))
+        with cursor.copy("COPY task_failures FROM STDIN") as copy:
+            for row in failures:
+                copy.write_row(row)
+        counts = Counter(task.state for task in tasks)
+        batch.put(COUNTER + space, b"".join(struct.pack("<Q", counts[state]) for state in State))
+        store.write(batch)
+        store.flush()
+    cursor.execute("VACUUM ANALYZE")
+
+
+def compare(
+    cluster: LocalCluster, postgresql: psycopg.Cursor[Any], title: str, situation: str, runs: int = 1
+) -> None:
+    """Print the median time of a query on both servers, and check that their results agree."""
+    medians_s, results = [], []
+    with z4_server(cluster).connect() as connection:
+        connection.query("SELECT COUNT(*) FROM namespaces")
+        cursors: tuple[Any, ...] = connection.cursor(), postgresql
+        for cursor, sql in zip(cursors, QUERIES[title], strict=True):
+            times_s = []
+            for _ in range(runs):
+                started_s = time.perf_counter()
+                cursor.execute(sql)
+                results.append(sorted(row[:2] for row in cursor.fetchall()))
+                times_s.append(time.perf_counter() - started_s)
+            medians_s.append(statistics.median(times_s))
+    assert all(rows and rows == results[0] for rows in results), f"the results differ: {title}"
+    print(
+        f"{title:<20}{situation:<14}z4 {medians_s[0]:7.3f} s   PostgreSQL {medians_s[1]:7.3f} s", flush=True
+    )
+
+
+def measure(cluster: LocalCluster, postgresql: psycopg.Cursor[Any], count: int) -> None:
+    (peer,) = cluster.peers
+    cluster.form()
+    with Client(peer.service_address) as client:
+        for name in NAMESPACES:
+            client.namespaces.set(name, max_attempts=1)
+    cluster.stop()
+    with closing(Store.open(next(peer.directory.glob(f"db/state-{TASKS}-*")), wal=False)) as store:
+        load(store, postgresql, count)
+    for title in QUERIES:
+        cluster.stop()
+        shutil.rmtree(peer.directory / "db" / "sql")
+        cluster.form()
+        compare(cluster, postgresql, title, "cold")
+    postgresql.execute(INDEXES)
+    wait_until_indexed(z4_server(cluster))
+    for title in QUERIES:
+        compare(cluster, postgresql, title, "warm", runs=3)
+    cluster.stop()
+    peer.environment["Z4_SQL_IDLE_SECONDS"] = "1"
+    cluster.form()
+    wait_until_idle(peer.log, 1)
+    cluster.stop()
+    del peer.environment["Z4_SQL_IDLE_SECONDS"]
+    cluster.form()
+    compare(cluster, postgresql, next(iter(QUERIES)), "idle restart")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--tasks", type=int, default=2_000_000, help="number of tasks (default: %(default)s)")
+    count = parser.parse_args().tasks
+    with (
+        tempfile.TemporaryDirectory(prefix="z4-bench-") as directory,
+        LocalCluster(Path(directory), free_ports(1)) as cluster,
+        start_postgresql(1) as servers,
+        psycopg.connect(servers.url, autocommit=True) as connection,
+    ):
+        measure(cluster, connection.cursor(), count)
+
+
+if __name__ == "__main__":
+    main()

@@ -125,6 +125,15 @@ def await_only(function: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
+def log_call(function: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        print(f"{function.__name__} {kwargs}", args, kwargs)
+        return function(*args, **kwargs)
+
+    return call
+
+
 async def await_session(order: int, *, session: Session) -> None: ...
 
 
@@ -134,6 +143,7 @@ async def await_session(order: int, *, session: Session) -> None: ...
         pass_nothing(with_session),
         pass_nothing(await_session),
         await_only(await_session),
+        log_call(with_session),
         inject(with_session),
         inject(await_session),
         validate_call(config={"arbitrary_types_allowed": True})(with_session),
@@ -231,9 +241,36 @@ def use_session(function: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
+def session_last(order: int, session: Session) -> int:
+    return order
+
+
+@functools.wraps(session_last)
+def choose_call(order: int) -> int:
+    return session_last(order, Session()) if order > 0 else session_last(order)
+
+
+@functools.wraps(session_last)
+def extend_args(*args: Any) -> int:
+    args += (Session(),) * args[0]
+    return session_last(*args)
+
+
+@functools.wraps(session_last)
+def update_kwargs(order: int, **kwargs: Any) -> int:
+    kwargs.update([(Session.__name__.lower(), Session())] * order)
+    return session_last(order, **kwargs)
+
+
+@functools.wraps(session_last)
+def delegate(order: int) -> int:
+    return pass_by_name(session_last)(order) if order > 0 else session_last(order)
+
+
 @pytest.mark.parametrize(
     ("function", "good", "bad"),
     [
+        *((pass_nothing(one), [1], [-1]) for one in (choose_call, extend_args, update_kwargs, delegate)),
         (pass_if_positive(lambda order: 1), [-1], [1]),
         (pass_if_positive(with_session), [1], [-1]),
         (spread(lambda order: 1), [[1]], [[1, 2]]),

@@ -7,7 +7,6 @@ import traceback
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial, update_wrapper
-from types import CodeType
 from typing import Any, get_type_hints
 
 from z4sql.client.errors import Misconfigured, PublicText
@@ -87,19 +86,16 @@ class QueuedCall:
             codes = [frame.f_code for frame, _ in traceback.walk_tb(error.__traceback__)]
             if getattr(self._inner, "__code__", None) in codes:
                 raise
+            from z4sql.client.source_checks import has_fixed_arguments
+
             for name in self._injected:
-                # A decorator that mentions the parameter may supply it for other tasks.
-                if _is_missing(name, self._inner, error) and not any(_mentions(code, name) for code in codes):
+                if _is_missing(name, self._inner, error) and has_fixed_arguments(self._function):
                     problem = (
                         f"no decorator of {self._inner.__name__} supplies its parameter {name}, which a task "
                         "does not store"
                     )
                     raise Misconfigured(reason=PublicText(problem)) from error
             raise
-
-
-def _mentions(code: CodeType, name: str) -> bool:
-    return any(name in (item if isinstance(item, tuple) else (item,)) for item in code.co_consts)
 
 
 def _is_missing(name: str, function: Callable[..., Any], error: BaseException) -> bool:

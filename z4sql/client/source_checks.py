@@ -11,13 +11,16 @@ import inspect
 import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import cache
-from types import FunctionType
+from functools import cache, partial
+from types import FunctionType, MethodType
 from typing import Any, Final
 
 from z4sql.client.hook_checks import read_signature
 
 _SETTING: Final = re.compile(r"(\w+\.)*[A-Z_][A-Z\d_]+|os\.(getenv|environ\.get)\(('\w*'(, )?)+\)")
+_LOG_CALL: Final = re.compile(r"print|.+\.(debug|info|warning|error|exception)")
+_SIGNATURE_DRIVEN: Final = ("fast_depends.", "pydantic.")
+"""The packages whose decorators select the parameters to supply from the signature alone."""
 _SEQUENTIAL: Final = (ast.Expr, ast.Return, ast.Assign, ast.AnnAssign, ast.Await, ast.With, ast.AsyncWith)
 
 
@@ -56,6 +59,39 @@ def check_decorators(function: Any, count: int = 0) -> None:
                 "the parameter with a default, or remove the decorator"
             ) from None
         function = inner
+
+
+def has_fixed_arguments(function: Any) -> bool:
+    """Return True if the decorators of `function` supply the same parameters in every call."""
+    if not hasattr(function, "__wrapped__"):
+        return not isinstance(function, partial) or has_fixed_arguments(function.func)
+    module = getattr(function, "__globals__", {}).get("__name__", "")
+    is_fixed = module.startswith(_SIGNATURE_DRIVEN) or _has_fixed_call(function)
+    return is_fixed and has_fixed_arguments(function.__wrapped__)
+
+
+def _has_fixed_call(wrapper: Any) -> bool:
+    """Return True if `wrapper` calls its function in one way, and unpacks only its unchanged arguments."""
+    if not isinstance(wrapper, FunctionType | MethodType):
+        return False
+    variables, own = _read_variables(wrapper), inspect.getargs(wrapper.__code__)
+    inner = {name for name, value in variables.items() if value is vars(wrapper).get("__wrapped__")}
+    calls, unpacked, harmless = set[str](), set[str](), set[ast.AST]()
+    for node in (node for item in _parse_body(wrapper) for node in ast.walk(item)):
+        match node:
+            case ast.Call(ast.Name(name)) if name in inner:
+                calls.add(ast.unparse(node))
+                values = [one.value for one in node.args if isinstance(one, ast.Starred)]
+                values += [one.value for one in node.keywords if one.arg is None]
+                unpacked.update(map(ast.unparse, values))
+                harmless.update((node.func, *values))
+            case ast.Call() if _LOG_CALL.fullmatch(ast.unparse(node.func)):
+                harmless.update(node.args)
+            case ast.FormattedValue(value) | ast.Attribute(value, "__name__" | "__qualname__" | "get"):
+                harmless.add(value)
+            case ast.Name(name) if name in (*inner, own.varargs, own.varkw) and node not in harmless:
+                return False
+    return len(calls) == 1 and unpacked <= {own.varargs, own.varkw}
 
 
 @cache
@@ -127,7 +163,7 @@ def _is_setting(node: ast.AST) -> bool:
     return isinstance(node, ast.Constant) or bool(_SETTING.fullmatch(ast.unparse(node)))
 
 
-def _read_variables(function: FunctionType) -> dict[str, Any]:
+def _read_variables(function: Any) -> dict[str, Any]:
     """Return the global and enclosing variables that `function` can see."""
     code = function.__code__
     hidden = {*code.co_varnames, *code.co_cellvars, *code.co_freevars}

@@ -114,6 +114,9 @@ def test_preloaded_child_has_its_own_read_position(host: Host) -> None:
 
 def test_preloaded_child_shares_only_files_that_are_meant_for_several_processes(host: Host) -> None:
     with host.run(*OPENED):
+        with pytest.raises(TaskFailed, match="closed file"):
+            host.call("use_in_child", kind="write buffer")
+        host.wait_for_log("without --preload")
         for kind in ("write pipe", "read pipe", "read file", "write file", "lock"):
             with pytest.raises(TaskFailed, match="BlockingIOError" if kind == "lock" else "Bad file"):
                 host.call("use_in_child", kind=kind)

@@ -24,7 +24,9 @@ output = os.open("output", os.O_WRONLY | os.O_CREAT)
 journal = os.open("journal", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 fcntl.flock(journal, fcntl.LOCK_EX)
 handler, queue = logging.FileHandler("records", "w"), multiprocessing.SimpleQueue()
+report = os.fdopen(os.dup(output), "w")
 USES = {
+    "write buffer": lambda: report.write("x"),
     "write pipe": lambda: os.write(writer, b"x"),
     "read pipe": lambda: os.read(reader, 1),
     "read file": lambda: os.read(scratch, 1),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import gc
+import io
 import logging
 import os
 import stat
@@ -44,8 +45,14 @@ def disable_shared_files() -> None:
                     databases |= {name, f"{name}-wal", f"{name}-shm"}
     # Closing a descriptor would not be safe, because its number would be reused while a library still has it.
     unusable = os.open("/", getattr(os, "O_PATH", os.O_RDONLY))
+    files = [item for item in gc.get_objects() if type(item) is io.FileIO]
     for descriptor, name in names.items():
         if name not in databases:
+            # The buffer of an open file object would accept a write, and lose it without an error.
+            for file in files:
+                if not file.closed and file.fileno() == descriptor:
+                    with suppress(OSError):  # Another object has closed the descriptor.
+                        file.close()
             os.dup2(unusable, descriptor, inheritable=False)
             _disabled.append(os.path.basename(name))
     os.close(unusable)
@@ -67,7 +74,12 @@ def _stat_shareable() -> Iterator[os.stat_result]:
 
 def explain_disabled_files(error: BaseException) -> None:
     """Add a note to `error` if `disable_shared_files` may have caused it."""
-    if _disabled and isinstance(error, OSError) and error.errno in (errno.EBADF, errno.EISDIR):
+    if _disabled and (
+        (isinstance(error, OSError) and error.errno in (errno.EBADF, errno.EISDIR))
+        or (
+            type(error) is ValueError and any(type(one) is str and "closed file" in one for one in error.args)
+        )
+    ):
         error.add_note(
             f"A forked handler process cannot use the worker's pipes and writable files "
             f"({', '.join(_disabled)}). Open them in the lifespan, or run the command without --preload."

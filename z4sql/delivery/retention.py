@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from typing import Final
 
@@ -27,12 +28,10 @@ from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.costs import BULK_STEP_ITEMS
 from z4sql.tasks.due import Due, cursor_before
 from z4sql.tasks.effects import Insertion
-from z4sql.tasks.holds import is_held
+from z4sql.tasks.holds import is_held, read_confirmed
 from z4sql.tasks.keys import (
-    CONFIRMED,
     NAMESPACE,
     SUFFIX_BYTES,
-    TASK,
     level_prefix,
     namespace_of_level,
     namespace_prefix,
@@ -447,9 +446,7 @@ class Retention:
         result = await self._execute(context.commands.retire(task_keys, ()))
         if result is None:
             return False
-        if (deleted := retire_outcome(result).deleted) < len(task_keys) and self._omit_held(
-            name, task_keys
-        ) != task_keys:
+        if (deleted := retire_outcome(result).deleted) < len(task_keys) and self._has_held(name, task_keys):
             self._holding.add(name)
         context.observer.record_removed("retention", name, deleted)
         return has_more
@@ -464,22 +461,20 @@ class Retention:
             others_us, dead_us = (min(us, position_us(archive.after)) for us in (others_us, dead_us))
         if not context.reader.counts(name)[State.DEAD]:
             dead_us = others_us
+        if name in self._holding:
+            scan = partial(context.due.scan_finished, namespace, limit=BULK_STEP_ITEMS // 2, skips_held=True)
+            dead, has_more_dead = scan(dead_us, dead=True)
+            others, has_more_others = scan(others_us, dead=False)
+            return dead + others, has_more_dead or has_more_others
         # Past both retention periods, tasks are selected without reading their records.
         task_keys = context.due.finished_before(namespace, min(others_us, dead_us), BULK_STEP_ITEMS)
-        if name in self._holding:
-            task_keys = self._omit_held(name, task_keys)
         if task_keys or dead_us == others_us:
             return task_keys, len(task_keys) == BULK_STEP_ITEMS
-        task_keys, has_more = context.due.scan_finished(
+        return context.due.scan_finished(
             namespace, max(others_us, dead_us), BULK_STEP_ITEMS, dead=dead_us > others_us
         )
-        if task_keys and name in self._holding:
-            task_keys = self._omit_held(name, task_keys)
-            has_more &= bool(task_keys)
-        return task_keys, has_more
 
-    def _omit_held(self, name: str, task_keys: list[bytes]) -> list[bytes]:
-        store = self._context.store
-        confirmed = store.get(CONFIRMED + namespace_prefix(name.encode())) or b""
-        records = zip(task_keys, store.get_many([TASK + key for key in task_keys]), strict=True)
-        return [key for key, data in records if data is None or not is_held(key, Record(data), confirmed)]
+    def _has_held(self, name: str, task_keys: list[bytes]) -> bool:
+        confirmed = read_confirmed(self._context.store, namespace_prefix(name.encode()))
+        records = zip(task_keys, self._context.reader.records_at(task_keys), strict=True)
+        return any(data is not None and is_held(key, Record(data), confirmed) for key, data in records)

@@ -42,6 +42,7 @@ from z4sql.services.read_tasks import (
 from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.costs import BULK_STEP_ITEMS
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, TaskHeld
+from z4sql.tasks.holds import HOLDS_SINCE
 from z4sql.tasks.keys import SUFFIX_BYTES, decode_suffix, format_id, parse_id
 from z4sql.tasks.lanes import batch_lane
 from z4sql.tasks.lifecycle import (
@@ -85,6 +86,8 @@ The token holds no position, because the next call simply starts with the first 
 """
 _CALL_BYTES: Final = 8
 _MAX_PARTIAL_CALLS: Final = 1_000
+_HOLD_CHECK_TTL_S: Final = 30.0
+"""How long after a part of a namespace's deletion the next part continues its search for held tasks."""
 _RANGE_KINDS: Final = {kind.name.lower(): kind for kind in RangeKind}
 _KINDS: Final = {kind.name.lower(): kind for kind in ChangeKind}
 
@@ -108,6 +111,7 @@ class _BulkRun:
 
     def __init__(self, context: Context, *, allow_partial: bool, dry_run: bool = False) -> None:
         self.count = 0
+        self.is_out_of_time = False
         self._context = context
         self._allow_partial = allow_partial
         self._verb = "counted" if dry_run else "changed"
@@ -130,8 +134,10 @@ class _BulkRun:
                 longest_s, stepped_s = max(longest_s, now_s - stepped_s), now_s
                 is_late = left_s is not None and left_s < 2 * longest_s + RESPONSE_MARGIN_S
                 if step.page_token and self._allow_partial and (is_late or now_s - started_s >= _PART_S):
+                    self.is_out_of_time = True
                     return step.page_token
                 if step.page_token and is_late:
+                    self.is_out_of_time = True
                     break
                 await asyncio.sleep(0)
             else:
@@ -141,7 +147,8 @@ class _BulkRun:
         except QuotaExceeded as violation:
             raise quota_exceeded(violation, f"redrive stopped after {self.count} tasks: ") from None
         except TaskHeld as held:
-            raise _build_held_error(held, f"deletion stopped after {self.count} tasks: ") from None
+            prefix = f"deletion stopped after {self.count} tasks: " if self.count else ""
+            raise _build_held_error(held, prefix) from None
         raise self._build_error("ran out of time")
 
     def _build_error(self, cause: str) -> CallError:
@@ -168,6 +175,8 @@ class TaskChanges:
 
         All parts of a call share one row of the history, unless the leader changes between them.
         """
+        self._hold_checks: dict[str, tuple[bytes, float]] = {}
+        """For each namespace that is being deleted, the first unchecked task key and its expiry time."""
 
     def register(self, methods: Methods) -> None:
         methods.add(Rpc.CHANGE_TASK, self.change_task)
@@ -373,7 +382,16 @@ class TaskChanges:
             async with self._turns.take(request.namespace):
                 return await self._forwarding.execute_change(build_command, context, call)
 
+        checked_to, expires_s = self._hold_checks.pop(request.namespace, (lo, 0))
+        if expires_s < time.monotonic():
+            checked_to = lo
+
         async def delete_in_steps() -> AsyncIterator[_Step]:
+            nonlocal checked_to
+            if not request.force and self._builder.cluster_version() >= HOLDS_SINCE:
+                await self._forwarding.catch_up(context)
+                while (checked_to := self._open_reader().check_holds(checked_to, hi, _IDS_PER_STEP)) != hi:
+                    yield _Step(0, _FROM_START)
             # The command deletes schedules first. Otherwise a backlog could add tasks faster than the purge.
             while (result := await delete_next()) != b"\1":
                 if result != b"\2":
@@ -385,6 +403,10 @@ class TaskChanges:
         try:
             is_partial = bool(await run.take_steps(delete_in_steps()))
         finally:
+            if run.is_out_of_time:
+                now_s = time.monotonic()
+                self._hold_checks = {name: one for name, one in self._hold_checks.items() if one[1] > now_s}
+                self._hold_checks[request.namespace] = checked_to, now_s + _HOLD_CHECK_TTL_S
             self._metrics.record_removed("DeleteNamespace", request.namespace, run.count)
         return pb.DeleteNamespaceResponse(tasks=run.count, is_partial=is_partial)
 

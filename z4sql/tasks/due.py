@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 
 from raftcore import Store
 from z4sql.tasks.clock_steps import ClusterMoment, read_clock
+from z4sql.tasks.holds import is_held, read_confirmed
 from z4sql.tasks.keys import (
     AT_TIME,
     BIAS,
@@ -37,7 +38,7 @@ from z4sql.tasks.keys import (
     time_bytes,
 )
 from z4sql.tasks.lanes import LEVELS, is_waiting_task_due, uses_wall_clock
-from z4sql.tasks.record import NONE, STATE_AT, State
+from z4sql.tasks.record import NONE, STATE_AT, Record, State
 
 _VALUE: Final = struct.Struct("<Qq")
 _MAX_TIMESTAMP_US: Final = (1 << 63) - 1
@@ -100,6 +101,8 @@ class DueReader:
 
         All earlier entries have been deleted, and skipping their tombstones makes the scan faster.
         """
+        self._first_held: dict[tuple[bytes, bool], tuple[bytes, bytes]] = {}
+        """The first key that `scan_finished` has skipped as held, and the confirmed position at that time."""
         self._examined_to: dict[tuple[bytes, bool], bytes] = {}
         """The key at which the next `scan_finished` call resumes.
 
@@ -317,30 +320,37 @@ class DueReader:
         ]
 
     def scan_finished(
-        self, namespace: bytes, until_us: int, limit: int, *, dead: bool
+        self, namespace: bytes, until_us: int, limit: int, *, dead: bool, skips_held: bool = False
     ) -> tuple[list[bytes], bool]:
         """Find finished tasks whose retention period is over, scanning dead and other tasks separately.
 
         Examine up to ``limit`` tasks that finished before ``until_us``. Select the dead tasks if ``dead`` is
         True, and all other tasks otherwise. Later calls skip the tasks that were not selected, but return the
-        selected tasks again until they are deleted.
+        selected tasks again until they are deleted. With ``skips_held``, a held task is not selected, and is
+        examined again after the next confirmation.
 
         Returns:
             The keys of the selected tasks, and True if more tasks may remain to be examined.
         """
         start = FINISH + namespace_prefix(namespace)
-        lo, hi = self._examined_to.get((namespace, dead), start), start + time_bytes(until_us)
+        scan, confirmed = (namespace, dead), read_confirmed(self._store, namespace_prefix(namespace))
+        if scan in self._first_held and self._first_held[scan][1] != confirmed:
+            self._examined_to[scan] = min(self._examined_to.get(scan, start), self._first_held.pop(scan)[0])
+        lo, hi = self._examined_to.get(scan, start), start + time_bytes(until_us)
         keys = [key for key, _, _ in self._items((lo, hi), limit, None)] if lo < hi else []
         if not keys:
             return [], False
         task_keys = [split_index_key(key)[0] for key in keys]
         records = self._store.get_many([TASK + task_key for task_key in task_keys])
-        selected = [
-            position
-            for position, record in enumerate(records)
-            if record is not None and (record[STATE_AT] == State.DEAD) == dead
-        ]
-        self._examined_to[namespace, dead] = keys[selected[0]] if selected else keys[-1] + b"\0"
+        selected = []
+        for position, record in enumerate(records):
+            if record is None or (record[STATE_AT] == State.DEAD) != dead:
+                continue
+            if skips_held and is_held(task_keys[position], Record(record), confirmed):
+                self._first_held.setdefault(scan, (keys[position], confirmed))
+            else:
+                selected.append(position)
+        self._examined_to[scan] = keys[selected[0]] if selected else keys[-1] + b"\0"
         return [task_keys[position] for position in selected], len(keys) == limit
 
     def finished_before(self, namespace: bytes, until_us: int, limit: int) -> list[bytes]:

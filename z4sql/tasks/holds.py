@@ -14,6 +14,8 @@ from z4sql.proto.fields import HOLD_KEY
 from z4sql.tasks.keys import CONFIRMED, SUFFIX_BYTES, time_bytes
 from z4sql.tasks.record import FINISHED, Record, State
 
+HOLDS_SINCE: Final = 6
+"""The first cluster version that holds tasks."""
 _HOLD: Final = re.compile(b'[{ ]"%b": ' % HOLD_KEY.encode())
 """Matches the key in stored metadata. A quote inside a JSON string would follow a backslash."""
 
@@ -26,6 +28,11 @@ def is_held(task_key: bytes, record: Record, confirmed: bytes) -> bool:
         record.state not in FINISHED
         or time_bytes(record.finished_at_us) + task_key[-SUFFIX_BYTES:] > confirmed
     )
+
+
+def read_confirmed(store: Store, ns_prefix: bytes) -> bytes:
+    """Return the confirmed position of a namespace."""
+    return store.get(CONFIRMED + ns_prefix) or b""
 
 
 class HoldTable:

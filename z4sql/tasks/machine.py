@@ -62,7 +62,7 @@ from z4sql.tasks.costs import estimate_cost_us
 from z4sql.tasks.effects import Effects
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, UnsupportedCommand
 from z4sql.tasks.history import HistoryTable, describe_duplicate
-from z4sql.tasks.holds import HoldTable
+from z4sql.tasks.holds import HOLDS_SINCE, HoldTable
 from z4sql.tasks.keys import (
     AT_TIME,
     DUE,
@@ -550,7 +550,7 @@ class _ApplyBatch:
         self._namespaces.applies_patterns = version >= 3
         self._tasks.archives.counts_copies = self._tasks.revoked.is_enabled = version >= 4
         self._tasks.grants.is_stored = version >= 5
-        self._tasks.holds.is_enabled = version >= 6
+        self._tasks.holds.is_enabled = version >= HOLDS_SINCE
         self._requests.expiry_step_us = requests.EXPIRY_STEP_US if version >= 5 else 1
 
     def _command(self, command: pb.Command, kind: str | None, first: int) -> bytes:

@@ -16,7 +16,9 @@ from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.archives import Finish, finishes, read_archive_progress
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.due import DueReader
+from z4sql.tasks.errors import TaskHeld
 from z4sql.tasks.history_reader import HistoryReader
+from z4sql.tasks.holds import is_held, read_confirmed
 from z4sql.tasks.keys import (
     AT_TIME,
     COUNTER,
@@ -477,6 +479,21 @@ class TaskReader:
         finally:
             scan.close()
         return tasks, b""
+
+    def check_holds(self, from_key: bytes, to_key: bytes, limit: int) -> bytes:
+        """Examine up to ``limit`` tasks of a namespace. Return the next key, or ``to_key`` at the end.
+
+        Raises:
+            TaskHeld: If one of the tasks is held.
+        """
+        confirmed = read_confirmed(self._store, from_key[: 1 + from_key[0]])
+        with closing(self._store.scan(TASK + from_key, TASK + to_key)) as scan:
+            for count, (key, data) in enumerate(scan):
+                if count == limit:
+                    return key[1:]
+                if is_held(key, Record(data), confirmed):
+                    raise TaskHeld(Task.from_record(key[1:], data, b"", self.clock()).id)
+        return to_key
 
     def has_lanes(self, namespace: str) -> bool:
         """Return True if any group, limit key or batch in a namespace has stored state."""

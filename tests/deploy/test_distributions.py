@@ -201,7 +201,7 @@ def test_celery_example_works_with_the_client_and_its_extra(
             worker.terminate()
     assert output.startswith("sent to ana@example.com\nValueError")
     assert [task.state for task in cluster.client.list("shop.celery")] == ["done", "dead", "scheduled"]
-    cluster.client.namespaces.delete("shop.celery")
+    cluster.client.namespaces.delete("shop.celery", force=True)
 
 
 @pytest.mark.long

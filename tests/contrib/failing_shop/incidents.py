@@ -20,6 +20,7 @@ from django_jobs import task  # noqa: E402 - it needs the settings
 
 app = App("typed", encryption_keys={"k": "A" * 43 + "="})
 celery = Celery(broker=os.environ["BROKER_URL"], backend=os.environ["BROKER_URL"])
+EXPORT_TIMEOUT_S = 3600
 FAST = {"min_backoff": 0, "max_backoff": 0}
 
 
@@ -44,7 +45,7 @@ def run_plan(ticket: str, plan: str = "ok") -> None:
 
 charge = app.task(name="charge", max_attempts=3, **FAST)(run_plan)
 sync = app.task(name="sync", min_backoff=3600, max_backoff=3600)(run_plan)
-export = app.task(name="export", timeout=3600, max_concurrency=1)(run_plan)
+export = app.task(name="export", timeout=EXPORT_TIMEOUT_S, max_concurrency=1)(run_plan)
 mail = app.task(name="mail")(run_plan)
 
 

@@ -137,17 +137,14 @@ def test_recovery_keeps_the_writes_of_the_survivor(release: Release, load: Load)
     unreplicated = range(replicated_count, load.count_accepted())
     assert re.findall(r"(\S+) has the log", release.run(find_block("prod inspect"))) == ["z4-1"]
     release.run(f"{ADMIN} recover z4-0", error="choose a peer")
+    # The closed pipe interrupts the script after it has reset only one peer.
+    release.run(f"{ADMIN} recover z4-1 2>&1 | sed '/== reset/q'")
+    for command in (f"{ADMIN} start", UPGRADE):
+        release.run(command, error="unfinished")
     release.run(find_block("prod recover"))
     release.run(find_block("prod recover"), error="still has a quorum")
     release.wait_for_voters(3)
     load.check(may_lose=unreplicated)
-
-
-def test_rolling_restart_loses_nothing(release: Release, load: Load) -> None:
-    before = release.read_uids("pods")
-    release.run(find_block("rollout restart"))
-    assert release.read_uids("pods").isdisjoint(before)
-    load.check()
 
 
 def test_scaling_restarts_no_other_peer(release: Release, load: Load) -> None:
@@ -190,6 +187,7 @@ def test_resizing_applies_to_all_claims_or_none(release: Release, load: Load) ->
     can_expand = (
         release.read(f"kubectl get storageclass {name} -o jsonpath={{.allowVolumeExpansion}}") == "true"
     )
+    assert "already" in release.run(f"{ADMIN} resize 20Gi")
     for _ in range(2):
         release.run(find_block("resize 40Gi"), error="" if can_expand else "resize")
     sizes = release.read(
@@ -197,4 +195,12 @@ def test_resizing_applies_to_all_claims_or_none(release: Release, load: Load) ->
     )
     assert sizes.split() == ["40Gi" if can_expand else "20Gi"] * 4
     assert release.read_uids() == before
+    load.check()
+
+
+def test_rolling_restart_loses_nothing(release: Release, load: Load) -> None:
+    """This test is last, because a resize would drop the restart's annotation and restart the peers again."""
+    before = release.read_uids("pods")
+    release.run(find_block("rollout restart"))
+    assert release.read_uids("pods").isdisjoint(before)
     load.check()

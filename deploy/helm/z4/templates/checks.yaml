@@ -27,6 +27,9 @@
 {{- if lookup "v1" "ConfigMap" $namespace (print $name "-lock") }}
 {{- fail (printf "cannot change the release while z4-admin is running. If it was killed, run `kubectl -n %s delete configmap %s-lock`" $namespace $name) }}
 {{- end }}
+{{- if lookup "v1" "ConfigMap" $namespace (print $name "-unfinished") }}
+{{- fail (printf "cannot start a mix of old and new data: repeat the unfinished restore or recovery. If the peers' volumes no longer exist, run `kubectl -n %s delete configmap %s-unfinished`" $namespace $name) }}
+{{- end }}
 
 {{- $replicas := int .Values.replicas }}
 {{- if lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-%d" $name $replicas) }}
@@ -52,6 +55,6 @@
 {{- if ne $installed._1 $.Values.storage.class }}
 {{- fail "cannot change storage.class, because volumes cannot move. Install a new release, and restore a backup into it" }}
 {{- else if ne $installed._0 (toString $.Values.storage.size) }}
-{{- fail (printf "cannot change storage.size from %s directly. Run `%s resize %v`, and repeat this command" $installed._0 $admin $.Values.storage.size) }}
+{{- fail (printf "cannot change storage.size from %s directly. Keep that size in your values or, to enlarge the volumes, run `%s resize %v` and repeat this command" $installed._0 $admin $.Values.storage.size) }}
 {{- end }}
 {{- end }}

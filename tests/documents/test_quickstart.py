@@ -35,7 +35,7 @@ def test_readme_shows_the_quickstart_code() -> None:
 
 
 def test_readme_shows_the_published_results() -> None:
-    """The README has the rows of the first table of applications, without the 99th percentiles."""
+    """The README has the rows of the first table of applications, without the 95th percentiles."""
     page = (DOCS / "concepts" / "performance.md").read_text().partition("## Applications")[2]
     table = re.search(r"^\| System \| Enqueue.*?\n\n", page, re.MULTILINE | re.DOTALL)[0]
     rows = re.findall(r"^\| .+ \| [\d,.]+ \|$", README, re.MULTILINE)

@@ -62,6 +62,14 @@ def test_reloading_worker_survives_a_syntax_error(tmp_path: Path) -> None:
             os.killpg(worker.pid, signal.SIGKILL)
 
 
+def test_surplus_argument_stops_the_worker(cluster: TestCluster, tmp_path: Path) -> None:
+    host = Host(cluster, tmp_path)
+    with host.run(str(HOSTED / "manage.py"), "z4_worker"):
+        task = host.enqueue("default", "decorated.without_session")
+        assert "passes a surplus argument" in host.wait_for_error()
+    assert (host.get(task).state, host.get(task).attempts) == ("scheduled", 0)
+
+
 @pytest.mark.parametrize(
     ("flags", "generator"), [((), "wrapped_generator"), (("--processes",), "wrapped_async_generator")]
 )

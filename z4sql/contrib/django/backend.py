@@ -28,7 +28,7 @@ from django.utils.safestring import SafeString
 
 from z4sql.client import Client, InvalidArgument, NewTask, NotFound, Retry, Snooze
 from z4sql.client import Task as StoredTask
-from z4sql.client.errors import format_error
+from z4sql.client.errors import Misconfigured, PublicText, format_error
 from z4sql.client.hook_checks import is_generator
 from z4sql.client.http_connection import run_blocking
 from z4sql.client.lazy_client import LazyClient
@@ -43,7 +43,6 @@ from z4sql.client.serialization.serializer import (
     join_result,
     split_result,
 )
-from z4sql.client.source_checks import check_decorators
 from z4sql.contrib.django.framework import (
     BaseTaskBackend,
     Task,
@@ -137,9 +136,8 @@ class Z4Backend(BaseTaskBackend):
         return _get_client(**self.connection).blocking
 
     def validate_task(self, task: Task) -> None:
-        """Apply Django's checks, and raise `TypeError` if the task's function could never run."""
+        """Apply Django's checks, and raise `TypeError` if the task's function is a generator."""
         super().validate_task(task)
-        check_decorators(task.func, int(task.takes_context))
         if is_generator(task.func):
             raise TypeError(
                 f"{task.module_path} must not be a generator function, because its body would never run"
@@ -259,6 +257,7 @@ class Z4Backend(BaseTaskBackend):
             Dead: The task's last allowed attempt has failed or timed out.
         """
         from z4sql.client.consumer.leases import TIMED_OUT
+        from z4sql.client.source_checks import check_decorators
         from z4sql.client.workers.deploys import postpone_incompatible
         from z4sql.client.workers.failures import FailedTask
 
@@ -268,6 +267,10 @@ class Z4Backend(BaseTaskBackend):
         except Exception as error:  # Importing the task's module may raise anything.
             path = stored.metadata.get("task", "")
             raise postpone_incompatible(stored, f"{path}: {type(error).__name__}: {error}") from error
+        try:
+            check_decorators(result.task.func, int(result.task.takes_context))
+        except TypeError as error:
+            raise Misconfigured(reason=PublicText(str(error))) from error
         # The leader retries an attempt that timed out, because it does not know MAX_ATTEMPTS.
         if stored.attempts > self._max_attempts and stored.last_error.startswith(TIMED_OUT):
             self._finish(result, TaskResultStatus.FAILED)

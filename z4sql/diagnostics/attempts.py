@@ -13,7 +13,13 @@ from typing import TYPE_CHECKING, Final
 from z4sql.arguments import ENCRYPTED_PREFIX
 from z4sql.diagnostics.evidence import Evidence, Extent, OpenLease
 from z4sql.diagnostics.frameworks import count_retries, find_time_limit, is_celery, is_django
-from z4sql.proto.failures import CELERY_RETRIED, FAILED_STEP_PREFIX, STEP_NOTE_PREFIX, find_interruption
+from z4sql.proto.failures import (
+    CELERY_RETRIED,
+    FAILED_STEP_PREFIX,
+    STEP_NOTE_PREFIX,
+    StepSuffix,
+    find_interruption,
+)
 from z4sql.times import describe_time, format_duration, format_timestamp
 
 if TYPE_CHECKING:
@@ -167,11 +173,7 @@ def _name_step(step: Step) -> str:
 
 def explain_steps(task: Task) -> Iterator[str]:
     """Yield the steps that have finished, failed, slept or run more than once. Their values are not shown."""
-    steps = [
-        step
-        for step in task.steps
-        if not step.name.endswith((" [inner steps]", " [canceled]", " [after timeout]"))
-    ]
+    steps = [step for step in task.steps if not step.name.endswith(tuple(f" [{one}]" for one in StepSuffix))]
     done = [step for step in steps if not step.wake_at and not _is_failed(task, step)]
     names = [_name_step(step) for step in done]
     if names:

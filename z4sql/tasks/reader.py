@@ -70,9 +70,9 @@ from z4sql.tasks.unique_keys import decode_holder
 from z4sql.tasks.weights import ELEMENT_BYTES, weigh_record
 
 APPLIED_KEY = META + b"applied"
-FORMAT_KEY = META + b"format"
 REPLAYING_KEY = META + b"replaying"
 """Marks a state whose version is too old only because a new replica is still replaying the log."""
+FORMAT_KEY = META + b"format"
 """The key of the cluster version, which determines the storage format.
 
 The value is in decimal digits, and is 0 before the first command.

@@ -53,7 +53,7 @@ from z4sql.client.workers.branches import (
 )
 from z4sql.client.workers.deploys import postpone_incompatible
 from z4sql.client.workers.timeouts import find_handled_timeout
-from z4sql.proto.failures import FAILED_STEP_PREFIX, STEP_NOTE_PREFIX
+from z4sql.proto.failures import FAILED_STEP_PREFIX, STEP_NOTE_PREFIX, StepSuffix
 from z4sql.proto.fields import MAX_NAME_BYTES, MAX_STEP_BYTES, MAX_STEPS, find_step_name_problem
 
 _RETRY_S: Final = 0.05
@@ -63,10 +63,6 @@ _REPLAY_TIMED_OUT: Final = PublicText(
 )
 _FAILURE_PREFIX: Final = FAILED_STEP_PREFIX.encode()
 """The start of a stored failure. It is not JSON, so a worker of release 0.4.0 postpones the task."""
-_INNER_STEPS: Final = "inner steps"
-_CANCELED: Final = "canceled"
-"""The suffix of the record of a cancellation that arrived while the step's value was being stored."""
-_AFTER_TIMEOUT: Final = "after timeout"
 _CANCELLATION_MARGIN_S: Final = 5.0
 """How much later than in the original attempt a task may cancel a step whose cancellation is stored."""
 _enclosing_steps: ContextVar[tuple[str, ...]] = ContextVar("enclosing_steps", default=())
@@ -307,21 +303,30 @@ class StepRunner:
             notes = [note for one in (error, error.__context__) for note in getattr(one, "__notes__", ())]
             if not any(str(note).startswith(STEP_NOTE_PREFIX) for note in notes):
                 self.on_timeout(None, 0)
-        if (mark := _add_suffix(key, _AFTER_TIMEOUT)) in self._unreached:
+        if (mark := _add_suffix(key, StepSuffix.AFTER_TIMEOUT)) in self._unreached:
             self._has_other_timeouts |= self._timeouts_s.pop(_enclosing_steps.get(), None) is None
-        for reached in (key, mark, _add_suffix(key, _CANCELED), _add_suffix(key, _INNER_STEPS)):
+        for reached in (
+            key,
+            mark,
+            _add_suffix(key, StepSuffix.CANCELED),
+            _add_suffix(key, StepSuffix.INNER_STEPS),
+        ):
             self._unreached.pop(reached, None)
 
     def _find_skipped(self, enclosing: tuple[str, ...]) -> dict[str, float]:
         """Return the records that must be reached before a new step, each with the length of its timeouts."""
         skipped, is_in_doubt = {}, self._has_other_timeouts or enclosing in self._timeouts_s
         for key in self._unreached.copy():
-            if key.endswith(f" [{_AFTER_TIMEOUT}]"):
+            if key.endswith(f" [{StepSuffix.AFTER_TIMEOUT}]"):
                 with self._postpone_if_unreadable(key):
                     mark = json.loads(self._unseal(key))
                     if tuple(mark["inside"]) == enclosing:
                         skipped[key] = float(mark["timeout_s"])
-            elif is_in_doubt and key not in self._used_names and not key.endswith(f" [{_INNER_STEPS}]"):
+            elif (
+                is_in_doubt
+                and key not in self._used_names
+                and not key.endswith(f" [{StepSuffix.INNER_STEPS}]")
+            ):
                 skipped[key] = 0
         return skipped
 
@@ -331,7 +336,7 @@ class StepRunner:
         Meanwhile, other branches can reach their stored steps, and a timeout can expire again.
         """
         enclosing, started_s = _enclosing_steps.get()[:-1], time.monotonic()
-        if (mark := _add_suffix(key, _AFTER_TIMEOUT)) in self._values:
+        if (mark := _add_suffix(key, StepSuffix.AFTER_TIMEOUT)) in self._values:
             return
         limit_s = 0.0
         while skipped := self._find_skipped(enclosing):
@@ -417,7 +422,7 @@ class StepRunner:
 
     async def _run_async(self, name: str, function: Callable[..., Any], call: Callable[[], Any]) -> Any:
         with self._claim(name) as key:
-            canceled_key = _add_suffix(key, _CANCELED)
+            canceled_key = _add_suffix(key, StepSuffix.CANCELED)
             if key in self._values:
                 return await self._replay(
                     name, canceled_key if canceled_key in self._values else key, function
@@ -643,7 +648,7 @@ class StepRunner:
 
     def _load(self, key: str, function: Callable[..., Any]) -> Any:
         with self._postpone_if_unreadable(key):
-            if (index := _add_suffix(key, _INNER_STEPS)) in self._values:
+            if (index := _add_suffix(key, StepSuffix.INNER_STEPS)) in self._values:
                 inner_names = dict.fromkeys(json.loads(self._unseal(index)), _enclosing_steps.get())
                 with self._lock:
                     self._used_names |= inner_names
@@ -697,7 +702,7 @@ class StepRunner:
             self._used_names |= dict.fromkeys(inner_failures, _enclosing_steps.get())
             self._failures = [failure for failure in self._failures if name not in failure.call.enclosing]
             # Later attempts skip the inner steps, and would not notice that another step reuses a name.
-            if inner_names and (index := _add_suffix(key, _INNER_STEPS)) not in self._values:
+            if inner_names and (index := _add_suffix(key, StepSuffix.INNER_STEPS)) not in self._values:
                 steps.append(self._seal(index, to_json(sorted(inner_names))))
         return [*steps, self._seal(key, data)], value
 
@@ -714,6 +719,8 @@ class StepRunner:
                 f"cannot store step {name!r}: the task would have {len(steps)} steps with {size_bytes} "
                 f"bytes, but the limits are {MAX_STEPS} and {MAX_STEP_BYTES}. Return IDs, or split the task"
             )
+            if marks := sum(key.endswith(f" [{StepSuffix.AFTER_TIMEOUT}]") for key, _ in steps):
+                problem += f". {marks} of them record timeouts outside steps; move those into a step"
             self._end(Dead(PublicText(problem)))
 
     def _submit(self, step: NewStep | None) -> None:

@@ -15,6 +15,7 @@ from z4sql.access.users import new_token, token_hash
 from z4sql.app import App
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports, is_serving_sql
 from z4sql.client import AccessDenied, Client, NewTask
+from z4sql.proto.rpcs import Rpc
 
 pytestmark = pytest.mark.system
 
@@ -100,6 +101,24 @@ def test_group_is_local_with_a_warning_when_its_scope_is_denied(
     owner = connect("shop.*")
     later = owner.create("shop.charge", group="g", scope="shop.*")
     assert f"task {first.id}, which is due" in owner.get("shop.charge", later).blocked_by
+
+
+@pytest.mark.parametrize("grant", ["shop.*", "shop.eu.*"])
+def test_blocked_by_names_a_task_only_if_the_caller_may_read_it(
+    peer: PeerProcess, connect: Connect, grant: str
+) -> None:
+    create, mine = partial(connect("shop.*").create, group=grant, scope="shop.*"), "shop.eu.blocked"
+    first, task_id = create("shop.first"), create(mine, unique_key=grant)
+    texts = [connect(grant).get(mine, task_id).blocked_by]
+    for path, body in (
+        (Rpc.GET_TASK, {"namespace": mine, "unique_key": grant}),
+        (Rpc.WAIT_TASK, {"namespace": mine, "task_id": task_id, "wait_ms": 1}),
+        (Rpc.GET, {"reference": {"queue": mine, "task_id": task_id}}),
+    ):
+        texts.append(post(peer, grant, path, body).text)
+    for text in texts:
+        assert "comes first in group" in text
+        assert (first in text) == ("shop.first" in text) == (grant == "shop.*")
 
 
 def test_explanation_cites_no_task_of_a_namespace_that_the_reader_may_not_read(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from grpc import StatusCode
@@ -18,7 +19,7 @@ from z4sql.rpc.errors import (
     no_leader,
 )
 from z4sql.rpc.messages import task_message, timestamp_us
-from z4sql.rpc.methods import CallHeaders, Context, Methods, reject_pattern, require_open
+from z4sql.rpc.methods import Context, Methods, can_access, reject_pattern, require_open
 from z4sql.rpc.paging import page_limit
 from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.context import ServiceContext
@@ -70,7 +71,7 @@ class TaskReads:
     async def get_task(self, request: pb.GetTaskRequest, context: Context) -> pb.Task:
         return task_message(await self.find(request, context))
 
-    async def find(self, request: pb.GetTaskRequest, context: CallHeaders) -> Task:
+    async def find(self, request: pb.GetTaskRequest, context: Context) -> Task:
         """Return the requested task. A linearizable request first waits for this peer to catch up.
 
         Raises:
@@ -79,7 +80,8 @@ class TaskReads:
         """
 
         def read() -> Task:
-            return read_task(require_open(self._state.reader()), request, self._clock.now_us())
+            reader = require_open(self._state.reader())
+            return read_task(reader, request, self._clock.now_us(), partial(can_access, context))
 
         # On a replica that lags, a unique key may still refer to an earlier task.
         linearizable = request.linearizable or bool(request.unique_key)
@@ -155,10 +157,7 @@ def poll_interval_s(waited_s: float, waiting: int) -> float:
 
 
 def read_task(
-    reader: TaskReader,
-    request: pb.GetTaskRequest,
-    clock_us: int,
-    can_read: Callable[[str], bool] = lambda _: True,
+    reader: TaskReader, request: pb.GetTaskRequest, clock_us: int, can_read: Callable[[str], bool]
 ) -> Task:
     """Read a task from the local replica. For a scheduled task, also report the limit that blocks it.
 

@@ -240,12 +240,11 @@ def steps_are_not_fenced() -> None:
         task_keys[lease.token] = lease.task_key
         return remove(self, lease)
 
-    def settle_current(
-        self: LeaseTable, namespaces: Any, token: int, kind: Any, done: Any, **options: Any
-    ) -> None:
-        leases = self._leases.values() if options.get("step") else ()
+    def settle_current(self: LeaseTable, namespaces: Any, request: Any, done: Any) -> None:
+        token, leases = request.token, self._leases.values() if request.step else ()
         current = max((one.token for one in leases if one.task_key == task_keys.get(token)), default=token)
-        settle(self, namespaces, current, kind, lambda result: done(result._replace(token=token)), **options)
+        request = request._replace(token=current)
+        settle(self, namespaces, request, lambda result: done(result._replace(token=token)))
 
     LeaseTable._remove, LeaseTable.settle = remove_and_record, settle_current
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from z4sql.access.certificates import create_certificates
-from z4sql.access.tls import TlsFiles, server_context
+from z4sql.access.tls import TlsFiles, client_contexts, server_context
 from z4sql.cli import z4
 
 
@@ -26,7 +26,7 @@ def test_generated_certificates_load_and_are_never_overwritten(tmp_path: Path) -
     assert (tmp_path / "c" / "ca.crt").read_bytes() == ca
     for name in ("peer1", "peer4"):
         files = TlsFiles(*(tmp_path / "c" / one for one in (f"{name}.crt", f"{name}.key", "ca.crt")))
-        assert get_presented_name(server_context(files), files.ca) == name
+        assert get_presented_name(server_context(files), ssl.create_default_context(cafile=files.ca)) == name
 
 
 def test_signing_requires_matching_ca_certificate_and_key(
@@ -37,7 +37,7 @@ def test_signing_requires_matching_ca_certificate_and_key(
     subprocess.run([*openssl, *files], check=True, capture_output=True)
     create_certificates(tmp_path, ["peer"], ["localhost"])
     peer = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "ca.crt")
-    assert get_presented_name(server_context(peer), peer.ca) == "peer"
+    assert get_presented_name(server_context(peer), client_contexts(peer, alpn=["h2"])()) == "peer"
     (tmp_path / "ca.key").write_bytes((tmp_path / "peer.key").read_bytes())
     assert z4.main(["certs", str(tmp_path), "other"]) == 1
     assert "ca.key: not an unencrypted RSA or EC private key" in capsys.readouterr().err
@@ -46,11 +46,10 @@ def test_signing_requires_matching_ca_certificate_and_key(
     assert not (tmp_path / "ca.crt").exists()
 
 
-def get_presented_name(context: ssl.SSLContext, ca: Path) -> str:
+def get_presented_name(context: ssl.SSLContext, trusting: ssl.SSLContext) -> str:
     """Return the common name of the certificate that the server ``context`` presents to a client."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     server = context.wrap_bio(to_server, to_client, server_side=True)
-    trusting = ssl.create_default_context(cafile=ca)
     client = trusting.wrap_bio(to_client, to_server, server_hostname="localhost")
     for _ in range(4):
         for side in (client, server):

@@ -149,6 +149,8 @@ def client_contexts(files: TlsFiles, *, alpn: Sequence[str]) -> Callable[[], ssl
 
     def read() -> ssl.SSLContext:
         context = ssl.create_default_context(cafile=files.ca)
+        # Since Python 3.13, this flag rejects the CAs that OpenSSL creates by default, which gRPC accepts.
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         context.load_cert_chain(files.certificate, files.key)
         context.set_alpn_protocols(alpn)
         return context

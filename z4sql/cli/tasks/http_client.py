@@ -144,6 +144,9 @@ def _load_tls(options: argparse.Namespace) -> ssl.SSLContext:
     flags = "--endpoint-ca"
     try:
         context = ssl.create_default_context(cafile=options.endpoint_ca)
+        if options.endpoint_ca:
+            # Since Python 3.13, this flag rejects the CAs that OpenSSL creates by default.
+            context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if options.endpoint_cert:
             flags = "--endpoint-cert or --endpoint-key"
             context.load_cert_chain(options.endpoint_cert, options.endpoint_key, password="")

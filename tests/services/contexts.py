@@ -20,6 +20,6 @@ def build_context(*, reader: Any = None, now_us: int = 0, **components: Any) -> 
         "state": SimpleNamespace(reader=lambda: reader, store=lambda: None, offset_us=lambda: 0),
         "bulk_turns": BulkTurns(),
         "clock": SimpleNamespace(now_us=lambda: now_us),
-        "reports": SimpleNamespace(check_disk_space=lambda *_: None),
+        "reports": SimpleNamespace(check_disk_space=lambda *_, **__: None),
     }
     return ServiceContext(**defaults | components)

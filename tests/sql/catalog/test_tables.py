@@ -79,13 +79,13 @@ def test_every_table_and_column_is_listed() -> None:
     assert len(columns) == sum(
         len(table.columns + table.computed) for name in CATALOG.databases() for table in CATALOG.tables(name)
     )
-    deliver_at = next(row for row in columns if row["COLUMN_NAME"] == "deliver_at")
+    by_name = {row["COLUMN_NAME"]: row for row in columns if row["TABLE_NAME"] == "tasks"}
+    deliver_at, attempts = by_name["deliver_at"], by_name["attempts"]
     assert deliver_at["DATA_TYPE"] == "datetime"
     assert deliver_at["COLUMN_TYPE"] == "datetime(6)"
     assert deliver_at["DATETIME_PRECISION"] == 6
     assert deliver_at["IS_NULLABLE"] == "NO"
     assert deliver_at["ORDINAL_POSITION"] == 3
-    attempts = next(row for row in columns if row["COLUMN_NAME"] == "attempts")
     assert (attempts["DATA_TYPE"], attempts["COLUMN_TYPE"]) == ("int", "int unsigned")
 
 

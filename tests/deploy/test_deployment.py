@@ -140,6 +140,16 @@ def test_helm_chart_names_an_invalid_value(value: str) -> None:
     assert rejected.returncode != 0 and value.partition("=")[0] in rejected.stderr
 
 
+def test_helm_chart_rejects_a_string_for_every_boolean() -> None:
+    values = yaml.safe_load((CHART / "values.yaml").read_text())
+    for name, section in list(values.items()):
+        if isinstance(section, dict):
+            values |= {f"{name}.{key}": value for key, value in section.items()}
+    for field in (field for field, value in values.items() if isinstance(value, bool)):
+        rejected = run("helm", "template", "z4", CHART, "--set-string", f"{field}=false")
+        assert rejected.returncode != 0 and f"invalid {field}" in rejected.stderr
+
+
 def find_pods(manifests: list[Manifest]) -> dict[str, Manifest]:
     """Return the pod template of each workload, by the workload's name."""
     specs = {

@@ -56,5 +56,5 @@ httpGet: {path: {{ last . }}, port: service, scheme: {{ ternary "HTTPS" "HTTP" (
 {{- end }}
 
 {{- define "z4.serviceAccount" -}}
-{{ .Values.serviceAccount.name | default (ternary (include "z4.name" .) "" .Values.serviceAccount.create) }}
+{{ .Values.serviceAccount.name | default (ternary "" (include "z4.name" .) (empty .Values.serviceAccount.create)) }}
 {{- end }}

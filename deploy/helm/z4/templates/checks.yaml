@@ -3,6 +3,14 @@
 {{- $namespace := .Release.Namespace }}
 {{- $admin := printf "z4-admin -n %s%s" $namespace (ternary "" (print " -r " .Release.Name) (eq $name "z4")) }}
 
+{{- /* A template treats the string "false" as true. */ -}}
+{{- range $field := list "insecure" "clientCertificates" "prometheus.monitor" "prometheus.alerts" "networkPolicy.enabled" "serviceAccount.create" }}
+{{- $value := $.Values }}
+{{- range splitList "." $field }}{{ $value = get ($value | default dict) . }}{{ end }}
+{{- if and $value (not (kindIs "bool" $value)) }}
+{{- fail (printf "invalid %s %s: use true or false, without quotes" $field (toJson $value)) }}
+{{- end }}
+{{- end }}
 {{- if not (or .Values.secret .Values.insecure) }}
 {{- fail "credentials are required: pass `--set secret=NAME` (see docs/how-to/deploy-on-kubernetes.md), or `--set insecure=true` to evaluate z4 without authentication" }}
 {{- end }}

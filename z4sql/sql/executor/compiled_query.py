@@ -144,6 +144,10 @@ class CompiledQuery:
         self.namespaces = rows
         self.keeps = False
 
+    def has_column(self, name: str) -> bool:
+        """Return True if one of the query's catalog tables has a column called ``name``."""
+        return any(table.definition and table.definition.column(name) for table in self._bound.tables)
+
     def runnable(self, planned: Plan, context: StatementContext) -> RunnableQuery | None:
         """Return the query translated for DuckDB, ready to run with the plan ``planned``.
 

@@ -285,7 +285,8 @@ class QueryService:
 
     async def _estimate_rows(self, compiled: CompiledQuery, context: StatementContext) -> dict[str, int]:
         """Return the row estimates if the query reads them. The catalog works without the SQL replica too."""
-        query = compiled.runnable(compiled.first.plan, context)
+        # Lowering evaluates the replica's position, so other queries are lowered after it has caught up.
+        query = compiled.runnable(compiled.first.plan, context) if compiled.has_column(TABLE_ROWS) else None
         if query is not None and any(TABLE_ROWS in use.columns for use in query.lowered.sources.values()):
             with suppress(ReplicaUnavailable), self._replica.activity.query():
                 await self._replica.wake(_ESTIMATE_TIMEOUT_S)

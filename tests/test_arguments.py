@@ -96,7 +96,7 @@ def test_columns_show_only_visible_arguments(payload: bytes, shown: str | None, 
 
 def test_task_of_protocol_1_stores_its_name() -> None:
     envelope = envelopes.decode(celery_payload(protocol=1))
-    assert envelopes.to_task(envelope, "shop.celery", 0).metadata == {"task": "charge"}
+    assert envelopes.to_task(envelope, "shop.celery", 0).metadata == {"task": "charge", "z4_hold": "celery"}
 
 
 def test_body_that_the_transport_compresses_is_searched_and_shortened() -> None:

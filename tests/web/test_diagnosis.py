@@ -276,3 +276,16 @@ def test_outage_after_a_crash_starts_at_the_last_write(tmp_path: Path) -> None:
         wait_for(lambda: query(peer.ports.sql, sql), "the outage")
         ((since,),) = query(peer.ports.sql, sql)
         assert before - timedelta(seconds=1) <= datetime.fromisoformat(since) <= killed_at
+
+
+def test_each_task_of_one_statement_has_its_own_backlog(cluster: TestCluster) -> None:
+    client = cluster.client
+    client.create("queued", group="separate")
+    client.create("queued", delay=HOUR, priority=9)
+    options = [("", 0), ("a", 0), ("", 0), ("", 5), ("a", 0)]
+    ids = [client.create("queued", limit_key=key, priority=priority) for key, priority in options]
+    cluster.clock.advance(minutes=1)
+    sql = f"SELECT id, explanation FROM tasks WHERE namespace = 'queued' AND id IN {tuple(ids)}"
+    wait_for(lambda: len(query(cluster.sql_port, sql)) == len(ids), "the tasks in SQL")
+    counts = {one: re.findall(r"before it has (\d+) due", text) for one, text in query(cluster.sql_port, sql)}
+    assert [counts[one] for one in ids] == [["1"], [], ["2"], [], ["1"]]

@@ -13,7 +13,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from itertools import islice, pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
 from z4sql.access.users import Grant
 from z4sql.client.model import Namespace, Task
@@ -67,6 +67,14 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
 
 
+class _Queued(NamedTuple):
+    """A due task in the queue of its limit key. Lower places are delivered first."""
+
+    limit_key: str
+    place: tuple[int, int, bytes]
+    name: str
+
+
 class EvidenceReader:
     """Collects evidence for the tasks of one request. Its methods block, so call them in a thread."""
 
@@ -82,6 +90,7 @@ class EvidenceReader:
         self._neighbors = b"", Sample([], is_complete=False)
         self._leased: dict[bytes, SampledTask] = {}
         self._retrying: dict[bytes, list[SampledTask]] = {}
+        self._queued: dict[bytes, _Queued | None] = {}
         self._evidence = Evidence()
 
     def read(self, namespace: str, task_id: str) -> Task | None:
@@ -503,25 +512,27 @@ class EvidenceReader:
         return runs
 
     def _count_backlog(self, task: Task) -> None:
-        sample, own, counts = self._read_neighbors(task), _to_key(task), Counter[str]()
+        sample, own, names = self._read_neighbors(task), _to_key(task), []
         place = (-task.priority, self._to_monotonic_us(task.next_attempt_at or task.deliver_at), own)
-        rows = [row for row in sample.rows if row[1][STATE_AT] == State.SCHEDULED]
-        for one in (SampledTask(key[1:], data) for key, data in rows[:_MAX_SEARCHED]):
-            record = one.record
-            due_us = record.next_attempt_at_us - (self.clock.offset_us if record.flags & FLAG_BY_CLOCK else 0)
-            # Other groups and limit keys have separate queues.
-            is_rival = record.extras.get(Extra.LIMIT_KEY, b"").decode() == task.limit_key and not (
-                Extra.GROUP in record.extras or record.flags & FLAG_AWAITS_BATCH
-            )
-            if (
-                is_rival
-                and due_us <= self._now_us
-                and (-record.priority, due_us, one.key) < place
-                and one.key != own
-            ):
-                counts[one.name] += 1
-        self._evidence.backlog = counts
+        scheduled = State.SCHEDULED
+        rows = [row for row in sample.rows if row[1][STATE_AT] == scheduled]
+        for key, data in rows[:_MAX_SEARCHED]:
+            if key not in self._queued:
+                self._queued[key] = self._find_place(SampledTask(key[1:], data))
+            one = self._queued[key]
+            if one and one.place < place and one.limit_key == task.limit_key and one.place[-1] != own:
+                names.append(one.name)
+        self._evidence.backlog = Counter(names)
         self._evidence.is_backlog_complete = sample.is_complete and len(rows) <= _MAX_SEARCHED
+
+    def _find_place(self, task: SampledTask) -> _Queued | None:
+        """Return a scheduled task's place, or None if it is not due or waits in a group or for a batch."""
+        record, extras = task.record, task.record.extras
+        due_us = record.next_attempt_at_us - (self.clock.offset_us if record.flags & FLAG_BY_CLOCK else 0)
+        if due_us > self._now_us or Extra.GROUP in extras or record.flags & FLAG_AWAITS_BATCH:
+            return None
+        limit_key = extras.get(Extra.LIMIT_KEY, b"").decode()
+        return _Queued(limit_key, (-record.priority, due_us, task.key), task.name)
 
     def _to_monotonic_us(self, at: datetime) -> int:
         # A second step corrects the estimate if the clock was changed after `at`.

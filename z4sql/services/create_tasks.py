@@ -28,7 +28,7 @@ from z4sql.rpc.methods import CallHeaders, Context, Methods, ResponseCallback, a
 from z4sql.rpc.ordered_responses import OrderedResponses, Slot, Window
 from z4sql.rpc.request_memory import RequestMemory
 from z4sql.services.creation.creator import Creator
-from z4sql.services.creation.forwarder import CreateResult, QueuedCreate
+from z4sql.services.creation.forwarder import CLIENT_HEADER, CreateResult, QueuedCreate
 from z4sql.services.creation.responses import BatchResponse, encode_created_task, rejected_result, task_field
 
 STREAMS_WINDOW: Final = 768
@@ -278,14 +278,16 @@ class TaskCreates:
                     self._on_created(method, namespace, count)
             respond(result.data)
 
-        is_from_peer = is_forwarded(headers)
+        is_from_peer, client = is_forwarded(headers), headers.peer()
+        if is_from_peer:
+            client += f" {dict(headers.invocation_metadata() or ()).get(CLIENT_HEADER)!s}"
         # The grace period lets the forwarder report its own timeout, which may guarantee that nothing was
         # written.
         timer = asyncio.get_running_loop().call_later(
             timeout_s + _CLOSE_TIMEOUT_S, lambda: finish(outcome_unknown())
         )
         try:
-            self._creator.create_batch(data, finish, None if is_from_peer else timeout_s, headers.peer())
+            self._creator.create_batch(data, finish, None if is_from_peer else timeout_s, client)
         except Exception as problem:
             finish(as_call_error(problem, method))
 

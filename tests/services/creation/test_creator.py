@@ -19,6 +19,9 @@ from tests.tasks.task_log import START_US, TaskLog, opened
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
+from z4sql.rpc.forwarding import FORWARDED, LeaderResponse
+from z4sql.rpc.methods import LocalCall
+from z4sql.services.create_tasks import TaskCreates
 from z4sql.services.creation.creator import MAX_GATHERED_TASKS, Creator
 from z4sql.services.creation.forwarder import CreateResult
 from z4sql.services.creation.responses import BatchResponse
@@ -212,6 +215,32 @@ async def test_large_batches_wait_outside_the_log_and_connections_take_turns(tmp
             leader.commit()
             await asyncio.sleep(0)
     assert finished == ["a1", "c1", "a2", "b1", "a3", "a4"]
+
+
+async def test_clients_of_one_follower_have_separate_turns(tmp_path: Path) -> None:
+    leader, finished = Leader(tmp_path), list[str]()
+    service = TaskCreates(leader.creator, print, print, on_stream=lambda _: print, clock_us=int)
+
+    async def call_leader(
+        _: str, data: bytes, left_s: float, metadata: Any = (), **__: Any
+    ) -> LeaderResponse:
+        response = asyncio.get_running_loop().create_future()
+        service.create_tasks(
+            data, LocalCall(((FORWARDED, "1"), *metadata), left_s, "peer"), response.set_result
+        )
+        return LeaderResponse(await response, "leader")
+
+    forwarding = SimpleNamespace(is_ready_leader=False, call_leader=call_leader)
+    host: Any = SimpleNamespace(on_apply=print, propose_create=None)
+    follower = Creator(build_context(host=host, builder=leader.log.builder, forwarding=forwarding), host)
+    for name, size in {"a1": 500, "a2": 500, "a3": 1, "b1": 1}.items():
+        batch = pb.CreateTasksRequest(tasks=[Task(namespace="a", group="g")] * size).SerializeToString()
+        follower.create_batch(batch, lambda _, name=name: finished.append(name), HANG_TIMEOUT_S, name[0])
+    async with asyncio.timeout(HANG_TIMEOUT_S):
+        while len(finished) < 4:
+            leader.commit()
+            await asyncio.sleep(0)
+    assert finished == ["a1", "b1", "a2", "a3"]
 
 
 async def test_responses_with_many_invalid_tasks_are_encoded_in_separate_iterations(tmp_path: Path) -> None:

@@ -24,6 +24,8 @@ class Admission:
     def __init__(self) -> None:
         self._costs_us: Counter[str] = Counter()
         self._total_us = self._waiting_bytes = 0
+        self._ahead_us = 0
+        """The cost after which the next waiting batch starts, even if small batches keep the log busy."""
         self._waiting: OrderedDict[str, deque[tuple[Callable[[], None], int]]] = OrderedDict()
         self._is_scheduled = False
         self._last_small = "", -math.inf
@@ -45,6 +47,8 @@ class Admission:
         elif self._waiting_bytes + size_bytes > _MAX_WAITING_BYTES:
             raise buffer_full()
         else:
+            if not self._waiting:
+                self._ahead_us = self._total_us
             self._waiting_bytes += size_bytes
             self._waiting.setdefault(client, deque()).append((start, size_bytes))
 
@@ -63,6 +67,7 @@ class Admission:
     def _free(self, client: str, cost_us: int) -> None:
         self._costs_us[client] -= cost_us
         self._total_us -= cost_us
+        self._ahead_us -= cost_us
         if not self._costs_us[client]:
             del self._costs_us[client]
         self._schedule()
@@ -75,7 +80,7 @@ class Admission:
     def _start_next(self) -> None:
         """Start one batch. Building its command can take as long as an iteration should."""
         self._is_scheduled = False
-        if self._total_us < MAX_COST_US:
+        if self._total_us < MAX_COST_US or self._ahead_us <= 0:
             client, batches = self._waiting.popitem(last=False)
             start, size_bytes = batches.popleft()
             self._waiting_bytes -= size_bytes
@@ -83,3 +88,4 @@ class Admission:
                 self._waiting[client] = batches
             self._schedule()
             start()
+            self._ahead_us = self._total_us

@@ -332,7 +332,9 @@ class Creator:
                 # The ID makes resending safe. It is random because identical batches are distinct requests.
                 data += pb.CreateTasksRequest(request_id=uuid.uuid4().hex).SerializeToString()
             timeout_s = deadline_s - time.monotonic()
-            response, address = await self._forwarder.send(data, timeout_s, was_attempted=was_attempted)
+            response, address = await self._forwarder.send(
+                data, timeout_s, client=batch.client, was_attempted=was_attempted
+            )
             return BatchResponse(
                 response + pb.CreateTasksResponse(forwarded_to=address).SerializeToString(),
                 count_created(batch.tasks, response),

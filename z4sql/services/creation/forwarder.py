@@ -32,6 +32,8 @@ GROUP_BYTES: Final = 4 << 20
 
 The log accepts commands of up to 8 MiB, and a peer accepts requests of up to 16 MiB.
 """
+CLIENT_HEADER: Final = "z4-forwarded-client"
+"""The header that identifies the connection on which a follower received a batch."""
 _MAX_BATCHES_IN_FLIGHT: Final = 2
 _MAX_QUEUED_TASKS: Final = 100_000
 _MAX_QUEUED_BYTES: Final = 64 << 20
@@ -118,6 +120,7 @@ class Forwarder:
         request: bytes,
         timeout_s: float = _FORWARD_S,
         *,
+        client: str = "",
         was_attempted: bool = False,
         on_leader: Callable[[], None] = lambda: None,
     ) -> LeaderResponse:
@@ -126,6 +129,7 @@ class Forwarder:
         Args:
             request: An encoded CreateTasksRequest. It must have a request ID.
             timeout_s: The time limit for all attempts together.
+            client: The address of the batch's connection, whose turns it uses on the leader.
             was_attempted: True if an earlier attempt may have been applied.
             on_leader: Called before each attempt, once a leader is known.
 
@@ -139,10 +143,11 @@ class Forwarder:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         problem = no_leader()
+        metadata = ((CLIENT_HEADER, client),) if client else ()
         while (left_s := deadline - loop.time()) > 0:
             try:
                 forwarded_response = await self._forwarding.call_leader(
-                    Rpc.CREATE_TASKS, request, left_s, wait_s=left_s, on_leader=on_leader
+                    Rpc.CREATE_TASKS, request, left_s, metadata, wait_s=left_s, on_leader=on_leader
                 )
                 if forwarded_response is not None:
                     return forwarded_response

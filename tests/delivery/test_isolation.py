@@ -209,6 +209,40 @@ def test_lease_cannot_be_extended_while_its_release_waits(tmp_path: Path) -> Non
     run(play())
 
 
+@pytest.mark.parametrize("backlog", [0, 400])
+def test_steady_creates_do_not_starve_a_due_task_of_another_tenant(tmp_path: Path, backlog: int) -> None:
+    async def play() -> None:
+        world, names = World(tmp_path, 1), [f"n.{number}" for number in range(25 if not backlog else 5)]
+        world.log_delay_s = (0.05, 0.05)
+        for name in names:
+            await world.create([NewTask(name)] * (1 + backlog))
+        await world.create([NewTask("victim", tts_ms=300)])
+        Client(world, names, 10_000)
+        victim = Client(world, ["victim"], 1)
+        for _ in range(12):
+            await world.create([NewTask(name) for name in names])
+        assert victim.deliveries
+        await close(world)
+
+    run(play())
+
+
+def test_large_claims_do_not_delay_the_reconnect_of_another_tenant(tmp_path: Path) -> None:
+    async def play() -> None:
+        world, held = World(tmp_path, 1), frozenset(range(50_000))
+
+        async def connect(name: str) -> float:
+            await world.dispatcher.wait_for_claim_capacity([name], len(held))
+            Client(world, [name], 0, held=held)
+            return world.loop.time()
+
+        first_s, *_, last_s, victim_s = await asyncio.gather(*map(connect, [*"nnnnn", "victim"]))
+        assert victim_s < first_s + dispatcher._CLAIM_PAUSE_S / 2 < last_s
+        await close(world)
+
+    run(play())
+
+
 def test_deposed_leader_closes_its_streams_in_steps(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path, 1)

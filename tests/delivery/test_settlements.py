@@ -12,7 +12,7 @@ import pytest
 from raftcore.core.errors import Busy, NotAccepted, NotLeader, RaftError, TransferInProgress
 from tests.delivery.world import RecordingObserver
 from z4sql.delivery.batching import BatchGate
-from z4sql.delivery.settlements import SettlementBatcher
+from z4sql.delivery.settlements import COST_PER_COMMAND, SettlementBatcher
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
 from z4sql.tasks.lifecycle import SettleKind, Settlement, SettleOutcome
@@ -21,9 +21,9 @@ from z4sql.versions import NEWEST
 pytestmark = pytest.mark.fast
 
 
-@pytest.mark.parametrize("at_once", [True, False])
+@pytest.mark.parametrize("at_once", [(True, True), (False, False), (True, False)])
 @pytest.mark.parametrize("rejection", [Busy(), TransferInProgress(), NotLeader()])
-def test_rejected_settlement_command_is_retried(rejection: NotAccepted, at_once: bool) -> None:
+def test_rejected_settlement_command_is_retried(rejection: NotAccepted, at_once: tuple[bool, bool]) -> None:
     """A command that records lease outcomes, such as acks, is proposed again if the log rejects it.
 
     Retrying is useful even if the peer was giving up its leadership, because the transfer can fail. If the
@@ -37,7 +37,7 @@ def test_rejected_settlement_command_is_retried(rejection: NotAccepted, at_once:
 
         def propose(command: bytes, done: Callable[[bytes | RaftError], None]) -> None:
             if rejections:
-                if at_once:
+                if at_once[len(rejections) - 1]:
                     raise rejections.pop()
                 loop.call_soon(done, rejections.pop())
                 return
@@ -53,11 +53,12 @@ def test_rejected_settlement_command_is_retried(rejection: NotAccepted, at_once:
             observer=RecordingObserver(),
             gate=BatchGate(),
         )
+        context.gate.on_proposed()  # The batcher then flushes only once for all items.
         batcher = SettlementBatcher(context)
-        for token in range(1, 4):
+        for token in range(2 * COST_PER_COMMAND):
             batcher.add(Settlement(b"\x01n" + bytes(16), token, SettleKind.ACK), done)
         async with asyncio.timeout(20):
             await batcher.drained()
-        assert responded == [1, 2, 3]
+        assert responded == list(range(2 * COST_PER_COMMAND))
 
     asyncio.run(settle())

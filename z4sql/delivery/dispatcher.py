@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final
@@ -34,6 +34,7 @@ from z4sql.delivery.context import (
 )
 from z4sql.delivery.due_counter import DueCounter
 from z4sql.delivery.due_queue import DueQueues
+from z4sql.delivery.fair_queue import get_application
 from z4sql.delivery.jobs import VISIT, Job
 from z4sql.delivery.leases import LeaseTable, TaskLease
 from z4sql.delivery.new_tasks import NewTaskLeases
@@ -50,6 +51,8 @@ _MAX_CLAIMS_PER_LEASE: Final = 16
 """How many connected consumers can wait for the revocation of one lease that is not assigned to them."""
 _MAX_CLAIMED_TOKENS: Final = 200_000
 """The total number of tokens in unprocessed claims at which further large claims wait."""
+_MAX_CLAIMED_TOKENS_PER_APPLICATION: Final = 100_000
+"""The same limit for one application. Even with one more claim, it leaves capacity for the others."""
 _SMALL_CLAIM_TOKENS: Final = 256
 _CLAIM_PAUSE_S: Final = 0.1
 _CLOSES_PER_ITERATION: Final = 200
@@ -147,10 +150,12 @@ class Dispatcher:
         while self._leadership is not None and not self._leadership.sessions.found.is_set():
             await self._leadership.sessions.found.wait()
 
-    async def wait_for_claim_capacity(self, token_count: int) -> None:
+    async def wait_for_claim_capacity(self, namespaces: Sequence[str], token_count: int) -> None:
         """Wait until a consumer may list ``token_count`` leases as held, which takes memory and time."""
-        while token_count > _SMALL_CLAIM_TOKENS and self._leadership is not None:
-            if self._leadership.claimed_tokens < _MAX_CLAIMED_TOKENS:
+        while namespaces and token_count > _SMALL_CLAIM_TOKENS and self._leadership is not None:
+            claimed = self._leadership.claimed_tokens
+            own_count = claimed[get_application(min(namespaces))]
+            if own_count < _MAX_CLAIMED_TOKENS_PER_APPLICATION and claimed.total() < _MAX_CLAIMED_TOKENS:
                 return
             await asyncio.sleep(_CLAIM_PAUSE_S)
 
@@ -190,7 +195,7 @@ class Dispatcher:
             raise SessionTakenOver
         leadership.queues.register(consumer)
         if claim.session or claim.held:
-            leadership.claimed_tokens += len(claim.held)
+            leadership.count_claim(consumer, len(claim.held))
             consumer.run_job(leadership.resume(consumer, credit))
         else:
             consumer.is_resumed = True
@@ -306,8 +311,8 @@ class _Leadership:
         self.between_calls: set[Consumer] = set()
         """The consumers that poll with unary RPCs and are between two polls, but still hold leases."""
         self.total_credit = 0
-        self.claimed_tokens = 0
-        """The number of tokens that are listed as held by the consumers that wait for `resume`."""
+        self.claimed_tokens: Counter[str] = Counter()
+        """The number of tokens in the claims that wait for `resume`, by application."""
         self._processes: WeakValueDictionary[bytes, WorkerProcess] = WeakValueDictionary()
         self._claims: dict[int, dict[Consumer, None]] = {}
         """The connected consumers that list each token as held, although the lease is not assigned to them.
@@ -343,6 +348,12 @@ class _Leadership:
             self._processes[process_id] = process
         return process
 
+    def count_claim(self, consumer: Consumer, token_count: int) -> None:
+        application = get_application(min(consumer.namespaces.scope))
+        self.claimed_tokens[application] += token_count
+        if not self.claimed_tokens[application]:
+            del self.claimed_tokens[application]
+
     def resume(self, consumer: Consumer, credit: int) -> Job:
         """Give a new consumer the leases of its session, and then its initial credit."""
         claim = consumer.claim
@@ -350,7 +361,7 @@ class _Leadership:
             yield from self._takeover.load_session(claim.session)
             yield from self.sessions.begin(consumer)
         yield from self._watch_claim(consumer)
-        self.claimed_tokens -= len(claim.held)
+        self.count_claim(consumer, -len(claim.held))
         consumer.add_credit(credit)
         consumer.on_resumed()
 

@@ -88,9 +88,16 @@ class DueQueues:
         self._round_finished = asyncio.Event()
         self.round_count = 0
         """The number of lease commands that all queues together have proposed."""
+        self.rounds_in_flight = 0
         self.cost_in_flight = 0
+        """The cost of those commands. Leases of new tasks do not wait for a turn, and so do not count."""
         self._is_blocked = False
         """True if `_run` waits for a lease command to complete."""
+
+    @property
+    def is_congested(self) -> bool:
+        """True if the queues are waiting for their turns, so that none may run out of turn."""
+        return self._running or self.cost_in_flight >= MAX_COST_IN_FLIGHT
 
     def register(self, consumer: Consumer) -> None:
         """Add a new consumer to the pools of its names and patterns."""
@@ -328,13 +335,14 @@ class DueQueues:
 
     async def idle(self) -> None:
         """Wait until none of the delivery queues has a Raft command in flight that leases tasks."""
-        while not self.context.ended and self.cost_in_flight:
+        while not self.context.ended and self.rounds_in_flight:
             self._round_finished.clear()
             await self._round_finished.wait()
 
-    def on_round_finished(self, task_count: int) -> None:
+    def on_round_finished(self, cost: int) -> None:
         """Wake the coroutines that are waiting in `idle`. Called whenever a lease command completes."""
-        self.cost_in_flight -= _ROUND_COST + task_count
+        self.rounds_in_flight -= 1
+        self.cost_in_flight -= cost
         if self._is_blocked:
             self._is_blocked = False
             self._loop.call_soon(self._run)
@@ -563,6 +571,8 @@ class DueQueue:
         """
         asleep_before = self._asleep_before or b""
         if self.scheduled or asleep_before <= cursor_before(self._name, now.monotonic_us):
+            if self._queues.is_congested:
+                return False
             self.run()
         pools = [pool for pool in self.pools if pool.has_credit()]
         if not self.asleep or not pools or self._context.draining:
@@ -704,14 +714,14 @@ class DueQueue:
         lease_ms = consumer.lease_ms or self.settings().ack_deadline_seconds * 1000
         lease_until_us = context.builder.stamp_us() + lease_ms * 1000
         timeout_ms = choose_timeout_ms(consumer.claim.timeout_ms, self.settings().attempt_timeout_ms)
-        steps = context.state.clock()
+        steps, cost = context.state.clock(), 0 if are_new else _ROUND_COST + len(selected)
 
         def ended(result: bytes | RaftError) -> None:
             if context.ended:
                 return
             self._rounds -= 1
             consumer.leasing -= 1
-            self._queues.on_round_finished(len(selected))
+            self._queues.on_round_finished(cost)
             for due_task in selected:
                 self._leasing.pop(due_task.task_key, None)
             if context.state.clock() is not steps:
@@ -753,7 +763,8 @@ class DueQueue:
             for _ in selected:
                 self._next_start_us = limits.after_start_us(self._next_start_us, now_us)
         self._rounds += 1
-        self._queues.cost_in_flight += _ROUND_COST + len(selected)
+        self._queues.rounds_in_flight += 1
+        self._queues.cost_in_flight += cost
         self._queues.round_count += 1
         self.latest_round = self._queues.round_count
         consumer.leasing += 1

@@ -9,6 +9,10 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 
+def get_application(namespace: str) -> str:
+    return namespace.partition(".")[0]
+
+
 class FairQueue(Generic[T]):
     """A queue in which applications take turns, as do the namespaces of each application.
 
@@ -29,7 +33,7 @@ class FairQueue(Generic[T]):
                 yield from items
 
     def push(self, namespace: str, item: T) -> None:
-        application = namespace.partition(".")[0]
+        application = get_application(namespace)
         if (namespaces := self._applications.get(application)) is None:
             namespaces = self._applications[application] = OrderedDict()
         if (items := namespaces.get(namespace)) is None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -57,7 +56,9 @@ class SettlementBatcher:
         """The items of the next command. They bypass ``_backlog`` while that is empty."""
         self._next_cost = 0
         self._backlog: FairQueue[_Pending] = FairQueue()
-        self._rejected: deque[list[_Pending]] = deque()
+        self._rejected: dict[int, list[_Pending]] = {}
+        """The batches to retry, by sequence number. The log can reject a later batch first."""
+        self._batch_count = 0
         self._bulk: FairQueue[Callable[[], None]] = FairQueue()
         self._commands_since_bulk = 0
         self._in_flight = 0
@@ -112,14 +113,16 @@ class SettlementBatcher:
         if self._bulk and is_bulk_due and not self._rejected:
             self._start_bulk()
         self._scheduled = False
-        while (
-            not self._stopped and self._in_flight < MAX_COMMANDS_IN_FLIGHT and (batch := self._take_batch())
-        ):
+        while not self._stopped and self._in_flight < MAX_COMMANDS_IN_FLIGHT:
+            number = min(self._rejected, default=self._batch_count)
+            if not (batch := self._rejected.pop(number, None) or self._take_batch()):
+                break
+            self._batch_count += 1
             command = self._context.commands.settle([pending[0] for pending in batch])
             try:
-                self._context.propose(command, partial(self._on_applied, batch))
+                self._context.propose(command, partial(self._on_applied, number, batch))
             except NotAccepted:
-                self._rejected.appendleft(batch)
+                self._rejected[number] = batch
                 self._retry_later()
                 return
             self._in_flight += 1
@@ -137,8 +140,6 @@ class SettlementBatcher:
 
     def _take_batch(self) -> list[_Pending]:
         """Remove and return as many queued items as fit in one log command."""
-        if self._rejected:
-            return self._rejected.popleft()
         batch, cost, self._next, self._next_cost = self._next, self._next_cost, [], 0
         while self._backlog and cost < COST_PER_COMMAND:
             batch.append(pending := self._backlog.pop())
@@ -155,12 +156,12 @@ class SettlementBatcher:
             self._scheduled = True
             self._loop.call_later(_RETRY_S, self._flush)
 
-    def _on_applied(self, batch: list[_Pending], result: bytes | RaftError) -> None:
+    def _on_applied(self, number: int, batch: list[_Pending], result: bytes | RaftError) -> None:
         self._in_flight -= 1
         if self._stopped:
             return
         if isinstance(result, NotAccepted):
-            self._rejected.append(batch)
+            self._rejected[number] = batch
             self._retry_later()
             return
         self._commands_since_bulk += 1

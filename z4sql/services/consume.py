@@ -101,7 +101,7 @@ class ConsumeStream:
         if not isinstance(data, bytes):
             return
         request = parse(pb.ConsumeRequest, data)
-        await self._dispatcher.wait_for_claim_capacity(len(request.start.held))
+        await self._dispatcher.wait_for_claim_capacity(request.start.namespaces, len(request.start.held))
         if request.start.session:
             await self._dispatcher.wait_for_session_recovery()
         if not request.HasField("start"):

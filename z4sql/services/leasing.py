@@ -70,7 +70,7 @@ class Leasing:
             raise broken_stream() if problem.reason == OUTCOME_UNKNOWN else problem from None
         if forwarded_response is not None:
             return forwarded_response.data
-        await self._dispatcher.wait_for_claim_capacity(len(request.held))
+        await self._dispatcher.wait_for_claim_capacity(request.namespaces, len(request.held))
         if request.session:
             await self._dispatcher.wait_for_session_recovery()
         start = pb.ConsumeStart(

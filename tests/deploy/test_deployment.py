@@ -386,6 +386,20 @@ def test_backup_job_deletes_only_the_oldest_backups(cluster: LocalCluster, tmp_p
     assert names == ["mine.backup", "z4-Mon.backup", "z4-NEW.backup"]
 
 
+def test_retries_of_a_failing_backup_job_displace_only_one_backup(tmp_path: Path) -> None:
+    (container,) = find_pods(rendered((*INSECURE, "backup.keep=2")))["z4-backup"]["spec"]["containers"]
+    script = shlex.join([*container["command"], *container["args"]])
+    (tmp_path / "z4-Mon.backup").touch()
+    with LocalCluster(tmp_path, free_ports(1), sql=False) as cluster:
+        (peer,) = cluster.peers
+        peer.environment["Z4_DISK_RESERVE"] = "1000TB"
+        cluster.form()
+        wait_for(lambda: "creates_rejected" in peer.log_text(), "a low disk")
+        for _ in range(2):
+            assert run_script(script, tmp_path, tmp_path, peer.service_address) != 0
+    assert {path.name for path in tmp_path.glob("*.backup")} == {"z4-Mon.backup", "z4-unrecorded.backup"}
+
+
 def test_restore_guide_can_be_repeated_and_survives_a_bad_backup(tmp_path: Path) -> None:
     page = Page(DOCS / "how-to/back-up-and-restore.md")
     _, unpack, replace, move_aside, _ = (block.code for block in page.find_examples("bash"))

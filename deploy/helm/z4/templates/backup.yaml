@@ -3,9 +3,12 @@
 exec 9>/backup/.lock
 flock 9
 rm -f /backup/z4-*.backup.{part,new}
-z4t backup "/backup/z4-$(date -u +%Y%m%d-%H%M%S).backup" --record
+file=/backup/z4-$(date -u +%Y%m%d-%H%M%S).backup
+z4t backup "$file" --record
 {{- if .Values.clientCertificates }} --cert /etc/z4/client.crt --key /etc/z4/client.key{{ end }} || failure=$?
-# Only verified backups have such a name. The command may have saved one even if it could not record the time.
+# A degraded cluster provides a backup, but cannot record its time. The job's retries must not displace older backups.
+if [[ -v failure && -e $file ]]; then mv -v "$file" /backup/z4-unrecorded.backup; fi
+# Only verified backups have such a name.
 ls -t /backup/z4-*.backup | tail -n +{{ add1 .Values.backup.keep }} | xargs -r -d '\n' rm -v
 exit "${failure:-0}"
 {{- end }}

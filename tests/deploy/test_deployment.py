@@ -133,7 +133,16 @@ def test_all_pods_have_the_same_settings_and_find_each_other(values: tuple[str, 
 
 
 @pytest.mark.parametrize(
-    "value", ["replicas=0", "backup.keep=0", "backup.maxAgeHours=2d", "restore=a", "settings.Z4_PEER_PORT=1"]
+    "value",
+    [
+        "replicas=0",
+        "backup.keep=0",
+        "backup.maxAgeHours=2d",
+        "restore=a",
+        "replicaCount=5",
+        "userId=0",
+        "settings.Z4_PEER_PORT=1",
+    ],
 )
 def test_helm_chart_names_an_invalid_value(value: str) -> None:
     rejected = run("helm", "template", "z4", CHART, "--set", f"insecure=true,{value}")
@@ -394,7 +403,7 @@ def test_retries_of_a_failing_backup_job_displace_only_one_backup(tmp_path: Path
         (peer,) = cluster.peers
         peer.environment["Z4_DISK_RESERVE"] = "1000TB"
         cluster.form()
-        wait_for(lambda: "creates_rejected" in peer.log_text(), "a low disk")
+        wait_for(lambda: "creates_rejected" in peer.log.read_text(), "a low disk")
         for _ in range(2):
             assert run_script(script, tmp_path, tmp_path, peer.service_address) != 0
     assert {path.name for path in tmp_path.glob("*.backup")} == {"z4-Mon.backup", "z4-unrecorded.backup"}
@@ -416,6 +425,8 @@ def test_restore_guide_can_be_repeated_and_survives_a_bad_backup(tmp_path: Path)
         assert not list(first.directory.glob("before-*"))
         for _ in range(2):
             assert run_script(unpack, tmp_path, first.directory) == 0
+            assert run_script(replace, tmp_path, first.directory) != 0, "the peer is still running"
+            assert run_script(move_aside, tmp_path, second.directory) != 0, "the peer is still running"
             for peer in cluster.peers:
                 peer.kill()
             assert run_script(replace, tmp_path, first.directory) == 0

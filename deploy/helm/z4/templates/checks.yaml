@@ -25,6 +25,13 @@
 {{- fail (printf "invalid %s %v: use a whole number of at least 1" $field $value) }}
 {{- end }}
 {{- end }}
+{{- /* A template cannot read values.yaml. A parent chart may pass `global` and `enabled`. */ -}}
+{{- range keys (omit .Values "global" "enabled" "replicas" "image" "secret" "certManager" "clientCertificates" "insecure" "storage" "resources" "settings" "archive" "backup" "jobs" "prometheus" "networkPolicy" "service" "podAnnotations" "topologySpreadConstraints" "affinity" "podLabels" "nodeSelector" "tolerations" "priorityClassName" "serviceAccount" "userId") }}
+{{- fail (printf "unknown value %s: see values.yaml for the supported values" .) }}
+{{- end }}
+{{- if eq (toString .Values.userId) "0" }}
+{{- fail "invalid userId 0: the pods must not run as root. Use another ID, or an empty string for one that the platform assigns" }}
+{{- end }}
 {{- range keys .Values.settings }}
 {{- if regexMatch "^Z4_(PEER_.*|JOIN|BOOTSTRAP_CLUSTER|DB_DATA_DIR|.*_PORT|INSECURE|ACCESS_FILE|TLS_(CERT|KEY|CA)_FILE)$" . }}
 {{- fail (printf "cannot set settings.%s, because the chart manages the peers' addresses, directories and credentials: remove it" .) }}

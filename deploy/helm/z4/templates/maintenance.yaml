@@ -19,6 +19,8 @@ sync -f .
 new=/var/lib/z4/restoring
 rm -rf $new
 z4 restore /backup/file-placeholder --db-data-dir $new/db --peer-data-dir $new/peer flags-placeholder >/tmp/result
+# z4-admin does not restart the peers if the job fails after this message.
+echo "replacing the data"
 {{- include "z4.script.reset" . }}
 mv $new/db $new/peer .
 rmdir $new

@@ -127,7 +127,7 @@ export async function sqlView({ query: params }, { session, copy }) {
     lag_ms: lag,
     warnings,
   }) => {
-    const numbers = resultColumns.map(({ type }) => (["int", "uint", "decimal", "double"].includes(type) ? "num" : ""));
+    const numbers = resultColumns.map(({ type }) => (["bool", "int", "uint", "decimal", "double"].includes(type) ? "num" : ""));
     const text = () =>
       toCsv(
         resultColumns.map(({ name }) => name),

@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from celery.exceptions import BackendError, TaskError
 
 from tests.contrib.celery.application import create_app, run_worker
 from tests.waiting import HANG_TIMEOUT_S, wait_for
@@ -56,7 +57,7 @@ def test_celery_application_runs_tasks(address: str, client: Client, tmp_path: P
     exhaust(client, limit, limit)
 
     with create_app(url) as producer, run_worker(url, log, "--pool=prefork", "-c1", "--task-events"):
-        producer.send_task("add", (3, 4))
+        succeeded = producer.send_task("add", (3, 4))
         producer.send_task("add", (3, 4), queue="other", exchange="other", routing_key="other")
         wait_for(lambda: [task.state for task in client.list(f"{limit}.other")] == ["done"], "a new queue")
         delayed = producer.send_task("add", (5, 6), countdown=3_600)
@@ -67,10 +68,16 @@ def test_celery_application_runs_tasks(address: str, client: Client, tmp_path: P
         expected = ["canceled", "canceled", "done", "done"]
         wait_for(lambda: sorted(task.state for task in client.list(namespace)) == expected, "the tasks")
         assert "dropped the result" in log.read_text() and "Traceback" not in log.read_text()
+        failed = producer.send_task("fail", ("ada",))
+        wait_for(lambda: "dead" in [task.state for task in client.list(namespace)], "the failure")
 
         client.keys.delete("other")
         client.quotas.delete(f"{limit}.*")
         assert producer.send_task("add", (7, 8)).get(timeout=HANG_TIMEOUT_S) == 15
+        with pytest.raises(BackendError, match="no space"):
+            succeeded.get(timeout=HANG_TIMEOUT_S)
+        with pytest.raises(TaskError, match="no user ada"):
+            failed.get(timeout=HANG_TIMEOUT_S)
         assert producer.control.ping(timeout=HANG_TIMEOUT_S, limit=1)
 
 

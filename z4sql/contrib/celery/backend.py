@@ -8,7 +8,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from operator import contains
 from typing import Any, Final
@@ -24,8 +24,13 @@ from z4sql.contrib.celery.chords import Chord, Outcome
 from z4sql.contrib.celery.cluster import MAX_TTL_MS, TRANSIENT_ERRORS, Cluster
 from z4sql.contrib.celery.fencing import is_late
 from z4sql.contrib.celery.options import warn_about_ignored
+from z4sql.contrib.celery.retries import Delivery
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 
+IS_DROPPED: Final = "z4_is_dropped"
+"""The attribute of a request or of an ``ExceptionInfo`` that is True if its final result did not fit."""
+RESULT_DROPPED: Final = "the task succeeded, but the key-value store had no space for its result"
 _QUICK_POLL_S: Final = 0.02
 """The polling interval at the start of a wait, so that a short task does not take Celery's 0.5 s."""
 _OPTIONS: Final = ("global_keyprefix", "result_chord_ordered")
@@ -86,13 +91,30 @@ class Backend(KeyValueStoreBackend):
 
     def _set_with_state(self, key: bytes, value: str | bytes, state: str) -> None:
         expires = self.app.conf.get("result_failure_expires") if state == states.FAILURE else None
+        self._set_unless_outdated(
+            key, value, None if expires is None else self.prepare_expires(expires), state
+        )
+
+    def _store_result(self, task_id: str, result: Any, state: str, *args: Any, **kwargs: Any) -> Any:
         try:
-            self._set_unless_outdated(
-                key, value, None if expires is None else self.prepare_expires(expires), state
-            )
+            return super()._store_result(task_id, result, state, *args, **kwargs)
         except QuotaExceeded as error:
             # Celery would report a task that has succeeded as failed. With `track_started`, it would not run.
-            _log.error("dropped the result %s in the state %s: %s", bytes_to_str(key), state, error)
+            _log.error("dropped the result %s in the state %s: %s", task_id, state, error)
+            if state in states.READY_STATES and (request := kwargs.get("request")) is not None:
+                setattr(request, IS_DROPPED, True)
+            return result
+
+    def mark_as_done(self, task_id: str, result: Any, request: Any = None, *args: Any, **kwargs: Any) -> None:
+        """Store a result. If there is no space, ack the task with a note, so that it gets an error later."""
+        super().mark_as_done(task_id, result, request, *args, **kwargs)
+        if getattr(request, IS_DROPPED, False) and (delivery := Delivery.find(request)):
+            # Celery passes no details of a success to the process that holds the message.
+            ack = pb.Ack(lease_token=delivery.lease_token, result=RESULT_DROPPED.encode())
+            settle = pb.SettleRequest(namespaces=[delivery.namespace], acks=[ack])
+            broker = self.app.connection_for_read().transport.connect_to_cluster()
+            with closing(broker.connection):
+                broker.call(Rpc.SETTLE, settle, pb.SettleResponse)
 
     def _set_unless_outdated(self, key: bytes, value: str | bytes, expires: Any, state: str) -> None:
         """Store a state unless the stored one takes precedence.

@@ -17,7 +17,7 @@ from kombu.utils.functional import maybe_list
 
 from z4sql.client.errors import Z4Error
 from z4sql.contrib.celery import envelopes, revocations
-from z4sql.contrib.celery.backend import Backend
+from z4sql.contrib.celery.backend import IS_DROPPED, RESULT_DROPPED, Backend
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.contrib.celery.fencing import is_readable
 from z4sql.contrib.celery.message import DISCARDED, UNREGISTERED, read_worker_revocation
@@ -39,7 +39,7 @@ class FinalResult:
         self._task, self._request = task, request
         self._type = app.tasks.get(request.task)
         self._backend = app.backend if self._type is None else self._type.backend
-        self._state = states.FAILURE if task.state == "dead" else states.REVOKED
+        self._state = states.FAILURE if task.state in ("dead", "done") else states.REVOKED
         self._revocation = read_worker_revocation(task)
 
     @classmethod
@@ -75,7 +75,9 @@ class FinalResult:
         if not (self._revocation and stored.get("status") == states.REVOKED):
             is_ignored = request.ignore_result or getattr(self._type, "ignore_result", False)
             if not is_ignored or getattr(self._type, "store_errors_even_if_ignored", True):
-                backend.store_result(request.id, error, self._state, request=request)
+                self._store_error(request, error)
+        if self._task.state == "done":
+            return  # Only the result was lost, and the canvas has continued.
         if not self._revocation:
             self._count_in_chord(request, error)
         for link in [*(request.chain or ()), *(request.callbacks or ())]:
@@ -95,7 +97,14 @@ class FinalResult:
         known = (OSError, *getattr(self._backend, "connection_errors", ()))
         return isinstance(error, known) or bool(self._backend.exception_safe_to_retry(error))
 
+    def _store_error(self, request: Any, error: Exception) -> None:
+        self._backend.store_result(request.id, error, self._state, request=request)
+        if request.get(IS_DROPPED):
+            raise exceptions.OperationalError("cannot store a final result: the key-value store has no space")
+
     def _build_error(self) -> Any:
+        if self._task.state == "done":
+            return exceptions.BackendError(RESULT_DROPPED)
         reason = self._task.last_error.removesuffix(DISCARDED)
         if self._state == states.REVOKED:
             return exceptions.TaskRevokedError(self._revocation or f"{self._task.state} in z4")
@@ -119,7 +128,7 @@ class FinalResult:
         if task_id := options.get("task_id"):
             request = Context(options, id=task_id, group=options.get("group_id"))
             if not options.get("ignore_result"):
-                self._backend.store_result(task_id, error, self._state, request=request)
+                self._store_error(request, error)
             self._count_in_chord(request, error)
 
     def _is_revoked_by_application(self) -> bool:

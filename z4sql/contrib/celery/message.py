@@ -11,6 +11,7 @@ from typing import Any, Final
 from celery.worker.state import revoked
 from kombu.transport import virtual
 
+from z4sql.contrib.celery.backend import RESULT_DROPPED
 from z4sql.contrib.celery.envelopes import Envelope, has_expired
 from z4sql.contrib.celery.failures import Failure
 from z4sql.contrib.celery.leases import Cancel, Lease, Leases, Settlement
@@ -32,6 +33,8 @@ def needs_result(task: pb.Task) -> bool:
     error, kinds = task.last_error, [event.kind for event in task.events[-2:]]
     if "task" not in task.metadata:
         return False
+    if task.state == "done":
+        return task.result == RESULT_DROPPED.encode()
     if task.state == "dead":
         # Release 0.4.0 does not append `DISCARDED`.
         is_undecodable = error.startswith(("DecodeError", "ContentDisallowed")) and not task.traceback

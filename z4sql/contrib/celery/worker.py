@@ -16,7 +16,7 @@ from celery.signals import task_failure, task_received, task_retry, worker_shutd
 from celery.worker import state
 from celery.worker.request import Request
 
-from z4sql.contrib.celery.backend import Backend
+from z4sql.contrib.celery.backend import IS_DROPPED, Backend
 from z4sql.contrib.celery.chords import ChordMonitor
 from z4sql.contrib.celery.endings import EndingMonitor
 from z4sql.contrib.celery.failures import FAILURE, Failure, observe_failures
@@ -66,6 +66,7 @@ def extend_worker(app: Any) -> None:
 def _on_task_failure(sender: Any, einfo: Any, **_: Any) -> None:
     # Only the process that runs the task has the original of an exception that cannot be pickled.
     setattr(einfo, IS_EXPECTED, sender.request.id is not None and is_expected(sender, sys.exception()))
+    setattr(einfo, IS_DROPPED, sender.request.get(IS_DROPPED))
 
 
 def _on_task_retry(request: Any, einfo: Any, **_: Any) -> None:
@@ -210,6 +211,7 @@ class ReportingRequest(Request):
             self.message.is_recorded = hasattr(exc_info, IS_EXPECTED) or (
                 self._can_record() and not isinstance(error, Reject)
             )
+            self.message.is_recorded &= not getattr(exc_info, IS_DROPPED, False)
             self.message.failure = Failure(
                 text, report._replace(traceback=report.traceback + self._warn_about_chord())
             )
@@ -264,6 +266,7 @@ class ReportingRequest(Request):
             try:
                 yield
             finally:
+                self.message.is_recorded &= not self._context.get(IS_DROPPED)
                 self._finish()
 
     def _finish(self) -> None:

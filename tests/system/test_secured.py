@@ -461,7 +461,7 @@ def test_sql_tables_hide_rows_of_namespaces_without_permission(secured: Secured)
             with secured.sql("grafana", "seen", peer=peer) as connection:
                 assert not _rows_about(connection, "other")
                 assert {"consumers", "leases", "namespaces"} <= set(_rows_about(connection, "mail_out"))
-        seen = {"backlog", "consumers", "leases", "metrics", "namespaces", "running"}
+        seen = {"backlog", "consumers", "leases", "metrics", "namespaces", "recent_tasks", "running"}
         # `changes` and `alerts` also name the namespace if its tasks have been overdue for long enough.
         assert set(everything) - {"changes", "alerts"} == seen, "it was there to be seen"
 

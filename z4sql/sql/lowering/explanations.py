@@ -10,31 +10,23 @@ from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Final
 
-import pyarrow as pa
-
-from z4sql.sql.lowering.functions.python_code import over_columns
 from z4sql.sql.lowering.tree import Call, Column, Node, call, clause, comma_list
 
-_FUNCTION: Final = "my_explanation"
+EXPLAIN_FUNCTION: Final = "my_explanation"
 
 explain_keys: ContextVar[Callable[[Sequence[str | None]], list[str | None]]] = ContextVar("explain_keys")
 """The function that fetches explanations for the query that runs in this thread."""
 
 
-@over_columns(_FUNCTION, "VARCHAR", "VARCHAR", warns=False)
-def _explain_column(keys: pa.ChunkedArray) -> pa.Array:
-    return pa.array(explain_keys.get()(keys.to_pylist()), pa.string())
-
-
 def explain_key(key: Node) -> Node:
     """Return the expression for the explanation of the task with this key."""
-    return call(_FUNCTION, key)
+    return call(EXPLAIN_FUNCTION, key)
 
 
 def find_key(node: object) -> Node | None:
     """Return the key of the task if ``node`` is its unchanged explanation, or None otherwise."""
     match node:
-        case Call(name, (Node() as key,)) if name == _FUNCTION:
+        case Call(name, (Node() as key,)) if name == EXPLAIN_FUNCTION:
             return key
         case Call("first", (operand,)) if inner := find_key(operand):
             return call("first", inner)

@@ -16,13 +16,15 @@ from decimal import Decimal
 from itertools import accumulate, chain
 from typing import Final, NamedTuple, Never, TypeVar
 
+import pyarrow as pa
 from sqlglot import exp
 
 from z4sql.arguments import format_argument_values, format_arguments
 from z4sql.sql.binder.expression_types import BOOL, JSON, NUMBERS, TIMESTAMP_KINDS
 from z4sql.sql.errors import SqlError, UdfError, mysql_error, udf_error
+from z4sql.sql.lowering.explanations import EXPLAIN_FUNCTION, explain_keys
 from z4sql.sql.lowering.expressions import Lowering
-from z4sql.sql.lowering.functions.python_code import in_python
+from z4sql.sql.lowering.functions.python_code import in_python, over_columns
 from z4sql.sql.lowering.tree import Column, Constant, Node, join_operands, sql
 from z4sql.sql.lowering.typed import Typed, as_text, number
 from z4sql.sql.memory import cache_patterns, reserve
@@ -874,3 +876,8 @@ def pointer(names: Sequence[Leg]) -> Node:
 def path_text(node: exp.Expression) -> str | None:
     """Return the string of a JSON path argument if it is a literal, or None otherwise."""
     return str(node.this) if isinstance(node, exp.Literal) else None
+
+
+@over_columns(EXPLAIN_FUNCTION, "VARCHAR", "VARCHAR", warns=False)
+def _explain_column(keys: pa.ChunkedArray) -> pa.Array:
+    return pa.array(explain_keys.get()(keys.to_pylist()), pa.string())

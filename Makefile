@@ -23,7 +23,7 @@ SYSTEM_TOOLS := $(SYSTEM_STAMP) $(MYSQL) .tools $(TYPESCRIPT)
 
 .PHONY: help setup accelerator fuzz-accelerator upgrade-deps demo test test-main test-system test-compose test-kubernetes test-fast test-long coverage lint sim sql-corpus test-clients \
 	test-console fuzz bench bench-reads bench-queues bench-apps rivals bench-consensus bench-backups bench-stalls screenshots proto \
-	soak bench-bytecodes bench-archive bench-mysql test-celery test-apps test-engines bench-celery dist docs settings-doc compose_up compose_down clean
+	soak bench-bytecodes bench-archive bench-mysql test-celery test-apps test-engines bench-celery dist docs reference compose_up compose_down clean
 
 ## List the targets.
 help:
@@ -299,9 +299,9 @@ $(VENV)/.docs-installed: $(STAMP)
 	$(PIP_INSTALL) -e '.[docs]'
 	touch $@
 
-## Regenerate docs/reference/settings.md from the declarations in z4sql/server/config.py.
-settings-doc: $(STAMP)
-	$(BIN)/python -m tests.documents.settings_reference
+## Regenerate the reference for the Python API, command line, settings, RPCs, SQL tables and metrics.
+reference: $(STAMP)
+	$(BIN)/python -m tests.documents.reference_pages
 
 COMPOSE ?= $(shell docker compose version >/dev/null 2>&1 && echo docker compose || command -v podman-compose || echo docker-compose)
 

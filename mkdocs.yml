@@ -1,4 +1,4 @@
-# The documentation site. `make docs` builds it into build/site, and docs/hooks.py generates the reference.
+# The documentation site. `make docs` builds it into build/site.
 site_name: z4
 site_description: A distributed database for tasks
 site_dir: build/site
@@ -43,27 +43,6 @@ markdown_extensions:
   - pymdownx.highlight
   - pymdownx.superfences
   - toc: {permalink: true, toc_depth: 3}
-
-plugins:
-  - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [.]
-          options:
-            docstring_section_style: list
-            docstring_options: {returns_multiple_items: false, warn_missing_types: false}
-            filters: ["!^_"]
-            heading_level: 2
-            members_order: source
-            merge_init_into_class: true
-            separate_signature: true
-            show_attribute_values: false
-            show_root_full_path: false
-            show_root_heading: true
-            show_signature_annotations: true
-            show_source: false
-            show_symbol_type_heading: true
 
 nav:
   - Get started:
@@ -148,44 +127,55 @@ nav:
       - concepts/performance.md
       - concepts/raft.md
   - Reference:
-      - reference/python.md
-      - reference/typed-tasks.md
-      - reference/task-options.md
-      - reference/schedules.md
-      - reference/attempts.md
-      - reference/testing.md
-      - reference/client.md
-      - reference/workers.md
-      - reference/leases.md
-      - reference/celery.md
-      - reference/django.md
-      - reference/webhooks.md
-      - reference/keys.md
-      - reference/cli.md
-      - reference/settings.md
-      - reference/rpcs.md
-      - reference/http-api.md
-      - reference/sql.md
-      - reference/sql-tables.md
-      - reference/sql-recipes.md
-      - reference/sql-clients.md
-      - reference/search.md
-      - reference/archive.md
-      - reference/query-engines.md
-      - reference/audit-log.md
-      - reference/changes.md
-      - reference/explanations.md
-      - reference/origins.md
-      - reference/failures.md
-      - reference/steps.md
-      - reference/explain.md
-      - reference/cluster.md
-      - reference/recovery.md
-      - reference/security.md
-      - reference/quotas.md
-      - reference/metrics.md
-      - reference/limits.md
-      - reference/errors.md
+      - reference/index.md
+      - Python:
+          - reference/python.md
+          - reference/typed-tasks.md
+          - reference/client.md
+          - reference/workers.md
+          - reference/testing.md
+      - Tasks:
+          - reference/task-options.md
+          - reference/schedules.md
+          - reference/attempts.md
+          - reference/leases.md
+          - reference/steps.md
+      - Integrations:
+          - reference/celery.md
+          - reference/django.md
+          - reference/webhooks.md
+      - Other interfaces:
+          - reference/cli.md
+          - reference/z4t.md
+          - reference/rpcs.md
+          - reference/http-api.md
+          - reference/keys.md
+      - SQL:
+          - reference/sql.md
+          - reference/sql-tables.md
+          - reference/sql-recipes.md
+          - reference/sql-clients.md
+          - reference/search.md
+          - reference/explain.md
+      - Diagnosis:
+          - reference/errors.md
+          - reference/explanations.md
+          - reference/failures.md
+          - reference/origins.md
+          - reference/changes.md
+      - Archives:
+          - reference/archive.md
+          - reference/query-engines.md
+      - Operation:
+          - reference/settings.md
+          - reference/cluster.md
+          - reference/recovery.md
+          - reference/metrics.md
+          - reference/limits.md
+      - Access control:
+          - reference/security.md
+          - reference/quotas.md
+          - reference/audit-log.md
   - verification.md
   - Project:
       - project/contributing.md

@@ -1,4 +1,4 @@
-"""MkDocs hooks that generate the reference and resolve links to files outside ``docs/``.
+"""MkDocs hooks that resolve links to files outside ``docs/``.
 
 Pages use relative links, so that they also work in the repository. The site includes each file that such a
 link points to: the Markdown files in `PROJECT_PAGES` as pages, and all other files as plain text.
@@ -14,8 +14,6 @@ from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.exceptions import PluginError
 from mkdocs.structure.files import File, Files
 
-from tests.documents.reference_pages import GENERATED_PAGES, render_page
-
 ROOT = Path(__file__).parents[1]
 PROJECT_PAGES = {
     "CHANGELOG.md": "project/changelog.md",
@@ -28,15 +26,16 @@ _RELATIVE_LINK = re.compile(r"(?<=\]\()(?!\w+:)[^)#\s]+(?=(?:#[^)\s]*)?\))")
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """Fill in the reference stubs, add the project pages, and rewrite the links of every page."""
+    """Add the project pages, and rewrite the links of every page."""
     for origin, uri in PROJECT_PAGES.items():
         files.append(File.generated(config, uri, abs_src_path=str(ROOT / origin)))
     origins = {uri: origin for origin, uri in PROJECT_PAGES.items()}
     sources: set[str] = set()
     for page in files.documentation_pages():
         uri = page.src_uri
-        text = render_page(uri) if uri in GENERATED_PAGES else page.content_string
-        page.content_string = _rewrite_links(text, origins.get(uri, f"docs/{uri}"), uri, sources)
+        page.content_string = _rewrite_links(
+            page.content_string, origins.get(uri, f"docs/{uri}"), uri, sources
+        )
     for source in sorted(sources):
         # The byte order mark makes browsers decode the file as UTF-8.
         content = (ROOT / source).read_text(encoding="utf-8").encode("utf-8-sig")

@@ -1,7 +1,6 @@
-"""Generates the reference pages of the documentation site from the code.
+"""Generates reference pages from the code. Run it with ``make reference``.
 
-Each page has a stub in docs/reference. When the site is built, docs/hooks.py replaces the stub's final note
-with the generated text. This module does not depend on MkDocs, so `make test` can check its output.
+Each page starts with a handwritten introduction. Everything after its `MARKER` is replaced.
 """
 
 from __future__ import annotations
@@ -15,15 +14,16 @@ import sys
 import tempfile
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import MISSING, fields
 from pathlib import Path
 from typing import NamedTuple
 
-import z4sql.app
-import z4sql.client
-import z4sql.testing
-from z4sql.cli import z4, z4t
+from tests.documents.command_lines import build_parsers
+from tests.documents.pages import DOCS, ROOT
+from tests.documents.python_reference import render_python
 from z4sql.cli.base.parser import create_common_flags
 from z4sql.proto.rpcs import Idempotency, Rpc
+from z4sql.server.config import PREFIX, Settings
 from z4sql.sql.catalog.help_topics import BOUNDS, RECIPES
 from z4sql.sql.catalog.views import build_views
 from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, TABLES
@@ -37,28 +37,19 @@ from google.protobuf.descriptor_pb2 import (
     FileDescriptorSet,
 )
 
-ROOT = Path(__file__).parents[2]
-STUB_NOTE = "\n> `make docs` generates"
-"""The start of the note that ends each stub."""
+MARKER = "<!-- `make reference` generates the rest of this page from the code. Do not edit it. -->"
 _RESENDING = {
     Idempotency.READ_ONLY: "yes (read-only)",
     Idempotency.IDEMPOTENT: "yes (idempotent)",
     Idempotency.WITH_REQUEST_ID: "only with a request ID or a session",
     Idempotency.UNSAFE: "no",
 }
-_CLIENT_PARTS = (
-    "namespaces.AsyncNamespaces",
-    "schedules.AsyncSchedules",
-    "quotas.AsyncQuotas",
-    "keys.AsyncKeys",
-)
-"""The classes of the client's attributes, which are public although the package does not export them."""
 
 
 def render_page(uri: str) -> str:
     """Return the complete Markdown of a generated page, given its path below docs/."""
-    introduction = (ROOT / "docs" / uri).read_text().partition(STUB_NOTE)[0]
-    return "\n\n".join([introduction, *GENERATED_PAGES[uri]()]) + "\n"
+    introduction, _ = (DOCS / uri).read_text(encoding="utf-8").split(MARKER)
+    return "\n\n".join([introduction + MARKER, *filter(None, GENERATED_PAGES[uri]())]) + "\n"
 
 
 def _escape(text: str) -> str:
@@ -80,19 +71,15 @@ def _render_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(line[index] for index in used)} |" for line in lines)
 
 
-def _render_python() -> Iterator[str]:
-    exported = {name: getattr(z4sql.client, name) for name in z4sql.client.__all__}
-    errors = [
-        name for name, value in exported.items() if isinstance(value, type) and issubclass(value, Exception)
-    ]
-    clients = ["AsyncClient", "Client", *_CLIENT_PARTS, "Worker"]
-    others = [name for name in exported if name not in errors + clients]
-    for name in z4sql.app.__all__:
-        yield f"::: z4sql.app.{name}"
-    for name in clients + others + errors:
-        yield f"::: z4sql.client.{name}"
-    for name in z4sql.testing.__all__:
-        yield f"::: z4sql.testing.{name}"
+def _render_settings() -> Iterator[str]:
+    for setting in fields(Settings):
+        summary, details, default = (setting.metadata[key] for key in ("help", "details", "default"))
+        # A default without spaces is a literal value, and any other default is a description.
+        default = re.sub(r"^\S+$|Z4_\w+", r"`\g<0>`", default or "not set")
+        description = f"{_capitalize(summary)}. {details}"
+        yield f"## `{PREFIX}{setting.name.upper()}`"
+        yield textwrap.fill(description, 120, break_long_words=False, break_on_hyphens=False)
+        yield "Required." if setting.default is MISSING else f"Default: {default}."
 
 
 def _render_cli() -> Iterator[str]:
@@ -101,9 +88,8 @@ def _render_cli() -> Iterator[str]:
     yield "All `z4t` commands accept these options, and so do `z4 push` and `z4 archive`."
     yield _render_arguments(common)
     omitted = {(action.dest, *action.option_strings) for action in common} | {("help", "-h", "--help")}
-    for program in (z4, z4t):
-        parser = program.make_parser()
-        yield from _render_command(parser, parser.prog, "", omitted)
+    for name, parser in build_parsers().items():
+        yield from _render_command(parser, name, "", omitted)
 
 
 def _render_command(
@@ -139,14 +125,15 @@ def _format_value(action: argparse.Action) -> str:
 
 
 def _render_arguments(actions: Iterable[argparse.Action]) -> str:
-    rows = []
+    # A table would not do: GitHub and MkDocs disagree on how to escape the bar in `DIR|URL`.
+    items = []
     for action in actions:
         if action.help != argparse.SUPPRESS:
             value = _format_value(action) if action.nargs != 0 else ""
             usage = f"{', '.join(action.option_strings)} {value}".strip()
             description = (action.help or "") % vars(action)
-            rows.append((f"`{usage}`", _escape(_capitalize(description))))
-    return _render_table(("Argument", "Description"), rows)
+            items.append(f"- `{usage}`: {_escape(_capitalize(description))}")
+    return "\n".join(items)
 
 
 def _parse_proto() -> FileDescriptorProto:
@@ -329,10 +316,15 @@ def _render_metrics() -> Iterator[str]:
 
 
 GENERATED_PAGES = {
-    "reference/python.md": _render_python,
+    "reference/python.md": render_python,
+    "reference/settings.md": _render_settings,
     "reference/cli.md": _render_cli,
     "reference/rpcs.md": _render_rpcs,
     "reference/sql-tables.md": _render_sql_tables,
     "reference/metrics.md": _render_metrics,
 }
 """The function that yields the paragraphs of each generated page."""
+
+if __name__ == "__main__":
+    for page in GENERATED_PAGES:
+        (DOCS / page).write_text(render_page(page), encoding="utf-8")

@@ -6,7 +6,6 @@ Select a page with ``-k NAME``.
 from __future__ import annotations
 
 import ast
-import pkgutil
 import re
 import shlex
 from functools import cache
@@ -17,7 +16,7 @@ import pytest
 from tests.documents.command_lines import find_commands, find_usage_error
 from tests.documents.identifiers import IdentifierCheck
 from tests.documents.pages import DOCS, GUIDES, PAGES, ROOT, Page
-from tests.documents.reference_pages import GENERATED_PAGES, render_page
+from tests.documents.reference_pages import MARKER
 
 MAX_OPENING_WORDS = 400
 
@@ -46,8 +45,7 @@ def find_invalid_blocks(page: Page) -> list[str]:
 
 @cache
 def collect_anchors(path: Path) -> set[str]:
-    uri = path.relative_to(ROOT).as_posix().removeprefix("docs/")
-    return Page(path, render_page(uri) if uri in GENERATED_PAGES else None).anchors
+    return Page(path).anchors
 
 
 def is_link_valid(page: Page, link: str) -> bool:
@@ -55,10 +53,6 @@ def is_link_valid(page: Page, link: str) -> bool:
     path = (page.path.parent / target).resolve() if target else page.path
     if not path.exists() or not anchor or path.suffix != ".md":
         return path.exists()
-    if path == DOCS / "reference" / "python.md" and "." in anchor:
-        # The anchors of this page are the names of the documented objects.
-        parent, _, name = anchor.rpartition(".")
-        return hasattr(pkgutil.resolve_name(parent), name)
     return anchor in collect_anchors(path)
 
 
@@ -67,7 +61,8 @@ def find_broken_links(page: Page) -> list[str]:
 
 
 def find_problems(page: Page) -> list[str]:
-    unknown = [f"unknown name {name}" for name in IdentifierCheck(page).find_unknown()]
+    handwritten = Page(page.path, page.text.partition(MARKER)[0])
+    unknown = [f"unknown name {name}" for name in IdentifierCheck(handwritten).find_unknown()]
     return unknown + find_invalid_blocks(page) + find_broken_links(page)
 
 

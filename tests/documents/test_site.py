@@ -6,12 +6,18 @@ import re
 
 import pytest
 
-from tests.documents.reference_pages import GENERATED_PAGES, ROOT, STUB_NOTE, render_page
+from tests.documents.pages import DOCS, ROOT
+from tests.documents.reference_pages import GENERATED_PAGES, render_page
 from z4sql.proto.rpcs import Rpc
 
-DOCS = ROOT / "docs"
 EXPECTED = {
-    "reference/python.md": ["::: z4sql.client.Worker", "::: z4sql.testing.TestCluster"],
+    "reference/python.md": [
+        "#### `AsyncClient.schedule`",
+        "- `cron`: ",
+        "### `NewTask`",
+        "### `TestCluster`",
+    ],
+    "reference/settings.md": ["## `Z4_SQL_PORT`"],
     "reference/cli.md": ["### `z4 server`", "#### `z4t task create`", "`--peer-id VALUE`"],
     "reference/rpcs.md": [f"### {rpc.removeprefix('/z4.')}\n" for rpc in Rpc],
     "reference/sql-tables.md": ["## `tasks`", "| `deliver_at` |", "| `due_next` |"],
@@ -20,20 +26,24 @@ EXPECTED = {
 
 
 @pytest.mark.parametrize("uri", GENERATED_PAGES)
-def test_reference_page_is_generated_from_its_stub(uri: str) -> None:
-    assert STUB_NOTE in (DOCS / uri).read_text()
+def test_generated_page_is_current(uri: str) -> None:
     page = render_page(uri)
-    assert STUB_NOTE not in page
     assert [text for text in EXPECTED[uri] if text not in page] == []
+    if (DOCS / uri).read_text(encoding="utf-8") != page:
+        pytest.fail(f"docs/{uri} is out of date: run `make reference`", pytrace=False)
 
 
-def test_every_page_is_in_the_navigation_and_every_guide_is_in_the_index() -> None:
+def test_every_page_is_in_the_navigation() -> None:
     navigation = (ROOT / "mkdocs.yml").read_text()
     pages = [page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md")]
     assert [page for page in pages if f"- {page}\n" not in navigation] == []
-    index = (DOCS / "how-to" / "index.md").read_text()
-    guides = {page.name for page in (DOCS / "how-to").glob("*.md")} - {"index.md"}
-    assert set(re.findall(r"\]\(([\w-]+\.md)\)", index)) == guides
+
+
+@pytest.mark.parametrize("folder", ["how-to", "reference"])
+def test_index_lists_every_page_of_its_folder(folder: str) -> None:
+    index = (DOCS / folder / "index.md").read_text()
+    pages = {page.name for page in (DOCS / folder).glob("*.md")} - {"index.md"}
+    assert set(re.findall(r"\]\(([\w-]+\.md)\)", index)) == pages
 
 
 def test_every_documentation_path_in_the_repository_exists() -> None:

@@ -337,7 +337,7 @@ class Settings:
     """The settings of a peer. Sizes are in bytes.
 
     Each field defines a flag, a ``Z4_*`` variable, a TOML key and an entry in the settings reference. After
-    changing a field, run ``make settings-doc``.
+    changing a field, run ``make reference``.
     """
 
     peer_id: str = _setting(_parse_name, _REQUIRED, "name of this peer in the cluster; it must not change")

@@ -18,7 +18,6 @@ KILLS = "system/test_kills.py"
 THESIS = "The Raft thesis, rule by rule"
 THESIS_SECTIONS = {"3.3", "3.4", "3.5", "3.6", "3.7", "3.8", "3.10", "4.1", "4.2", "4.3", "5.1", "6.4"}
 CHECKLISTS = {
-    "Delivery scenarios": [*range(1, 27), 35],
     "Checks of the MySQL endpoint": [*range(1, 31)],
     "Checks of the Raft implementation": [*range(1, 121)],
 }
@@ -83,9 +82,7 @@ def test_every_check_has_one_row_with_tests(heading: str) -> None:
         assert re.fullmatch(r"`[^`]+`(<br>`[^`]+`)*|Left out: .{30,}", tests), number
 
 
-@pytest.mark.parametrize(
-    "heading", ["Checks of the MySQL endpoint", "Checks of the Raft implementation", THESIS]
-)
+@pytest.mark.parametrize("heading", [*CHECKLISTS, THESIS])
 def test_no_check_relies_only_on_long_tests_or_the_general_simulation(heading: str) -> None:
     for _, _, tests in read_rows(heading):
         if not tests.startswith("Left out: "):

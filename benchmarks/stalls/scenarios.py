@@ -232,6 +232,20 @@ async def many_steps(caller: Caller) -> None:
     )
 
 
+async def heavy_records(caller: Caller) -> None:
+    """Lease 2,000 tasks with 13 KB of metadata each and drop them, twice, and delete their namespaces."""
+    names, metadata = [f"heavy.{number}" for number in range(10)], dict.fromkeys(_METADATA, "v" * 200)
+    for name in names:
+        await caller.create([pb.CreateTaskRequest(namespace=name, metadata=metadata)] * 200)
+    request = pb.ConsumeRequest(start=pb.ConsumeStart(namespaces=["heavy.*"]), credit=2_000)
+    for _ in range(2):
+        stream = await caller.open("Queue/Consume", request)
+        await _receive(stream, request.credit)
+        stream.cancel()
+    await caller.wait_until_none("leased", names[-1])
+    await caller.call_all("Admin/DeleteNamespace", [pb.DeleteNamespaceRequest(namespace=n) for n in names])
+
+
 async def _receive(stream: Any, count: int) -> list[int]:
     tokens: list[int] = []
     while len(tokens) < count:
@@ -375,7 +389,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         *(keyed_tasks, large_metadata, rejected_input, json_bodies, bulk_changes, delete_namespace),
         *(settlements, departing_consumers, many_consumers, key_batches, watchers, disconnect),
         *(tiny_tasks, suspects, polling_process, automatic_renewals, throttled_namespaces, pattern_credit),
-        *(expiring_leases, many_steps, takeover),
+        *(expiring_leases, many_steps, heavy_records, takeover),
         # new_namespaces creates the namespaces that the three scenarios after it use.
         *(new_namespaces, list_namespaces, pattern_settings, pattern_lease),
     )

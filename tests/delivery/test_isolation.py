@@ -8,18 +8,27 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
+from contextlib import nullcontext
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from structlog.testing import capture_logs
 
+from raftcore import Store
 from tests.delivery.test_scaling import HOUR_MS, Client, Scenario, close, count_lines
-from tests.delivery.world import World, run
+from tests.delivery.world import Listener, World, run
+from tests.services.contexts import build_context
 from z4sql.delivery import attempts, dispatcher, due_queue, jobs, leases, retention, settlements, takeover
 from z4sql.delivery.leases import SettleRequest
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.methods import LocalCall
+from z4sql.services import change_tasks
+from z4sql.tasks import reader, weights
+from z4sql.tasks.keys import TASK
 from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.namespaces import SettingsChange
@@ -28,15 +37,20 @@ from z4sql.tasks.record import State
 pytestmark = [pytest.mark.fast, pytest.mark.system]
 
 SMALL, LARGE = 200, 800
+METADATA: dict[str, str] = {}
+"""The metadata of the tasks in a burst."""
 STEP_SIZES = {
+    change_tasks: "BULK_STEP_ITEMS _IDS_PER_STEP",
     attempts: "_LEASES_PER_STEP",
     dispatcher: "_CLOSES_PER_ITERATION",
     due_queue: "MAX_TASKS_PER_ROUND MAX_COST_IN_FLIGHT",
     jobs: "COST_PER_ITERATION _COST_PER_TURN",
     leases: "BULK_STEP_ITEMS",
+    reader: "PAGE_BYTES",
     retention: "BULK_STEP_ITEMS _DUES_PER_STEP",
     settlements: "COST_PER_COMMAND BULK_ITEMS",
     takeover: "LEASES_PER_STEP",
+    weights: "_RECORDS_PER_READ",
 }
 
 
@@ -58,7 +72,7 @@ async def until_none(world: World, state: State) -> None:
 
 
 async def hold(world: World, count: int, **options: Any) -> tuple[Client, list[int]]:
-    await world.create([NewTask("n")] * count)
+    await world.create([NewTask("n", METADATA)] * count)
     client = Client(world, ["n"], count, **options)
     return client, await client.receive(count)
 
@@ -67,6 +81,15 @@ async def disconnect(world: World, size: int) -> AsyncIterator[None]:
     client, _ = await hold(world, size)
     yield
     client.consumer.leave(broken=True)
+    await until_none(world, State.LEASED)
+
+
+async def unsent_tasks(world: World, size: int) -> AsyncIterator[None]:
+    await world.create([NewTask("n", METADATA)] * size)
+    consumer = world.dispatcher.register(["n"], "", Listener(), credit=size)
+    await until_none(world, State.SCHEDULED)
+    yield
+    consumer.leave()
     await until_none(world, State.LEASED)
 
 
@@ -118,7 +141,7 @@ async def timeouts(world: World, size: int) -> AsyncIterator[None]:
 
 
 async def expired_tasks(world: World, size: int) -> AsyncIterator[None]:
-    await world.create([NewTask("n", expire_at_us=world.clock_us() + 500_000)] * size)
+    await world.create([NewTask("n", METADATA, expire_at_us=world.clock_us() + 500_000)] * size)
     yield
     await until_none(world, State.SCHEDULED)
 
@@ -131,8 +154,34 @@ async def old_tasks(world: World, size: int) -> AsyncIterator[None]:
     await until_none(world, State.EXPIRED)
 
 
+async def change_all(world: World, size: int, task_ids: list[str]) -> None:
+    """Cancel, redrive and purge tasks with the handler of ChangeTasks."""
+    forwarding = SimpleNamespace(execute_change=lambda build, *_: world.execute_command(build()))
+    service = change_tasks.TaskChanges(
+        build_context(
+            reader=world.reader, builder=world.builder, forwarding=forwarding, metrics=world.observed
+        )
+    )
+    for change in ("cancel", "redrive", "purge"):
+        request = pb.ChangeTasksRequest(namespace="n", change=change, task_ids=task_ids)
+        async with asyncio.timeout(120):
+            assert (await service.change_tasks(request, LocalCall((), None, "client"))).changed == size
+
+
+async def range_changes(world: World, size: int) -> AsyncIterator[None]:
+    await world.create([NewTask("n", METADATA)] * size)
+    yield
+    await change_all(world, size, [])
+
+
+async def listed_changes(world: World, size: int) -> AsyncIterator[None]:
+    task_ids = await world.create([NewTask("n", METADATA)] * (size // 5))
+    yield
+    await change_all(world, len(task_ids), task_ids)
+
+
 async def backlogs(world: World, size: int) -> AsyncIterator[None]:
-    await world.create([NewTask(f"n.{number // 50}") for number in range(size)])
+    await world.create([NewTask(f"n.{number // 50}", METADATA) for number in range(size)])
     yield
     await Client(world, ["n.*"], size).receive(size)
 
@@ -177,19 +226,79 @@ async def measure(path: Path, scenario: Scenario, size: int) -> tuple[int, int]:
     return max(after - before for before, after in pairwise(marks)), max(waits)
 
 
-@pytest.mark.parametrize(
-    "scenario",
-    [
-        *(disconnect, abandoned_sessions, reconnects, nacks, renewals),
-        *(expired_leases, timeouts, expired_tasks, old_tasks, backlogs, election),
-    ],
-)
+BULK_WORK = [
+    *(disconnect, unsent_tasks, expired_leases, expired_tasks, old_tasks),
+    *(range_changes, listed_changes, backlogs, election),
+]
+
+
+@pytest.mark.parametrize("scenario", [*BULK_WORK, abandoned_sessions, reconnects, nacks, renewals, timeouts])
 def test_burst_delays_neither_the_loop_nor_another_tenant(tmp_path: Path, scenario: Scenario) -> None:
     with capture_logs() as events:
         (small, _), (large, entries) = (run(measure(tmp_path, scenario, size)) for size in (SMALL, LARGE))
     assert large <= 1.4 * small
     assert entries <= 6
     assert not [event for event in events if event["log_level"] == "error"]
+
+
+@pytest.mark.parametrize("scenario", BULK_WORK)
+def test_bulk_work_finishes_when_the_log_is_never_idle(tmp_path: Path, scenario: Scenario) -> None:
+    """Another tenant always has a backlog of extensions, and each log entry holds one command."""
+
+    async def play() -> None:
+        world = World(tmp_path, 1)
+        await world.create([NewTask("busy")] * 100)
+        tokens = await Client(world, ["busy"], 100).receive(100)
+        steps = scenario(world, 60)
+        await anext(steps)
+        world.log_delay_s, world.max_entry_commands = (0.05, 0.05), 1
+        consumer = Client(world, ["busy"], 0).consumer
+
+        def extend(token: int) -> None:
+            consumer.settle(SettleRequest(token, SettleKind.EXTEND), lambda _: extend(token))
+
+        for token in tokens:
+            world.loop.call_later(0.001, extend, token)
+        await anext(steps, None)
+        assert world.observed.settlements["extend", 0] and world.waiting
+        await close(world)
+
+    run(play())
+
+
+@pytest.mark.parametrize("scenario", BULK_WORK)
+def test_steps_have_fewer_tasks_when_records_are_heavy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scenario: Scenario
+) -> None:
+    async def count_records(name: str) -> int:
+        """Return the most records that one iteration reads in batches or writes."""
+        world, counts, touched = World(tmp_path / name, 1), [0], set[bytes]()
+        steps = scenario(world, SMALL)
+        await anext(steps)
+        run_once, get_many = world.loop._run_once, Store.get_many
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(
+                Store, "get_many", lambda store, keys: touched.update(keys) or get_many(store, keys)
+            )
+            patch.setattr(
+                world.machine,
+                "observer",
+                SimpleNamespace(
+                    changing=lambda keys: nullcontext(touched.update(TASK + key for key in keys)),
+                    changed=bool,
+                ),
+            )
+            patch.setattr(
+                world.loop, "_run_once", lambda: (run_once(), counts.append(len(touched)), touched.clear())
+            )
+            await anext(steps, None)
+        await close(world)
+        return max(counts)
+
+    light = run(count_records("light"))
+    for number in range(64):
+        monkeypatch.setitem(METADATA, str(number), "v" * 240)
+    assert 0 < run(count_records("heavy")) <= light / 2
 
 
 def test_lease_cannot_be_extended_while_its_release_waits(tmp_path: Path) -> None:

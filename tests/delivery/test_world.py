@@ -15,11 +15,12 @@ from tests.samples import more_seeds
 from tests.tasks.audit import audit
 from z4sql.delivery import jobs, settlements
 from z4sql.delivery.consumer import MAX_AUTO_RENEWAL_S
+from z4sql.tasks import weights
 from z4sql.tasks.lifecycle import ChangeKind
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import FINISHED, State
+from z4sql.tasks.record import FINISHED, HEADER_BYTES, State
 from z4sql.versions import NEWEST, OLDEST
 
 pytestmark = pytest.mark.system
@@ -210,6 +211,18 @@ def test_every_task_is_settled_once_when_jobs_pause_after_each_lease(
 ) -> None:
     monkeypatch.setattr(jobs, "COST_PER_ITERATION", 4 * jobs.VISIT)
     monkeypatch.setattr(settlements, "BULK_ITEMS", 2)
+    with capture_logs() as events:
+        run(chaos(tmp_path / "state", seed, Caller if seed % 2 else Worker))
+    assert not [event for event in events if event["log_level"] == "error"]
+
+
+@pytest.mark.parametrize("seed", [0, 1, *more_seeds(50)])
+def test_every_task_is_settled_once_when_few_records_fill_a_step(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    """A task becomes heavy with its first event, so the size of the rounds keeps changing."""
+    monkeypatch.setattr(weights, "_SMALL_RECORD_BYTES", HEADER_BYTES + 20)
+    monkeypatch.setattr(weights, "ITEM_BYTES", 2)
     with capture_logs() as events:
         run(chaos(tmp_path / "state", seed, Caller if seed % 2 else Worker))
     assert not [event for event in events if event["log_level"] == "error"]

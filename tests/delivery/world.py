@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import random
 import selectors
+import sys
 from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
@@ -160,6 +161,7 @@ class World:
         """The minimum and maximum time to commit a command, in seconds."""
         self.split_share = 0.0
         """The probability that a log entry holds only some of the pending commands."""
+        self.max_entry_commands = sys.maxsize
         self.latest_us = 0
         """The latest wall-clock time at which any command was applied, in microseconds.
 
@@ -254,7 +256,7 @@ class World:
 
     def _apply(self) -> None:
         self._scheduled = False
-        if not (count := len(self._pending)):
+        if not (count := min(len(self._pending), self.max_entry_commands)):
             return
         if self.split_share and self.random.random() < self.split_share:
             count = self.random.randint(1, count)

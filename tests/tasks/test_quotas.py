@@ -102,6 +102,14 @@ def build_random_command(chance: random.Random, log: TaskLog, tasks: list[Task])
     )
 
 
+def test_new_quota_measures_large_records_in_several_steps(machine: TaskMachine) -> None:
+    log = TaskLog()
+    log.create(machine, [NewTask("a", {"key": "v" * 16_000})] * 300)
+    results = [log.execute_command(machine, log.builder.set_quota("a", 1_000)) for _ in range(2)]
+    assert results == [b"\1", b"\0"]
+    assert not audit(machine.store)
+
+
 @pytest.mark.parametrize("seed", [0, *more_seeds(19)])
 def test_usage_is_exact_and_never_grows_above_a_limit(
     machine: TaskMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int

@@ -29,7 +29,7 @@ from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
 from z4sql.tasks.namespaces import ANY
 from z4sql.tasks.record import FLAG_EXTRAS, Interruptions, State, decode_task_id, inline_payload, read_header
-from z4sql.tasks.weights import weigh_record
+from z4sql.tasks.weights import read_records, weigh_record
 
 MIN_LEASE_MS: Final = 100
 MAX_LEASE_MS: Final = 7 * 86_400_000
@@ -437,7 +437,7 @@ class Consumer:
         found: list[Delivery | None] = []
         lateness_s: list[float] = []
         size = redeliveries = 0
-        records = context.reader.records_at([lease.task_key for lease in leases])
+        records = read_records(context.store, [lease.task_key for lease in leases])
         for lease, record in zip(leases, records, strict=True):
             if size >= max_bytes:
                 break

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from heapq import heappop, heappush, nsmallest
 from itertools import islice
+from math import ceil
 from typing import Final
 
 from raftcore import NotAccepted, Pacer, RaftError
@@ -36,6 +37,7 @@ from z4sql.tasks.namespaces import ANY, NamespaceSettings, namespaces_in
 from z4sql.tasks.record import State
 
 MAX_TASKS_PER_ROUND: Final = 256
+"""The size of a batch of leases. A heavy task counts as several (see `z4sql.tasks.weights`)."""
 MAX_ROUNDS_IN_FLIGHT: Final = 3
 MAX_COST_IN_FLIGHT: Final = 1_024
 """The number of tasks that are being leased at which all queues wait, so that the log stays short."""
@@ -427,6 +429,8 @@ class DueQueue:
         the queue is sleeping until its next task is due.
         """
         self._rounds = 0
+        self._items_per_task = 1.0
+        """The average in the latest round, so that the next one selects about as many tasks as will fit."""
         self._timer: asyncio.TimerHandle | None = None
         self._round_number = 0
         self._next_due = NextDue(queues.context.due, self._name)
@@ -540,7 +544,7 @@ class DueQueue:
             # The queue runs again when one of them completes.
             return
         shares = self._find_shares(pools)
-        limit = min(sum(shares.values()), MAX_TASKS_PER_ROUND)
+        limit = min(sum(shares.values()), ceil(MAX_TASKS_PER_ROUND / self._items_per_task))
         if settings.has_limits:
             capacity = self._available_starts(settings, now_us)
             if capacity <= 0:
@@ -594,13 +598,16 @@ class DueQueue:
         levels, before = self._levels, self.cursor
         selected, cursor, has_more = self._select_tasks(levels, limit, now, settings)
         self.cursor = cursor
-        if selected and not self._propose(shares, selected):
+        if counts := self._context.reader.fill_step([due.task_key for due in selected], MAX_TASKS_PER_ROUND):
+            self._items_per_task = sum(counts) / len(counts)
+        if selected and not self._propose(shares, selected[: len(counts)]):
             self.cursor = before
             for due_task in selected:
                 if due_task.index_entry:
                     levels.on_insert(due_task.index_entry[:-1])
             self._timer = self._loop.call_later(_BUSY_PAUSE_S, self.wake)
-        elif has_more:
+        elif has_more or len(counts) < len(selected):
+            self._rewind(selected[len(counts) :])
             self.wake()
         else:
             next_us = self._next_due.next_us(now.monotonic_us, self.cursor)
@@ -714,7 +721,8 @@ class DueQueue:
         lease_ms = consumer.lease_ms or self.settings().ack_deadline_seconds * 1000
         lease_until_us = context.builder.stamp_us() + lease_ms * 1000
         timeout_ms = choose_timeout_ms(consumer.claim.timeout_ms, self.settings().attempt_timeout_ms)
-        steps, cost = context.state.clock(), 0 if are_new else _ROUND_COST + len(selected)
+        steps = context.state.clock()
+        cost = 0 if are_new else _ROUND_COST + round(len(selected) * self._items_per_task)
 
         def ended(result: bytes | RaftError) -> None:
             if context.ended:

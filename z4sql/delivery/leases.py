@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import defaultdict
-from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
@@ -48,6 +48,7 @@ from z4sql.tasks.record import (
     decode_token,
     read_header,
 )
+from z4sql.tasks.weights import ITEM_BYTES, MESSAGE_BYTES, weigh_record
 
 _EXPIRED_ERROR: Final = "the lease expired before the task was acknowledged"
 _DISCONNECTED_ERROR: Final = "the consumer disconnected before acknowledging the task"
@@ -136,7 +137,7 @@ class TaskLease:
     """The event loop time at which the task was sent."""
     sent: bool = False
     weight_bytes: int = 0
-    """The approximate weight of the task's record (see `z4sql.tasks.weights`)."""
+    """The approximate weight of the task's record (see `z4sql.tasks.weights`), or 0 if it was not read."""
     settling: bool = False
     started: bool | None = None
     """Whether the consumer has started the task, or None if the consumer does not report task starts.
@@ -303,28 +304,22 @@ class LeaseTable:
         """Track leases that have been committed to the Raft log."""
         self._leases.update((lease.token, lease) for lease in leases)
 
-    def inherit(self, task_keys: Mapping[int, bytes]) -> list[TaskLease]:
-        """Load leases of earlier leaders from the replicated state, and return those that are still open.
+    def inherit(self, token: int, task_key: bytes) -> TaskLease | None:
+        """Load a lease of an earlier leader from the replicated state, and return it if it is still open."""
+        lease = self._leases.get(token) or self._read_lease(token, task_key)
+        if lease is not None:
+            self._leases[token] = lease
+            self._started.append(token)
+        for retry in self._undecided.pop(token, ()) if self._undecided else ():
+            self._loop.call_soon(retry)
+        return lease
 
-        ``task_keys`` maps the token of each lease to the key of its task.
-        """
-        records = self._context.reader.records_at(list(task_keys.values()))
-        leases = []
-        for (token, task_key), record in zip(task_keys.items(), records, strict=True):
-            lease = self._leases.get(token) or self._read_lease(token, task_key, record)
-            if lease is not None:
-                self._leases[token] = lease
-                self._started.append(token)
-                leases.append(lease)
-            for retry in self._undecided.pop(token, ()) if self._undecided else ():
-                self._loop.call_soon(retry)
-        return leases
-
-    def _read_lease(self, token: int, task_key: bytes, data: bytes | None) -> TaskLease | None:
+    def _read_lease(self, token: int, task_key: bytes) -> TaskLease | None:
         """Build a lease from the replicated state, or return None if it has ended."""
         context = self._context
         if (revoked := context.state.revoked().leases.get(token)) is not None:
             return TaskLease(task_key, token, 0, revoked.until_us, 1, None, sent=True)
+        (data,) = context.reader.records_at([task_key])
         if data is None or data[STATE_AT] != State.LEASED or decode_token(data) != token:
             return None
         record, grant = Record(data), context.state.grants().by_token.get(token)
@@ -340,7 +335,7 @@ class LeaseTable:
             attempts=record.attempts,
             task_id=decode_task_id(task_key, data),
             sent=True,
-            weight_bytes=len(data),
+            weight_bytes=weigh_record(data, with_failures=False),
             started=record.last_attempt_at_us != terms.granted_us if terms.report_start else None,
             started_us=record.last_attempt_at_us,
             is_unary=terms.is_unary,
@@ -398,7 +393,11 @@ class LeaseTable:
     def _submit(self, lease: TaskLease, item: Settlement, done: SettleCallback) -> None:
         if lease.has_unsaved_start:
             item, lease.has_unsaved_start = item._replace(started_us=lease.started_us), False
-        self._settlements.add(item, done, lease.weight_bytes)
+        self._settlements.add(item, done, lease.weight_bytes or self._weigh(lease.task_key))
+
+    def _weigh(self, task_key: bytes) -> int:
+        (record,) = self._context.reader.records_at([task_key])
+        return 0 if record is None else weigh_record(record, with_failures=False)
 
     def stop(self) -> None:
         self._settlements.stop()
@@ -465,7 +464,7 @@ class LeaseTable:
                 if lease.has_unsaved_start
                 else Settlement(lease.task_key, token, _ACK)
             )
-            self._settlements.add(item, ended, lease.weight_bytes)
+            self._settlements.add(item, ended, lease.weight_bytes or self._weigh(lease.task_key))
 
     def settle(
         self, namespaces: Container[str], request: SettleRequest, done: Callable[[SettleResult], None]
@@ -505,7 +504,7 @@ class LeaseTable:
                 return
             if kind is SettleKind.EXTEND and outcome is SettleOutcome.DONE:
                 lease.until_us = item.at_us
-                lease.weight_bytes += 0 if item.step is None else item.step.ByteSize()
+                lease.weight_bytes += 0 if item.step is None else MESSAGE_BYTES + item.step.ByteSize()
                 done(SettleResult(token, outcome, self._context.clock_us(item.at_us)))
                 return
             if token not in self._context.state.revoked().leases:
@@ -525,7 +524,7 @@ class LeaseTable:
             task_key = revoked.task_key
         else:
             return None
-        return next(iter(self.inherit({token: task_key})), None)
+        return self.inherit(token, task_key)
 
     def _settle_unknown(
         self, namespaces: Container[str], request: SettleRequest, done: Callable[[SettleResult], None]
@@ -642,7 +641,8 @@ class LeaseTable:
                 self._drop_unsettled(lease)
 
         if (revoked := self._context.state.revoked().leases.get(token)) is not None:
-            self._settlements.add(Settlement(revoked.task_key, token, SettleKind.RELEASE), ended)
+            item, lease = Settlement(revoked.task_key, token, SettleKind.RELEASE), self._leases.get(token)
+            self._settlements.add(item, ended, 0 if lease is None else lease.weight_bytes)
 
     def release(self, lease: TaskLease) -> None:
         """End a lease that its consumer will never ack or nack, so that the task can be delivered again.
@@ -760,7 +760,7 @@ class LeaseTable:
         self._propose_expiry(
             Settlement(due.task_key, token, kind, now_us, _EXPIRED_ERROR, end=end),
             due.next_attempt_at_us,
-            len(record),
+            weigh_record(record, with_failures=False),
         )
 
     def _propose_expiry(self, item: Settlement, until_us: int, weight_bytes: int) -> None:
@@ -788,9 +788,10 @@ class LeaseTable:
     def _retire_next(self) -> None:
         """Mark a batch of tasks as expired, with one command per namespace. Only one batch is in flight."""
         context, groups = self._context, defaultdict[str, list[tuple[bytes, int]]](list)
-        self._is_retiring = bool(self._expiring)
-        for _ in range(0 if context.ended else min(len(self._expiring), BULK_STEP_ITEMS)):
+        self._is_retiring, items = bool(self._expiring), 0
+        while self._expiring and items < BULK_STEP_ITEMS and not context.ended:
             key = self._expiring.pop()
+            items += 1 + self._weigh(key[0]) // ITEM_BYTES
             groups[decode_namespace(key[0])].append(key)
 
         def retired(namespace: str, result: bytes | RaftError) -> None:

@@ -443,6 +443,8 @@ class Retention:
             if has_more:
                 await asyncio.sleep(0)
             return has_more
+        if (count := len(context.reader.fill_step(task_keys, BULK_STEP_ITEMS))) < len(task_keys):
+            task_keys, has_more = task_keys[:count], True
         result = await self._execute(context.commands.retire(task_keys, ()))
         if result is None:
             return False
@@ -466,7 +468,7 @@ class Retention:
             dead, has_more_dead = scan(dead_us, dead=True)
             others, has_more_others = scan(others_us, dead=False)
             return dead + others, has_more_dead or has_more_others
-        # Past both retention periods, tasks are selected without reading their records.
+        # Past both retention periods, the state of a task does not matter.
         task_keys = context.due.finished_before(namespace, min(others_us, dead_us), BULK_STEP_ITEMS)
         if task_keys or dead_us == others_us:
             return task_keys, len(task_keys) == BULK_STEP_ITEMS

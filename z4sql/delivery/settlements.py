@@ -31,7 +31,7 @@ _BYTES_PER_COST: Final = 2_048
 _TRACEBACK_BYTES_PER_COST: Final = 256
 MAX_COMMANDS_IN_FLIGHT: Final = 3
 BULK_ITEMS: Final = 80
-"""The number of releases and expirations that start together."""
+"""The number of releases and expirations that start together, unless fewer fill a command."""
 _RETRY_S: Final = 0.02
 
 SettleCallback = Callable[[Settlement, SettleOutcome], None]
@@ -60,7 +60,7 @@ class SettlementBatcher:
         """The batches to retry, by sequence number. The log can reject a later batch first."""
         self._batch_count = 0
         self._bulk: FairQueue[Callable[[], None]] = FairQueue()
-        self._commands_since_bulk = 0
+        self._commands_since_bulk = self._cost_since_bulk = 0
         self._in_flight = 0
         self._scheduled = False
         self._stopped = False
@@ -76,6 +76,7 @@ class SettlementBatcher:
         cost = weight_bytes // _BYTES_PER_COST + (
             1 if item.kind is _ACK and not item.result else _estimate_cost(item)
         )
+        self._cost_since_bulk += cost
         if self._next_cost >= COST_PER_COMMAND or self._backlog:
             self._backlog.push(decode_namespace(item.task_key), (item, done, cost))
         else:
@@ -130,10 +131,10 @@ class SettlementBatcher:
             self._continue()
 
     def _start_bulk(self) -> None:
-        self._commands_since_bulk = 0
+        self._commands_since_bulk = self._cost_since_bulk = 0
         try:
             for _ in range(BULK_ITEMS):
-                if self._bulk:
+                if self._bulk and self._cost_since_bulk < COST_PER_COMMAND:
                     self._bulk.pop()()
         except Exception as error:
             self._context.failed(error)

@@ -22,9 +22,10 @@ from z4sql.tasks.due import cursor_before
 from z4sql.tasks.keys import SEQUENCE_BITS
 from z4sql.tasks.leases.grants import Grant
 from z4sql.tasks.record import State
+from z4sql.tasks.weights import ITEM_BYTES
 
 LEASES_PER_STEP: Final = 200
-"""The maximum number of leases that are loaded in one event loop iteration."""
+"""The number of leases that are loaded in one event loop iteration. A heavy task counts as several."""
 _GRANTS_PER_STEP: Final = 2_000
 _SLICE_S: Final = 0.004
 _SESSION_WAIT_S: Final = 1.0
@@ -70,8 +71,7 @@ class Takeover:
         for grant in self._by_session.pop(session, ()):
             for token in grant.list_open_tokens():
                 if self._unloaded.pop(token, None):
-                    self._load({token: grant.get_task_key(token)})
-                    yield 2 * CHANGE
+                    yield 2 * CHANGE * self._load(token, grant.get_task_key(token))
                 yield VISIT
 
     async def _index_sessions(self) -> None:
@@ -100,25 +100,29 @@ class Takeover:
 
     async def _load_known(self) -> None:
         """Load the leases that have a grant or have been revoked."""
-        granted = ((token, grant.get_task_key(token)) for token, grant in self._grants.items())
-        while batch := dict(islice(granted, LEASES_PER_STEP)):
-            self._missing.subtract(
-                decode_namespace(task_key) for token, task_key in batch.items() if token not in self._revoked
-            )
-            self._load(
-                {token: task_key for token, task_key in batch.items() if self._unloaded.pop(token, None)}
-            )
-            await asyncio.sleep(0)
+        items = 0
+        for token, grant in self._grants.items():
+            task_key = grant.get_task_key(token)
+            self._missing[decode_namespace(task_key)] -= token not in self._revoked
+            items += self._load(token, task_key) if self._unloaded.pop(token, None) else 1
+            if items >= LEASES_PER_STEP:
+                items = 0
+                await asyncio.sleep(0)
         revoked = ((token, lease.task_key) for token, lease in self._revoked.items())
         while batch := dict(islice(revoked, LEASES_PER_STEP)):
-            self._load({token: task_key for token, task_key in batch.items() if token not in self._grants})
+            for token, task_key in batch.items():
+                if token not in self._grants:
+                    self._load(token, task_key)
             self._leases.on_revoked(batch)
             await asyncio.sleep(0)
 
-    def _load(self, task_keys: dict[int, bytes]) -> None:
-        for lease in self._leases.inherit(task_keys):
-            grant = self._grants.get(lease.token)
-            self._sessions.inherit(lease, None if grant is None else grant.terms)
+    def _load(self, token: int, task_key: bytes) -> int:
+        """Load a lease, and return the number of items that it counts as."""
+        if (lease := self._leases.inherit(token, task_key)) is None:
+            return 1
+        grant = self._grants.get(token)
+        self._sessions.inherit(lease, None if grant is None else grant.terms)
+        return 1 + lease.weight_bytes // ITEM_BYTES
 
     async def _scan_missing(self) -> None:
         """Find the leases that have no grant. The namespaces take turns, so that none delays the others."""
@@ -134,18 +138,15 @@ class Takeover:
             await asyncio.sleep(0)
 
     def _scan(self, namespace: str, now_us: int) -> Iterator[int]:
-        """Load a namespace's unexpired leases in steps, and yield the number of index entries in each."""
+        """Load a namespace's unexpired leases in steps, and yield the number of items in each."""
         name, found = namespace.encode(), set[int]()
         after, until_us = cursor_before(name, now_us), now_us + _MIN_SPAN_US
         while len(found) < self._missing[namespace]:
             task_keys, examined, after = self._context.due.find_leases(name, after, until_us, LEASES_PER_STEP)
-            task_keys = {
-                token: task_key
-                for token, task_key in task_keys.items()
-                if token < self._end_token and token not in self._grants and token not in found
-            }
-            found.update(task_keys)
-            self._load(task_keys)
+            for token, task_key in task_keys.items():
+                if token < self._end_token and token not in self._grants and token not in found:
+                    found.add(token)
+                    yield self._load(token, task_key)
             if examined < LEASES_PER_STEP:
                 if until_us - now_us > MAX_LEASE_MS * 1000:
                     return

@@ -338,9 +338,16 @@ class TaskChanges:
     async def _change_each(
         self, tasks: Sequence[Task], change: Callable[[Task], Awaitable[bool]]
     ) -> list[bool | BaseException]:
-        """Change tasks concurrently as one step of bulk work, and return the result or error for each."""
-        async with self._turns.take(tasks[0].namespace) if len(tasks) > 1 else nullcontext():
-            return await asyncio.gather(*map(change, tasks), return_exceptions=True)
+        """Change tasks in steps of bulk work, and return the results up to the first step with an error."""
+        outcomes: list[bool | BaseException] = []
+        while (left := tasks[len(outcomes) :]) and all(isinstance(one, bool) for one in outcomes):
+            async with self._turns.take(tasks[0].namespace) if len(tasks) > 1 else nullcontext():
+                try:
+                    counts = self._open_reader().fill_step([task.task_key for task in left], _IDS_PER_STEP)
+                except CallError as error:
+                    return [*outcomes, error]
+                outcomes += await asyncio.gather(*map(change, left[: len(counts)]), return_exceptions=True)
+        return outcomes
 
     async def _change_unmodified(
         self,

@@ -15,7 +15,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator
 from heapq import merge
-from itertools import islice
+from itertools import islice, tee
 from typing import Final, NamedTuple
 
 from raftcore import Store
@@ -27,7 +27,6 @@ from z4sql.tasks.keys import (
     DUE,
     FINISH,
     SUFFIX_BYTES,
-    TASK,
     TIME_BYTES,
     WAITING,
     index_key,
@@ -39,6 +38,7 @@ from z4sql.tasks.keys import (
 )
 from z4sql.tasks.lanes import LEVELS, is_waiting_task_due, uses_wall_clock
 from z4sql.tasks.record import NONE, STATE_AT, Record, State
+from z4sql.tasks.weights import fill_step, read_records
 
 _VALUE: Final = struct.Struct("<Qq")
 _MAX_TIMESTAMP_US: Final = (1 << 63) - 1
@@ -341,17 +341,17 @@ class DueReader:
         if not keys:
             return [], False
         task_keys = [split_index_key(key)[0] for key in keys]
-        records = self._store.get_many([TASK + task_key for task_key in task_keys])
-        selected = []
-        for position, record in enumerate(records):
+        weighed, records = tee(read_records(self._store, task_keys))
+        counts, selected = fill_step(weighed, limit), []
+        for position, record in enumerate(islice(records, len(counts))):
             if record is None or (record[STATE_AT] == State.DEAD) != dead:
                 continue
             if skips_held and is_held(task_keys[position], Record(record), confirmed):
                 self._first_held.setdefault(scan, (keys[position], confirmed))
             else:
                 selected.append(position)
-        self._examined_to[scan] = keys[selected[0]] if selected else keys[-1] + b"\0"
-        return [task_keys[position] for position in selected], len(keys) == limit
+        self._examined_to[scan] = keys[selected[0]] if selected else keys[len(counts) - 1] + b"\0"
+        return [task_keys[position] for position in selected], sum(counts) >= limit
 
     def finished_before(self, namespace: bytes, until_us: int, limit: int) -> list[bytes]:
         """Return the keys of up to ``limit`` tasks that finished before ``until_us``, earliest first."""

@@ -16,8 +16,11 @@ from z4sql.tasks.record import FINISHED, Record, State
 
 HOLDS_SINCE: Final = 6
 """The first cluster version that holds tasks."""
-_HOLD: Final = re.compile(b'[{ ]"%b": ' % HOLD_KEY.encode())
-"""Matches the key in stored metadata. A quote inside a JSON string would follow a backslash."""
+_HOLD: Final = re.compile(f'"{HOLD_KEY}": (?<=[{{ ]"{HOLD_KEY}": )'.encode())
+"""Matches the key in stored metadata. A quote inside a JSON string would follow a backslash.
+
+The preceding character is checked last, because the search for a literal prefix is much faster.
+"""
 
 
 def is_held(task_key: bytes, record: Record, confirmed: bytes) -> bool:

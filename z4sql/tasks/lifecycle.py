@@ -763,7 +763,7 @@ def change_tasks(table: TaskTable, command: pb.ChangeTasks, now: ClusterMoment) 
     kind = CHANGE_OF_RANGE[known_kind(RangeKind, command.kind)]
     states = {state for state in ALLOWED_STATES[kind] if not command.states or command.states >> state & 1}
     limit = max(1, min(command.limit, MAX_RANGE_LIMIT))
-    found = table.walk(command.from_key, command.to_key, limit + 1)
+    found = list(table.walk(command.from_key, command.to_key, limit + 1))
     changed: dict[bytes, Record] = {}
     copied_bytes, end = 0, min(len(found), limit)
     selected, requested = set(command.suffixes), pb.ChangeTask(discard_steps=command.discard_steps)

@@ -700,7 +700,7 @@ class _ApplyBatch:
         if name not in self._quotas.by_name:
             return b"\0"
         if quota.cursor:
-            self._tasks.measure(quota)
+            self._tasks.measure(quota, counts_bytes=self._cluster_version >= 6)
         return b"\1" if quota.is_measuring else b"\0"
 
     def _find_request(self, request_id: str, scope: bytes, fingerprint: bytes) -> KnownRequest | None:

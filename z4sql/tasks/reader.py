@@ -67,7 +67,7 @@ from z4sql.tasks.schedules import (
 )
 from z4sql.tasks.table import decoded_counts, get_id_key
 from z4sql.tasks.unique_keys import decode_holder
-from z4sql.tasks.weights import ELEMENT_BYTES, weigh_record
+from z4sql.tasks.weights import ELEMENT_BYTES, fill_step, read_records, weigh_record
 
 APPLIED_KEY = META + b"applied"
 REPLAYING_KEY = META + b"replaying"
@@ -196,6 +196,10 @@ class TaskReader:
     def records_at(self, task_keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the encoded record for each task key, or None for a task that does not exist."""
         return self._store.get_many([TASK + task_key for task_key in task_keys])
+
+    def fill_step(self, task_keys: Sequence[bytes], max_items: int) -> list[int]:
+        """Return the number of items of each leading task that fits a step. See `z4sql.tasks.weights`."""
+        return fill_step(read_records(self._store, task_keys), max_items)
 
     def read_payload(self, task_key: bytes, record: bytes) -> bytes:
         """Return a task's payload, reading it from its separate key if it is not in ``record``."""
@@ -474,6 +478,8 @@ class TaskReader:
                 if data[FLAGS_AT] & flag and data[STATE_AT] not in FINISHED:
                     tasks.append(Task.from_record(key[1:], data, b"", clock))
                     size += _count_page_bytes(tasks[-1], data)
+                else:
+                    size += len(data)
                 if examined == limit or size >= PAGE_BYTES:
                     return tasks, key
         finally:
@@ -486,11 +492,12 @@ class TaskReader:
         Raises:
             TaskHeld: If one of the tasks is held.
         """
-        confirmed = read_confirmed(self._store, from_key[: 1 + from_key[0]])
+        confirmed, size = read_confirmed(self._store, from_key[: 1 + from_key[0]]), 0
         with closing(self._store.scan(TASK + from_key, TASK + to_key)) as scan:
             for count, (key, data) in enumerate(scan):
-                if count == limit:
+                if count == limit or size >= PAGE_BYTES:
                     return key[1:]
+                size += len(data)
                 if is_held(key, Record(data), confirmed):
                     raise TaskHeld(Task.from_record(key[1:], data, b"", self.clock()).id)
         return to_key

@@ -10,7 +10,8 @@ from __future__ import annotations
 import struct
 import weakref
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence
+from contextlib import closing
 from heapq import merge
 from itertools import islice
 from typing import Final
@@ -62,6 +63,8 @@ MAX_MEASURED_TASKS: Final = 2_000
 
 The value affects the replicated state, so it must be the same on all replicas.
 """
+_MEASURED_TASK_BYTES: Final = 2_048
+"""The size for which a record counts as one more of those tasks. It affects the replicated state too."""
 
 
 class CounterTable:
@@ -244,10 +247,10 @@ class TaskTable:
         moved = self._moved[id_key] if id_key in self._moved else self._store.get(MOVED + id_key)
         return id_key if moved is None else id_key[:-SUFFIX_BYTES] + moved + id_key[-TIME_BYTES:]
 
-    def walk(self, lo: bytes, hi: bytes, count: int) -> list[tuple[bytes, bytes]]:
-        """Return the keys and records of the first ``count`` tasks in the key range ``[lo, hi)``."""
+    def walk(self, lo: bytes, hi: bytes, count: int) -> Generator[tuple[bytes, bytes]]:
+        """Yield the keys and records of the first ``count`` tasks in the key range ``[lo, hi)``."""
         if lo >= hi:
-            return []
+            return
         records = self._records
         changed = [
             (task_key, record)
@@ -258,25 +261,25 @@ class TaskTable:
         scan = self._store.scan(TASK + lo, TASK + hi)
         try:
             stored = ((key[1:], record) for key, record in scan if key[1:] not in records)
-            return list(islice(merge(stored, changed), count))
+            yield from islice(merge(stored, changed), count)
         finally:
             scan.close()
 
-    def measure(self, quota: Quota) -> None:
+    def measure(self, quota: Quota, *, counts_bytes: bool) -> None:
         """Continue the initial scan that adds the sizes of existing tasks to a new quota's usage.
 
         Each call examines at most `MAX_MEASURED_TASKS` tasks, and saves its position in ``quota.cursor``.
+        If ``counts_bytes`` is set, a large record counts as several tasks.
         """
         remaining = MAX_MEASURED_TASKS
         for lo, hi in quota.unmeasured_ranges():
-            found = self.walk(lo, hi, remaining)
-            quota.used_bytes += sum(
-                task_size(data) for task_key, data in found if not quota.is_measured(task_key)
-            )
-            remaining -= len(found)
-            if not remaining:
-                quota.cursor = found[-1][0] + b"\0"
-                return
+            with closing(self.walk(lo, hi, remaining)) as found:
+                for task_key, data in found:
+                    quota.used_bytes += 0 if quota.is_measured(task_key) else task_size(data)
+                    remaining -= 1 + counts_bytes * (len(data) // _MEASURED_TASK_BYTES)
+                    if remaining <= 0:
+                        quota.cursor = task_key + b"\0"
+                        return
         quota.cursor = b""
 
     def put_new(self, task_keys: Sequence[bytes], records: Sequence[bytes], orders: Sequence[Order]) -> None:

@@ -24,8 +24,11 @@ from z4sql.tasks.leases.grants import Grant
 from z4sql.tasks.record import State
 from z4sql.tasks.weights import ITEM_BYTES
 
-LEASES_PER_STEP: Final = 200
-"""The number of leases that are loaded in one event loop iteration. A heavy task counts as several."""
+LEASES_PER_STEP: Final = 50
+"""The number of leases that are loaded in one event loop iteration. A heavy task counts as several.
+
+A call of another client takes about ten iterations, and waits for one step in each.
+"""
 _GRANTS_PER_STEP: Final = 2_000
 _SLICE_S: Final = 0.004
 _SESSION_WAIT_S: Final = 1.0
@@ -71,7 +74,7 @@ class Takeover:
         for grant in self._by_session.pop(session, ()):
             for token in grant.list_open_tokens():
                 if self._unloaded.pop(token, None):
-                    yield 2 * CHANGE * self._load(token, grant.get_task_key(token))
+                    yield 5 * CHANGE * self._load(token, grant.get_task_key(token))
                 yield VISIT
 
     async def _index_sessions(self) -> None:

@@ -225,7 +225,7 @@ class TaskChanges:
         from_us, to_us = time_range(request)
         try:
             lo, hi = task_key_range(request.namespace, from_us, to_us)
-            _check_task_ids(request)
+            await _check_task_ids(request)
         except InvalidTask as problem:
             field = "task_ids" if problem.field == "task_id" else problem.field
             raise invalid(field, problem.problem) from None
@@ -552,7 +552,7 @@ class TaskChanges:
                 assert_never(problem)
 
 
-def _check_task_ids(request: pb.ChangeTasksRequest) -> None:
+async def _check_task_ids(request: pb.ChangeTasksRequest) -> None:
     """Validate the ``task_ids`` of a request.
 
     Raises:
@@ -565,7 +565,9 @@ def _check_task_ids(request: pb.ChangeTasksRequest) -> None:
         raise invalid(
             "task_ids", "cannot be combined with from or to. Specify either task IDs or a time range"
         )
-    for task_id in request.task_ids:
+    for position, task_id in enumerate(request.task_ids, 1):
+        if position % BULK_STEP_ITEMS == 0:
+            await asyncio.sleep(0)
         id_key(request.namespace, task_id)
 
 

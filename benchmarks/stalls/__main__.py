@@ -61,6 +61,8 @@ async def _run_scenario(name: str, address: str) -> tuple[int, str]:
                 await SCENARIOS[name](caller)
         except grpc.aio.AioRpcError as error:
             problem = f"failed: {error.details()}"
+        except TimeoutError:
+            problem = "failed: the bulk work did not finish"
         # Wait so that the measurement includes background work, such as audit logging and stream cleanup.
         await asyncio.sleep(1.2)
         after: pb.ClusterInfo = await get_info(b"")

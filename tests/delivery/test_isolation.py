@@ -47,7 +47,7 @@ STEP_SIZES = {
     jobs: "COST_PER_ITERATION _COST_PER_TURN",
     leases: "BULK_STEP_ITEMS",
     reader: "PAGE_BYTES",
-    retention: "BULK_STEP_ITEMS _DUES_PER_STEP",
+    retention: "BULK_STEP_ITEMS _DUES_PER_STEP _STEPS_PER_APPLICATION",
     settlements: "COST_PER_COMMAND BULK_ITEMS",
     takeover: "LEASES_PER_STEP",
     weights: "_RECORDS_PER_READ",
@@ -249,7 +249,7 @@ def test_bulk_work_finishes_when_the_log_is_never_idle(tmp_path: Path, scenario:
         world = World(tmp_path, 1)
         await world.create([NewTask("busy")] * 100)
         tokens = await Client(world, ["busy"], 100).receive(100)
-        steps = scenario(world, 60)
+        steps = scenario(world, 120)
         await anext(steps)
         world.log_delay_s, world.max_entry_commands = (0.05, 0.05), 1
         consumer = Client(world, ["busy"], 0).consumer
@@ -299,6 +299,39 @@ def test_steps_have_fewer_tasks_when_records_are_heavy(
     for number in range(64):
         monkeypatch.setitem(METADATA, str(number), "v" * 240)
     assert 0 < run(count_records("heavy")) <= light / 2
+
+
+def test_many_namespaces_do_not_delay_the_expiry_and_retention_of_another_tenant(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each scan takes virtual time, so that a visit to all namespaces is as slow as with thousands."""
+
+    async def play() -> None:
+        world, names = World(tmp_path, 1), ["a", "a-", "a.", "a/", *(f"a.{number}" for number in range(400))]
+        await world.create(list(map(NewTask, names)))
+        await Client(world, ["a*"], len(names)).receive(len(names))
+        await world.configure(
+            "n", SettingsChange(max_attempts=1, retention_seconds=1, dead_retention_seconds=1)
+        )
+        scan = Store.scan
+
+        def scan_slowly(*arguments: Any, **options: Any) -> object:
+            world.loop._virtual.now_s += 0.002
+            return scan(*arguments, **options)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(Store, "scan", scan_slowly)
+            for _ in range(3):
+                async with asyncio.timeout(10):
+                    await hold(world, 1, lease_ms=1_000)
+                    await until(lambda: not world.reader.count("n"))
+        await world.configure("a*", SettingsChange(attempt_timeout_ms=1_000))
+        for name in names:
+            await until(lambda name=name: not world.reader.counts(name)[State.LEASED])
+        await close(world)
+
+    monkeypatch.setattr(retention, "_CHECK_S", 5)
+    run(play())
 
 
 def test_lease_cannot_be_extended_while_its_release_waits(tmp_path: Path) -> None:

@@ -319,6 +319,7 @@ def test_work_does_not_grow_with_the_state(
         # Retention visits every namespace and its due tasks. It limits itself to a share of the real time,
         # which the virtual clock does not measure.
         monkeypatch.setattr(retention, "_PAUSE_S", 3_600)
+        monkeypatch.setattr(retention, "_CHECK_S", 3_600)
     small, large = (measure(tmp_path, scenario, size) for size in (SMALL, LARGE))
     assert large <= 1.15 * small
 

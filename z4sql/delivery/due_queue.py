@@ -77,7 +77,7 @@ class DueQueues:
         """The pool of each name and pattern to which a consumer subscribes."""
         self._pattern_lengths: Counter[int] = Counter()
         """The number of patterns in ``_pools`` by the length of their prefix."""
-        self._names = sorted(ns_prefix[1:].decode() for ns_prefix in namespaces_in(context.store))
+        self.names = sorted(ns_prefix[1:].decode() for ns_prefix in namespaces_in(context.store))
         """The namespaces that exist, in order."""
         self._joins = Pacer(JOINS_PER_ITERATION)
         self._loop = asyncio.get_running_loop()
@@ -141,9 +141,9 @@ class DueQueues:
 
     def _join_matches(self, pool: Pool, first: str) -> None:
         """Add the matching namespaces from ``first`` on to the pool of a pattern, in steps."""
-        prefix, start = pool.name.removesuffix(ANY), bisect_left(self._names, first)
-        end = bisect_left(self._names, True, start, key=lambda name: not name.startswith(prefix))
-        names = self._names[start : min(end, start + JOINS_PER_ITERATION)]
+        prefix, start = pool.name.removesuffix(ANY), bisect_left(self.names, first)
+        end = bisect_left(self.names, True, start, key=lambda name: not name.startswith(prefix))
+        names = self.names[start : min(end, start + JOINS_PER_ITERATION)]
 
         def join() -> None:
             if self._pools.get(pool.name) is pool and not self.context.ended:
@@ -197,8 +197,8 @@ class DueQueues:
             del self._queues[queue.namespace], self._by_prefix[namespace_prefix(queue.namespace.encode())]
 
     def _exists(self, namespace: str) -> bool:
-        at = bisect_left(self._names, namespace)
-        return self._names[at : at + 1] == [namespace]
+        at = bisect_left(self.names, namespace)
+        return self.names[at : at + 1] == [namespace]
 
     def stop(self) -> None:
         self._round_finished.set()
@@ -268,10 +268,10 @@ class DueQueues:
                 queue.settings_changed()
             namespace = ns_prefix[1:].decode()
             if exists and not self._exists(namespace):
-                insort(self._names, namespace)
+                insort(self.names, namespace)
                 self._joins.submit(partial(self._offer, namespace), 1 + len(self._pattern_lengths))
             elif not exists and self._exists(namespace):
-                del self._names[bisect_left(self._names, namespace)]
+                del self.names[bisect_left(self.names, namespace)]
                 if queue is not None:
                     self._delete_if_unused(queue)
                     for pool in [pool for pool in queue.pools if pool.name.endswith(ANY)]:

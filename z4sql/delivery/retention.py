@@ -1,14 +1,17 @@
 """Expires leases and tasks, and deletes finished tasks when their retention period ends.
 
-A background loop visits every namespace and does a limited amount of work in each. To limit CPU use, the loop
-then sleeps for at least its working time multiplied by `_IDLE_RATIO`. While nothing is written and no task is
-running, many namespaces are visited less often.
+Three background loops visit the namespaces. The *sweep* expires and deletes, the *survey* updates metrics,
+and the *check* looks for rare problems. The last two can take minutes with many namespaces, so the sweep does
+not wait for them. To limit CPU use, each loop sleeps for at least its working time multiplied by
+`_IDLE_RATIO`. While nothing is written and no task is running, many namespaces are visited less often.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+from bisect import bisect_left
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -30,7 +33,6 @@ from z4sql.tasks.due import Due, cursor_before
 from z4sql.tasks.effects import Insertion
 from z4sql.tasks.holds import is_held, read_confirmed
 from z4sql.tasks.keys import (
-    NAMESPACE,
     SUFFIX_BYTES,
     level_prefix,
     namespace_of_level,
@@ -38,19 +40,20 @@ from z4sql.tasks.keys import (
 )
 from z4sql.tasks.lanes import EXPIRING, LEVELS, find_next_lane_owner, lanes_in
 from z4sql.tasks.lifecycle import MAX_RETIRED, retire_outcome
-from z4sql.tasks.namespaces import NamespaceSettings, decode_settings
+from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.record import STATE_NAMES, Record, State
 
 _PAUSE_S: Final = 0.5
+_RETRY_S: Final = 0.02
 _IDLE_RATIO: Final = 10
 _QUIET_PAUSE_PER_NAMESPACE_S: Final = 0.05
 _MAX_QUIET_PAUSE_S: Final = 10.0
 _DUES_PER_STEP: Final = 256
 _STEPS_PER_ROUND: Final = 20
 _DELETIONS_PER_ROUND: Final = 20_000
-_NAMESPACES_PER_STEP: Final = 64
+_STEPS_PER_APPLICATION: Final = 250
+"""The steps after which a sweep leaves the remaining namespaces of an application for the next sweep."""
 _LANES_PER_STEP: Final = 256
-_END: Final = bytes([NAMESPACE[0] + 1])
 _STEP_S: Final = 0.05
 """The threshold for detecting a jump in cluster time relative to the event loop's clock, in seconds.
 
@@ -112,29 +115,33 @@ class Retention:
 
         That index contains only tasks that have a priority, a group or a limit key.
         """
-        self._key_limits: dict[bytes, tuple[float | None, ...]] = {}
+        self._key_limits: dict[str, tuple[float | None, ...]] = {}
         """The per-key concurrency and rate limits of each namespace, as last read from its settings.
 
         They are saved so that a change of the settings can be detected.
         """
+        self._lane_cursors: dict[str, bytes] = {}
+        """For each namespace whose lanes the sweep must check, the name after which it continues."""
         self._holding: set[str] = set()
         """The namespaces in which a task was not deleted, so that their records must be checked for holds."""
         self.overdue_us: dict[str, int] = {}
         """The age of each namespace's oldest due task at its last survey. It is 0 during a pause."""
         self._loop = asyncio.get_running_loop()
-        self._checked_s = self._loop.time()
-        self._surveyed_s = self._checked_s
+        self._unswept: dict[str, str] = {}
+        """The next namespace to sweep, for each application that the last sweep did not finish."""
         self._quiet_index: int | None = None
         """The applied index at the start of the last survey, or None if that survey found a leased task."""
         self._worked_s = 0.0
-        self._sweeping: asyncio.Task[None] | None = None
+        """The working time of the current sweep."""
+        self._loops: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
-        self._sweeping = asyncio.create_task(self._sweep(), name="task retention")
+        for loop in (self._run_sweeps, self._run_surveys, self._run_checks):
+            self._loops.append(asyncio.create_task(self._guard(loop), name="task retention"))
 
     def stop(self) -> None:
-        if self._sweeping is not None:
-            self._sweeping.cancel()
+        for loop in self._loops:
+            loop.cancel()
 
     def reset(self) -> None:
         """Discard all saved scan positions, because a change of the cluster's clock has invalidated them."""
@@ -157,76 +164,88 @@ class Retention:
         """Return a cursor before all due tasks of a namespace, or None to scan from the start."""
         return self._queues.get_cursor(name) or self._floors.get(namespace_prefix(name.encode()))
 
-    async def _sweep(self) -> None:
-        ahead_s = self._context.builder.monotonic_us() / 1e6 - self._loop.time()
+    async def _guard(self, loop: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await loop()
+        except Exception as error:
+            self._context.failed(error)
+
+    def _can_rest(self, visited_s: float) -> bool:
+        """Return True if the cluster is idle, and a loop that last ran at ``visited_s`` need not run yet."""
+        pause_s = min(len(self._queues.names) * _QUIET_PAUSE_PER_NAMESPACE_S, _MAX_QUIET_PAUSE_S)
+        is_quiet = self._context.state.applied_index() == self._quiet_index and not self._positions
+        return is_quiet and self._loop.time() - visited_s < pause_s
+
+    def _list_names(self, start: str = "", prefix: str = "") -> Iterator[str]:
+        """Yield the namespaces with ``prefix`` from ``start`` on. They may change between two yields."""
+        names = self._queues.names
+        while (at := bisect_left(names, start)) < len(names) and names[at].startswith(prefix):
+            start = names[at] + "\0"
+            yield names[at]
+
+    async def _run_sweeps(self) -> None:
+        ahead_s, swept_s = self._context.builder.monotonic_us() / 1e6 - self._loop.time(), -math.inf
         while True:
             self._worked_s = 0.0
             self._leases.survey()
             previous_s, ahead_s = ahead_s, self._context.builder.monotonic_us() / 1e6 - self._loop.time()
             if abs(ahead_s - previous_s) > _STEP_S:
                 self._queues.wake_all()
-            try:
-                await self._round()
-            except Exception as error:
-                self._context.failed(error)
-                return
+            if not self._can_rest(swept_s):
+                swept_s = self._loop.time()
+                await self._measure_quotas()
+                await self._sweep()
             await asyncio.sleep(max(_PAUSE_S, self._worked_s * _IDLE_RATIO))
 
-    async def _round(self) -> None:
-        now_s = self._loop.time()
-        applied_index = self._context.state.applied_index()
-        pause_s = min(len(self._key_limits) * _QUIET_PAUSE_PER_NAMESPACE_S, _MAX_QUIET_PAUSE_S)
-        if applied_index == self._quiet_index and not self._positions and now_s - self._surveyed_s < pause_s:
-            return
-        checking = now_s - self._checked_s >= _CHECK_S
-        if checking:
-            self._checked_s = now_s
-        surveying = now_s - self._surveyed_s >= _SURVEY_S
-        if surveying:
-            self._surveyed_s, self._quiet_index = now_s, applied_index
-        await self._measure_quotas()
-        key, existing = NAMESPACE, set[bytes]()
+    async def _sweep(self) -> None:
+        """Give each application one turn, so that one with many namespaces does not delay the others."""
+        unswept, self._unswept, start = self._unswept, {}, ""
+        while first := next(self._list_names(start), ""):
+            application, dot, _ = first.partition(".")
+            # The next application starts at a slash or later, which is the character after the dot.
+            start, steps = application + ("/" if dot else "\0"), 0
+            for name in (
+                self._list_names(unswept.get(application, first), application + dot) if dot else [first]
+            ):
+                if steps >= _STEPS_PER_APPLICATION:
+                    self._unswept[application] = name
+                    break
+                steps += await self._sweep_namespace(name)
+
+    async def _run_surveys(self) -> None:
+        surveyed_s, worked_s = self._loop.time(), 0.0
         while True:
-            started_s = self._loop.time()
-            namespaces = [
-                (bytes(found), decode_settings(value))
-                for found, value in islice(self._context.store.scan(key + b"\0", _END), _NAMESPACES_PER_STEP)
-            ]
-            self._worked_s += self._loop.time() - started_s
-            for key, settings in namespaces:
-                name = key[2:].decode()
-                existing.add(key[1:])
-                await self._sweep_namespace(name, settings)
-                self._expire_waiting(name, settings)
-                await self._attempts.apply_timeout(key[1:], settings.attempt_timeout_ms)
-                if checking:
-                    self._check_archive(name, settings)
-                    self._check_holds(name)
-                    await self._check_missed(name)
-                limits = (
-                    settings.max_concurrency_per_key,
-                    settings.rate_limit_per_key,
-                    settings.burst_per_key,
-                )
-                if checking or self._key_limits.get(key[1:], ()) != limits:
-                    self._key_limits[key[1:]] = limits
-                    await self._check_lanes(key[1:], settings)
-                if surveying:
-                    self._survey(name, settings)
-                    if running_s := await self._attempts.find_longest_s(key[1:]):
-                        self._context.observer.record_longest_attempt(name, running_s)
-            if len(namespaces) < _NAMESPACES_PER_STEP:
-                break
-        if checking:
-            await self._check_scopes()
-        for ns_prefix in self._key_limits.keys() - existing:
-            self._positions.pop(ns_prefix[1:].decode(), None)
-            self._holding.discard(ns_prefix[1:].decode())
-            self.overdue_us.pop(ns_prefix[1:].decode(), None)
-            for saved in (self._floors, self._examined, self._expiring, self._key_limits):
-                saved.pop(ns_prefix, None)
-        if surveying:
+            await asyncio.sleep(max(_PAUSE_S, worked_s * _IDLE_RATIO))
+            worked_s = 0.0
+            if self._loop.time() - surveyed_s < _SURVEY_S or self._can_rest(surveyed_s):
+                continue
+            surveyed_s, self._quiet_index = self._loop.time(), self._context.state.applied_index()
+            deleted = self._key_limits.keys() | self.overdue_us.keys()
+            for name in self._list_names():
+                deleted.discard(name)
+                started_s = self._loop.time()
+                self._survey(name, self._context.settings(name))
+                worked_s += self._loop.time() - started_s
+                if running_s := await self._attempts.find_longest_s(namespace_prefix(name.encode())):
+                    self._context.observer.record_longest_attempt(name, running_s)
+                await asyncio.sleep(0)
+            for name in deleted:
+                self._holding.discard(name)
+                for by_name in (self._positions, self.overdue_us, self._key_limits, self._lane_cursors):
+                    by_name.pop(name, None)
+                for by_prefix in (self._floors, self._examined, self._expiring):
+                    by_prefix.pop(namespace_prefix(name.encode()), None)
             self._context.observer.on_survey_complete()
+
+    async def _run_checks(self) -> None:
+        while True:
+            await asyncio.sleep(_CHECK_S)
+            for name in self._list_names():
+                self._check_archive(name, self._context.settings(name))
+                self._check_holds(name)
+                self._lane_cursors.setdefault(name, b"")
+                await asyncio.sleep(await self._check_missed(name) * _IDLE_RATIO)
+            await self._check_scopes()
 
     async def _measure_quotas(self) -> None:
         """Continue to compute the initial usage of each new quota.
@@ -242,21 +261,37 @@ class Retention:
                 if await self._execute(context.builder.set_quota(name)) != b"\1":
                     break
 
-    async def _sweep_namespace(self, name: str, settings: NamespaceSettings) -> None:
+    async def _sweep_namespace(self, name: str) -> int:
         """Process one namespace: expire its overdue leases and tasks, and delete its old finished tasks.
 
-        The amount of work per call is limited, so some may be left for the next call.
+        The amount of work per call is limited, so some may be left for the next call. Return the number of
+        steps.
         """
+        started_s, ns_prefix, steps = self._loop.time(), namespace_prefix(name.encode()), 1
+        settings = self._context.settings(name)
         for _ in range(_STEPS_PER_ROUND):
-            started_s = self._loop.time()
             more = self._step(name, settings)
             self._worked_s += self._loop.time() - started_s
             await asyncio.sleep(0)
             if not more:
                 break
+            started_s, steps = self._loop.time(), steps + 1
         for _ in range(_DELETIONS_PER_ROUND // BULK_STEP_ITEMS):
-            if not await self._delete_finished(name, settings):
+            # A user may extend the retention between two steps.
+            if not await self._delete_finished(name, self._context.settings(name)):
                 break
+            steps += 1
+        self._expire_waiting(name, settings)
+        await self._attempts.apply_timeout(ns_prefix, settings.attempt_timeout_ms)
+        limits = settings.max_concurrency_per_key, settings.rate_limit_per_key, settings.burst_per_key
+        if self._key_limits.get(name) != limits:
+            self._key_limits[name], self._lane_cursors[name] = limits, b""
+        for _ in range(_STEPS_PER_ROUND):
+            after = self._lane_cursors.pop(name, None)
+            if after is None or (after := await self._check_lanes(ns_prefix, settings, after)) is None:
+                break
+            self._lane_cursors[name], steps = after, steps + 1
+        return steps
 
     def _step(self, name: str, settings: NamespaceSettings) -> bool:
         """Scan the next batch of a namespace's due tasks for expired leases and expired tasks.
@@ -317,39 +352,36 @@ class Retention:
             [Due(task_key, now.clock_us, 0, now.clock_us) for task_key in expired], settings, now
         )
 
-    async def _check_lanes(self, ns_prefix: bytes, settings: NamespaceSettings) -> None:
+    async def _check_lanes(self, ns_prefix: bytes, settings: NamespaceSettings, after: bytes) -> bytes | None:
         """Apply changes to a namespace's concurrency and rate limits to the tasks that are already waiting.
 
         z4 stores one queue for each distinct ``group`` or ``limit_key`` value of the namespace's tasks. This
-        method proposes the Raft commands that update those queues and delete the unused ones.
+        method updates a batch of those queues and deletes the unused ones. It returns the next value of
+        ``after``, or None at the end.
         """
-        context = self._context
-        after, ended = b"", False
-        while not ended:
-            started_s = self._loop.time()
-            now_us = context.builder.stamp_us()
-            now = ClusterMoment(now_us, context.clock_us(now_us))
-            lanes = list(islice(lanes_in(context.store, ns_prefix, after), _LANES_PER_STEP))
-            outdated = [
-                ns_prefix + lane.name
-                for lane in lanes
-                if not lane.is_up_to_date(settings, now) or lane.is_left_closed(context.store)
-            ]
-            ended = len(lanes) < _LANES_PER_STEP
-            after = lanes[-1].name if lanes else b""
-            self._worked_s += self._loop.time() - started_s
-            if outdated and await self._execute(context.commands.refresh_lanes(outdated)) is None:
-                # Dropping the remembered limits makes the next pass retry.
-                self._key_limits[ns_prefix] = ()
-                return
-            await asyncio.sleep(0)
+        context, started_s = self._context, self._loop.time()
+        now_us = context.builder.stamp_us()
+        now = ClusterMoment(now_us, context.clock_us(now_us))
+        lanes = list(islice(lanes_in(context.store, ns_prefix, after), _LANES_PER_STEP))
+        outdated = [
+            ns_prefix + lane.name
+            for lane in lanes
+            if not lane.is_up_to_date(settings, now) or lane.is_left_closed(context.store)
+        ]
+        self._worked_s += self._loop.time() - started_s
+        has_failed = outdated and await self._execute(context.commands.refresh_lanes(outdated)) is None
+        await asyncio.sleep(_RETRY_S if has_failed else 0)
+        if has_failed:
+            return after
+        return lanes[-1].name if len(lanes) == _LANES_PER_STEP else None
 
     async def _check_scopes(self) -> None:
         """Delete the obsolete batches that are stored under a scope instead of a namespace."""
         owner = b""
         while owner := find_next_lane_owner(self._context.store, owner):
-            if owner.endswith(b"*"):
-                await self._check_lanes(owner, NamespaceSettings())
+            after = b"" if owner.endswith(b"*") else None
+            while after is not None:
+                after = await self._check_lanes(owner, NamespaceSettings(), after)
             await asyncio.sleep(0)
 
     async def _execute(self, command: bytes) -> bytes | None:
@@ -383,31 +415,35 @@ class Retention:
             self._holding.remove(name)
             _log.warning("retention_waits_for_worker", namespace=name)
 
-    async def _check_missed(self, name: str) -> None:
+    async def _check_missed(self, name: str) -> float:
         """Search for due tasks that a namespace's delivery queue has skipped, as a safeguard against bugs.
 
         If there are any, log an error and move the queue's scan position back so that it delivers them.
 
         The search can be slow, because it must skip the deletion markers that recently delivered tasks have
-        left in the index. It therefore yields to the event loop regularly.
+        left in the index. It therefore yields to the event loop regularly, and returns its working time.
         """
-        context = self._context
+        context, worked_s = self._context, 0.0
         self._queues.reload_levels(name)
         self._expiring.pop(namespace_prefix(name.encode()), None)
+        counts = context.reader.counts(name)
+        if not (counts[State.SCHEDULED] or counts[State.LEASED]):
+            return worked_s
         until_us = context.builder.stamp_us() - _MISSED_AFTER_US
         from_us = until_us - _RECENT_US
         edges = [*range(from_us, until_us, _CHECK_SPAN_US), until_us]
         for after_us, to_us in zip([None, *edges[:-1]], edges, strict=True):
             if self._queues.get_cursor(name) is None:
-                return
+                break
             started_s = self._loop.time()
             after = None if after_us is None else cursor_before(name.encode(), after_us)
             found = context.due.due(name.encode(), after=after, until_us=to_us, limit=_DUES_PER_STEP)
             missed = self._queues.recover_missed(name, found)
             if missed:
                 _log.error("due_tasks_missed", namespace=name, count=missed)
-            self._worked_s += self._loop.time() - started_s
+            worked_s += self._loop.time() - started_s
             await asyncio.sleep(0)
+        return worked_s
 
     def _survey(self, name: str, settings: NamespaceSettings) -> None:
         """Report a namespace's task counts and the age of its oldest due task to the metrics observer.
@@ -415,7 +451,6 @@ class Retention:
         The age is reported as 0 while the namespace is paused.
         """
         context = self._context
-        started_s = self._loop.time()
         now_us = context.builder.stamp_us()
         first_us = None
         if not settings.is_paused(context.clock_us(now_us)):
@@ -431,7 +466,6 @@ class Retention:
             self._quiet_index = None
         due_tasks = self._due_counter.estimate(name, now_us, self._scan_start(name))
         context.observer.record_task_counts(name, counts, age_us / 1e6, due_tasks)
-        self._worked_s += self._loop.time() - started_s
 
     async def _delete_finished(self, name: str, settings: NamespaceSettings) -> bool:
         """Delete a batch of finished tasks whose retention has ended, and return True if more may remain."""

@@ -11,9 +11,11 @@ import pytest
 
 from tests.cli.runner import run_cli
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from z4sql.cli.dev.demo_traffic import DEPARTURES, INCIDENT_QUERY
+from z4sql.cli.dev.demo_traffic import BOARDING_PASSES, DEPARTURES
 from z4sql.testing import TestCluster
 from z4sql.testing.ports import free_ports
+
+INCIDENT_QUERY = "SELECT DISTINCT error_type, worker FROM recent_failures"
 
 
 @pytest.mark.system
@@ -37,7 +39,7 @@ def test_demo_stages_an_incident_on_an_existing_cluster() -> None:
                 ["ValueError", "worker-2:57/2.4.0"]
             ]
             assert any(task.state == "done" for task in cluster.client.list(DEPARTURES))
-            dead = next(iter(cluster.client.list("airline.send_boarding_pass", states=["dead"])))
+            dead = next(iter(cluster.client.list(BOARDING_PASSES, states=["dead"])))
             assert "sending the boarding pass" in cluster.client.get(dead.namespace, dead.id).failures[0].log
         finally:
             demo.send_signal(signal.SIGTERM)

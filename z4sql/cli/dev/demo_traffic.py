@@ -20,10 +20,7 @@ from z4sql.cli.dev.demo_flights import flight_rows
 from z4sql.client import Client, NewTask, change_reason
 
 DEPARTURES: Final = "airline.depart"
-INCIDENT_QUERY: Final = (
-    "SELECT error_type, worker, COUNT(*) AS tasks, ANY_VALUE(error) AS example FROM task_failures"
-    " WHERE namespace LIKE 'airline.%' AND deliver_at > NOW() - INTERVAL 1 DAY GROUP BY error_type, worker"
-)
+BOARDING_PASSES: Final = "airline.send_boarding_pass"
 _RELEASES: Final = {"worker-1:41": "2.3.0", "worker-2:57": "2.4.0"}
 """The release of each worker, by the worker's name."""
 _FAULTY_RELEASE: Final = "2.4.0"

@@ -198,7 +198,7 @@ $(VENV)/.atheris-installed: $(STAMP)
 	$(BIN)/python -c 'import atheris' 2>/dev/null || $(BIN)/pip install --quiet --disable-pip-version-check atheris
 	touch $@
 
-## Regenerate the README's screenshot of the console. Needs Chromium.
+## Regenerate the screenshot of the console. Needs Chromium.
 screenshots: $(STAMP)
 	$(BIN)/python -m tests.web.console.screenshots
 

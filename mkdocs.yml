@@ -121,7 +121,9 @@ nav:
   - Concepts:
       - concepts/tasks.md
       - concepts/guarantees.md
+      - concepts/alternatives.md
       - concepts/architecture.md
+      - concepts/decisions.md
       - concepts/shards.md
       - concepts/storage.md
       - concepts/performance.md

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import subprocess
 import threading
@@ -16,6 +17,7 @@ import grpc
 import pymysql
 import pytest
 
+from tests.documents.pages import README
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client
 from z4sql.proto import z4_pb2 as pb
@@ -91,9 +93,9 @@ def select_ids(port: int, namespace: str) -> list[str] | None:
 
 @pytest.fixture
 def containers() -> Iterator[dict[str, str]]:
-    """Start the Compose file, and return the container of each peer."""
+    """Run the README's Compose command, and return the container of each peer."""
     try:
-        compose("up", "-d")
+        compose(*re.search(r"(?m)^docker compose (.+)$", README.text)[1].split())
         yield {peer: find_container(peer) for peer in PORTS}
     finally:
         compose("down", "-v")

@@ -110,5 +110,6 @@ class Page:
         return set(" ".join(comments).replace(",", " ").split())
 
 
-PAGES = [Page(path) for path in (ROOT / "README.md", *sorted(DOCS.rglob("*.md")))]
+README = Page(ROOT / "README.md")
+PAGES = [README, *map(Page, sorted(DOCS.rglob("*.md")))]
 GUIDES = [page for page in PAGES if page.path.parent.name == "how-to" and page.path.stem != "index"]

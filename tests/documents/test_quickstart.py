@@ -8,14 +8,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.documents.pages import DOCS, ROOT
-from tests.documents.quickstart import FIND_FAILURE, FIND_TASK, MODULE, SEND, Quickstart
+from tests.documents.quickstart import Quickstart
 from tests.documents.reference_pages import find_metrics
 from tests.waiting import HANG_TIMEOUT_S
 
 pytestmark = pytest.mark.system
-
-README = (ROOT / "README.md").read_text()
 
 
 @pytest.fixture(scope="module")
@@ -27,20 +24,6 @@ def quickstart(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Quickstart]
 @pytest.mark.end_to_end
 def test_quickstart_runs_a_task_and_diagnoses_a_failure(quickstart: Quickstart) -> None:
     quickstart.follow()
-
-
-def test_readme_shows_the_quickstart_code() -> None:
-    assert [block for block in (MODULE, SEND, FIND_TASK, FIND_FAILURE) if block not in README] == []
-    assert len(README.splitlines()) <= 150
-
-
-def test_readme_shows_the_published_results() -> None:
-    """The README has the rows of the first table of applications, without the 95th percentiles."""
-    page = (DOCS / "concepts" / "performance.md").read_text().partition("## Applications")[2]
-    table = re.search(r"^\| System \| Enqueue.*?\n\n", page, re.MULTILINE | re.DOTALL)[0]
-    rows = re.findall(r"^\| .+ \| [\d,.]+ \|$", README, re.MULTILINE)
-    assert rows
-    assert set(rows) <= set(re.sub(r" / [\d,.]+", "", table).splitlines())
 
 
 def test_metrics_reference_lists_every_exported_metric_with_its_type(quickstart: Quickstart) -> None:

@@ -191,9 +191,8 @@ async def test_namespace_list_needs_no_bounds(server: Server, sql: str, names: l
         assert result.scanned_rows() == len(granted)
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/quickstart.md"])
-async def test_documented_query_finds_a_task_of_the_current_second(server: Server, page: str) -> None:
-    text = (Path(__file__).parents[3] / page).read_text()
+async def test_documented_query_finds_a_task_of_the_current_second(server: Server) -> None:
+    text = (Path(__file__).parents[3] / "docs/quickstart.md").read_text()
     sql = text.split("```sql")[1].split(";")[0]
     assert NOW_US % 10**6
     add_tasks(server.machine, [NewTask("demo.greet", {}, b'{"name": "Ada"}', NOW_US)])

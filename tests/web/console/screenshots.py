@@ -1,4 +1,4 @@
-"""Generates the README's screenshot of the console. Run it with ``make screenshots``.
+"""Generates the documentation's screenshot of the console. Run it with ``make screenshots``.
 
 A real peer and real workers first run `shop.py` for a simulated hour, using the adjustable clock of
 `TestCluster`. During that hour, one of the two hosts receives a faulty release.

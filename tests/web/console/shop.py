@@ -1,4 +1,4 @@
-"""The application in the README's screenshot. Its release 2.4.0 cannot parse foreign phone numbers."""
+"""The application in the console's screenshot. Its release 2.4.0 cannot parse foreign phone numbers."""
 
 import logging
 

@@ -1,0 +1,172 @@
+"""Runs the code blocks of the README in order, on the cluster of ``make demo``, and checks their output.
+
+The demo uses free ports, this environment and one week of its flights. ``make test`` gets only a dry run,
+and ``make test-compose`` runs the Compose command.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+import os
+import re
+import shutil
+import socket
+import subprocess
+import zipfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import takewhile
+from pathlib import Path
+
+import pymysql
+import pytest
+
+from tests.documents.pages import DOCS, README, ROOT
+from tests.documents.quickstart import INSTALLED
+from tests.sql.clients.test_programs import JDBC_JAR, PROGRAMS
+from tests.waiting import HANG_TIMEOUT_S, wait_for
+from z4sql.cli.dev.demo import run_statement
+from z4sql.cli.dev.demo_flights import flight_rows
+from z4sql.server.config import without_settings
+
+pytestmark = pytest.mark.system
+
+# A block or a command that is added to the README fails here until a test runs it.
+MAKE, _COMPOSE, ACTIVATE, CREATE, MYSQL, FIND, FOUND, SCAN, REJECTION, MODULE, FAIL, EXPLAIN, EXPLANATION = (
+    block.code.strip() for block in README.blocks
+)
+MAKE_DEMO, MAKE_TEST = (line.partition("#")[0] for line in MAKE.splitlines())
+ENQUEUE, START_WORKER = FAIL.splitlines()
+SCREEN_LINES, SCREEN_COLUMNS = 30, 100
+
+
+class Terminal:
+    """Runs shell commands in `directory`, with the demo's ports instead of the default ports."""
+
+    def __init__(self, directory: Path) -> None:
+        (directory / ".venv").symlink_to(INSTALLED.parent)
+        self.directory = directory
+        self.demo_output = ""
+        self.environment = {
+            name: value
+            for name, value in without_settings(os.environ).items()
+            if not name.startswith(("GRPC_", "MAKE", "PYTHON"))
+        }
+
+    @property
+    def sql_port(self) -> int:
+        return int(re.search(r"-P (\d+)", self.demo_output)[1])
+
+    def replace_ports(self, text: str) -> str:
+        addresses = {"3306": str(self.sql_port), "127.0.0.1:6355": self.environment["Z4_ENDPOINT"]}
+        return re.sub("|".join(addresses), lambda found: addresses[found[0]], text)
+
+    @contextmanager
+    def start(self, command: str) -> Iterator[subprocess.Popen[str]]:
+        with subprocess.Popen(
+            ["bash", "-ec", f"{ACTIVATE}\nexec {command}"],
+            cwd=self.directory,
+            env=self.environment,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        ) as process:
+            try:
+                yield process
+            finally:
+                process.terminate()
+                if not process.stdout.closed:
+                    print(process.stdout.read())
+
+    def run(self, command: str, text: str = "", status: int = 0) -> str:
+        with self.start(command) as process:
+            output, _ = process.communicate(text, timeout=HANG_TIMEOUT_S)
+        assert process.returncode == status, output
+        return output
+
+    def query(self, statement: str) -> str:
+        with pymysql.connect(host="127.0.0.1", port=self.sql_port, user="root", database="z4") as connection:
+            cursor = connection.cursor()
+            cursor.execute("SET z4_consistency = 'linearizable'")
+            return run_statement(cursor, statement)
+
+
+def write_week_of_flights(package: Path) -> None:
+    rows = [row for row in flight_rows() if row["month"] == "7" and int(row["day"]) <= 7]
+    text = io.StringIO()
+    csv.writer(text).writerows([rows[0].keys(), *(row.values() for row in rows)])
+    (package / "data").mkdir(parents=True)
+    (package / "__init__.py").touch()
+    with zipfile.ZipFile(package / "data/flights.csv.zip", "w") as archive:
+        archive.writestr("flights.csv", text.getvalue())
+
+
+@pytest.fixture(scope="module")
+def terminal(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminal]:
+    """Start the demo, run the README's programs, and wait until the typed task is dead."""
+    terminal = Terminal(tmp_path_factory.mktemp("readme"))
+    write_week_of_flights(terminal.directory / "nycflights13")
+    terminal.environment["PYTHONPATH"] = str(terminal.directory)
+    with ExitStack() as stack:
+        # The demo chooses free ports if one of its default ports is in use.
+        with suppress(OSError):
+            stack.enter_context(socket.create_server(("127.0.0.1", 6555)))
+        demo = stack.enter_context(terminal.start(f"{MAKE_DEMO} -f {ROOT}/Makefile -o .venv/.demo-installed"))
+        terminal.demo_output = "".join(takewhile(lambda line: "Ctrl-C" not in line, demo.stdout))
+        endpoint = re.search(r"Z4_ENDPOINT=(\S+)", terminal.demo_output)
+        assert endpoint, terminal.demo_output
+        terminal.environment["Z4_ENDPOINT"] = endpoint[1]
+        terminal.run("python", terminal.replace_ports(CREATE))
+        (terminal.directory / "greetings.py").write_text(MODULE)
+        terminal.run(ENQUEUE)
+        stack.enter_context(terminal.start(START_WORKER))
+        wait_for(lambda: "state: dead" in terminal.query(EXPLAIN), "the last attempt")
+        yield terminal
+
+
+@pytest.mark.parametrize("client", ["mysql", "PyMySQL"])
+@pytest.mark.parametrize(
+    ("statement", "documented"),
+    [(FIND, FOUND), (SCAN, REJECTION), (EXPLAIN, EXPLANATION)],
+    ids=["find", "unbounded", "explain"],
+)
+def test_statement_has_the_documented_output(
+    terminal: Terminal, client: str, statement: str, documented: str
+) -> None:
+    if client == "PyMySQL":
+        output = terminal.query(statement)
+    elif shutil.which("mysql"):
+        output = terminal.run(f"{terminal.replace_ports(MYSQL)} --table", statement, int(statement == SCAN))
+        output = output.replace(" (42000) at line 1", "")
+    else:
+        pytest.skip("mysql is not installed")
+    pattern = ".*".join(re.escape(" ".join(part.split())) for part in documented.split("..."))
+    assert re.search(pattern, " ".join(output.split())), output
+
+
+@pytest.mark.skipif(not (shutil.which("java") and JDBC_JAR.exists()), reason="needs Java and a JDBC driver")
+def test_jdbc_url_opens_the_view(terminal: Terminal) -> None:
+    (url,) = (terminal.replace_ports(span) for span in README.spans if span.startswith("jdbc:"))
+    assert url in terminal.demo_output
+    assert "name='Marie'" in terminal.run(f"java -cp {JDBC_JAR} {PROGRAMS}/Browse.java '{url}'")
+
+
+def test_demo_shows_the_same_steps_on_two_screens(terminal: Terminal) -> None:
+    output = terminal.demo_output
+    assert re.search(r"(?s)over gRPC.*JSON_EXTRACT.*ERROR 1104.*explanation: .*ValueError", output)
+    assert terminal.replace_ports(MYSQL) in output
+    steps = output[output.index("\n1. ") :].splitlines()
+    assert len(steps) <= 2 * SCREEN_LINES
+    assert max(map(len, steps)) <= SCREEN_COLUMNS
+
+
+def test_make_test_would_run_lint_and_tests(tmp_path: Path) -> None:
+    output = Terminal(tmp_path).run(f"{MAKE_TEST} --dry-run -C {ROOT}")
+    assert all(f"bin/{program}" in output for program in ("ruff", "mypy", "pytest"))
+
+
+def test_readme_and_decisions_are_short() -> None:
+    assert len(README.text.split()) <= 900
+    assert len((DOCS / "concepts/decisions.md").read_text().split()) <= 1200

@@ -1,0 +1,11 @@
+// Opens a view as a JDBC tool does: java -cp JAR Browse.java URL
+import java.sql.*;
+
+public class Browse {
+    public static void main(String[] arguments) throws SQLException {
+        try (Connection connection = DriverManager.getConnection(arguments[0], "root", "")) {
+            ResultSet rows = connection.createStatement().executeQuery("SELECT * FROM recent_tasks");
+            while (rows.next()) System.out.println(rows.getString("arguments"));
+        }
+    }
+}

@@ -17,7 +17,7 @@ import structlog
 
 from h2rpc.connection import Http2Connection
 from h2rpc.engine import ENHANCE_YOUR_CALM, INTERNAL_ERROR, Headers
-from h2rpc.read_scheduler import REQUEST_S, Metered
+from h2rpc.read_scheduler import REQUEST_S, Metered, Share
 
 Event = MutableMapping[str, Any]
 Scope = MutableMapping[str, Any]
@@ -47,9 +47,16 @@ class Request:
     """Unread body bytes per request, with the least recently read request first."""
 
     def __init__(
-        self, application: Application, scope: Scope, connection: Http2Connection, stream_id: int, ended: bool
+        self,
+        application: Application,
+        scope: Scope,
+        connection: Http2Connection,
+        stream_id: int,
+        ended: bool,
+        *,
+        share: Share,
     ) -> None:
-        """Create a request. `ended` is True if the request has no body."""
+        """Create a request that `share` pays for. `ended` is True if the request has no body."""
         self._connection = connection
         self._stream_id = stream_id
         self._body: list[bytes] = []
@@ -60,11 +67,15 @@ class Request:
         self._data_ready: asyncio.Future[None] | None = None
         self._writable: asyncio.Future[None] | None = None
         self._without_body = scope["method"] == "HEAD"
-        self._with_trailers = self._started = self._complete = self._disconnected = False
-        self.share = connection.share
+        self._with_trailers = self._started = self._complete = self._is_closed = False
+        self.share = share
         self._application = application
         self._scope = scope
         self._task: asyncio.Task[None] | None = None
+
+    @property
+    def _disconnected(self) -> bool:
+        return self._is_closed or self._connection.is_closed
 
     # Called by the scheduler.
 
@@ -163,7 +174,7 @@ class Request:
         _wake(self._writable)
 
     def on_closed(self) -> int:
-        self._disconnected = True
+        self._is_closed = True
         self._release_unread()
         if self._task is not None and not self._complete:
             self._connection.scheduler.cancellations.submit(partial(self._cancel, self._task))
@@ -204,7 +215,7 @@ class Request:
 
     def _evict(self) -> None:
         """Reset this stream to free memory for other requests. `on_closed` is called afterward."""
-        self._disconnected = True
+        self._is_closed = True
         self._release_unread()
         self._connection.engine.reset(self._stream_id, ENHANCE_YOUR_CALM)
         self._connection.flush_soon()

@@ -7,9 +7,11 @@ detect whether an idle remote endpoint is still alive.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
+from functools import partial
 from typing import ClassVar, Final, Protocol, cast
 
 from h2rpc.engine import MAX_OUTPUT_BYTES, NO_ERROR, PROTOCOL_ERROR, Headers, Http2Engine, ProtocolError
@@ -26,6 +28,7 @@ _SMALL_RESPONSE_BYTES: Final = 1 << 10
 
 Such responses use little memory even if every stream has one.
 """
+_RESUMED_PER_FLUSH: Final = 64
 _TICKS_TO_PING: Final = 4
 _TICKS_TO_ABORT: Final = 6
 """The number of keepalive timer ticks without incoming data after which the connection is aborted.
@@ -137,6 +140,8 @@ class Http2Connection(asyncio.Protocol):
         self.engine: Http2Engine
         self.client_address = ""
         """The client's ``HOST:PORT``. The listener sets it on the server side."""
+        self.is_closed = False
+        """True once nothing may be sent. A server notifies its streams over several loop iterations."""
         self._accept = accept
         self._limits = limits
         self._malformed_response = malformed
@@ -159,7 +164,7 @@ class Http2Connection(asyncio.Protocol):
         Each stream ID maps to the number of bytes that were buffered when the response was completed.
         """
         self._unsent_bytes = 0
-        self._postponed: list[Reader] = []
+        self._postponed: deque[Reader] = deque()
         """Requests that will start once enough of the pending responses have been sent."""
         self._flushing = self._paused = False
         self._end = _ShutdownStage.NO
@@ -264,9 +269,9 @@ class Http2Connection(asyncio.Protocol):
                 if (stream := self._full.pop(stream_id, None)) is not None:
                     stream.on_writable()
         if self._postponed and not self.is_congested:
-            held, self._postponed = self._postponed, []
-            for request in held:
-                self.scheduler.read(request)
+            for _ in range(min(len(self._postponed), _RESUMED_PER_FLUSH)):
+                self.scheduler.read(self._postponed.popleft())
+            self.flush_soon()
         if self._end is _ShutdownStage.DRAINING:
             if not self._streams:
                 self.transport.close()
@@ -412,13 +417,23 @@ class Http2Connection(asyncio.Protocol):
     def _close_all(self) -> None:
         """Close the transport and all streams. The connection must not be used afterward."""
         self.transport.close()
+        self.is_closed = True
         streams, self._streams = self._streams, {}
         self._full.clear()
         self._responded.clear()
         self._postponed.clear()
         self._release_unsent()
-        for stream in streams.values():
-            stream.on_closed()
+        if self._accept is None:
+            for stream in streams.values():
+                stream.on_closed()
+        elif streams:
+            self.scheduler.cancellations.submit(partial(self._close_next, streams))
+
+    def _close_next(self, streams: dict[int, Stream]) -> None:
+        """Close one stream, and queue the rest after the streams of other connections."""
+        streams.popitem()[1].on_closed()
+        if streams:
+            self.scheduler.cancellations.submit(partial(self._close_next, streams))
 
     def _count_unsent(self, more_bytes: int) -> None:
         self._unsent_bytes += more_bytes

@@ -61,6 +61,10 @@ class DirectCall:
     def _messages(self) -> MessageParser:
         return MessageParser(self._max_message_bytes, self._options.encoding)
 
+    @property
+    def can_respond(self) -> bool:
+        return not (self.has_ended or self._connection.is_closed)
+
     def invocation_metadata(self) -> Metadata:
         if self._metadata is None:
             self._metadata = decode_metadata(self._headers)
@@ -72,7 +76,7 @@ class DirectCall:
 
     def end(self, status: CallEnded) -> None:
         """Finish the call with a status and no message. Do nothing if it has already finished."""
-        if not self.has_ended:
+        if self.can_respond:
             headers = (*_START, *status_fields(status))
             self._connection.engine.respond(self._stream_id, headers, end_stream=True)
             self._close()
@@ -179,7 +183,7 @@ class UnaryCall(DirectCall):
         headers: Headers,
         ended: bool,
         *,
-        begin: Callable[[bytes, UnaryCall], None],
+        begin: SmallCall,
         max_message_bytes: int,
     ) -> None:
         """Start the call.
@@ -215,7 +219,7 @@ class UnaryCall(DirectCall):
     def respond(self, message: bytes) -> None:
         """Send the response message with status OK. Do nothing if the call has already finished."""
         engine, stream_id = self._connection.engine, self._stream_id
-        if not self.has_ended and engine.respond(stream_id, _START):
+        if self.can_respond and engine.respond(stream_id, _START):
             engine.send(stream_id, framed(message))
             engine.send_trailers(stream_id, _OK)
             self._connection.track_unsent_response(stream_id)
@@ -245,5 +249,9 @@ class UnaryCall(DirectCall):
         except CallEnded as error:
             self.end(error)
             return
-        if not self.has_ended:
+        if self.can_respond:
             self._begin(data, self)
+
+
+SmallCall = Callable[[bytes, UnaryCall], None]
+"""Starts a unary gRPC call, given its request message. It must not raise an exception."""

@@ -13,16 +13,17 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import lru_cache, partial
 from types import MappingProxyType
 from typing import Final, Protocol, cast
 
 from h2rpc.asgi import Application, Request, Scope, build_scope, tls_extension
 from h2rpc.connection import ConnectionLimits, Http2Connection, Stream
 from h2rpc.engine import REFUSED_STREAM, Headers
-from h2rpc.grpc_direct import UnaryCall
+from h2rpc.grpc_direct import SmallCall, UnaryCall
 from h2rpc.grpc_messages import CONTENT_TYPE, CallEnded, is_grpc, status_fields
 from h2rpc.http1 import Http1, SmallRequest
+from h2rpc.proxied_client import ProxiedClient
 from h2rpc.read_scheduler import HTTP1_REQUEST_S, ReadScheduler, Share
 from h2rpc.sockets import address_text, connection_file_limit, listening_sockets
 
@@ -36,6 +37,7 @@ _MAX_SCANNED_BYTES: Final = 8 << 10
 _ACCEPT_BATCH_SIZE: Final = 64
 _MAX_ADDRESSES: Final = 4_096
 """Maximum number of client addresses for which the cost of opening connections is tracked."""
+_MAX_PROXIED_CLIENTS: Final = 10_000
 _ACCEPT_RETRY_S: Final = 0.1
 """Delay before accepting again after the system has run out of sockets, in seconds."""
 _OPENING_S: Final = 0.0002
@@ -112,6 +114,10 @@ class ListenerConfig:
     An example of an invalid header is one whose value ends in a space.
     """
     authenticator: Authenticator | None = None
+    client_header: bytes = b""
+    """The header in which an HTTP/2 proxy names its client, which then has its own share of the loop."""
+    is_proxy: Callable[[Headers], bool] = lambda _headers: False
+    """Returns True if a request's headers authenticate a proxy. Otherwise, `client_header` is ignored."""
 
 
 class _Connection(Protocol):
@@ -140,8 +146,6 @@ Direct = Callable[[Http2Connection, int, Headers, bool], Stream]
 
 It receives the connection, the stream ID, the headers, and a flag that is True if the request has no body.
 """
-SmallCall = Callable[[bytes, UnaryCall], None]
-"""Starts a unary gRPC call, given its request message. It must not raise an exception."""
 
 
 class Listener:
@@ -191,6 +195,8 @@ class Listener:
 
         The scheduler uses it to serve an address that opens many connections last.
         """
+        self.get_proxied = lru_cache(_MAX_PROXIED_CLIENTS)(lambda _key: ProxiedClient(self.scheduler))
+        """Returns a proxy's client, given the hash of the proxy's address and the client's name."""
         self._unauthenticated: dict[_Connection, str] = {}
         """The client address of each unauthenticated connection, oldest first."""
         self._other_files = 0
@@ -230,6 +236,8 @@ class Listener:
             if not await self._wait_until_closed(_CLOSE_TIMEOUT_S):
                 for connection in list(self._open):
                     connection.abort()
+                await self._wait_until_closed(_CLOSE_TIMEOUT_S)
+        await self.scheduler.cancellations.wait_until_idle()
 
     def opened(self, connection: _Connection, host: str) -> None:
         """Start tracking a new connection from the client address `host`."""
@@ -363,25 +371,29 @@ class _Http2(Http2Connection):
         named = dict(headers)
         path = named.get(b":path", b"")
         handler, begin = self._listener.direct.get(path), self._listener.small_calls.get(path)
+        share, config = self.share, self._listener.config
+        if (name := named.get(config.client_header)) and share.is_authenticated and config.is_proxy(headers):
+            client = self._listener.get_proxied(hash((self.client_address, name)))
+            share, begin = client.share, None if begin is None else partial(client.submit, begin)
         if (handler or begin) and named[b":method"] == b"POST" and is_grpc(named.get(b"content-type", b"")):
             if handler is not None:
                 return handler(self, stream_id, headers, ended)
             if begin is not None and self.share.is_authenticated and not ended:
-                return _NewCall(self, stream_id, headers, begin)
+                return _NewCall(self, stream_id, headers, begin, share)
         scope = build_scope(self._shared, headers)
         if scope is None:
             self._reject(stream_id, b"400", ended)
             return None
-        return self._start_request(scope, stream_id, ended)
+        return self._start_request(scope, stream_id, share, ended)
 
-    def pass_to_application(self, stream_id: int, headers: Headers) -> Request:
+    def pass_to_application(self, stream_id: int, headers: Headers, share: Share) -> Request:
         """Let the application serve a call with a valid path whose body has not been read yet."""
         scope = build_scope(self._shared, headers)
         assert scope is not None
-        return self._start_request(scope, stream_id, ended=False)
+        return self._start_request(scope, stream_id, share, ended=False)
 
-    def _start_request(self, scope: Scope, stream_id: int, ended: bool) -> Request:
-        request = Request(self._listener.application, scope, self, stream_id, ended)
+    def _start_request(self, scope: Scope, stream_id: int, share: Share, ended: bool) -> Request:
+        request = Request(self._listener.application, scope, self, stream_id, ended, share=share)
         self._listener.scheduler.read(request)
         return request
 
@@ -397,9 +409,12 @@ class _NewCall:
     A large or compressed request needs the application's scheduling, flow control and memory limits.
     """
 
-    __slots__ = ("_begin", "_connection", "_data", "_headers", "_stream_id")
+    __slots__ = ("_begin", "_connection", "_data", "_headers", "_share", "_stream_id")
 
-    def __init__(self, connection: _Http2, stream_id: int, headers: Headers, begin: SmallCall) -> None:
+    def __init__(
+        self, connection: _Http2, stream_id: int, headers: Headers, begin: SmallCall, share: Share
+    ) -> None:
+        self._share = share
         self._connection = connection
         self._stream_id = stream_id
         self._headers = headers
@@ -425,7 +440,7 @@ class _NewCall:
                 max_message_bytes=_MAX_SMALL_CALL_BYTES,
             )
         else:
-            stream = connection.pass_to_application(self._stream_id, self._headers)
+            stream = connection.pass_to_application(self._stream_id, self._headers, self._share)
         connection.hand_over(self._stream_id, stream)
         stream.on_data(data, ended)
 

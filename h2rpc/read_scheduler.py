@@ -6,14 +6,18 @@ Clients that have recently used the least time run first.
 
 An authenticated client that overruns a budget pauses for one iteration per budget that it has used, and the
 others continue. Unauthenticated clients cannot be told apart, so they repay their overruns together.
+A client is charged only for CPU time, and not for garbage collection, whose cost depends on all clients.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
+import threading
+from collections import deque
 from collections.abc import Awaitable, Coroutine, Generator
 from contextvars import ContextVar
-from heapq import heapify, heappop, heappush
+from heapq import heappop, heappush
 from itertools import count
 from time import perf_counter, thread_time
 from typing import Any, Final, Generic, Protocol, TypeVar
@@ -50,6 +54,18 @@ _TOP_PRIORITY_USAGE_S: Final = 0.0005
 The value is high enough that a new client's first HTTP/2 call has top priority.
 """
 _CANCELLATIONS_PER_ITERATION: Final = 64
+
+
+class _Exempt(threading.local):
+    """The CPU time of a thread that the running client does not pay for: collections and nested readers."""
+
+    total_s = 0.0
+
+    def on_collection(self, phase: str, _details: object) -> None:
+        self.total_s += thread_time() if phase == "stop" else -thread_time()
+
+
+_exempt: Final = _Exempt()
 
 
 class Share:
@@ -120,14 +136,33 @@ class _Queue:
         """How long request handlers have run in this loop iteration, in seconds."""
         self.waiting: list[tuple[int, int, int, Reader]] = []
         """A heap of (priority, sequence number, rank, reader) entries."""
+        self.backlogs: dict[Share, deque[tuple[int, int, Reader]]] = {}
+        """The further readers of each authenticated client, as (iteration, sequence number, reader).
+
+        Only a client's first reader is in the heap, so pausing or demoting the client moves one entry.
+        """
         self.paused: dict[Share, list[tuple[int, int, int, Reader]]] = {}
         """The clients that are repaying an overrun, with their entries of `waiting`."""
+
+    def push(self, iteration: int, number: int, reader: Reader) -> None:
+        """Add the first reader of an authenticated client, which has waited since `iteration`."""
+        rank = reader.share.rank()
+        heappush(self.waiting, (iteration + rank * _ITERATIONS_PER_RANK, number, rank, reader))
+
+    def advance(self, share: Share) -> None:
+        """Move the next reader of a client to the heap, after its first one was removed."""
+        if backlog := self.backlogs.get(share):
+            self.push(*backlog.popleft())
+        else:
+            self.backlogs.pop(share, None)
 
 
 class ReadScheduler:
     """Schedules parsing and request handlers fairly, so that no client delays timers or other clients."""
 
     def __init__(self) -> None:
+        if _exempt.on_collection not in gc.callbacks:
+            gc.callbacks.append(_exempt.on_collection)
         self._unauthenticated, self._arrivals = _Queue(_UNAUTHENTICATED_BUDGET_S), _Queue(_ACCEPT_BUDGET_S)
         self._authenticated, self._requests = _Queue(_AUTHENTICATED_BUDGET_S), _Queue(_AUTHENTICATED_BUDGET_S)
         self._iteration = 0
@@ -199,13 +234,14 @@ class ReadScheduler:
         every client wait until it timed out.
         """
         share, number, queue = reader.share, next(self._numbers), self._select_queue(reader)
-        rank = share.rank()
-        priority = (
-            (self._iteration + rank * _ITERATIONS_PER_RANK, number)
-            if share.is_authenticated
-            else (rank, -number)
-        )
-        heappush(queue.waiting, (*priority, rank, reader))
+        if not share.is_authenticated:
+            rank = share.rank()
+            heappush(queue.waiting, (rank, -number, rank, reader))
+        elif share in queue.backlogs:
+            queue.backlogs[share].append((self._iteration, number, reader))
+        else:
+            queue.backlogs[share] = deque()
+            queue.push(self._iteration, number, reader)
         if isinstance(reader, Metered) and share.is_authenticated:
             self._steps[reader] = number
         self._schedule_iteration()
@@ -214,15 +250,17 @@ class ReadScheduler:
         """Stop tracking the request handler `step` as waiting, because it has resumed or was cancelled."""
         self._steps.pop(step, None)
 
-    def record_step(self, step_s: float, charged_s: float, step: Metered[Any]) -> None:
+    def record_step(self, step_s: float, elapsed_s: float, charged_s: float, step: Metered[Any]) -> None:
         """Correct the time budget and the client's usage after the request handler `step` has run.
 
-        `step_s` is how long the handler ran, and `charged_s` is the estimate that was deducted in advance.
+        `step_s` is the time that the client pays for, and `charged_s` is the estimate that was deducted in
+        advance. `elapsed_s` includes waiting for the disk or the CPU, and only shortens this iteration.
         """
-        queue, more_s = self._select_queue(step), step_s - charged_s
-        queue.stepped_s += step_s
-        queue.left_s = min(queue.left_s - more_s, queue.budget_s)
-        step.share.used_s += more_s
+        queue = self._select_queue(step)
+        queue.stepped_s += elapsed_s
+        spent_s = elapsed_s if step.share.is_authenticated else step_s
+        queue.left_s = min(queue.left_s - spent_s + charged_s, queue.budget_s)
+        step.share.used_s += step_s - charged_s
         if step_s > queue.budget_s:
             self._pause(queue, step.share, step_s)
         if queue.left_s < queue.renewal_s or queue.stepped_s > queue.budget_s - queue.renewal_s:
@@ -237,10 +275,11 @@ class ReadScheduler:
 
     def _read_part(self, reader: Reader, queue: _Queue) -> bool:
         outer_s, self._charged_s = self._charged_s, 0.0
-        # Use the thread's CPU time, so that the client is not charged for other processes.
-        started_s = thread_time()
+        exempt_s, started_s = _exempt.total_s, thread_time()
         more = reader.read_part()
-        if (used_s := thread_time() - started_s) > queue.budget_s:
+        used_s = max(thread_time() - started_s - (_exempt.total_s - exempt_s), 0.0)
+        _exempt.total_s += used_s
+        if used_s > queue.budget_s:
             self._pause(queue, reader.share, used_s)
         used_s += self._charged_s
         queue.left_s -= used_s
@@ -273,8 +312,8 @@ class ReadScheduler:
         self._iteration += 1
         is_oldest_granted = False
         for queue, share in self._resumptions.pop(self._iteration, ()):
-            queue.waiting += queue.paused.pop(share)
-            heapify(queue.waiting)
+            for entry in queue.paused.pop(share):
+                heappush(queue.waiting, entry)
         if self._resumptions:
             self._schedule_iteration()
         self._authenticated.left_s = self._requests.left_s = _AUTHENTICATED_BUDGET_S
@@ -290,11 +329,15 @@ class ReadScheduler:
                 if reader.share in queue.paused:
                     queue.paused[reader.share].append(entry)
                     continue
+                if reader.share.rank() > rank:  # The same client has used more time since this was queued.
+                    if reader.share in queue.backlogs:
+                        queue.push(self._iteration, number, reader)
+                    else:
+                        self.wait(reader)
+                    continue
+                queue.advance(reader.share)
                 if self._steps.get(reader, number) != number:  # type: ignore[call-overload]
                     continue  # Stale entry: the step has run and was queued again.
-                if reader.share.rank() > rank:
-                    self.wait(reader)  # The same client has used more time since this was queued.
-                    continue
                 if self._read_part(reader, queue):
                     self.wait(reader)
                 else:
@@ -341,7 +384,7 @@ class Metered(Generic[T]):
             if error is None and not scheduler.has_time(self, is_granted=self._is_granted):
                 error = yield from self._wait()
             self._is_granted = False
-            started_s = perf_counter()
+            started_s, exempt_s, cpu_s = perf_counter(), _exempt.total_s, thread_time()
             try:
                 if error is not None and not has_started and scheduler.is_stopping:
                     handler.send(None)
@@ -351,9 +394,10 @@ class Metered(Generic[T]):
                 result: T = ended.value
                 return result
             finally:
-                step_s, charged_s, self._charged_s = perf_counter() - started_s, self._charged_s, 0.0
+                step_s = max(thread_time() - cpu_s - (_exempt.total_s - exempt_s), 0.0)
+                charged_s, self._charged_s = self._charged_s, 0.0
                 self.share.step_s = max(step_s, self.share.step_s * (1 - _STEP_DECAY))
-                scheduler.record_step(step_s, charged_s, self)
+                scheduler.record_step(step_s, perf_counter() - started_s, charged_s, self)
                 error = None  # The traceback refers to this frame, and the cycle would retain the request.
             try:
                 yield awaited

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import gc
 from collections.abc import Awaitable, Iterable
+from heapq import heappop
+from unittest.mock import patch
 
 import pytest
 
@@ -364,3 +366,55 @@ async def test_subtask_canceled_before_it_starts_emits_no_warning(
     await asyncio.sleep(0)  # Let the loop release its reference to the task.
     gc.collect()
     assert not [each for each in recwarn.list if "never_started" in str(each.message)]
+
+
+@pytest.mark.parametrize("is_handler", [False, True])
+@pytest.mark.parametrize("cause", ["preemption", "collection"])
+async def test_client_is_not_charged_for_pauses_of_the_process(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch, cause: str, is_handler: bool
+) -> None:
+    shared, share, waited = ReadScheduler(), Share(is_authenticated=True), Clock()
+    monkeypatch.setattr(read_scheduler, "perf_counter", lambda: clock() + waited())
+
+    class SlowGarbage(list[object]):
+        def __del__(self) -> None:
+            clock.now_s += 1
+
+    class Interrupted(Caller):
+        def read_part(self) -> bool:
+            if cause == "preemption":
+                waited.now_s += 1
+            else:
+                gc.collect(0)  # This resets the count, so that the cycle stays in the youngest generation.
+                cycle = SlowGarbage()
+                cycle.append(cycle)
+                del cycle
+                gc.collect(0)
+            return super().read_part()
+
+    async def handle() -> None:
+        first.read_part()
+
+    first, second = (kind(clock, 1, is_authenticated=True, share=share) for kind in (Interrupted, Caller))
+    second.runs_application, before_s = is_handler, clock() + waited()
+    if is_handler:
+        await Metered(shared, share, handle())
+    else:
+        shared.read(first)
+    assert clock() + waited() > before_s + 1
+    assert share.used_s == pytest.approx(PART_S) and share.step_s < 0.01
+    await asyncio.sleep(0)
+    assert shared.read(second)
+
+
+@pytest.mark.parametrize("part_s", [PART_S, 20 * PART_S], ids=["demoted", "paused"])
+async def test_iteration_does_not_visit_the_backlog_of_a_client(clock: Clock, part_s: float) -> None:
+    shared, share = ReadScheduler(), Share(is_authenticated=True)
+    calls = [Caller(clock, 1, is_authenticated=True, part_s=part_s, share=share) for _ in range(300)]
+    for call in calls:
+        shared.read(call)
+    with patch.object(read_scheduler, "heappop", wraps=heappop) as pop:
+        while any(call.parts for call in calls):
+            pop.reset_mock()
+            await asyncio.sleep(0)
+            assert pop.call_count < 20

@@ -17,8 +17,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from h2rpc.asgi import Request
+from h2rpc.connection import Http2Connection
 from h2rpc.grpc_messages import CompressedMessage, MessageParser
 from h2rpc.pacer import Pacer
+from h2rpc.read_scheduler import ReadScheduler
 from raftcore.core.codec import decode_group
 from raftcore.core.types import Index, NodeId, ShardId
 from raftcore.host.runner import ReplicaRunner
@@ -27,10 +30,13 @@ from raftcore.kv._pb import kv_pb2 as kv
 from tests.delivery.test_fairness import SteadyConsumer
 from tests.delivery.test_scaling import Client
 from tests.delivery.world import Listener, World, run
+from tests.h2rpc import frames
+from tests.h2rpc import serving as http2
 from tests.raftcore.kv.test_shard import command, serving
 from tests.raftcore.replica.driver import Calls, Cluster
 from tests.services.contexts import build_context
 from tests.tasks.task_log import TaskLog, opened
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.delivery import due_queue, leases
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
@@ -71,6 +77,11 @@ class IterationCounter:
     def _advance(self) -> None:
         self._iteration += 1
 
+    async def wait_for(self, total: int) -> None:
+        async with asyncio.timeout(HANG_TIMEOUT_S):
+            while self._counts.total() < total:
+                await asyncio.sleep(0)
+
     def check(self, total: int, per_iteration: int) -> None:
         """Assert that there were ``total`` events, and at most twice ``per_iteration`` in any loop iteration.
 
@@ -103,6 +114,41 @@ async def test_pacer_runs_jobs_in_order_within_its_budget() -> None:
     await pacer.wait_until_idle()
     assert done == list(range(100))
     counter.check(100, 10)
+
+
+# Connections
+
+
+def open_streams(total: int) -> bytes:
+    headers = frames.request(b"/test.Service/Ignore")
+    return b"".join(
+        frames.frame(frames.HEADERS, frames.END_HEADERS, 2 * at + 1, headers) for at in range(total)
+    )
+
+
+@pytest.mark.parametrize("last_frame", [b"", frames.frame(frames.DATA, 0, 0)], ids=["closed", "invalid"])
+async def test_streams_of_a_lost_connection_are_closed_in_steps(last_frame: bytes) -> None:
+    async with http2.serving() as listener:
+        with count_calls(Request, "read_part") as started, count_calls(Request, "on_closed") as closed:
+            async with frames.conversation(listener.port) as client:
+                client.send(open_streams(500))
+                await started.wait_for(500)
+                client.send(last_frame)
+            await closed.wait_for(500)
+    closed.check(500, 64)
+
+
+async def test_postponed_requests_resume_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Http2Connection, "is_congested", True)
+    async with http2.serving() as listener, frames.conversation(listener.port) as client:
+        with count_calls(Request, "read_part") as postponed:
+            client.send(open_streams(500))
+            await postponed.wait_for(500)
+        monkeypatch.setattr(Http2Connection, "is_congested", False)
+        with count_calls(ReadScheduler, "read") as reads:
+            client.send(frames.frame(frames.PING, 0, 0, bytes(8)))
+            await reads.wait_for(501)
+    reads.check(501, 100)
 
 
 # Log entries

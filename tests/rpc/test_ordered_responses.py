@@ -30,7 +30,9 @@ class Creator:
     def __init__(self) -> None:
         self.pending: list[Any] = []
 
-    def create(self, _data: bytes, request: pb.CreateTaskRequest, done: Any, *, pipelined: bool) -> None:
+    def create(
+        self, _data: bytes, request: pb.CreateTaskRequest, done: Any, _client: str, *, pipelined: bool
+    ) -> None:
         assert pipelined
         self.pending.append((request.namespace, done))
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from z4sql.access.users import PEER, User
 
-_HELD_PER_FREE: Final = 3
+HELD_PER_FREE: Final = 3
 
 
 def is_within_share(user: User | None, held: int, free: int) -> bool:
@@ -22,7 +22,7 @@ def is_within_share(user: User | None, held: int, free: int) -> bool:
         held: The number of slots that the user holds.
         free: The number of slots that no user holds.
     """
-    return user is None or user is PEER or user.is_only_user or held < _HELD_PER_FREE * free
+    return user is None or user is PEER or user.is_only_user or held < HELD_PER_FREE * free
 
 
 class Shares:

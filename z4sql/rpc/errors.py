@@ -318,7 +318,7 @@ def buffer_full() -> CallError:
     """Return the retryable error for a request that is rejected because the request buffers are full."""
     return CallError(
         StatusCode.RESOURCE_EXHAUSTED,
-        "too many large requests are in flight. The request was not executed; retry later",
+        "too many requests or bytes are in flight. The request was not executed; retry later",
         reason="BUSY",
         retry_ms=500,
     )

@@ -1,7 +1,7 @@
 """Tracks which peer is the leader, and forwards the calls that only the leader can execute.
 
 A call is forwarded at most once. If the client specified a namespace in the call's gRPC metadata, that
-metadata is forwarded too, and so is the author of a change.
+metadata is forwarded too, and so are the name of the client and the author of a change.
 
 If `Forwarding.unary` or `Forwarding.call_leader` fails, the error indicates whether the call was definitely
 not executed or may have been executed.
@@ -27,8 +27,9 @@ from z4sql.proto.message_types import get_response_type
 from z4sql.proto.rpcs import DECLARATIONS, Rpc
 from z4sql.rpc.auth import AUTHORIZATION, FORWARDED, NAMESPACE_KEYS, Metadata
 from z4sql.rpc.authors import encode_author, read_author
+from z4sql.rpc.clients import encode_client
 from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, from_raft, no_leader, upgrade_incomplete
-from z4sql.rpc.methods import CLUSTER_ID, AuthorizedContext, CallHeaders, Context
+from z4sql.rpc.methods import CLUSTER_ID, AuthorizedContext, CallHeaders, Context, identify_client
 from z4sql.tasks._pb import command_pb2
 
 T = TypeVar("T")
@@ -168,8 +169,7 @@ class Leadership:
         """Return the gRPC channel to `address` that carries the calls of the user `user_name`.
 
         If `user_name` is empty, a shared channel is returned. Each user gets a separate channel because the
-        receiving peer divides its time fairly among connections. On a shared connection, one user's expensive
-        calls would delay the calls of all others.
+        calls on a connection share its flow control and its limit on unsent responses.
         """
         if self._dialer.has_changed():
             for previous in self._channels.values():
@@ -540,13 +540,14 @@ async def _send(context: Context, call: grpc.aio.StreamStreamCall) -> None:
 
 
 def _metadata(context: Context) -> Metadata:
-    """Return the metadata entries that specify a namespace, so that they can be forwarded to the leader.
+    """Return the headers to forward to the leader, which name the call's client and its namespace.
 
     Values that are not printable ASCII are omitted. They can arrive in HTTP headers, but gRPC cannot send
     them. Handlers that need the namespace reject such values.
     """
     cluster_header = (pair for pair in context.invocation_metadata() or () if pair[0] in NAMESPACE_KEYS)
-    return tuple((key, value) for key, value in cluster_header if is_printable_ascii(value))
+    printable = (pair for pair in cluster_header if is_printable_ascii(pair[1]))
+    return (*printable, *encode_client(identify_client(context)))
 
 
 class Dialer:

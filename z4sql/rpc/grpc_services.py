@@ -15,10 +15,12 @@ from h2rpc.engine import Headers
 from h2rpc.grpc_app import MAX_MESSAGE_BYTES, GrpcApp
 from h2rpc.grpc_direct import UnaryCall
 from h2rpc.grpc_messages import CONTENT_TYPE, CallEnded, status_fields
+from h2rpc.listener import ListenerConfig
 from z4sql.access.shares import Shares
-from z4sql.access.users import User
+from z4sql.access.users import PEER, User
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.auth import Guard, Metadata, token_required
+from z4sql.rpc.clients import CLIENT_HEADER
 from z4sql.rpc.errors import CallError, malformed
 from z4sql.rpc.health import HealthService
 from z4sql.rpc.methods import DirectHandler, Methods
@@ -140,6 +142,17 @@ class UserConnections:
         """Remove `connection` from its user's connection count. Do nothing if it was never counted."""
         if (user := self._owners.pop(connection, None)) is not None:
             self._shares.release(user)
+
+
+def build_listener_config(guard: Guard | None) -> ListenerConfig:
+    """Return the settings of the service port. Without a `guard`, every caller is trusted like a peer."""
+    return ListenerConfig(
+        is_authenticated=guard.has_valid_token if guard is not None else lambda _headers: True,
+        shares=UserConnections(guard) if guard is not None else None,
+        malformed=malformed_response(guarded=guard is not None),
+        client_header=CLIENT_HEADER.encode(),
+        is_proxy=lambda headers: guard is None or guard.identify(headers) is PEER,
+    )
 
 
 def malformed_response(*, guarded: bool) -> Headers:

@@ -25,9 +25,10 @@ from raftcore import RaftError, Stalled, StorageError, StoreClosed, require
 from z4sql.access.shares import Shares
 from z4sql.access.users import PEER, User
 from z4sql.proto.message_types import get_request_type
-from z4sql.proto.rpcs import DECLARATIONS, Rpc
+from z4sql.proto.rpcs import DECLARATIONS, Idempotency, Rpc
 from z4sql.proto.since import find_unsupported
 from z4sql.rpc.auth import AuthorizedCall, Guard, Metadata, OpenStreams
+from z4sql.rpc.clients import name_client
 from z4sql.rpc.errors import (
     REMOVED,
     CallError,
@@ -38,6 +39,7 @@ from z4sql.rpc.errors import (
     upgrade_incomplete,
 )
 from z4sql.rpc.messages import parse
+from z4sql.rpc.write_window import WriteWindow, weigh
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, RequestIdReused
 from z4sql.tasks.reader import TaskReader
 from z4sql.versions import NEWEST
@@ -148,6 +150,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         self._on_duration = on_duration
         self._guard = guard
         self._shares = Shares()
+        self._writes = WriteWindow()
         self._open = None if guard is None else OpenStreams(guard)
         self._on_ended = on_ended
         self.find_rejection: Callable[[], CallError | None] = lambda: None
@@ -230,12 +233,25 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         The handler receives a request that is authorized, within its size limits and supported by the cluster
         version. If the RPC is declared ``leader_only``, the handler runs only on the leader. It returns the
         response, which it may encode itself. `as_call_error` converts its exceptions.
+
+        Writes and calls to the leader wait for their client's `WriteWindow`, unless they need the admin role.
         """
         kind = cast("type[Q]", get_request_type(rpc))
-        forwarding = self._forwarding if rpc.declaration.leader_only else None
+        declaration = rpc.declaration
+        forwarding = self._forwarding if declaration.leader_only else None
+        may_write = declaration.leader_only or declaration.idempotency is not Idempotency.READ_ONLY
 
         async def serve(data: bytes, context: Context) -> bytes:
             request = parse(kind, data)
+            if not may_write or declaration.role == "admin":
+                return await run(request, data, context)
+            # Each shard has its own log, and one without a leader must not delay writes to the others.
+            writer = identify_client(context), getattr(request, "shard", None)
+            return await self._writes.run(
+                writer, weigh(len(data), request), partial(run, request, data, context)
+            )
+
+        async def run(request: Q, data: bytes, context: Context) -> bytes:
             if forwarding and (forwarded := await forwarding.forward(rpc, data, context)) is not None:
                 return forwarded
             response = await handler(request, context)
@@ -517,6 +533,12 @@ def check_version(path: str, request: Message | bytes, cluster_version: int) -> 
         raise upgrade_incomplete(f"cannot call {path}")
     if name:
         raise upgrade_incomplete(f"{name}: cannot be used", name)
+
+
+def identify_client(headers: CallHeaders) -> str:
+    """Return the name of the client that pays for a call. See `z4sql.rpc.clients`."""
+    user = headers.admitted.user if isinstance(headers, AuthorizedHeaders) else None
+    return name_client(user, headers.peer(), headers.invocation_metadata() or ())
 
 
 def can_access(context: Context, namespace: str) -> bool:

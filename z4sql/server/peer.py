@@ -17,7 +17,7 @@ from z4sql.backup.restore import STAGING_DIRECTORY, WATERMARK_FILE
 from z4sql.changefeed import ChangeFeed
 from z4sql.cluster.clock_sync import ClockSynchronizer
 from z4sql.cluster.registration import Registration
-from z4sql.rpc.grpc_services import UserConnections, direct_calls, malformed_response
+from z4sql.rpc.grpc_services import build_listener_config, direct_calls
 from z4sql.rpc.methods import peer_starting, removed
 from z4sql.runtime.memory import limit_stores
 from z4sql.server.config import PREFIX, Settings, is_loopback
@@ -176,11 +176,7 @@ class Peer:
             settings.bind_host,
             settings.service_port,
             self._security.service_tls(),
-            ListenerConfig(
-                is_authenticated=guard.has_valid_token if guard is not None else lambda _headers: True,
-                shares=UserConnections(guard) if guard is not None else None,
-                malformed=malformed_response(guarded=guard is not None),
-            ),
+            build_listener_config(guard),
             small_calls=direct_calls(self._services.methods),
             small_request=ClientCalls(self._services.methods, guard).serve,
         )

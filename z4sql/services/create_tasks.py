@@ -14,6 +14,7 @@ from grpc import StatusCode
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import MAX_REQUEST_ID_BYTES
 from z4sql.proto.rpcs import Rpc
+from z4sql.rpc.clients import SharedBuffer
 from z4sql.rpc.errors import (
     MALFORMED,
     OUTCOME_UNKNOWN,
@@ -24,11 +25,12 @@ from z4sql.rpc.errors import (
 )
 from z4sql.rpc.forwarding import TIMEOUT_S, is_forwarded, time_left_s
 from z4sql.rpc.messages import parse
-from z4sql.rpc.methods import CallHeaders, Context, Methods, ResponseCallback, as_call_error
+from z4sql.rpc.methods import CallHeaders, Context, Methods, ResponseCallback, as_call_error, identify_client
 from z4sql.rpc.ordered_responses import OrderedResponses, Slot, Window
 from z4sql.rpc.request_memory import RequestMemory
+from z4sql.services.creation.admission import FREE_BYTES
 from z4sql.services.creation.creator import Creator
-from z4sql.services.creation.forwarder import CLIENT_HEADER, CreateResult, QueuedCreate
+from z4sql.services.creation.forwarder import CreateResult, QueuedCreate
 from z4sql.services.creation.responses import BatchResponse, encode_created_task, rejected_result, task_field
 
 STREAMS_WINDOW: Final = 768
@@ -85,6 +87,8 @@ class TaskCreates:
         self._on_created = on_created
         self._streamed = Window(STREAMS_WINDOW)
         self._memory = RequestMemory(MAX_CREATE_BUFFER_BYTES)
+        self._unary_buffer = SharedBuffer(MAX_CREATE_BUFFER_BYTES)
+        """The tenants' shares of `_memory` for unary batches, which cannot be aborted to free memory."""
 
     def register(self, methods: Methods) -> None:
         methods.unary_direct(Rpc.CREATE_TASK, self.create_task)
@@ -140,7 +144,7 @@ class TaskCreates:
 
         timer = asyncio.get_running_loop().call_later(time_left_s(headers), on_timeout)
         try:
-            waiting = self._creator.create(data, request, done)
+            waiting = self._creator.create(data, request, done, identify_client(headers))
         except CallError:
             timer.cancel()
             raise
@@ -181,11 +185,12 @@ class TaskCreates:
         items: StreamItems,
         created: Callable[[str], None],
     ) -> None:
+        client = identify_client(context)
         try:
             while (data := await context.read()) is not grpc.aio.EOF:
                 assert isinstance(data, bytes)
                 slot = await responses.open(len(data))
-                self._start_item(data, responses, slot, items, created)
+                self._start_item(data, responses, slot, items, created, client=client)
         finally:
             responses.finish()
 
@@ -196,6 +201,8 @@ class TaskCreates:
         slot: Slot,
         items: StreamItems,
         created: Callable[[str], None],
+        *,
+        client: str,
     ) -> None:
         request = _UNREAD
 
@@ -224,18 +231,24 @@ class TaskCreates:
         try:
             data = items.convert_request(data)
             request = parse(pb.CreateTaskRequest, data)
-            self._creator.create(data, request, done, pipelined=True)
+            self._creator.create(data, request, done, client, pipelined=True)
         except CallError as error:
             done(error)
 
     def create_tasks(self, data: bytes, headers: CallHeaders, respond: ResponseCallback) -> None:
         """Start creating a batch of tasks, and call `respond` with the response or the error."""
         size_bytes = len(data)
+        if size_bytes <= FREE_BYTES:
+            self._start_batch(data, headers, "CreateTasks", time_left_s(headers), respond)
+            return
+        self._unary_buffer.acquire(client := identify_client(headers), size_bytes)
         if not self._memory.reserve(size_bytes):
+            self._unary_buffer.release(client, size_bytes)
             raise buffer_full()
 
         def release(result: bytes | CallError) -> None:
             self._memory.count(-size_bytes)
+            self._unary_buffer.release(client, size_bytes)
             respond(result)
 
         self._start_batch(data, headers, "CreateTasks", time_left_s(headers), release)
@@ -278,9 +291,7 @@ class TaskCreates:
                     self._on_created(method, namespace, count)
             respond(result.data)
 
-        is_from_peer, client = is_forwarded(headers), headers.peer()
-        if is_from_peer:
-            client += f" {dict(headers.invocation_metadata() or ()).get(CLIENT_HEADER)!s}"
+        is_from_peer, client = is_forwarded(headers), identify_client(headers)
         # The grace period lets the forwarder report its own timeout, which may guarantee that nothing was
         # written.
         timer = asyncio.get_running_loop().call_later(

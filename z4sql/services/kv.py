@@ -30,6 +30,7 @@ from z4sql.proto.message_types import get_response_type
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.auth import FORWARDED, Metadata
 from z4sql.rpc.authors import is_automatic
+from z4sql.rpc.clients import encode_client
 from z4sql.rpc.errors import (
     OUTCOME_UNKNOWN,
     QUOTA_EXCEEDED,
@@ -43,7 +44,7 @@ from z4sql.rpc.errors import (
 )
 from z4sql.rpc.forwarding import is_forwarded, time_left_s
 from z4sql.rpc.messages import parse
-from z4sql.rpc.methods import Context, Methods, check_version
+from z4sql.rpc.methods import Context, Methods, check_version, identify_client
 from z4sql.services.context import ServiceContext
 from z4sql.services.watch_responses import WatchResponses
 
@@ -192,7 +193,8 @@ class KeyValue:
         others = self._stores.others(shard)
         if not others:
             raise no_leader()
-        call = others[0].stream_stream(Rpc.WATCH_KEYS)(metadata=((FORWARDED, "1"),))
+        headers = ((FORWARDED, "1"), *encode_client(identify_client(context)))
+        call = others[0].stream_stream(Rpc.WATCH_KEYS)(metadata=headers)
         try:
             with suppress(asyncio.InvalidStateError):  # The call has ended. Reading it reports why.
                 await call.write(data)
@@ -279,7 +281,7 @@ class KeyValue:
                     other, target = leader, _FOR_RECEIVER
                 else:
                     other, target, pause_s = others[next(tries) % len(others)], _FOR_LEADER, _FORWARD_PAUSE_S
-                headers = ((FORWARDED, target), *marker)
+                headers = ((FORWARDED, target), *marker, *encode_client(identify_client(context)))
                 return cast(
                     "R", await _forward(other, rpc, request, min(left_s, _ATTEMPT_TIMEOUT_S), headers)
                 )

@@ -18,10 +18,14 @@ from tests.services.contexts import build_context
 from tests.tasks.task_log import START_US, TaskLog, opened
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.clients import encode_client
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.forwarding import FORWARDED, LeaderResponse
 from z4sql.rpc.methods import LocalCall
+from z4sql.rpc.write_window import WINDOW_ITEMS
+from z4sql.services import create_tasks
 from z4sql.services.create_tasks import TaskCreates
+from z4sql.services.creation import admission, forwarder
 from z4sql.services.creation.creator import MAX_GATHERED_TASKS, Creator
 from z4sql.services.creation.forwarder import CreateResult
 from z4sql.services.creation.responses import BatchResponse
@@ -252,3 +256,107 @@ async def test_responses_with_many_invalid_tasks_are_encoded_in_separate_iterati
     for expected in (1, 2, 3):
         assert len(responses) == expected
         await asyncio.sleep(0)
+
+
+def build_follower(sent: list[Sequence[Task]]) -> Creator:
+    """Return a follower's creator, whose leader records each batch and takes one iteration to respond."""
+
+    async def call_leader(_: str, data: bytes, *__: object, **___: object) -> LeaderResponse:
+        sent.append(tasks := pb.CreateTasksRequest.FromString(data).tasks)
+        await asyncio.sleep(0)
+        results = [{"task_id": "0" * 26}] * len(tasks)
+        return LeaderResponse(pb.CreateTasksResponse(results=results).SerializeToString(), "leader")
+
+    forwarding = SimpleNamespace(is_ready_leader=False, call_leader=call_leader)
+    host: Any = SimpleNamespace(on_apply=lambda _: None, propose_create=None)
+    return Creator(build_context(host=host, builder=TaskLog().builder, forwarding=forwarding), host)
+
+
+@pytest.mark.parametrize("flooder", ["@one", "user@{}"], ids=["connection", "user"])
+@pytest.mark.parametrize(
+    ("module", "limit"),
+    [
+        (create_tasks, "MAX_CREATE_BUFFER_BYTES"),
+        (admission, "_MAX_WAITING_BYTES"),
+        (forwarder, "_MAX_QUEUED_BYTES"),
+    ],
+)
+async def test_tenant_cannot_fill_a_buffer(tmp_path: Path, module: object, limit: str, flooder: str) -> None:
+    task, results = Task(namespace="a", payload=bytes(500_000)), list[object]()
+    with patch.object(module, limit, 4 << 20):
+        leader = Leader(tmp_path)
+        creator = build_follower([]) if module is forwarder else leader.creator
+        service = TaskCreates(creator, print, print, on_stream=lambda _: print, clock_us=int)
+
+    def is_accepted(client: str) -> bool:
+        call = LocalCall(((FORWARDED, "1"), *encode_client(client)), None, "peer")
+        try:
+            if module is create_tasks:
+                service.create_tasks(
+                    pb.CreateTasksRequest(tasks=[task]).SerializeToString(), call, results.append
+                )
+            else:
+                service.create_task(task.SerializeToString(), call, results.append)
+        except CallError as error:
+            assert error.reason == "BUSY"
+            return False
+        return True
+
+    accepted = sum(is_accepted(flooder.format(number)) for number in range(40))
+    assert 6 <= accepted < 40 and is_accepted("other@one")
+    async with asyncio.timeout(HANG_TIMEOUT_S):
+        while len(results) <= accepted:
+            leader.commit()
+            await asyncio.sleep(0)
+    assert all(is_accepted(flooder.format(number)) for number in range(6))
+    await creator.close()
+    leader.machine.close()
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+@pytest.mark.parametrize(
+    ("size_bytes", "connections"), [(1 << 20, 1), (1 << 20, 50), (50_000, 1), (50_000, 10)]
+)
+async def test_payloads_cannot_fill_the_queue_of_the_log(
+    tmp_path: Path, size_bytes: int, connections: int, is_batch: bool
+) -> None:
+    leader, task = Leader(tmp_path), Task(namespace="a", payload=bytes(size_bytes))
+    data = (pb.CreateTasksRequest(tasks=[task]) if is_batch else task).SerializeToString()
+    for number in range((50 << 20) // size_bytes):
+        if is_batch:
+            leader.creator.create_batch(data, print, None, f"@{number % connections}")
+        else:
+            leader.creator.create(data, task, print, f"@{number % connections}")
+    assert sum(len(command) for command, _ in leader._proposed) < 32 << 20
+    leader.machine.close()
+
+
+async def test_small_task_waits_only_for_the_large_ones_of_its_client(tmp_path: Path) -> None:
+    leader, finished = Leader(tmp_path), list[int]()
+    large = Task(namespace="a", payload=bytes(1 << 20))
+    for at, (client, task) in enumerate([*[("@a", large)] * 13, ("@a", TASKS[0]), ("@b", TASKS[0])]):
+        leader.creator.create(task.SerializeToString(), task, lambda _, at=at: finished.append(at), client)
+    async with asyncio.timeout(HANG_TIMEOUT_S):
+        while len(finished) < 15:
+            leader.commit()
+            await asyncio.sleep(0)
+    assert finished == [*range(10), 14, *range(10, 14)]
+    leader.machine.close()
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+async def test_follower_forwards_a_create_ahead_of_the_backlog_of_another_client(is_batch: bool) -> None:
+    sent, results = list[Sequence[Task]](), list[object]()
+    follower = build_follower(sent)
+    for name in "a" * 600 + "b":
+        task = Task(namespace=name)
+        if is_batch:
+            data = pb.CreateTasksRequest(tasks=[task]).SerializeToString()
+            follower.create_batch(data, results.append, HANG_TIMEOUT_S, name)
+        else:
+            follower.create(task.SerializeToString(), task, results.append, name)
+    async with asyncio.timeout(HANG_TIMEOUT_S):
+        while len(results) < 601:
+            await asyncio.sleep(0)
+    names = [task.namespace for tasks in sent for task in tasks]
+    assert len(names) == 601 and names.index("b") <= WINDOW_ITEMS

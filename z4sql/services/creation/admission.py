@@ -8,12 +8,19 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from typing import Final
 
-from z4sql.rpc.errors import buffer_full
+from z4sql.rpc.clients import SharedBuffer
 
 MAX_COST_US: Final = 50_000
 """The estimated time to apply the batches in flight at which further batches wait, in microseconds."""
 _SMALL_TASKS: Final = 64
-"""The number of tasks up to which a batch waits only for the batches of its own connection."""
+_SMALL_BYTES: Final = 64 << 10
+"""The size up to which a batch of `_SMALL_TASKS` tasks waits only if its connection has others in flight."""
+FREE_BYTES: Final = 4 << 10
+"""The size up to which a request's bytes are not counted, because its call costs more than they do."""
+BYTES_PER_US: Final = 200
+"""The estimated speed of replication."""
+_OVERLOAD_US: Final = 3 * MAX_COST_US
+"""The cost in flight at which the bytes of small batches could fill half of Raft's queue, in microseconds."""
 _MAX_WAITING_BYTES: Final = 256 << 20
 _RECENT_S: Final = 1.0
 
@@ -23,10 +30,11 @@ class Admission:
 
     def __init__(self) -> None:
         self._costs_us: Counter[str] = Counter()
-        self._total_us = self._waiting_bytes = 0
+        self._total_us = 0
+        self._buffer = SharedBuffer(_MAX_WAITING_BYTES)
         self._ahead_us = 0
         """The cost after which the next waiting batch starts, even if small batches keep the log busy."""
-        self._waiting: OrderedDict[str, deque[tuple[Callable[[], None], int]]] = OrderedDict()
+        self._waiting: OrderedDict[str, deque[tuple[Callable[[], None], int, int]]] = OrderedDict()
         self._is_scheduled = False
         self._last_small = "", -math.inf
         """The connection and the event loop time of the latest small batch."""
@@ -35,22 +43,24 @@ class Admission:
         """Call `start` now, or when it is the turn of the connection `client`.
 
         Raises:
-            CallError: RESOURCE_EXHAUSTED if too many bytes are waiting.
+            CallError: RESOURCE_EXHAUSTED if too many bytes of the client's tenant are waiting.
         """
-        if task_count <= _SMALL_TASKS:
+        if task_count <= _SMALL_TASKS and size_bytes <= _SMALL_BYTES:
             self._last_small = client, asyncio.get_running_loop().time()
-            must_wait = client in self._waiting or self._costs_us.get(client, 0) >= MAX_COST_US
+            limit_us = 1 if size_bytes > FREE_BYTES and self._total_us >= _OVERLOAD_US else MAX_COST_US
+            must_wait = client in self._waiting or self._costs_us.get(client, 0) >= limit_us
         else:
             must_wait = bool(self._waiting) or self._total_us >= MAX_COST_US
         if not must_wait:
             start()
-        elif self._waiting_bytes + size_bytes > _MAX_WAITING_BYTES:
-            raise buffer_full()
         else:
+            self._buffer.acquire(client, size_bytes := max(size_bytes, FREE_BYTES))
             if not self._waiting:
                 self._ahead_us = self._total_us
-            self._waiting_bytes += size_bytes
-            self._waiting.setdefault(client, deque()).append((start, size_bytes))
+            self._waiting.setdefault(client, deque()).append((start, task_count, size_bytes))
+
+    def is_waiting(self, client: str) -> bool:
+        return client in self._waiting
 
     def on_proposed(self, client: str, cost_us: int) -> None:
         self._costs_us[client] += cost_us
@@ -78,12 +88,14 @@ class Admission:
             asyncio.get_running_loop().call_soon(self._start_next)
 
     def _start_next(self) -> None:
-        """Start one batch. Building its command can take as long as an iteration should."""
+        """Start one large batch or a few small ones. Building a command can take a whole iteration."""
         self._is_scheduled = False
-        if self._total_us < MAX_COST_US or self._ahead_us <= 0:
+        left_tasks = _SMALL_TASKS
+        while left_tasks > 0 and self._waiting and (self._total_us < MAX_COST_US or self._ahead_us <= 0):
             client, batches = self._waiting.popitem(last=False)
-            start, size_bytes = batches.popleft()
-            self._waiting_bytes -= size_bytes
+            start, task_count, size_bytes = batches.popleft()
+            self._buffer.release(client, size_bytes)
+            left_tasks -= max(task_count, size_bytes // FREE_BYTES)
             if batches:
                 self._waiting[client] = batches
             self._schedule()

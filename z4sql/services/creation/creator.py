@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
-from typing import ClassVar, Final
+from typing import Any, ClassVar, Final
 
 from grpc import StatusCode
 
@@ -27,11 +27,13 @@ from z4sql.rpc.errors import (
     invalid,
     outcome_unknown,
 )
+from z4sql.rpc.forwarding import LeaderResponse
 from z4sql.rpc.limits import MAX_BATCH_METADATA_BYTES
 from z4sql.rpc.messages import parse, timestamp_us, varint
 from z4sql.rpc.methods import as_call_error, check_version, resolve
+from z4sql.rpc.write_window import WriteWindow, weigh
 from z4sql.services.context import ServiceContext
-from z4sql.services.creation.admission import Admission
+from z4sql.services.creation.admission import BYTES_PER_US, FREE_BYTES, Admission
 from z4sql.services.creation.batching import OpenBatch
 from z4sql.services.creation.forwarder import (
     GROUP_BYTES,
@@ -87,6 +89,7 @@ class _PendingTask:
     data: bytes
     request: pb.CreateTaskRequest
     done: CreateCallback
+    client: str
     batch_id: ClassVar[str] = ""
     with_etags: ClassVar[bool] = True
     is_single: ClassVar[bool] = True
@@ -149,6 +152,8 @@ class Creator:
         self._reports = context.reports
         self._forwarder = Forwarder(context.forwarding, self._lead_batch)
         self._forwarded_batches: set[asyncio.Task[BatchResponse]] = set()
+        self._forward_window = WriteWindow()
+        """The limit that keeps one client from filling the connection to the leader."""
         self._pending: list[_Pending] = []
         self._pending_bytes = self._pending_tasks = 0
         self._batch = OpenBatch(dispatcher.propose_create, self._propose_pending)
@@ -164,7 +169,13 @@ class Creator:
         await self._forwarder.close()
 
     def create(
-        self, data: bytes, request: pb.CreateTaskRequest, done: CreateCallback, *, pipelined: bool = False
+        self,
+        data: bytes,
+        request: pb.CreateTaskRequest,
+        done: CreateCallback,
+        client: str = "",
+        *,
+        pipelined: bool = False,
     ) -> QueuedCreate | None:
         """Create one task, locally on the leader or by forwarding the request from a follower.
 
@@ -172,6 +183,7 @@ class Creator:
             data: The encoded form of `request`.
             request: The task to create.
             done: Called once with the result, possibly before this method returns.
+            client: The name of the client, whose requests are executed in order.
             pipelined: True if the client sends further requests without waiting for the response.
 
         Returns:
@@ -184,9 +196,13 @@ class Creator:
             raise _too_large(request)
         check_version(Rpc.CREATE_TASK, request, self._builder.cluster_version())
         if not self._forwarding.is_ready_leader:
-            return self._forwarder.add(data, done)
+            return self._forwarder.add(data, done, client)
         self._reports.check_disk_space()
-        self._add(_PendingTask(data, request, done), pipelined=pipelined)
+        pending = _PendingTask(data, request, done, client)
+        if len(data) > FREE_BYTES or self._admission.is_waiting(client):
+            self._admission.submit(client, partial(self._admit, pending, pipelined=pipelined), 1, len(data))
+        else:
+            self._add(pending, pipelined=pipelined)
         return None
 
     def create_batch(
@@ -199,7 +215,7 @@ class Creator:
             done: Called once with the response or the error, possibly before this method returns.
             forward_s: The time limit for forwarding, in seconds. It is None for a batch that another peer
                 forwarded, which is never forwarded a second time.
-            client: The address of the connection, whose batches are executed in order.
+            client: The name of the client, whose requests are executed in order.
 
         Raises:
             CallError: If the batch is rejected immediately. In that case, `done` is not called.
@@ -219,11 +235,24 @@ class Creator:
             self._retry_or_fail(batch, NotLeader())
             return
         self._reports.check_disk_space()
-        self._admission.submit(client, partial(self._add_batch, batch), len(tasks), len(data))
+        self._admission.submit(client, partial(self._admit, batch), len(tasks), len(data))
 
-    def _add_batch(self, batch: _PendingBatch) -> None:
-        self._add(batch, pipelined=False)
-        if not batch.is_single and len(batch.data) > _MAX_SMALL_BATCH_BYTES:
+    def _charge_bytes(self, pending: _Pending) -> None:
+        """Count the time to replicate a request against its client until the request completes."""
+        client, done, cost_us = pending.client, pending.done, len(pending.data) // BYTES_PER_US
+
+        def release(result: Any) -> None:
+            self._admission.on_completed(client, cost_us)
+            done(result)
+
+        self._admission.on_proposed(client, cost_us)
+        pending.done = release
+
+    def _admit(self, pending: _Pending, *, pipelined: bool = False) -> None:
+        if len(pending.data) > FREE_BYTES:
+            self._charge_bytes(pending)
+        self._add(pending, pipelined=pipelined)
+        if not pending.is_single and len(pending.data) > _MAX_SMALL_BATCH_BYTES:
             self._batch.end()
 
     def _add(self, pending: _Pending, *, pipelined: bool) -> None:
@@ -318,7 +347,9 @@ class Creator:
         elif isinstance(error, NotLeader) or (was_attempted and pending.request.request_id):
             try:
                 self._forwarder.add(
-                    pending.data, _wrap_for_retry(pending.done) if was_attempted else pending.done
+                    pending.data,
+                    _wrap_for_retry(pending.done) if was_attempted else pending.done,
+                    pending.client,
                 )
             except CallError as problem:
                 pending.done(outcome_unknown() if was_attempted else problem)
@@ -326,15 +357,22 @@ class Creator:
             pending.done(from_raft(error))
 
     def _start_forwarding(self, batch: _PendingBatch, deadline_s: float, *, was_attempted: bool) -> None:
-        async def forward() -> BatchResponse:
+        async def send() -> LeaderResponse:
             data = batch.data
             if not batch.batch_id:
                 # The ID makes resending safe. It is random because identical batches are distinct requests.
                 data += pb.CreateTasksRequest(request_id=uuid.uuid4().hex).SerializeToString()
             timeout_s = deadline_s - time.monotonic()
-            response, address = await self._forwarder.send(
+            return await self._forwarder.send(
                 data, timeout_s, client=batch.client, was_attempted=was_attempted
             )
+
+        async def forward() -> BatchResponse:
+            if was_attempted:  # The window's error would claim that the batch was not executed.
+                response, address = await send()
+            else:
+                items, wait_s = weigh(len(batch.data)), deadline_s - time.monotonic()
+                response, address = await self._forward_window.run(batch.client, items, send, wait_s)
             return BatchResponse(
                 response + pb.CreateTasksResponse(forwarded_to=address).SerializeToString(),
                 count_created(batch.tasks, response),

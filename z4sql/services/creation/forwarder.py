@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final
@@ -13,6 +13,7 @@ from grpc import StatusCode
 
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
+from z4sql.rpc.clients import SharedBuffer, encode_client
 from z4sql.rpc.errors import (
     OUTCOME_UNKNOWN,
     TOO_LARGE,
@@ -32,10 +33,9 @@ GROUP_BYTES: Final = 4 << 20
 
 The log accepts commands of up to 8 MiB, and a peer accepts requests of up to 16 MiB.
 """
-CLIENT_HEADER: Final = "z4-forwarded-client"
-"""The header that identifies the connection on which a follower received a batch."""
 _MAX_BATCHES_IN_FLIGHT: Final = 2
-_MAX_QUEUED_TASKS: Final = 100_000
+_OVERHEAD_BYTES: Final = 512
+"""The size that is added to each queued request, so that their number is limited too."""
 _MAX_QUEUED_BYTES: Final = 64 << 20
 _FORWARD_S: Final = 5.0
 _PAUSE_S: Final = 0.02
@@ -91,27 +91,19 @@ class Forwarder:
         """Initialize the forwarder. `lead` executes an encoded batch locally if this peer becomes leader."""
         self._forwarding = forwarding
         self._lead = lead
-        self._queue: deque[QueuedCreate] = deque()
-        self._queued_bytes = 0
+        self._queues: OrderedDict[str, deque[QueuedCreate]] = OrderedDict()
+        self._buffer = SharedBuffer(_MAX_QUEUED_BYTES)
         self._in_flight: set[asyncio.Task[None]] = set()
 
-    def add(self, request: bytes, done: CreateCallback) -> QueuedCreate:
+    def add(self, request: bytes, done: CreateCallback, client: str = "") -> QueuedCreate:
         """Queue one encoded CreateTaskRequest. `done` is called once with its result.
 
         Raises:
-            CallError: RESOURCE_EXHAUSTED if the queue is full.
+            CallError: RESOURCE_EXHAUSTED if the tenant of `client` has filled its share of the queue.
         """
-        if len(self._queue) >= _MAX_QUEUED_TASKS or self._queued_bytes >= _MAX_QUEUED_BYTES:
-            raise CallError(
-                StatusCode.RESOURCE_EXHAUSTED,
-                "too many writes are waiting to be forwarded to the leader. The request was not executed; "
-                "retry later",
-                reason="BUSY",
-                retry_ms=50,
-            )
+        self._buffer.acquire(client, len(request) + _OVERHEAD_BYTES)
         waiting = QueuedCreate(request, done)
-        self._queue.append(waiting)
-        self._queued_bytes += len(request)
+        self._queues.setdefault(client, deque()).append(waiting)
         self._pump()
         return waiting
 
@@ -120,7 +112,7 @@ class Forwarder:
         request: bytes,
         timeout_s: float = _FORWARD_S,
         *,
-        client: str = "",
+        client: str = "@",
         was_attempted: bool = False,
         on_leader: Callable[[], None] = lambda: None,
     ) -> LeaderResponse:
@@ -129,7 +121,7 @@ class Forwarder:
         Args:
             request: An encoded CreateTasksRequest. It must have a request ID.
             timeout_s: The time limit for all attempts together.
-            client: The address of the batch's connection, whose turns it uses on the leader.
+            client: The client that pays for the batch on the leader. Combined requests count as one client.
             was_attempted: True if an earlier attempt may have been applied.
             on_leader: Called before each attempt, once a leader is known.
 
@@ -143,7 +135,7 @@ class Forwarder:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         problem = no_leader()
-        metadata = ((CLIENT_HEADER, client),) if client else ()
+        metadata = encode_client(client)
         while (left_s := deadline - loop.time()) > 0:
             try:
                 forwarded_response = await self._forwarding.call_leader(
@@ -174,20 +166,23 @@ class Forwarder:
         await asyncio.gather(*self._in_flight, return_exceptions=True)
 
     def _pump(self) -> None:
-        while self._queue and len(self._in_flight) < _MAX_BATCHES_IN_FLIGHT:
+        while self._queues and len(self._in_flight) < _MAX_BATCHES_IN_FLIGHT:
             sending = asyncio.create_task(self._run(self._take()))
             self._in_flight.add(sending)
             sending.add_done_callback(self._sent)
 
     def _take(self) -> list[QueuedCreate]:
-        """Remove and return as many queued requests as fit into one batch."""
+        """Remove and return as many queued requests as fit into one batch, taking clients in turn."""
         batch: list[QueuedCreate] = []
         size = 0
-        while self._queue and len(batch) < MAX_FORWARDED_TASKS and size < GROUP_BYTES:
-            item = self._queue.popleft()
+        while self._queues and len(batch) < MAX_FORWARDED_TASKS and size < GROUP_BYTES:
+            client, queue = self._queues.popitem(last=False)
+            item = queue.popleft()
+            if queue:
+                self._queues[client] = queue
+            self._buffer.release(client, len(item.data) + _OVERHEAD_BYTES)
             batch.append(item)
             size += len(item.data)
-        self._queued_bytes -= size
         return batch
 
     def _sent(self, sending: asyncio.Task[None]) -> None:

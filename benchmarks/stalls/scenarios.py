@@ -363,6 +363,29 @@ async def disconnect(caller: Caller) -> None:
     del streams
 
 
+async def write_flood(caller: Caller) -> None:
+    keys = list(map(str, range(2_000)))
+    limits = [pb.SetLimitRequest(namespace="flood", limit_key=key, max_concurrency=1) for key in keys]
+    await caller.call_all("Admin/SetLimit", limits)
+    await caller.call_all("KeyValue/SetKey", [pb.SetKeyRequest(key=f"flood/{key}") for key in keys])
+
+
+async def payload_flood(caller: Caller) -> None:
+    """Send more bytes concurrently than Raft's queue holds."""
+    batch = pb.CreateTasksRequest(tasks=[pb.CreateTaskRequest(namespace="flood", payload=bytes(1 << 20))])
+    await caller.call_all("Collection/CreateTasks", [batch] * 120)
+
+
+async def forwarded_batches(caller: Caller) -> None:
+    """Send expensive batches through every follower. They are small enough to bypass the request queue."""
+    info = pb.ClusterInfo.FromString(await caller.call("Admin/GetClusterInfo", b""))
+    tasks = [pb.CreateTaskRequest(namespace="via", group="g")] * 10_000
+    for address in {member.service_address for member in info.members} - {caller.address}:
+        follower = Caller(address)
+        async with follower.channel:
+            await follower.create(tasks, concurrency=10)
+
+
 async def new_namespaces(caller: Caller) -> None:
     await caller.create([pb.CreateTaskRequest(namespace=f"many.{n:x>245}") for n in range(20_000)])
 
@@ -390,6 +413,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         *(settlements, departing_consumers, many_consumers, key_batches, watchers, disconnect),
         *(tiny_tasks, suspects, polling_process, automatic_renewals, throttled_namespaces, pattern_credit),
         *(expiring_leases, many_steps, heavy_records, takeover),
+        *(write_flood, payload_flood, forwarded_batches),
         # new_namespaces creates the namespaces that the three scenarios after it use.
         *(new_namespaces, list_namespaces, pattern_settings, pattern_lease),
     )

@@ -103,3 +103,16 @@ def test_deleting_namespace_removes_all_its_keys(tmp_path: Path) -> None:
     assert TaskReader(machine.store).count("n") == 1
     assert audit(machine.store) == []
     machine.close()
+
+
+def test_namespaces_of_one_batch_inherit_from_their_own_patterns(tmp_path: Path) -> None:
+    log, machine = TaskLog(), opened(tmp_path / "state")
+    for pattern, attempts in {"a*": 2, "ab*": 3}.items():
+        log.execute_command(
+            machine, log.builder.set_namespace(pattern, SettingsChange(max_attempts=attempts))
+        )
+    expected = {"aa": 2, "ab": 3, "ac": 2, "ba": NamespaceSettings().max_attempts, "abc": 3}
+    log.create(machine, list(map(NewTask, expected)))
+    stored = TaskReader(machine.store).namespaces()
+    assert {name: stored[name].max_attempts for name in expected} == expected
+    machine.close()

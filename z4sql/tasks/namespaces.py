@@ -290,8 +290,13 @@ class NamespaceTable:
 
     def ensure_exist(self, batch: Batch, names: Set[bytes], stamp_us: int) -> None:
         """Create each namespace in ``names`` that does not exist yet."""
+        # Building and encoding the settings is most of the work, and a batch can create 1,000 namespaces.
+        by_pattern: dict[bytes | None, tuple[NamespaceSettings, bytes]] = {}
         for name in sorted(names - self._known):
-            self._put(batch, name, self._new(name, stamp_us))
+            if (pattern := self._find_pattern(name)) not in by_pattern:
+                settings = self._new(name, stamp_us)
+                by_pattern[pattern] = settings, encode_settings(settings)
+            self._put(batch, name, *by_pattern[pattern])
 
     def _new(self, name: bytes, stamp_us: int) -> NamespaceSettings:
         """Return the initial settings of a new namespace.
@@ -299,13 +304,15 @@ class NamespaceTable:
         The settings are copied from the longest matching wildcard pattern. If none matches, the defaults
         apply.
         """
-        settings = None
+        settings = self._settings(pattern) if (pattern := self._find_pattern(name)) else None
+        return replace(settings or NamespaceSettings(), created_at_us=stamp_us)
+
+    def _find_pattern(self, name: bytes) -> bytes | None:
         for size in sorted(self._pattern_sizes, reverse=True) if self.applies_patterns else ():
             pattern = b"%c%b*" % (size, name[1:size])
             if pattern in self._known and pattern != name:
-                settings = self._settings(pattern)
-                break
-        return replace(settings or NamespaceSettings(), created_at_us=stamp_us)
+                return pattern
+        return None
 
     def change(
         self,
@@ -374,8 +381,8 @@ class NamespaceTable:
         value = self._store.get(NAMESPACE + name)
         return None if value is None else decode_settings(value)
 
-    def _put(self, batch: Batch, name: bytes, settings: NamespaceSettings) -> None:
-        batch.put(NAMESPACE + name, encode_settings(settings))
+    def _put(self, batch: Batch, name: bytes, settings: NamespaceSettings, encoded: bytes = b"") -> None:
+        batch.put(NAMESPACE + name, encoded or encode_settings(settings))
         if name not in self._known:
             self._quotas.count_records(NAMESPACE + name, 1)
         self._add_name(name)

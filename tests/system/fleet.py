@@ -69,7 +69,7 @@ class Fleet:
                     stderr=log,
                     start_new_session=True,
                 )
-                stack.callback(_kill, process)
+                stack.callback(kill_session, process)
             yield
 
     def read_log(self, kind: str) -> str:
@@ -96,7 +96,7 @@ class Fleet:
         }
 
 
-def _kill(process: subprocess.Popen[bytes]) -> None:
+def kill_session(process: subprocess.Popen[bytes]) -> None:
     with suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
     process.wait()

@@ -24,6 +24,7 @@ from tests.system.peers import FaultyCluster, FaultyPeer
 from tests.system.releases import LAST, ROOT, restart_with, run_source, source_of, versions_of
 from tests.system.test_backups import restored
 from tests.system.test_long_tasks import LEASE_S, call, read_first_index, run_python_worker
+from tests.system.typed_load import TypedLoad
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from tests.web.test_diagnosis import query
 from z4sql.cli.cluster.members import EQUAL, check
@@ -42,7 +43,7 @@ from z4sql.client.model import BatchResult
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.tasks.keys import SEQUENCE_BITS
-from z4sql.versions import NEWEST, OLDEST
+from z4sql.versions import NEWEST, OLDEST, RELEASE
 
 SECOND, DAY = timedelta(seconds=1), timedelta(days=1)
 LARGE_RESULT = bytes(range(256)) * 256
@@ -163,7 +164,10 @@ def settle(cluster: FaultyCluster, kind: str, token: str) -> None:
 
 @pytest.mark.system
 def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
-    """The previous release grants the leases, and compacts their log entries before the upgrade starts."""
+    """The previous release grants the leases, and compacts their log entries before the upgrade starts.
+
+    Its typed producer and worker run throughout, and those of this release join them after the first peer.
+    """
     source, starts = source_of(LAST, tmp_path), [tmp_path / "python", tmp_path / "old"]
     with FaultyCluster(tmp_path) as cluster:
         for peer in cluster.members:
@@ -177,21 +181,27 @@ def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
             load.run(),
             run_python_worker(addresses_of(cluster), tmp_path),
             run_old_worker(cluster, source, tmp_path),
+            TypedLoad(client, addresses_of(cluster), tmp_path) as typed,
         ):
+            typed.start(LAST, "worker", "producer")
             client.namespaces.set("hung", attempt_timeout=5 * SECOND, max_attempts=1)
             for namespace in ("python", "old", "json", "hung"):
                 client.create(namespace, unique_key="key")
             wait_for(lambda: all(map(Path.exists, starts)), "the handlers to start")
+            typed.wait_for_scheduled_run(LAST)
+            sleepers = typed.wait_for_sleepers()
             token = lease(cluster, "json")
             is_compacted = lambda peer: read_first_index(peer) > int(token) >> SEQUENCE_BITS  # noqa: E731
             wait_for(lambda: all(map(is_compacted, cluster.members)), "compaction")
 
             leader = cluster.leader()
-            for peer in cluster.others(leader):
+            for peer, role in zip(cluster.others(leader), ("worker", "producer"), strict=True):
                 restart_with(cluster, peer.name, ROOT)
+                typed.start(RELEASE, role)
                 load.wait_for_progress()
                 assert versions_of(cluster) <= {0, OLDEST}
             check_options(cluster)
+            typed.wait_for_handovers()
             lease(cluster, "hung")
             restart_with(cluster, leader.name, ROOT)
             wait_for(lambda: versions_of(cluster) == {NEWEST}, "the newest cluster version")
@@ -206,6 +216,9 @@ def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
             for namespace in ("python", "old", "json"):
                 assert wait_for_task(client, namespace, "done").attempts == 1
             assert "timed out" in wait_for_task(client, "hung", "dead").last_error
+            typed.wait_for_handovers()
+            assert typed.wait_for_sleepers() == sleepers
+            typed.finish()
         assert [path.read_text() for path in starts] == ["started\n"] * 2
         assert check(cluster.leader().service_address, HANG_TIMEOUT_S) == EQUAL
 

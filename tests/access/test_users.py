@@ -189,3 +189,23 @@ def test_empty_password_is_rejected_and_repr_hides_hashes() -> None:
     with pytest.raises(ValueError, match="empty"):
         password_hashes("")
     assert "sha2" not in repr(password_hashes("x"))
+
+
+def test_token_file_is_private_and_exists_only_if_its_token_was_added(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path, file, link = (tmp_path / name for name in ("access.toml", "shop.token", "link"))
+
+    def add(target: Path) -> int:
+        return z4.main(["user", "add", "shop", "--token-file", str(target), "--file", str(path)])
+
+    path.write_text("[invalid")
+    assert add(file) == 1 and not file.exists()
+    path.unlink()
+    assert add(file) == 0 and file.stat().st_mode & 0o777 == 0o600
+    token, users = file.read_text().strip(), path.read_text()
+    assert UserStore(path).by_token(token).name == "shop"
+    link.symlink_to(tmp_path / "stolen")
+    assert [add(target) for target in (file, path, link, tmp_path / "missing" / "token")] == [1] * 4
+    assert (file.read_text().strip(), path.read_text(), link.exists()) == (token, users, False)
+    assert token not in "".join(capsys.readouterr())

@@ -301,10 +301,18 @@ def _add_user_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--password",
         action="store_true",
-        help="add a password for MySQL clients, read from the terminal or stdin",
+        help="add a password for SQL clients and the console, read from the terminal or stdin",
     )
     parser.add_argument(
-        "--token", action="store_true", help="generate a token for gRPC clients, which is shown only once"
+        "--token",
+        action="store_true",
+        help="generate a token for applications, z4t and the console, which is shown only once",
+    )
+    parser.add_argument(
+        "--token-file",
+        type=Path,
+        metavar="FILE",
+        help="new file to which a generated token is written instead, for Z4_TOKEN_FILE (default: none)",
     )
     parser.add_argument(
         "--file",
@@ -316,7 +324,7 @@ def _add_user_flags(parser: argparse.ArgumentParser) -> None:
 def _add_user(options: argparse.Namespace) -> int:
     """Print a [users.NAME] table or write it to ``--file``, and return the exit code.
 
-    A new token is printed to standard error.
+    A new token is written to ``--token-file``, or else to standard error.
     """
     name = options.user
     existing_file = None if options.file else _find_redirected_access_file(name)
@@ -341,13 +349,23 @@ def _add_user(options: argparse.Namespace) -> int:
         except ValueError as problem:
             print(f"z4 user add: {problem}", file=sys.stderr)
             return 2
-    token = new_token() if options.token else ""
+    token = new_token() if options.token or options.token_file else ""
     if token:
         entry["tokens"] = [token_hash(token).hex()]
+    if options.token_file:
+        try:
+            # Clients would reload a replaced file before the peers accept its token.
+            with open(options.token_file, "x", opener=partial(os.open, mode=0o600)) as file:
+                print(token, file=file)
+        except OSError as problem:
+            print(f"z4 user add: cannot create --token-file: {problem}; nothing was changed", file=sys.stderr)
+            return 1
     if options.file:
         try:
             is_new = add_to_file(options.file, name, entry)
         except AccessFileError as problem:
+            if options.token_file:
+                options.token_file.unlink()
             print(f"z4 user add: {problem}; nothing was changed", file=sys.stderr)
             return 1
         if is_new and not options.role:
@@ -359,7 +377,7 @@ def _add_user(options: argparse.Namespace) -> int:
                 [f"[users.{json.dumps(name)}]", *(f"{key} = {json.dumps(entry[key])}" for key in entry)]
             )
         )
-    if token:
+    if token and not options.token_file:
         print(f"token for {name} (shown only once): {token}", file=sys.stderr)
     return 0
 

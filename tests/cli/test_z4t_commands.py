@@ -371,7 +371,7 @@ def test_a_task_is_created_read_and_changed(run: Run, client: Client) -> None:
     assert run("task", "cancel", "made", task_id)[:2] == (0, f"{task_id} canceled\n")
     code, out, err = run("task", "run-now", "made", task_id)
     assert (code, out) == (5, "") and "canceled" in err and err.count("\n") == 1
-    assert run("dead", "redrive", "made", task_id)[0] == 0
+    assert run("task", "redrive", "made", task_id)[0] == 0
     assert run("task", "delete", "made", task_id)[:2] == (0, f"{task_id} deleted\n")
     code, out, err = run("task", "get", "made", task_id)
     assert (code, out) == (3, "") and err.startswith("z4t: task not found") and err.count("\n") == 1

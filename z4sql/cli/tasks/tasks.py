@@ -157,6 +157,7 @@ def _add_task_commands(commands: Commands) -> None:
         _add_references(parser)
         if change is _delete:
             add_force_flag(parser)
+    _add_redrive(commands, f"z4t task redrive {_EXAMPLE_TASK}")
     cancel_batch = add_command(
         commands,
         "cancel-batch",
@@ -233,12 +234,12 @@ def _add_dead_commands(commands: Commands) -> None:
     groups.add_argument("name", nargs="?", metavar="NAMESPACE", help="name of the namespace (default: -ns)")
     add_range_flags(groups, states=False)
     add_linearizable_flag(groups)
+    _add_redrive(commands, "z4t dead redrive welcome_emails --all --from -1d")
+
+
+def _add_redrive(commands: Commands, example: str) -> None:
     redrive = add_command(
-        commands,
-        "redrive",
-        _redrive,
-        "retry dead, canceled or expired tasks",
-        example="z4t dead redrive welcome_emails --all --from -1d",
+        commands, "redrive", _redrive, "retry dead, canceled or expired tasks", example=example
     )
     _add_reference(redrive)
     redrive.add_argument("--all", action="store_true", help="redrive all matching tasks of the namespace")

@@ -94,7 +94,7 @@ LAYERS = {
     "grpc_defaults runtime diagnostics delivery sql sql.options rpc cluster backup services web",
     "testing": "proto grpc_defaults raftcore runtime client server",
     "cli.base": "h2rpc versions times urls proto client rpc",
-    "cli.tasks": "versions times urls proto client archive server cli.base",
+    "cli.tasks": "versions times urls proto client app archive server cli.base",
     "cli.cluster": "raftcore.kv times proto access client rpc backup server cli.base",
     "cli.z4t": "client cli.base cli.tasks cli.cluster",
     "cli.dev": "proto client app server testing cli.base cli.z4t",

@@ -12,10 +12,12 @@ from types import ModuleType
 
 import pytest
 
+from tests.cli.runner import run_cli
 from tests.system.releases import COMMITS, LAST
 from z4sql.app import TaskPolicy, policies
 from z4sql.app.policies import PolicyReconciler
 from z4sql.client import Client
+from z4sql.proto.fields import SETTINGS
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -249,3 +251,59 @@ def test_defaults_that_removed_options_return_to_are_those_of_the_server(client:
     namespace = client.namespaces.set("untouched", ack_deadline=timedelta(seconds=5))
     for name, default in policies._DEFAULT_SETTINGS.items():
         assert getattr(namespace, "attempt_timeout" if name == "timeout" else name) == default, name
+
+
+def test_z4t_warns_exactly_if_the_next_start_undoes_a_change(
+    cluster: TestCluster, client: Client, start: Start
+) -> None:
+    everything = dict.fromkeys(policies._DEFAULT_SETTINGS, 5) | {"min_backoff": 1, "cron": CRON}
+    start(full={}, some={"burst": 2}, removed=everything, former={"cron": CRON}).stop()
+
+    def deploy() -> None:
+        start({"a.former": "a.full"}, full=everything, some={"timeout": 5}).stop()
+        start(separate={"max_attempts": 5}).stop()
+
+    def read_options() -> object:
+        settings = {one.name: [row.read(one) for row in SETTINGS] for one in client.namespaces.list()}
+        return settings, [(one.name, one.cron, one.paused) for one in client.schedules.list()]
+
+    flags = [f"--{row.attribute.replace('_', '-')} 3{'s' * bool(row.unit)}" for row in SETTINGS]
+    names = ("a.some", "a.ful", "a.former", "a.removed", "a.separate", "a.*", "a.so*", "a*", "b*")
+    commands = [
+        *(f"namespace set a.full {flag}" for flag in flags),
+        "namespace set a.full --attempt-timeout 5s --rate-limit 300/min",
+        "limit set a.full key --burst 2",
+        *(f"namespace set {name} --max-attempts 9" for name in names),
+        *(f"schedule create {name} --every 9d" for name in ("a.full", "a.full other", "a.former")),
+        *(f"schedule {verb} a.full" for verb in ("pause", "delete")),
+        *(f"namespace delete {name} --yes" for name in ("a.full", "a.removed", "a.*")),
+    ]
+    deploy()
+    for command in commands:
+        done = run_cli("z4t", "-t", cluster.address, *command.split())
+        assert done.returncode == 0 and "cannot check" not in done.stderr, done
+        changed = read_options()
+        deploy()
+        assert ("the next deploy will undo" in done.stderr) == (read_options() != changed), done
+
+
+def test_settings_of_a_removed_function_are_declared_only_while_its_code_runs(
+    client: Client, start: Start
+) -> None:
+    old, new = start(kept={}, removed={"max_attempts": 3}), start(kept={})
+    for _ in range(2):
+        new.reconcile()
+        assert policies.read_declared(client, "a.*") == {"a.removed": {"max_attempts": "3"}}
+        expire(client, old)
+        new.reconcile()
+        assert policies.read_declared(client, "a.*") == {"a.removed": {}}
+        old.reconcile()
+
+
+@pytest.mark.parametrize(("declared", "changed_s"), [("min_backoff", 10), ("max_backoff", 900)])
+def test_worker_starts_when_an_operator_has_set_a_contradicting_backoff(
+    client: Client, start: Start, declared: str, changed_s: int
+) -> None:
+    client.namespaces.set("a.report", min_backoff=changed_s, max_backoff=changed_s)
+    start(report={declared: 300})
+    assert getattr(client.namespaces.get("a.report"), declared) == timedelta(seconds=300)

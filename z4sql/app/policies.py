@@ -9,7 +9,8 @@ running generation declares it. After a rollback, the older generation therefore
 These keys exist under ``APP.declarations/``:
 
 - ``state`` holds the order of the generations. Release 0.3.0 also stored the applied options there.
-- ``applied`` holds the options that workers have applied, and the resulting values.
+- ``applied`` holds the options that workers have applied, and the resulting values. ``z4t`` and the console
+  read it to warn an operator who changes one of them.
 - ``running/GENERATION`` lists the options of a generation, until a minute after its last worker has stopped.
 - ``workers/GENERATION/ID`` exists for each worker until it stops.
 """
@@ -28,7 +29,16 @@ from dataclasses import dataclass, fields
 from datetime import timedelta
 from typing import Any, Final, TypedDict, get_args, get_type_hints
 
-from z4sql.client import Client, Namespace, NotFound, PreconditionFailed, Schedule, Z4Error, change_reason
+from z4sql.client import (
+    Client,
+    InvalidArgument,
+    Namespace,
+    NotFound,
+    PreconditionFailed,
+    Schedule,
+    Z4Error,
+    change_reason,
+)
 from z4sql.client.compatibility import read_latest
 from z4sql.client.origins import build_worker_name
 
@@ -41,6 +51,10 @@ _OWNER_KEY: Final = "declared_by"
 """The metadata key that distinguishes an application's schedules from those created by other means."""
 _SCHEDULE: Final = "schedule"
 """The name under which all options of a schedule are recorded, because they are applied together."""
+_MOVED: Final = "moved"
+"""The recorded value of the schedule of a former namespace, in which workers create none."""
+_PREFIX: Final = "{}.declarations/"
+"""The prefix of an application's keys. A user whose grant is the pattern ``APP.*`` may write them."""
 _OTHER_BOUND: Final = {"min_backoff": "max_backoff", "max_backoff": "min_backoff"}
 """The options that one generation must control together, because those of two generations could conflict."""
 _NO_SPACE: Final = ("STORE_FULL", "QUOTA_EXCEEDED", "DISK_LOW")
@@ -133,6 +147,28 @@ def get_setting(policy: Mapping[str, Any], option: str) -> Any:
     return policy.get(option, _DEFAULT_SETTINGS[option])
 
 
+def read_declared(client: Client, pattern: str) -> dict[str, dict[str, str | None]]:
+    """Return the options that starting workers apply to each namespace that matches a name or a pattern.
+
+    An option is ``schedule`` or an attribute of `Namespace`. A setting has its value as text, if it is known.
+    """
+    prefix, declared = pattern.removesuffix("*"), {}
+    spans_apps = prefix != pattern and "." not in prefix
+    names = [item.name for item in client.namespaces.list(page_size=1_000)] if spans_apps else [prefix]
+    for app_name in {name.partition(".")[0] for name in names if name.startswith(prefix) and "." in name}:
+        if (stored := client.keys.get(_PREFIX.format(app_name) + "applied")) is None:
+            continue
+        record = json.loads(stored.value)
+        for namespace, entries in record["options"].items():
+            if namespace == pattern or (prefix != pattern and namespace.startswith(prefix)):
+                declared[namespace] = {
+                    _to_setting(name): value
+                    for name, (generation, value) in entries.items()
+                    if value != _MOVED and namespace in record["functions"][generation]
+                }
+    return declared
+
+
 _Options = dict[str, list[str]]
 """The names of options, by namespace."""
 
@@ -144,7 +180,7 @@ class _Record:
     Attributes:
         options: The generation that applied an option and the resulting value, by namespace and option. The
             value is None if the outcome is uncertain.
-        functions: The namespaces of all functions of each of these generations.
+        functions: The namespaces of the functions of each of these generations, unless they were removed.
         version: The version of the record's key, or 0 if the key does not exist.
     """
 
@@ -193,8 +229,7 @@ class PolicyReconciler:
             [self._policies, self._aliases, *sorted(self._payloads.items())], sort_keys=True, default=str
         )
         self._generation = hashlib.sha256(text.encode()).hexdigest()[:16]
-        # A user whose grant is the pattern "NAME.*" may also write these keys.
-        self._prefix = f"{app_name}.declarations/"
+        self._prefix = _PREFIX.format(app_name)
         self._worker_key = f"{self._prefix}workers/{self._generation}/{uuid.uuid4().hex}"
         self._reported_at_s: float | None = None
         self._may_remove_at_s = 0.0
@@ -246,8 +281,10 @@ class PolicyReconciler:
                 generations = self._join()
                 record = self._read_record()
                 changes = self._plan(self._find_owned(generations, running), running, record, force)
-                if not changes:
+                functions = self._list_remaining(record, running)
+                if not changes and functions == record.functions:
                     return
+                record.functions = functions
                 # A crash while the changes are applied must leave a record of them.
                 claim = deepcopy(record)
                 self._claim(claim, changes)
@@ -355,6 +392,17 @@ class PolicyReconciler:
                     changes.setdefault(namespace, []).append(name)
         return changes
 
+    def _list_remaining(self, record: _Record, running: Mapping[str, _Options]) -> dict[str, list[str]]:
+        """Return `record.functions` without the removed functions whose settings stay in the record."""
+        removed = set(record.options).difference(self._policies, *running.values())
+        remaining = dict(record.functions)
+        for generation, names in record.functions.items():
+            if generation == self._generation:
+                remaining[generation] = sorted(self._policies)
+            elif not self._policies.keys().isdisjoint(names):
+                remaining[generation] = [name for name in names if name not in removed]
+        return remaining
+
     def _is_abandoned(self, namespace: str, siblings: Iterable[str]) -> bool:
         """Return True if a function that this worker lacks was removed, so that its schedule must be deleted.
 
@@ -377,6 +425,7 @@ class PolicyReconciler:
                     values = self._apply_settings(namespace, {*names} - {_SCHEDULE}, entries)
                     if _SCHEDULE in names:
                         self._apply_schedule(namespace)
+                        values[_SCHEDULE] = _MOVED if namespace in self._aliases else ""
             except Exception as error:
                 if not (isinstance(error, Z4Error) and error.reason in _NO_SPACE):
                     error.add_note(f"This happened while applying the options of the task {namespace}.")
@@ -411,7 +460,14 @@ class PolicyReconciler:
                 settings[name] = get_setting(policy, name)
         if not settings:
             return {}
-        after = self._client.namespaces.set(namespace, **{_to_setting(k): v for k, v in settings.items()})
+        arguments = {_to_setting(name): value for name, value in settings.items()}
+        try:
+            after = self._client.namespaces.set(namespace, **arguments)
+        except InvalidArgument:
+            # An operator's bound of the backoff may contradict the declared one. It must not stop a deploy.
+            bounds = {name: get_setting(policy, name) for name in _OTHER_BOUND}
+            after = self._client.namespaces.set(namespace, **bounds | arguments)
+            settings |= bounds
         for option in sorted(settings):
             old, new = _describe(before, option), _describe(after, option)
             if old != new:

@@ -38,6 +38,7 @@ from z4sql.cli.base.parser import (
     read_field_flags,
     read_namespace,
 )
+from z4sql.cli.tasks.declarations import warn_if_declared
 from z4sql.cli.tasks.tasks import add_force_flag, change_range, format_change_summary
 from z4sql.proto.fields import SETTINGS, Setting
 from z4sql.times import parse_rate
@@ -96,6 +97,9 @@ def add(commands: Commands) -> None:
         _set,
         "change the settings of a namespace, creating it if necessary",
         example="z4t namespace set welcome_emails --max-attempts 5 --ack-deadline 30s --retention 7d",
+    )
+    set_parser.description = (
+        f"{set_parser.description}\nThe next deploy restores those that @app.task declares."
     )
     _add_settings(set_parser, SETTINGS, "removes the setting")
     pause = _add_namespace_command(
@@ -249,7 +253,8 @@ def _set(options: argparse.Namespace) -> None:
     if not changes:
         raise CommandError("specify at least one setting, such as --max-attempts 5", USAGE)
     with connect(options, needs_leader=True) as client:
-        _change(options, client, lambda name: client.namespaces.set(name, **changes))
+        changed = _change(options, client, lambda name: client.namespaces.set(name, **changes))
+        warn_if_declared(client, changed.name, {name: getattr(changed, name) for name in changes})
 
 
 def _list_limits(options: argparse.Namespace) -> None:
@@ -330,11 +335,12 @@ def _resume(options: argparse.Namespace) -> None:
         _print(options, client.namespaces.resume(name))
 
 
-def _change(options: argparse.Namespace, client: Client, change: Callable[[str], Namespace]) -> None:
-    """Apply `change` to the namespace named on the command line, and print the resulting settings."""
+def _change(options: argparse.Namespace, client: Client, change: Callable[[str], Namespace]) -> Namespace:
+    """Apply `change` to the namespace named on the command line, and print and return its settings."""
     name = read_namespace(options, options.name)
     with _warn_if_created(client, name):
-        _print(options, change(name))
+        _print(options, changed := change(name))
+    return changed
 
 
 @contextmanager
@@ -371,6 +377,8 @@ def _delete(options: argparse.Namespace) -> None:
         tasks = sum(read_latest(lambda on: client.namespaces.get(name, linearizable=on)).tasks.values())
         confirm(f"delete {name!r} with {format_count(tasks, 'task')}?", yes=options.yes)
         count = client.namespaces.delete(name, force=options.force, timeout_s=options.timeout_s or _DAY_S)
+        if not name.endswith("*"):
+            warn_if_declared(client, name)
     if options.output == "json":
         print_json({"deleted": name, "tasks": count})
     elif name.endswith("*") and not count:

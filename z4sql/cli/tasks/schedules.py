@@ -20,6 +20,7 @@ from z4sql.cli.base.parser import (
     read_field_flags,
     read_namespace,
 )
+from z4sql.cli.tasks.declarations import warn_if_declared
 from z4sql.cli.tasks.tasks import add_content_flags, parse_metadata_arguments, read_payload_argument
 from z4sql.proto.fields import SCHEDULE_OPTIONS
 from z4sql.times import describe_time, format_duration, format_timestamp
@@ -49,7 +50,7 @@ def add(commands: Commands) -> None:
         subcommands,
         "create",
         _create,
-        "create a schedule, or update the one with the same name",
+        "create a schedule, or replace all options of the one with the same name",
         example="z4t schedule create reports --cron '0 9 * * MON' --time-zone Europe/Berlin --payload weekly",
     )
     when = create.add_mutually_exclusive_group(required=True)
@@ -193,7 +194,9 @@ def _create(options: argparse.Namespace) -> None:
             expire_after=options.expire_after,
             **read_field_flags(options, SCHEDULE_OPTIONS),
         )
-    _print(options, schedule)
+        _print(options, schedule)
+        if name in ("", namespace):
+            warn_if_declared(client, namespace, {"schedule": schedule})
 
 
 def _list(options: argparse.Namespace) -> None:
@@ -236,8 +239,11 @@ def _run_now(options: argparse.Namespace) -> None:
 
 
 def _delete(options: argparse.Namespace) -> None:
+    namespace, name = _read_reference(options)
     with connect(options, needs_leader=True) as client:
-        client.schedules.delete(*_read_reference(options))
+        client.schedules.delete(namespace, name)
+        if name in ("", namespace):
+            warn_if_declared(client, namespace, {"schedule": "deleted"})
 
 
 def _format_recurrence(schedule: Schedule) -> str:

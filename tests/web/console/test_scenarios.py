@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import quote
@@ -38,11 +39,13 @@ from playwright.sync_api import (
     sync_playwright,
 )
 
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from tests.web.test_app_endpoints import HttpResponse, send_http
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
+from z4sql.app.policies import SCHEDULE_OPTIONS, TaskPolicy
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, Dead, NewTask, Task, Worker
+from z4sql.proto.fields import HOLD_KEY
 
 CHROMIUM = shutil.which("chromium")
 pytestmark = [pytest.mark.system, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
@@ -50,7 +53,7 @@ ADMIN, READER, TEAM, NEWCOMER, MAILER = (new_token() for _ in range(5))
 USERS = {
     "admin": ('["admin"]', '["*"]', ADMIN),
     "reader": ('["read"]', '["*"]', READER),
-    "team": ('["operate"]', '["mail_*"]', TEAM),
+    "team": ('["operate"]', '["mail_*", "coded.some"]', TEAM),
     "mailer": ('["produce", "consume"]', '["mail_*"]', MAILER),
     "newcomer": ('["read"]', '["nothing_yet_*"]', NEWCOMER),
 }
@@ -796,6 +799,97 @@ def test_single_changes_can_be_undone_and_errors_preserve_input(
     expect(page.locator(".crumbs")).not_to_contain_text(done)
     sent = [task for task in env.client.list("mail_edit", with_payload=True) if task.payload == b"first"]
     assert [(task.priority, task.group) for task in sent] == [(4, "account")] * 2
+
+
+def test_settings_that_a_deploy_undoes_are_marked(
+    env: ConsoleCluster, console: ConsoleBrowser, tmp_path: Path
+) -> None:
+    def deploy(**functions: dict[str, int]) -> None:
+        lines = [f"app.task(name={name!r}, **{options})(lambda: 1)" for name, options in functions.items()]
+        code = "\n".join(["from z4sql.app import App", "app = App('coded')", *lines])
+        (tmp_path / "coded.py").write_text(code)
+        command = [sys.executable, "-B", "-m", "z4sql.app", "coded:app"]
+        environment = os.environ | {"Z4_ENDPOINT": env.addresses[0]}
+        with subprocess.Popen(command, cwd=tmp_path, env=environment) as worker:
+            try:
+                task_id = env.client.create("coded.some", payload=b"{}")
+                env.client.wait("coded.some", task_id, timeout_s=HANG_TIMEOUT_S)
+            finally:
+                worker.terminate()
+        # This read makes the console's peer catch up.
+        assert env.send_http("/z4.KeyValue/GetKey", {"key": "coded.declarations/applied"}).status == 200
+
+    def edit(page: Page, name: str) -> list[str]:
+        open_view(page, f"#/namespaces/{name}")
+        page.locator("header", has_text="Settings").get_by_role("button", name="Edit").click()
+        expect(page.get_by_role("dialog")).to_contain_text(f"Settings for {name}")
+        marked = page.locator("dialog label", has_text="the next deploy will undo")
+        return marked.locator("span:first-child").all_inner_texts()
+
+    everything = dict.fromkeys(TaskPolicy.__optional_keys__ - SCHEDULE_OPTIONS, 5)
+    code = {"full": everything, "some": {"timeout": 500}}
+    for pattern in ("coded.s*", "cod*"):
+        env.client.namespaces.set(pattern, max_snoozes=9)
+    deploy(**code, removed=everything)
+    deploy(**code)
+    page = console.open()
+    counts = {"coded.full": len(everything), "coded.removed": 0, "coded.s*": 1, "cod*": len(everything)}
+    for name, count in counts.items():
+        assert len(edit(page, name)) == count, name
+        press(page, "Close")
+    assert edit(page, "coded.some") == ["Attempt timeout"]
+    page.get_by_label("Attempt timeout").fill("7000")
+    page.get_by_label("Max attempts").fill("7")
+    press(page, "Save")
+    expect(page.get_by_role("status")).to_contain_text("Saved")
+    z4t = [sys.executable, "-m", "z4sql.cli.z4t", "-t", env.addresses[0], "namespace", "set", "coded.some"]
+    for token, text in ((ADMIN, "declares attempt_timeout=0:08:20 for coded.some"), (TEAM, "cannot check")):
+        command = [*z4t, "--attempt-timeout", "8s", "--retention", "2d"]
+        done = subprocess.run(command, env=os.environ | {"Z4_TOKEN": token}, capture_output=True, check=True)
+        assert text in done.stderr.decode()
+    deploy(**code)
+    settings = env.client.namespaces.get("coded.some", linearizable=True)
+    assert (settings.attempt_timeout.seconds, settings.max_attempts, settings.retention.days) == (500, 7, 2)
+
+    assert edit(page := console.open(token=TEAM), "coded.some") == []
+    expect(page.get_by_role("dialog")).to_contain_text("Cannot check which settings")
+    for name in (*counts, "coded.some"):
+        env.client.namespaces.delete(name)
+
+
+def test_deletion_of_held_tasks_can_be_forced_after_it_fails(
+    env: ConsoleCluster, console: ConsoleBrowser
+) -> None:
+    def force(button: str, remaining: int) -> None:
+        checkbox = page.get_by_label("Force the deletion")
+        expect(page.get_by_role("dialog")).not_to_contain_text("Force")
+        for _ in range(2):
+            press(page, button)
+            expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text("stay PENDING")
+            expect(checkbox).not_to_be_checked()
+        assert env.count("payload = 'held'", "mail_held") == remaining
+        checkbox.check()
+        press(page, button)
+        expect(page.get_by_role("dialog")).to_have_count(0)
+
+    held = partial(env.client.create, "mail_held", metadata={HOLD_KEY: "1"}, payload=b"held")
+    # Whichever way the list is sorted, the purge deletes a task before it fails.
+    env.client.cancel("mail_held", env.client.create("mail_held"))
+    first, _, _ = (held() for _ in range(3))
+    for task_id in (first, env.client.create("mail_held")):
+        env.client.cancel("mail_held", task_id)
+    assert env.count("TRUE", "mail_held") == 5
+    page, downloads = console.open(f"#/tasks/mail_held/{first}", TEAM), []
+    page.on("download", lambda download: downloads.append(download))  # noqa: PLW0108
+    press(page, "Delete")
+    force("Delete the task", 3)
+    expect(rows(page)).to_have_count(4)
+    page.get_by_label("Select this page").check()
+    press(page, "Purge")
+    force("Purge 4 tasks", 2)
+    expect(page.get_by_role("status")).to_contain_text("2 purged, 2 already purged")
+    assert env.count("TRUE", "mail_held") == 0
+    assert [len(download.path().read_text().splitlines()) for download in downloads] == [4]
 
 
 def test_batches_are_shown_and_rates_can_be_edited(env: ConsoleCluster, console: ConsoleBrowser) -> None:

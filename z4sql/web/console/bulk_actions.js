@@ -169,6 +169,9 @@ export async function runBulkAction(change, tasks) {
     needsTypedConfirmation = change === "purge" && eligible.length > TYPED_CONFIRMATION_THRESHOLD;
   const progress = h("progress", { max: eligible.length, value: 0, hidden: true, "aria-label": "Progress" });
   const scope = names.length === 1 ? names[0] : plural(names.length, "namespace");
+  // A submission that fails may have changed some tasks, which only its export contains.
+  let file = "",
+    submissions = 0;
   return showDialog({
     title: `${submitLabel} ${taskCount} in ${scope}?`,
     submitLabel: `${submitLabel} ${taskCount}`,
@@ -214,7 +217,8 @@ export async function runBulkAction(change, tasks) {
       if (needsTypedConfirmation && form.get("typed").trim() !== scope)
         throw new Error(`Type ${scope} to confirm the purge.`);
       progress.hidden = false;
-      const file = form.get("save") && (await exportTasks(eligible));
+      if (form.has("save")) file ||= await exportTasks(eligible);
+      const skipped = `${submissions++ ? `already ${done} or ` : ""}skipped because their state changed`;
       let changed = 0,
         seen = 0;
       for (const batch of splitIntoBatches(eligible, CHANGE_BATCH_SIZE)) {
@@ -226,6 +230,7 @@ export async function runBulkAction(change, tasks) {
               change,
               taskIds: batch.map(({ id }) => id),
               states: [batch[0].state],
+              force: form.has("force"),
               reason: form.get("reason"),
             })
           ).changed,
@@ -234,7 +239,7 @@ export async function runBulkAction(change, tasks) {
       }
       const left = seen - changed,
         stopped = eligible.length - seen;
-      return `${formatCount(changed)} ${done}${left ? `, ${formatCount(left)} skipped because their state changed` : ""}${stopped ? `, stopped with ${formatCount(stopped)} remaining` : ""}${file ? `; exported to ${file}` : ""}`;
+      return `${formatCount(changed)} ${done}${left ? `, ${formatCount(left)} ${skipped}` : ""}${stopped ? `, stopped with ${formatCount(stopped)} remaining` : ""}${file ? `; exported to ${file}` : ""}`;
     },
   });
 }

@@ -166,9 +166,16 @@ export const table = (columns, rows, keys) => {
 };
 export const emptyState = (title, ...text) => h("div", { class: "empty" }, h("h2", {}, title), h("p", {}, text));
 
+const forceField = () =>
+  h(
+    "label",
+    { class: "check" },
+    h("input", { type: "checkbox", name: "force" }),
+    "Force the deletion. Callers and chords that wait for a result may wait forever.",
+  );
 // Show a modal form. On submit, `run` receives the form data and the dialog. If it throws, the error is shown and the
 // input is preserved. Resolves to the result of `run`, or to null if the dialog is dismissed. The dismiss button has
-// the initial focus.
+// the initial focus. If a deletion fails at a held task, the form gets the field `force`.
 export const showDialog = ({ title, body, submitLabel, danger = false, run }) =>
   new Promise((resolve) => {
     /** @type {Promise<unknown> | null} */
@@ -189,6 +196,7 @@ export const showDialog = ({ title, body, submitLabel, danger = false, run }) =>
       } catch (error) {
         running = null;
         errorMessage.replaceChildren(error.message);
+        if (error.reason === "TASK_HELD" && !event.target.elements.force) errorMessage.after(forceField());
         submitButton.disabled = false;
         dismissButton.textContent = "Close";
       }
@@ -225,14 +233,14 @@ export const reasonField = () =>
     "Reason (optional)",
     h("input", { name: "reason", maxlength: MAX_REASON_CHARS, autocomplete: "off" }),
   );
-// Confirm a change, and pass the reason to `run`.
+// Confirm a change, and pass the reason and the form data to `run`.
 export const confirmChange = (title, text, submitLabel, run) =>
   showDialog({
     title,
     body: [h("p", {}, text), reasonField()],
     submitLabel,
     danger: true,
-    run: (form) => run(form.get("reason")),
+    run: (form) => run(form.get("reason"), form),
   });
 export const confirmAction = (title, text, submitLabel) =>
   showDialog({ title, body: h("p", {}, text), submitLabel, danger: true, run: () => true });

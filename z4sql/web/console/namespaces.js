@@ -20,7 +20,17 @@ import {
   viewHeader,
 } from "./dom.js";
 import { encodeListItem, toErrors, toNames, toNamespace, toNamespaces, toTasks, toTasksBetween } from "./links.js";
-import { QUERY_TIMEOUT, call, fetchOverview, isSqlDown, placeholders, queryRows, describeShown } from "./api.js";
+import {
+  LONG_TIMEOUT_MS,
+  QUERY_TIMEOUT,
+  call,
+  decodeText,
+  fetchOverview,
+  isSqlDown,
+  placeholders,
+  queryRows,
+  describeShown,
+} from "./api.js";
 import { schedulesPanel } from "./schedules.js";
 import { escapeLike, exactTerm, selectOldFailedTasks } from "./search.js";
 import { TASK_COLUMNS, fetchCounts, taskTable } from "./tasks.js";
@@ -195,7 +205,29 @@ const readSettings = (form, fields) =>
       return [field, text === "" ? unsetValue : unsetValue === "" ? text : Number(text)];
     }),
   );
-const settingFields = (fields, now) =>
+// Resolve to the options of `@app.task` that starting workers apply to a namespace, or to any that matches a pattern.
+// This is `read_declared` of z4sql/app/policies.py.
+async function fetchDeclared(pattern) {
+  const prefix = pattern.replace(/\*$/, ""),
+    matches = (name) => name === pattern || (prefix !== pattern && name.startsWith(prefix)),
+    sql = "SELECT DISTINCT SUBSTRING_INDEX(name, '.', 1) AS app FROM namespaces WHERE name LIKE ?",
+    declared = new Set();
+  if (!/[.*]/.test(pattern)) return declared;
+  const apps = prefix.includes(".")
+    ? [{ app: prefix.split(".")[0] }]
+    : await queryRows(sql, [`${escapeLike(prefix)}%.%`], { timeout_ms: LONG_TIMEOUT_MS });
+  for (const { app } of apps) {
+    const { keys } = await call("KeyValue/ListKeys", { prefix: `${app}.declarations/applied`, stale: true }),
+      { options = {}, functions } = JSON.parse(decodeText(keys[0]?.value ?? "") || "{}");
+    for (const name of Object.keys(options).filter(matches))
+      for (const [option, [generation]] of Object.entries(options[name]))
+        if (functions[generation].includes(name)) declared.add(option);
+  }
+  return declared;
+}
+const toOption = (field) =>
+  field.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`).replace(/^attempt_|_(ms|seconds|text)$/g, "");
+const settingFields = (fields, now, declared = new Set()) =>
   h(
     "div",
     { class: "box settings" },
@@ -213,14 +245,25 @@ const settingFields = (fields, now) =>
           value: now[field] ?? (unsetValue === undefined ? 0 : ""),
         }),
         h("span", { class: "muted" }, unit),
+        declared.has(toOption(field)) &&
+          h("span", { class: "warn" }, `The code declares ${toOption(field)}, so the next deploy will undo a change.`),
       ),
     ),
   );
-const showSettingsDialog = (name, settings) =>
-  showDialog({
+async function showSettingsDialog(name, settings) {
+  const address = location.hash;
+  const fields = await fetchDeclared(name).then(
+    (declared) => settingFields(SETTINGS, settings, declared),
+    ({ message }) => [
+      h("p", {}, `Cannot check which settings the application's code declares: ${message}`),
+      settingFields(SETTINGS, settings),
+    ],
+  );
+  if (location.hash !== address || document.querySelector("dialog[open]")) return null;
+  return showDialog({
     title: `Settings for ${name}`,
     submitLabel: "Save",
-    body: [settingFields(SETTINGS, settings), reasonField()],
+    body: [fields, reasonField()],
     // Send only the edited fields, so that concurrent changes to the others are preserved.
     run: (form) => {
       const before = settingValues(SETTINGS, settings),
@@ -232,6 +275,7 @@ const showSettingsDialog = (name, settings) =>
       });
     },
   });
+}
 
 const LANES_QUERY =
   "SELECT kind, name, running, waiting, max_concurrency, rate_limit_text, burst, COUNT(*) OVER () AS row_count FROM lanes WHERE namespace = ? ORDER BY waiting DESC, running DESC, name LIMIT 10";

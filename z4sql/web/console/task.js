@@ -467,8 +467,8 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
           "Delete this task?",
           "The task and its history are deleted permanently.",
           "Delete the task",
-          async (reason) => {
-            await sendChange({ remove: {}, reason });
+          async (reason, form) => {
+            await sendChange({ remove: {}, reason, force: form.has("force") });
             location.hash = toTasks({ ns: encodeListItem(namespaceName) });
           },
         ),

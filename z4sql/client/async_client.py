@@ -247,7 +247,8 @@ class AsyncClient:
     ) -> Schedule:
         """Create or update a recurring schedule. Pass either `cron` or `every`.
 
-        The call is idempotent, so it is safe to run at every application startup.
+        The call is idempotent, so it is safe to run at every application startup. An update resets each
+        omitted option to its default.
 
         Args:
             namespace: The namespace of the created tasks.

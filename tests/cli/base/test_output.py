@@ -385,7 +385,7 @@ def test_shells_complete_commands_subcommands_and_flags(shell: str, tmp_path: Pa
 
     assert {"task", "namespace", "dead", "consume", "add-peer"} <= offered("z4t ")
     assert {"create", "explain", "reschedule"} <= offered("z4t -t host:1 task ")
-    assert offered("z4t task re") == {"reschedule"}
+    assert offered("z4t task re") == {"redrive", "reschedule"}
     assert {"--from", "--to", "--state"} <= offered("z4t task list --")
     assert offered("z4t completion ") >= {"bash", "zsh", "fish"}
 

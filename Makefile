@@ -23,7 +23,7 @@ SYSTEM_TOOLS := $(SYSTEM_STAMP) $(MYSQL) .tools $(TYPESCRIPT)
 
 .PHONY: help setup accelerator fuzz-accelerator upgrade-deps demo test test-main test-system test-compose test-kubernetes test-fast test-long coverage lint sim sql-corpus test-clients \
 	test-console fuzz bench bench-reads bench-queues bench-apps rivals bench-consensus bench-backups bench-stalls screenshots proto \
-	soak bench-bytecodes bench-archive bench-mysql test-celery test-apps test-engines bench-celery dist docs reference compose_up compose_down clean
+	soak bench-bytecodes bench-archive bench-mysql test-celery test-apps test-engines bench-celery dist docs reference helm-schema compose_up compose_down clean
 
 ## List the targets.
 help:
@@ -302,6 +302,10 @@ $(VENV)/.docs-installed: $(STAMP)
 ## Regenerate the reference for the Python API, command line, settings, RPCs, SQL tables and metrics.
 reference: $(STAMP)
 	$(BIN)/python -m tests.documents.reference_pages
+
+## Regenerate the Helm chart's values.schema.json from its values.yaml.
+helm-schema: $(STAMP)
+	$(BIN)/python deploy/helm/generate-schema > deploy/helm/z4/values.schema.json
 
 COMPOSE ?= $(shell docker compose version >/dev/null 2>&1 && echo docker compose || command -v podman-compose || echo docker-compose)
 

@@ -149,14 +149,37 @@ def test_helm_chart_names_an_invalid_value(value: str) -> None:
     assert rejected.returncode != 0 and value.partition("=")[0] in rejected.stderr
 
 
-def test_helm_chart_rejects_a_string_for_every_boolean() -> None:
-    values = yaml.safe_load((CHART / "values.yaml").read_text())
-    for name, section in list(values.items()):
-        if isinstance(section, dict):
-            values |= {f"{name}.{key}": value for key, value in section.items()}
-    for field in (field for field, value in values.items() if isinstance(value, bool)):
-        rejected = run("helm", "template", "z4", CHART, "--set-string", f"{field}=false")
-        assert rejected.returncode != 0 and f"invalid {field}" in rejected.stderr
+def list_values(section: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for name, value in section.items():
+        yield prefix + name, value
+        if isinstance(value, dict) and name not in ("requests", "limits"):
+            yield from list_values(value, f"{prefix}{name}.")
+
+
+def test_helm_chart_rejects_unknown_keys_at_every_level_and_strings_for_booleans() -> None:
+    free, invalid = [], {"secret.name=a": "secret"}
+    for number, (field, value) in enumerate(list_values(yaml.safe_load((CHART / "values.yaml").read_text()))):
+        if value == {} or field.endswith(("requests", "limits")):
+            free.append(f"{field}.other=1")
+        elif isinstance(value, dict):
+            invalid[f"{field}.typo{number}=1"] = f"typo{number}"
+        elif isinstance(value, bool):
+            invalid[f"{field}=false"] = field
+    rejected = run("helm", "template", "z4", CHART, "--set-string", ",".join(invalid))
+    # Depending on its version, Helm separates the parts of a name with dots or slashes.
+    assert [name for name in invalid.values() if not re.search(rf"{name}\b", rejected.stderr)] == []
+    assert rendered((*SECURED, *free, "global.team=a", "enabled=true", "restore=", "resources.limits=null"))
+
+
+def test_helm_schema_matches_the_values() -> None:
+    generated = run(sys.executable, CHART.parent / "generate-schema").stdout
+    assert (CHART / "values.schema.json").read_text() == generated, "run `make helm-schema`"
+
+
+def test_helm_chart_accepts_the_values_of_the_guide_and_its_tests() -> None:
+    files = [DOCS / "how-to/deploy-on-kubernetes.md", *(ROOT / "tests/deploy/kubernetes").glob("*.py")]
+    found = {values for file in files for values in re.findall(r"--set (\w[\w.,=-]+)", file.read_text())}
+    assert found and all(rendered((*INSECURE, values)) for values in found)
 
 
 def find_pods(manifests: list[Manifest]) -> dict[str, Manifest]:

@@ -3,14 +3,6 @@
 {{- $namespace := .Release.Namespace }}
 {{- $admin := printf "z4-admin -n %s%s" $namespace (ternary "" (print " -r " .Release.Name) (eq $name "z4")) }}
 
-{{- /* A template treats the string "false" as true. */ -}}
-{{- range $field := list "insecure" "clientCertificates" "prometheus.monitor" "prometheus.alerts" "networkPolicy.enabled" "serviceAccount.create" }}
-{{- $value := $.Values }}
-{{- range splitList "." $field }}{{ $value = get ($value | default dict) . }}{{ end }}
-{{- if and $value (not (kindIs "bool" $value)) }}
-{{- fail (printf "invalid %s %s: use true or false, without quotes" $field (toJson $value)) }}
-{{- end }}
-{{- end }}
 {{- if not (or .Values.secret .Values.insecure) }}
 {{- fail "credentials are required: pass `--set secret=NAME` (see docs/how-to/deploy-on-kubernetes.md), or `--set insecure=true` to evaluate z4 without authentication" }}
 {{- end }}
@@ -24,10 +16,6 @@
 {{- if not (regexMatch "^[1-9][0-9]*$" (toString $value)) }}
 {{- fail (printf "invalid %s %v: use a whole number of at least 1" $field $value) }}
 {{- end }}
-{{- end }}
-{{- /* A template cannot read values.yaml. A parent chart may pass `global` and `enabled`. */ -}}
-{{- range keys (omit .Values "global" "enabled" "replicas" "image" "secret" "certManager" "clientCertificates" "insecure" "storage" "resources" "settings" "archive" "backup" "jobs" "prometheus" "networkPolicy" "service" "podAnnotations" "topologySpreadConstraints" "affinity" "podLabels" "nodeSelector" "tolerations" "priorityClassName" "serviceAccount" "userId") }}
-{{- fail (printf "unknown value %s: see values.yaml for the supported values" .) }}
 {{- end }}
 {{- if eq (toString .Values.userId) "0" }}
 {{- fail "invalid userId 0: the pods must not run as root. Use another ID, or an empty string for one that the platform assigns" }}

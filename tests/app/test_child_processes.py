@@ -142,6 +142,18 @@ def test_sqlite_commit_of_a_preloaded_child_survives_when_the_worker_has_closed_
             assert database.execute("SELECT * FROM rows").fetchall() == [(1,)]
 
 
+def test_preloaded_child_can_use_sqlite_databases_that_were_empty(host: Host) -> None:
+    with host.run(*OPENED):
+        host.call("use_in_child", kind="create tables")
+        # The journal of the worker's own transaction must not be shared.
+        with pytest.raises(TaskFailed, match="disk I/O error"):
+            host.call("use_in_child", kind="commit")
+        host.wait_for_log("uncommitted-journal")
+    for name, table in (("empty", "a"), ("attached", "b")):
+        with closing(sqlite3.connect(host.directory / name)) as database:
+            assert database.execute("SELECT name FROM sqlite_master").fetchall() == [(table,)]
+
+
 def test_task_is_not_leased_until_a_child_has_started(host: Host) -> None:
     """Both the first child and its replacement need longer to start than the task's timeout allows."""
     gate = host.directory / "import.child"

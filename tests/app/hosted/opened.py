@@ -16,6 +16,11 @@ digits = os.open("digits", os.O_RDONLY)
 os.read(digits, 1)
 database = sqlite3.connect("rows", isolation_level=None, check_same_thread=False)
 database.executescript("PRAGMA journal_mode = WAL; CREATE TABLE rows (number)")
+empty = sqlite3.connect("empty", isolation_level=None, check_same_thread=False)
+empty.execute("ATTACH 'attached' AS attached")
+empty.row_factory, empty.text_factory = lambda *_: None, bytes
+uncommitted = sqlite3.connect("uncommitted", isolation_level=None, check_same_thread=False)
+uncommitted.executescript("BEGIN EXCLUSIVE; CREATE TABLE a (a)")
 executor = ThreadPoolExecutor(1)
 executor.submit(int).result()
 reader, writer = os.pipe()
@@ -36,6 +41,8 @@ USES = {
     "log": lambda: print("x", file=handler.stream, flush=True),
     "put": lambda: queue.put(1),
     "get": queue.get,
+    "commit": uncommitted.commit,
+    "create tables": lambda: empty.executescript("CREATE TABLE a (a); CREATE TABLE attached.b (b)"),
 }
 
 

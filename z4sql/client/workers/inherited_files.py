@@ -7,9 +7,10 @@ import gc
 import io
 import logging
 import os
+import re
 import stat
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import Any, Final
 
@@ -17,11 +18,28 @@ _SQLITE_DATABASE_LOCK: Final = (510, 0x4000_0002)
 _SQLITE_INDEX_LOCK: Final = (1, 128)
 """The length and offset of the shared lock that each user of a write-ahead log holds in the ``-shm`` file."""
 _SQLITE_HEADER: Final = b"SQLite format 3\0"
+_SYMPTOM: Final = re.compile("closed file|disk I/O error")
+"""Matches the errors with which Python and SQLite report a disabled file."""
 _disabled: list[str] = []
 """The names of the files and pipes that this process cannot use."""
 
 
-def disable_shared_files() -> None:
+def list_sqlite_paths() -> set[str]:
+    """Return the paths of the `sqlite3` databases that this thread may use, even if they have no header yet.
+
+    Call this before a fork. In the child, a connection that another thread was using stays locked.
+    """
+    paths: set[str] = set()
+    if (sqlite := sys.modules.get("sqlite3")) is not None:
+        for connection in [item for item in gc.get_objects() if issubclass(type(item), sqlite.Connection)]:
+            with suppress(Exception):  # The connection is closed, or belongs to another thread.
+                # Unlike `connection.execute`, this ignores the application's row factory.
+                rows = sqlite.Cursor(connection).execute("PRAGMA database_list")
+                paths.update(os.path.realpath(os.fsdecode(path)) for _, _, path in rows if path)
+    return paths
+
+
+def disable_shared_files(sqlite_paths: Collection[str]) -> None:
     """Make the use of a pipe or a writable file an error, unless it is meant for several processes.
 
     Separate positions would not help, because the processes would still overwrite each other's data.
@@ -41,7 +59,9 @@ def disable_shared_files() -> None:
                 os.path.samestat(status, other) for other in kept
             ):
                 names[descriptor] = name = os.path.realpath(f"/dev/fd/{descriptor}")
-                if is_writable and os.pread(descriptor, len(_SQLITE_HEADER), 0) == _SQLITE_HEADER:
+                if name in sqlite_paths or (
+                    is_writable and os.pread(descriptor, len(_SQLITE_HEADER), 0) == _SQLITE_HEADER
+                ):
                     databases |= {name, f"{name}-wal", f"{name}-shm"}
     # Closing a descriptor would not be safe, because its number would be reused while a library still has it.
     unusable = os.open("/", getattr(os, "O_PATH", os.O_RDONLY))
@@ -76,9 +96,7 @@ def explain_disabled_files(error: BaseException) -> None:
     """Add a note to `error` if `disable_shared_files` may have caused it."""
     if _disabled and (
         (isinstance(error, OSError) and error.errno in (errno.EBADF, errno.EISDIR))
-        or (
-            type(error) is ValueError and any(type(one) is str and "closed file" in one for one in error.args)
-        )
+        or any(type(one) is str and _SYMPTOM.search(one) for one in error.args)
     ):
         error.add_note(
             f"A forked handler process cannot use the worker's pipes and writable files "

@@ -50,7 +50,7 @@ from z4sql.client.workers.handlers import (
     to_task_result,
     unwrap_outcome,
 )
-from z4sql.client.workers.inherited_files import disable_shared_files, separate_files
+from z4sql.client.workers.inherited_files import disable_shared_files, list_sqlite_paths, separate_files
 from z4sql.client.workers.inherited_sockets import disconnect_sockets
 from z4sql.client.workers.lifespans import EXIT_TIMEOUT_S, LifespanRun
 from z4sql.client.workers.programs import ChildHandler, Program
@@ -138,6 +138,7 @@ class Template:
         self._numbers = count(1)
         if program is None:
             close_pools()
+        sqlite_paths = list_sqlite_paths() if program is None else None
         self._control, child_end = socket.socketpair()
         self._control.setblocking(True)
         child_end.setblocking(True)
@@ -152,7 +153,7 @@ class Template:
             if self._pid == 0:
                 # The exit handlers of the worker must not run in its children.
                 atexit._clear()
-                _exit_after(lambda: _Template(child_end, lambda: handlers, mask).run(is_forked=True))
+                _exit_after(lambda: _Template(child_end, lambda: handlers, mask).run(sqlite_paths))
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             child_end.close()
@@ -350,12 +351,16 @@ class _Template:
         child's exit can be reported to the worker.
         """
 
-    def run(self, *, is_forked: bool = False) -> None:
-        """Fork and kill handler processes as the worker requests, until the worker disconnects."""
+    def run(self, sqlite_paths: set[str] | None = None) -> None:
+        """Fork and kill handler processes as the worker requests, until the worker disconnects.
+
+        Args:
+            sqlite_paths: The worker's SQLite databases, or None if this process is not a fork of the worker.
+        """
         os.setsid()
         disconnect_sockets([self._control.fileno()])
-        if is_forked:
-            disable_shared_files()
+        if sqlite_paths is not None:
+            disable_shared_files(sqlite_paths)
         separate_files()
         drop_inherited_connections()
         _reset_executors()

@@ -40,7 +40,11 @@ CELERY_INTERNALS = {
         "persistent",
         "store_result",
     ),
-    "celery.backends.base:KeyValueStoreBackend": ("_get_result_meta", "_set_with_state", "_store_result"),
+    "celery.backends.base:KeyValueStoreBackend": (
+        "_get_result_meta",
+        "_set_with_state",
+        "_call_task_errbacks",
+    ),
     "celery.backends.redis:RedisBackend": ("connection_errors",),
     # `worker.py` inserts a subclass into the class of each request.
     "celery.worker.request:Request": (

@@ -25,19 +25,21 @@ def test_retention_passes_held_tasks_and_deletes_them_after_their_release(
     async def scenario() -> None:
         world, held = World(tmp_path, 0), NewTask("n", {HOLD_KEY: ""})
         dead, done = SettleKind.DEAD, SettleKind.ACK
-        for task, kind in ((held, dead), (held, dead), (NewTask("n"), dead), (held, done)):
+        endings = [(held, dead, b""), (held, dead, b""), (NewTask("n"), dead, b""), (held, done, b"")]
+        for task, kind, result in [*endings, (held, done, b"note")]:
             await world.create([task] * 600)
             dues = DueReader(world.store()).due(b"n", after=None, until_us=world.stamp_us(), limit=600)
             command = world.commands.lease("w", world.stamp_us() + 60_000_000, dues)
             leases = zip(dues, lease_outcome(await world.execute_command(command)), strict=True)
-            items = [Settlement(due.task_key, token, kind) for due, token in leases]
+            items = [Settlement(due.task_key, token, kind, result=result) for due, token in leases]
             await world.execute_command(world.commands.settle(items))
         change = SettingsChange(retention_seconds=retention_s, dead_retention_seconds=dead_retention_s)
         await world.configure("n", change)
         for remaining in (1_200, 0):
             await asyncio.sleep(70)
             counts = world.reader.counts("n")
-            assert (counts[State.DEAD], counts[State.DONE]) == (remaining, 0 if retention_s == 1 else 600)
+            assert counts[State.DEAD] == remaining
+            assert counts[State.DONE] == (remaining // 2 if retention_s == 1 else 1_200)
             await world.execute_command(world.builder.confirm_finished("n", b"\xff" * 8))
         world.machine.close()
 

@@ -1,7 +1,8 @@
 """Protects a task from deletion until a consumer has reacted to its end.
 
-A task whose metadata has `HOLD_KEY` is *held* until it is done, or until it has ended in another way and a
-consumer has confirmed a later position of ReadFinished. A Celery worker needs the task to fail its chord.
+A task whose metadata has `HOLD_KEY` is *held* until it is done without a result, or until it has ended in
+another way and a consumer has confirmed a later position of ReadFinished. A Celery worker needs the task to
+fail its chord, and to report a result that did not fit into the key-value store.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ The preceding character is checked last, because the search for a literal prefix
 
 def is_held(task_key: bytes, record: Record, confirmed: bytes) -> bool:
     """Return True if a task must not be deleted, given the confirmed position of its namespace."""
-    if record.state == State.DONE or not _HOLD.search(record.metadata):
+    if (record.state == State.DONE and not record.result) or not _HOLD.search(record.metadata):
         return False
     return (
         record.state not in FINISHED

@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Iterator
 from contextlib import suppress
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
-from celery.exceptions import BackendError, TaskError
+from celery import chord, group
+from celery.exceptions import BackendError, NotRegistered, TaskError
 
-from tests.contrib.celery.application import create_app, run_worker
+from tests.contrib.celery import application as tasks
+from tests.contrib.celery.application import create_app, echo, read_lines, run_worker
+from tests.contrib.celery.test_final_results import describe
+from tests.system.peers import FaultyCluster
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.app import App
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, Overloaded, QuotaExceeded
+from z4sql.contrib.celery.chords import ChordMonitor
+from z4sql.contrib.celery.endings import EndingMonitor
+from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
 
@@ -68,8 +77,8 @@ def test_celery_application_runs_tasks(address: str, client: Client, tmp_path: P
         expected = ["canceled", "canceled", "done", "done"]
         wait_for(lambda: sorted(task.state for task in client.list(namespace)) == expected, "the tasks")
         assert "dropped the result" in log.read_text() and "Traceback" not in log.read_text()
-        failed = producer.send_task("fail", ("ada",))
-        wait_for(lambda: "dead" in [task.state for task in client.list(namespace)], "the failure")
+        unknown, failed = producer.send_task("unknown"), producer.send_task("fail", ("ada",))
+        wait_for(lambda: [task.state for task in client.list(namespace)].count("dead") == 2, "the failures")
 
         client.keys.delete("other")
         client.quotas.delete(f"{limit}.*")
@@ -78,6 +87,8 @@ def test_celery_application_runs_tasks(address: str, client: Client, tmp_path: P
             succeeded.get(timeout=HANG_TIMEOUT_S)
         with pytest.raises(TaskError, match="no user ada"):
             failed.get(timeout=HANG_TIMEOUT_S)
+        with pytest.raises(NotRegistered):
+            unknown.get(timeout=HANG_TIMEOUT_S)
         assert producer.control.ping(timeout=HANG_TIMEOUT_S, limit=1)
 
 
@@ -97,3 +108,79 @@ async def test_typed_worker_starts_and_applies_its_policies(address: str, client
         worker.cancel()
         await asyncio.gather(worker, return_exceptions=True)
     assert client.namespaces.get(f"{app.name}.double").max_attempts == 3
+
+
+def test_dropped_outcomes_outlast_retention_their_worker_and_the_leader(tmp_path: Path) -> None:
+    members = {
+        "success": (echo.s(1), "FAILURE BackendError", []),
+        "ignored": (tasks.echo_ignored.s(1), "PENDING NoneType", []),
+        "failure": (tasks.fail.s("ada"), "FAILURE TaskError", ["ValueError"]),
+        "expected": (tasks.buy.s("listed"), "FAILURE TaskError", ["SoldOut"]),
+        "crash": (tasks.crash.s(), "FAILURE WorkerLostError", ["WorkerLostError"]),
+    }
+    with FaultyCluster(tmp_path) as peers:
+        peers.form()
+        addresses, second = [peer.service_address for peer in peers.peers], timedelta(seconds=1)
+        url = "z4://{}/shop?peer={}&peer={}&timeout={}".format(*addresses, HANG_TIMEOUT_S)
+        with create_app(url) as app, Client(addresses, timeout_s=HANG_TIMEOUT_S) as client:
+            client.namespaces.set("shop.celery", retention=second, dead_retention=second)
+            callbacks = {}
+            for name, (signature, _, _) in members.items():
+                member = app.signature(dict(signature)).on_error(tasks.record_error.s(str(tmp_path / name)))
+                callback = echo.s().on_error(tasks.record_error.s(str(tmp_path / "chords")))
+                callbacks[name] = chord([member, tasks.echo_ignored.s(2)], callback).delay()
+            chained = (
+                tasks.fail.s("bob").on_error(tasks.record_error.s(str(tmp_path / "chain"))) | echo.s()
+            )()
+            tasks.record.delay(str(tmp_path / "last"), "ran")
+            client.quotas.set("shop.*", max_keys=0)
+            with run_worker(url, tmp_path / "log1", "--pool=prefork", "-c1"):
+                wait_for(lambda: read_lines(tmp_path / "last"), "the last task")
+                expected = ["dead"] * 3 + ["done"] * 8
+                wait_for(
+                    lambda: sorted(task.state for task in client.list("shop.celery")) == expected,
+                    "the deletion of only the last task",
+                )
+            peers.leader().kill()
+            client.quotas.delete("shop.*")
+            with run_worker(url, tmp_path / "log2", "--pool=solo"):
+                wait_for(lambda: not list(client.list("shop.celery")), "the release of the tasks")
+            for name, (_, outcome, errors) in members.items():
+                assert describe(callbacks[name]) == "FAILURE ChordError", name
+                assert describe(callbacks[name].parent.results[0]) == outcome, name
+                assert read_lines(tmp_path / name) == errors, name
+            assert read_lines(tmp_path / "chords") == ["ChordError"] * len(members)
+            assert (describe(chained), read_lines(tmp_path / "chain")) == (
+                "FAILURE TaskError",
+                ["ValueError"],
+            )
+
+
+@pytest.mark.parametrize("is_group", [False, True])
+def test_errbacks_run_once_whichever_write_does_not_fit(
+    address: str, client: Client, tmp_path: Path, is_group: bool
+) -> None:
+    """The quota grows by one key at a time, and each try has new monitors, as another worker would."""
+    name, paths = f"growing{is_group:d}", [tmp_path / letter for letter in "abc"]
+    with create_app(f"z4://{address}/{name}") as app:
+        first, second, last = (echo.s(1).on_error(tasks.record_error.s(str(path))) for path in paths)
+        result = chord([first | echo.s(), second], group(echo.s(), echo.s()) if is_group else last).delay()
+        results = [*result.parent.results, *(result.results if is_group else [result])]
+        for task in list(client.list(f"{name}.celery")):
+            client.cancel(task.namespace, task.id)
+        for count in range(30):
+            client.quotas.set(f"{name}.*", max_keys=count)
+            client.keys.delete(f"{name}.kombu/cancellations/lock/{name}.celery")
+            with suppress(QuotaExceeded):
+                ChordMonitor(app.backend).check()
+                EndingMonitor(app).check(app.backend.cluster, f"{name}.celery")
+        assert [one.ready() for one in results] == [True] * len(results)
+    assert list(map(read_lines, paths)) == [["TaskRevokedError"]] * 2 + [[] if is_group else ["ChordError"]]
+
+
+def test_large_result_that_does_not_fit_leaves_no_chunks(cluster: TestCluster) -> None:
+    shop = tasks.Shop(cluster)
+    cluster.client.quotas.set(f"{shop.name}.*", max_keys=1)
+    with shop.app, pytest.raises(QuotaExceeded):
+        shop.app.backend.mark_as_done("large", os.urandom(2 << 20).hex())
+    assert not list(cluster.client.keys.list(shop.name))

@@ -7,8 +7,8 @@ import math
 import queue
 import threading
 import time
-from collections.abc import Callable
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from operator import contains
 from typing import Any, Final
@@ -29,8 +29,10 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
 IS_DROPPED: Final = "z4_is_dropped"
-"""The attribute of a request or of an ``ExceptionInfo`` that is True if its final result did not fit."""
-RESULT_DROPPED: Final = "the task succeeded, but the key-value store had no space for its result"
+"""The attribute of a request or of an ``ExceptionInfo`` that is True if a part of its outcome did not fit."""
+DROPPED: Final = " (the key-value store had no space for the result)"
+"""The end of the error or the result of such a z4 task. Celery has already called its errbacks."""
+SUCCESS_DROPPED: Final = "the task succeeded" + DROPPED
 _QUICK_POLL_S: Final = 0.02
 """The polling interval at the start of a wait, so that a short task does not take Celery's 0.5 s."""
 _OPTIONS: Final = ("global_keyprefix", "result_chord_ordered")
@@ -91,26 +93,45 @@ class Backend(KeyValueStoreBackend):
 
     def _set_with_state(self, key: bytes, value: str | bytes, state: str) -> None:
         expires = self.app.conf.get("result_failure_expires") if state == states.FAILURE else None
-        self._set_unless_outdated(
-            key, value, None if expires is None else self.prepare_expires(expires), state
-        )
-
-    def _store_result(self, task_id: str, result: Any, state: str, *args: Any, **kwargs: Any) -> Any:
         try:
-            return super()._store_result(task_id, result, state, *args, **kwargs)
+            self._set_unless_outdated(
+                key, value, None if expires is None else self.prepare_expires(expires), state
+            )
         except QuotaExceeded as error:
-            # Celery would report a task that has succeeded as failed. With `track_started`, it would not run.
-            _log.error("dropped the result %s in the state %s: %s", task_id, state, error)
-            if state in states.READY_STATES and (request := kwargs.get("request")) is not None:
-                setattr(request, IS_DROPPED, True)
-            return result
+            if state in states.READY_STATES:
+                raise
+            # With `track_started`, the task would not run.
+            _log.error("dropped the state %s of %s: %s", state, bytes_to_str(key), error)
+
+    def mark_as_failure(  # noqa: PLR0917
+        self,
+        task_id: str,
+        exc: BaseException,
+        traceback: Any = None,
+        request: Any = None,
+        store_result: bool = True,
+        call_errbacks: bool = True,
+        state: str = states.FAILURE,
+    ) -> None:
+        with _drop_if_full(task_id, request):
+            super().mark_as_failure(task_id, exc, traceback, request, store_result, False, state)
+        if call_errbacks and request and request.errbacks:
+            self._call_task_errbacks(request, exc, traceback)
+
+    def mark_as_revoked(
+        self, task_id: str, reason: str = "", request: Any = None, *args: Any, **kwargs: Any
+    ) -> None:
+        with _drop_if_full(task_id, request):
+            super().mark_as_revoked(task_id, reason, request, *args, **kwargs)
 
     def mark_as_done(self, task_id: str, result: Any, request: Any = None, *args: Any, **kwargs: Any) -> None:
         """Store a result. If there is no space, ack the task with a note, so that it gets an error later."""
-        super().mark_as_done(task_id, result, request, *args, **kwargs)
-        if getattr(request, IS_DROPPED, False) and (delivery := Delivery.find(request)):
+        delivery = request and Delivery.find(request)
+        with _drop_if_full(task_id, request if delivery else None):
+            super().mark_as_done(task_id, result, request, *args, **kwargs)
+        if delivery and request.get(IS_DROPPED):
             # Celery passes no details of a success to the process that holds the message.
-            ack = pb.Ack(lease_token=delivery.lease_token, result=RESULT_DROPPED.encode())
+            ack = pb.Ack(lease_token=delivery.lease_token, result=SUCCESS_DROPPED.encode())
             settle = pb.SettleRequest(namespaces=[delivery.namespace], acks=[ack])
             broker = self.app.connection_for_read().transport.connect_to_cluster()
             with closing(broker.connection):
@@ -209,6 +230,18 @@ class Backend(KeyValueStoreBackend):
             raise exceptions.TimeoutError("The operation timed out.")
         finally:
             cluster.connection.close()
+
+
+@contextmanager
+def _drop_if_full(task_id: str, request: Any) -> Iterator[None]:
+    """Leave an outcome that does not fit to `EndingMonitor`. Without a request, the caller gets the error."""
+    try:
+        yield
+    except QuotaExceeded as error:
+        if request is None:
+            raise
+        _log.error("dropped the result %s: %s", task_id, error)
+        setattr(request, IS_DROPPED, True)
 
 
 def _is_outdated(meta: dict[str, Any], stored: dict[str, Any]) -> bool:

@@ -4,6 +4,7 @@ A chord is a group of tasks, its members, followed by a callback. All keys of a 
 
     state/size            the number of members, or an empty value until Celery reports a size
     state/failed          present once the callback has been marked as failed
+    errbacks              empty once the callback's errbacks have been called
     state/counts/N        a share of the numbers of added, finished and failed members
     sending, failing      a worker's claim to conclude the chord, which expires in case the worker is killed
     header                the IDs of the members, and the callback
@@ -21,18 +22,19 @@ import logging
 import random
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from itertools import islice
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote
 
 from celery import states
-from celery.canvas import maybe_signature
+from celery.canvas import group, maybe_signature
 from celery.exceptions import ChordError
 from celery.result import GroupResult
 from kombu.exceptions import EncodeError, OperationalError
 from kombu.utils.encoding import bytes_to_str, str_to_bytes
 
-from z4sql.client.errors import PreconditionFailed
+from z4sql.client.errors import PreconditionFailed, QuotaExceeded
 from z4sql.contrib.celery import large_values
 from z4sql.contrib.celery.cluster import MAX_TTL_MS, TRANSIENT_ERRORS, Cluster, new_request_id
 from z4sql.proto import z4_pb2 as pb
@@ -204,12 +206,32 @@ class Chord:
         except (OperationalError, *TRANSIENT_ERRORS) as error:
             _log.warning("cannot send the callback of the chord %s yet: %s", self._id, error)
         except ChordError as error:
-            _log.exception("Chord %r raised: %r", self._id, error)
-            self._backend.chord_error_from_stack(callback, error)
-            self._write({self._prefix + _FAILED: b""}, {_SIZE: state[_SIZE].version})
-            self._cluster.delete_key(self._waiting_key)
+            try:
+                self._fail(callback, error, {_SIZE: state[_SIZE].version})
+            except QuotaExceeded:
+                self._cluster.delete_key(self._prefix + claim)
+                raise
         else:
             self._close()
+
+    def _fail(self, callback: Any, error: ChordError, versions: Mapping[str, int]) -> None:
+        """Mark `callback` as failed. After `QuotaExceeded`, a further call does not repeat its errbacks."""
+        key = self._prefix + "errbacks"
+        if (found := self._cluster.read_key(key)) and not found.value and found.version > versions[_SIZE]:
+            callback.options.pop("link_error", None)
+        else:
+            self._write({key: b"due"}, versions)
+            _log.error("Chord %r raised: %r", self._id, error, exc_info=error)
+        try:
+            self._backend.chord_error_from_stack(callback, error)
+        finally:
+            self._write({key: b""}, versions)  # Even a full store accepts a smaller value.
+        if isinstance(callback, group):  # Celery only logs it if it cannot store the result of a member.
+            for task_id in _flatten(_list_ids(callback.freeze().results)):
+                if self._read_result(task_id) is None:
+                    self._backend.mark_as_failure(task_id, error)
+        self._write({self._prefix + _FAILED: b""}, versions)
+        self._cluster.delete_key(self._waiting_key)
 
     @staticmethod
     def _send(callback: Any, results: list[Any]) -> None:
@@ -347,7 +369,8 @@ class ChordMonitor:
             if len(keys) == _CHECKS_PER_PASS:
                 self._after = key
             chord = Chord(self._backend, unquote(key.removeprefix(prefix)))
-            self._awaited_ids[key] = chord.check(self._awaited_ids.pop(key, ""))
+            with suppress(QuotaExceeded):  # The end of another chord may free enough space.
+                self._awaited_ids[key] = chord.check(self._awaited_ids.pop(key, ""))
             if len(self._awaited_ids) > _MAX_REMEMBERED:
                 del self._awaited_ids[next(iter(self._awaited_ids))]
 

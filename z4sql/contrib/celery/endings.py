@@ -16,7 +16,7 @@ from typing import Any, Final
 from google.protobuf.empty_pb2 import Empty
 from kombu.exceptions import OperationalError
 
-from z4sql.client.errors import NotFound, PreconditionFailed
+from z4sql.client.errors import NotFound, PreconditionFailed, QuotaExceeded
 from z4sql.contrib.celery.cluster import TRANSIENT_ERRORS, Cluster
 from z4sql.contrib.celery.final_results import FinalResult
 from z4sql.contrib.celery.leases import Leases
@@ -60,7 +60,7 @@ class EndingMonitor:
         # A failed write would also be a log entry.
         if cluster.read_key(_LOCK + namespace) is not None:
             return
-        position = _read_value(cluster, _POSITION + namespace)
+        position = _read_position(cluster, namespace)
         if position and namespace not in self._confirmed:
             self._confirm(cluster, namespace, position)  # It may be from before the cluster's upgrade.
         if not _read_page(cluster, namespace, position, 1).tasks:
@@ -76,11 +76,15 @@ class EndingMonitor:
             cluster.set_key(_LOCK + namespace, b"", _PAUSE_MS)
 
     def _catch_up(self, cluster: Cluster, namespace: str) -> None:
-        page = pb.ReadFinishedResponse(after=_read_value(cluster, _POSITION + namespace))
+        page = pb.ReadFinishedResponse(after=_read_position(cluster, namespace))
         errbacks_since = None if page.after else datetime.now(UTC) - _MAX_INITIAL_ERRBACK_AGE
         newest = reported = _read_value(cluster, _NEWEST_CANCELLATION + namespace).decode()
         while not page.is_end:
-            page = _read_page(cluster, namespace, page.after, 1_000)
+            start = page.after
+            page = _read_page(cluster, namespace, start, 1_000)
+            if not start:
+                # Reserve the position's space. Without a position, the next worker would repeat the errbacks.
+                cluster.set_key(_POSITION + namespace, bytes(len(page.after)))
             for task in filter(needs_result, page.tasks):
                 finished_at = task.finished_at.ToDatetime(UTC)
                 if task.state == "canceled":
@@ -89,9 +93,13 @@ class EndingMonitor:
                         continue
                     newest = max(newest, position)
                 self._renew_lock(cluster, namespace)
-                self._report_unless_redriven(
-                    cluster, task, calls_errbacks=errbacks_since is None or finished_at > errbacks_since
-                )
+                calls_errbacks = errbacks_since is None or finished_at > errbacks_since
+                try:
+                    self._report_unless_redriven(cluster, task, calls_errbacks=calls_errbacks)
+                except QuotaExceeded:
+                    if calls_errbacks:
+                        self._advance(cluster, namespace, start, page.tasks[: list(page.tasks).index(task)])
+                    raise
             self._renew_lock(cluster, namespace)
             if page.tasks:
                 self._confirm(cluster, namespace, page.after)
@@ -99,6 +107,14 @@ class EndingMonitor:
             self._reported.clear()
         if newest != reported:
             cluster.set_key(_NEWEST_CANCELLATION + namespace, newest.encode())
+
+    def _advance(self, cluster: Cluster, namespace: str, start: bytes, reported: list[pb.Task]) -> None:
+        """Store the position after a part of a page, because any worker may continue once there is space."""
+        if reported:
+            page = _read_page(cluster, namespace, start, len(reported))
+            if list(page.tasks) == reported:
+                self._confirm(cluster, namespace, page.after)
+                cluster.set_key(_POSITION + namespace, page.after)
 
     def _confirm(self, cluster: Cluster, namespace: str, position: bytes) -> None:
         with suppress(PreconditionFailed):  # Cluster version 5 holds no tasks.
@@ -138,6 +154,10 @@ class EndingMonitor:
 
 def _read_value(cluster: Cluster, key: str) -> bytes:
     return (cluster.read_key(key) or pb.Key()).value
+
+
+def _read_position(cluster: Cluster, namespace: str) -> bytes:
+    return position if any(position := _read_value(cluster, _POSITION + namespace)) else b""
 
 
 def _read_page(cluster: Cluster, namespace: str, after: bytes, size: int) -> pb.ReadFinishedResponse:

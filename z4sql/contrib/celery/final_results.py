@@ -15,9 +15,9 @@ from kombu.compression import decompress
 from kombu.serialization import loads, prepare_accept_content
 from kombu.utils.functional import maybe_list
 
-from z4sql.client.errors import Z4Error
+from z4sql.client.errors import QuotaExceeded, Z4Error
 from z4sql.contrib.celery import envelopes, revocations
-from z4sql.contrib.celery.backend import IS_DROPPED, RESULT_DROPPED, Backend
+from z4sql.contrib.celery.backend import DROPPED, SUCCESS_DROPPED, Backend
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.contrib.celery.fencing import is_readable
 from z4sql.contrib.celery.message import DISCARDED, UNREGISTERED, read_worker_revocation
@@ -40,6 +40,7 @@ class FinalResult:
         self._type = app.tasks.get(request.task)
         self._backend = app.backend if self._type is None else self._type.backend
         self._state = states.FAILURE if task.state in ("dead", "done") else states.REVOKED
+        self._reason = task.result.decode(errors="replace") if task.state == "done" else task.last_error
         self._revocation = read_worker_revocation(task)
 
     @classmethod
@@ -65,6 +66,8 @@ class FinalResult:
         """Store the result unless the task has succeeded. This may be repeated after an error."""
         request, backend, error = self._request, self._backend, self._build_error()
         stored: Any = backend.get_task_meta(request.id, cache=False) if is_readable(backend) else {}
+        if self._reason == SUCCESS_DROPPED and request.chord and stored.get("status") == states.SUCCESS:
+            backend.on_chord_part_return(request, states.SUCCESS, stored["result"])
         # Clients may have seen a success, and its chain has continued. Release 0.4.0 reports timeouts itself.
         if stored.get("status") == states.SUCCESS or (
             isinstance(stored.get("result"), exceptions.TimeLimitExceeded)
@@ -75,14 +78,17 @@ class FinalResult:
         if not (self._revocation and stored.get("status") == states.REVOKED):
             is_ignored = request.ignore_result or getattr(self._type, "ignore_result", False)
             if not is_ignored or getattr(self._type, "store_errors_even_if_ignored", True):
-                self._store_error(request, error)
-        if self._task.state == "done":
-            return  # Only the result was lost, and the canvas has continued.
-        if not self._revocation:
+                backend.store_result(request.id, error, self._state, request=request)
+        # Only z4's backend can have dropped a worker's revocation, and only it never counts a member twice.
+        if not self._revocation or isinstance(backend, Backend):
             self._count_in_chord(request, error)
+        if self._reason == SUCCESS_DROPPED:
+            return  # The chain has continued.
         for link in [*(request.chain or ()), *(request.callbacks or ())]:
             for options in _list_tasks(link, {}):
                 self._fail_link(options, error)
+        if self._state == states.FAILURE and self._reason.endswith(DROPPED):
+            return  # Celery has logged the failure, and called the errbacks.
         # Error trackers learn of a lost worker's task only from this record. Old tasks must not flood them.
         level = logging.ERROR if self._state == states.FAILURE and calls_errbacks else logging.INFO
         _log.log(level, "Task %s[%s] has ended in z4: %r", request.task, request.id, error)
@@ -93,19 +99,14 @@ class FinalResult:
             self._call_errbacks(error)
 
     def is_outage(self, error: Exception) -> bool:
-        """Return True if `error` means that the result backend is unavailable."""
-        known = (OSError, *getattr(self._backend, "connection_errors", ()))
+        """Return True if `error` means that the result backend is unavailable or full."""
+        known = (OSError, QuotaExceeded, *getattr(self._backend, "connection_errors", ()))
         return isinstance(error, known) or bool(self._backend.exception_safe_to_retry(error))
 
-    def _store_error(self, request: Any, error: Exception) -> None:
-        self._backend.store_result(request.id, error, self._state, request=request)
-        if request.get(IS_DROPPED):
-            raise exceptions.OperationalError("cannot store a final result: the key-value store has no space")
-
     def _build_error(self) -> Any:
-        if self._task.state == "done":
-            return exceptions.BackendError(RESULT_DROPPED)
-        reason = self._task.last_error.removesuffix(DISCARDED)
+        reason = self._reason.removesuffix(DISCARDED)
+        if reason == SUCCESS_DROPPED:
+            return exceptions.BackendError(reason)
         if self._state == states.REVOKED:
             return exceptions.TaskRevokedError(self._revocation or f"{self._task.state} in z4")
         if reason.startswith(UNREGISTERED) and self._type is None:
@@ -128,7 +129,7 @@ class FinalResult:
         if task_id := options.get("task_id"):
             request = Context(options, id=task_id, group=options.get("group_id"))
             if not options.get("ignore_result"):
-                self._store_error(request, error)
+                self._backend.store_result(task_id, error, self._state, request=request)
             self._count_in_chord(request, error)
 
     def _is_revoked_by_application(self) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import zlib
 from typing import Final
 
+from z4sql.client.errors import QuotaExceeded
 from z4sql.contrib.celery.cluster import Cluster, new_request_id
 
 MAX_BYTES: Final = 1 << 20
@@ -16,8 +17,12 @@ _PREFIX: Final = "kombu/chunks/"
 def write_chunks(cluster: Cluster, owner: str, value: bytes, ttl_ms: int = 0, lease: str = "") -> str:
     """Store `value` in chunks, and return a name for `read_chunks` that starts with `owner`."""
     name, data = f"{owner}/{new_request_id()}", zlib.compress(value, 1)
-    for start in range(0, len(data), MAX_BYTES):
-        cluster.set_key(f"{_PREFIX}{name}/{start:012}", data[start : start + MAX_BYTES], ttl_ms, lease)
+    try:
+        for start in range(0, len(data), MAX_BYTES):
+            cluster.set_key(f"{_PREFIX}{name}/{start:012}", data[start : start + MAX_BYTES], ttl_ms, lease)
+    except QuotaExceeded:
+        delete_chunks(cluster, name)  # They would keep the store full until they expire.
+        raise
     return name
 
 

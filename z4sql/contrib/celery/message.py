@@ -11,7 +11,7 @@ from typing import Any, Final
 from celery.worker.state import revoked
 from kombu.transport import virtual
 
-from z4sql.contrib.celery.backend import RESULT_DROPPED
+from z4sql.contrib.celery.backend import DROPPED
 from z4sql.contrib.celery.envelopes import Envelope, has_expired
 from z4sql.contrib.celery.failures import Failure
 from z4sql.contrib.celery.leases import Cancel, Lease, Leases, Settlement
@@ -34,11 +34,11 @@ def needs_result(task: pb.Task) -> bool:
     if "task" not in task.metadata:
         return False
     if task.state == "done":
-        return task.result == RESULT_DROPPED.encode()
+        return task.result.endswith(DROPPED.encode())
     if task.state == "dead":
         # Release 0.4.0 does not append `DISCARDED`.
         is_undecodable = error.startswith(("DecodeError", "ContentDisallowed")) and not task.traceback
-        return is_undecodable or error.endswith(DISCARDED) or not _EXCEPTION.match(error)
+        return is_undecodable or error.endswith((DISCARDED, DROPPED)) or not _EXCEPTION.match(error)
     is_retried = error.endswith(CELERY_RETRIED) and kinds == ["nacked", "canceled"]
     return task.state in ("canceled", "expired") and not is_retried
 
@@ -71,6 +71,8 @@ class DeliveredMessage(virtual.Message):
         self.failure: Failure | None = None
         self.is_recorded = False
         """True if Celery has stored `failure` as the result, and has failed the task's canvas."""
+        self.is_dropped = False
+        """True if Celery has called the errbacks, but could not store `failure` for lack of space."""
         self.is_expected = False
         """True if the task lists the class of `failure` in ``throws``."""
         self.is_retried = False
@@ -151,8 +153,11 @@ class DeliveredMessage(virtual.Message):
             failure = self.failure
             if self.is_retried:
                 failure = failure._replace(error=failure.error + CELERY_RETRIED)
+            elif self.is_dropped and self.is_recorded:
+                failure = failure._replace(error=failure.error + DROPPED)
             if self.is_expected and self.is_recorded:
-                settlement = pb.Ack(lease_token=token, error=failure.error)
+                note = failure.error.encode() if self.is_dropped else b""
+                settlement = pb.Ack(lease_token=token, error=failure.error, result=note)
             elif self.is_retried:
                 settlement = Cancel(token, failure)
             else:

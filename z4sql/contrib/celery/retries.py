@@ -64,7 +64,7 @@ class Delivery(NamedTuple):
     @classmethod
     def find(cls, request: Any) -> Delivery | None:
         """Return the delivery of a Celery request, or None if z4 has not delivered its message."""
-        fields = (request.get("properties") or {}).get(DELIVERY)
+        fields = (getattr(request, "properties", None) or {}).get(DELIVERY)
         return cls(*fields) if fields else None
 
 

@@ -66,7 +66,7 @@ def extend_worker(app: Any) -> None:
 def _on_task_failure(sender: Any, einfo: Any, **_: Any) -> None:
     # Only the process that runs the task has the original of an exception that cannot be pickled.
     setattr(einfo, IS_EXPECTED, sender.request.id is not None and is_expected(sender, sys.exception()))
-    setattr(einfo, IS_DROPPED, sender.request.get(IS_DROPPED))
+    setattr(einfo, IS_DROPPED, sender.request.get(IS_DROPPED, False))
 
 
 def _on_task_retry(request: Any, einfo: Any, **_: Any) -> None:
@@ -211,7 +211,7 @@ class ReportingRequest(Request):
             self.message.is_recorded = hasattr(exc_info, IS_EXPECTED) or (
                 self._can_record() and not isinstance(error, Reject)
             )
-            self.message.is_recorded &= not getattr(exc_info, IS_DROPPED, False)
+            self.message.is_dropped = getattr(exc_info, IS_DROPPED, False)
             self.message.failure = Failure(
                 text, report._replace(traceback=report.traceback + self._warn_about_chord())
             )
@@ -266,7 +266,7 @@ class ReportingRequest(Request):
             try:
                 yield
             finally:
-                self.message.is_recorded &= not self._context.get(IS_DROPPED)
+                self.message.is_dropped |= self._context.get(IS_DROPPED, False)
                 self._finish()
 
     def _finish(self) -> None:

@@ -586,6 +586,36 @@ def test_timeout_that_changes_no_path_is_harmless() -> None:
     assert (task.state, len(shop.calls)) == ("done", 6)
 
 
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_annotations_do_not_count_toward_the_limit_on_steps(is_nested: bool) -> None:
+    shop, names = Shop(), [f"item {number}" for number in range(49 if is_nested else 98)]
+
+    async def poll(expired: asyncio.Event) -> None:
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(0.001):
+                    await asyncio.Future()
+            expired.set()
+
+    async def body(attempt: Attempt) -> None:
+        poller = asyncio.create_task(poll(expired := asyncio.Event()))
+        for name in names:
+            expired.clear()
+            await expired.wait()
+            step = partial(shop.step_async, name)
+            await (attempt.step_async(f"outer {name}", step) if is_nested else step())
+        poller.cancel()
+        attempt.sleep("pause", 1)
+        await shop.step_async("last")
+        await shop.step_async("excess")
+
+    task = capture_async(body)
+    task.run()
+    with pytest.raises(Dead, match=r"'excess'.* 101 steps"):
+        task.run()
+    assert shop.calls == [*names, "last"] and len(task.steps) >= 198
+
+
 def generate() -> Iterator[int]:
     yield 1
 

@@ -10,7 +10,7 @@ import pytest
 
 from tests.delivery.test_attempts import LEASE_S, Stream, play, read, revoke
 from tests.delivery.test_failures import fail
-from tests.delivery.world import World
+from tests.delivery.world import World, run
 from z4sql.delivery.consumer import Delivery
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import MAX_STEP_BYTES, MAX_STEPS
@@ -135,3 +135,28 @@ def test_steps_are_bounded_count_toward_quotas_and_can_be_discarded(tmp_path: Pa
         assert (count_bytes(), read(world, delivery).last_step) == (before, "")
 
     play(tmp_path, scenario)
+
+
+@pytest.mark.parametrize(("version", "value_bytes", "count"), [(5, 0, 0), (6, 0, 200), (6, 58, 100)])
+def test_annotations_have_space_even_in_the_largest_record(
+    tmp_path: Path, version: int, value_bytes: int, count: int
+) -> None:
+    async def scenario() -> None:
+        world = World(tmp_path, 1, version)
+        await world.create([NewTask("n", group="g" * 255, unique_key="u" * 255, batch="b" * 255)])
+        for letter in "äöü":
+            await fail(world, *[letter * 9_000] * 5)
+        # The last error and traceback are stored separately if they differ from their first occurrence.
+        await fail(world, *["x" * 9_000] * 4, "ü" * 9_000)
+        stream, delivery = await lease(world)
+        await stream.settle(delivery, SettleKind.EXTEND, progress=bytes(1024))
+        for number in range(MAX_STEPS + 1):
+            await store(stream, delivery, f"{number:03}", "v" * (MAX_STEP_BYTES // MAX_STEPS - 3))
+        for number in range(count + 1):
+            outcome = await store(stream, delivery, f"{number:03} [after timeout]", "v" * value_bytes)
+            assert outcome is (SettleOutcome.DONE if number < count else SettleOutcome.REJECTED)
+        assert await stream.settle(delivery, SettleKind.ACK, result=bytes(4096)) is SettleOutcome.DONE
+        assert len(read(world, delivery).steps) == MAX_STEPS + count
+        world.machine.close()
+
+    run(scenario())

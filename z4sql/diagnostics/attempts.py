@@ -17,9 +17,9 @@ from z4sql.proto.failures import (
     CELERY_RETRIED,
     FAILED_STEP_PREFIX,
     STEP_NOTE_PREFIX,
-    StepSuffix,
     find_interruption,
 )
+from z4sql.proto.fields import ANNOTATION_ENDINGS
 from z4sql.times import describe_time, format_duration, format_timestamp
 
 if TYPE_CHECKING:
@@ -173,7 +173,7 @@ def _name_step(step: Step) -> str:
 
 def explain_steps(task: Task) -> Iterator[str]:
     """Yield the steps that have finished, failed, slept or run more than once. Their values are not shown."""
-    steps = [step for step in task.steps if not step.name.endswith(tuple(f" [{one}]" for one in StepSuffix))]
+    steps = [step for step in task.steps if not step.name.encode().endswith(ANNOTATION_ENDINGS)]
     done = [step for step in steps if not step.wake_at and not _is_failed(task, step)]
     names = [_name_step(step) for step in done]
     if names:

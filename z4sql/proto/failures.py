@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from enum import StrEnum
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import groupby
@@ -80,15 +79,6 @@ _HTTP_STATUS: Final = re.compile(
 _HTTP_ERROR_TYPE: Final = re.compile("HTTP|Http|API|Api|Status|Response|Gateway")
 _LEADING_STATUS: Final = re.compile(r"\W?([345][0-5]\d)(?![\w.-])")
 _PLACEHOLDERS: Final = re.compile(r"\W*\0[\W\0]*")
-
-
-class StepSuffix(StrEnum):
-    """The suffix, in square brackets, of a record that a worker stores in addition to a step."""
-
-    INNER_STEPS = "inner steps"
-    CANCELED = "canceled"
-    """A cancellation arrived while the step's value was being stored."""
-    AFTER_TIMEOUT = "after timeout"
 
 
 class Frame(NamedTuple):

@@ -12,7 +12,7 @@ import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from enum import IntEnum, auto, unique
+from enum import IntEnum, StrEnum, auto, unique
 from functools import cached_property
 from typing import Any, Final
 
@@ -32,6 +32,10 @@ FINGERPRINT_BYTES: Final = 16
 MAX_STEPS: Final = 100
 MAX_STEP_BYTES: Final = 16 << 10
 """The maximum total size of the names and values of a task's steps. Both limits affect replicated state."""
+_MAX_STEP_RECORDS: Final = 300
+_MAX_STEP_RECORD_BYTES: Final = 28 << 10
+"""The maximum stored size of steps and annotations. All optional fields of a task must fit in 64 KiB."""
+_STEP_OVERHEAD_BYTES: Final = 23
 MAX_REASON_BYTES: Final = 500
 REASON_HEADER: Final = "z4-reason"
 """The request header with the reason for a change, as percent-encoded UTF-8."""
@@ -215,6 +219,37 @@ def format_json_object(members: Mapping[str, object]) -> str:
     """Format a flat object as MySQL does, with its keys sorted by length and then by their bytes."""
     keys = sorted(members, key=lambda key: (len(key.encode()), key))
     return json.dumps({key: members[key] for key in keys}, ensure_ascii=False)
+
+
+class StepSuffix(StrEnum):
+    """The suffix, in square brackets, of an *annotation*: a record that a worker stores next to a step."""
+
+    INNER_STEPS = "inner steps"
+    CANCELED = "canceled"
+    """A cancellation arrived while the step's value was being stored."""
+    AFTER_TIMEOUT = "after timeout"
+
+
+ANNOTATION_ENDINGS: Final = tuple(f" [{suffix}]".encode() for suffix in StepSuffix)
+
+
+def find_step_excess(sizes_bytes: Mapping[bytes, int]) -> str:
+    """Describe the limit that steps exceed, or return an empty string. This affects replicated state.
+
+    Args:
+        sizes_bytes: The size of the name and the value of each step and annotation, by its encoded name.
+    """
+    own_bytes = [size for name, size in sizes_bytes.items() if not name.endswith(ANNOTATION_ENDINGS)]
+    if len(own_bytes) > MAX_STEPS or sum(own_bytes) > MAX_STEP_BYTES:
+        limits = f"{MAX_STEPS} and {MAX_STEP_BYTES}"
+        return f"{len(own_bytes)} steps with {sum(own_bytes)} bytes, but the limits are {limits}"
+    total_bytes = sum(sizes_bytes.values()) + len(sizes_bytes) * _STEP_OVERHEAD_BYTES
+    if len(sizes_bytes) > _MAX_STEP_RECORDS or total_bytes > _MAX_STEP_RECORD_BYTES:
+        limits = f"{_MAX_STEP_RECORDS} and {_MAX_STEP_RECORD_BYTES}"
+        return (
+            f"{len(sizes_bytes)} steps and annotations with {total_bytes} bytes, but the limits are {limits}"
+        )
+    return ""
 
 
 def find_step_name_problem(name: object) -> str:

@@ -539,7 +539,8 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
         error = truncate_utf8(errors.get(position, b""), MAX_LAST_ERROR_BYTES)
         size_bytes = record.size_bytes
         step, is_extension = command.steps.get(position), number == SettleKind.EXTEND
-        if step is not None and not add_step(record, step, stamp_us, None if is_extension else at_us):
+        wake_at_us = None if is_extension else at_us
+        if step is not None and not add_step(record, step, stamp_us, wake_at_us, table.cluster_version):
             outcomes[position] = SettleOutcome.REJECTED
             continue
         if position in results:

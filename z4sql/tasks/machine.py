@@ -546,7 +546,7 @@ class _ApplyBatch:
         self._counters.written()
 
     def _enable_version(self, version: int) -> None:
-        self._cluster_version = self._enabled_version = version
+        self._cluster_version = self._enabled_version = self._tasks.cluster_version = version
         self._namespaces.applies_patterns = version >= 3
         self._tasks.archives.counts_copies = self._tasks.revoked.is_enabled = version >= 4
         self._tasks.grants.is_stored = version >= 5

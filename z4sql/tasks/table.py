@@ -184,6 +184,8 @@ class TaskTable:
         self.unique_keys = unique_keys
         self.archives = archives
         self.holds = holds
+        self.cluster_version = 0
+        """The cluster version under which the current command is applied."""
         self._store = store
         self._counters = counters
         self._indexed = indexed

@@ -12,7 +12,7 @@ from typing import Final
 from raftcore import Store
 from z4sql.proto.fields import Extra
 from z4sql.tasks.attempts.failures import MAX_FAILURES
-from z4sql.tasks.attempts.steps import list_step_names
+from z4sql.tasks.attempts.steps import measure_steps
 from z4sql.tasks.keys import TASK
 from z4sql.tasks.record import FLAG_EXTRAS, HEADER_BYTES, Record, read_header
 
@@ -33,7 +33,7 @@ def weigh_record(data: bytes, *, with_failures: bool) -> int:
     # A value can add matches, so this is an upper bound.
     pairs = data.count(b'":', HEADER_BYTES, HEADER_BYTES + header.metadata_length)
     extras = Record(data).extras if header.flags & FLAG_EXTRAS else {}
-    messages = len(list_step_names(extras[Extra.STEPS])) if Extra.STEPS in extras else 0
+    messages = len(measure_steps(extras[Extra.STEPS])) if Extra.STEPS in extras else 0
     if with_failures and (header.last_error_length or Extra.FAILURES in extras):
         messages += MAX_FAILURES
     return len(data) + ELEMENT_BYTES * pairs + MESSAGE_BYTES * messages

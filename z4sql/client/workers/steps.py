@@ -53,8 +53,8 @@ from z4sql.client.workers.branches import (
 )
 from z4sql.client.workers.deploys import postpone_incompatible
 from z4sql.client.workers.timeouts import find_handled_timeout
-from z4sql.proto.failures import FAILED_STEP_PREFIX, STEP_NOTE_PREFIX, StepSuffix
-from z4sql.proto.fields import MAX_NAME_BYTES, MAX_STEP_BYTES, MAX_STEPS, find_step_name_problem
+from z4sql.proto.failures import FAILED_STEP_PREFIX, STEP_NOTE_PREFIX
+from z4sql.proto.fields import MAX_NAME_BYTES, StepSuffix, find_step_excess, find_step_name_problem
 
 _RETRY_S: Final = 0.05
 _STOPPING: Final = PublicText("the worker is stopping, so another one runs the next step")
@@ -713,14 +713,10 @@ class StepRunner:
 
     def _check_size(self, name: str, value: str) -> None:
         steps = [*self._values.items(), (name, value)]
-        size_bytes = sum(len(text.encode()) for step in steps for text in step)
-        if len(steps) > MAX_STEPS or size_bytes > MAX_STEP_BYTES:
+        if excess := find_step_excess({key.encode(): len((key + text).encode()) for key, text in steps}):
             problem = (
-                f"cannot store step {name!r}: the task would have {len(steps)} steps with {size_bytes} "
-                f"bytes, but the limits are {MAX_STEPS} and {MAX_STEP_BYTES}. Return IDs, or split the task"
+                f"cannot store step {name!r}: the task would have {excess}. Return IDs, or split the task"
             )
-            if marks := sum(key.endswith(f" [{StepSuffix.AFTER_TIMEOUT}]") for key, _ in steps):
-                problem += f". {marks} of them record timeouts outside steps; move those into a step"
             self._end(Dead(PublicText(problem)))
 
     def _submit(self, step: NewStep | None) -> None:

@@ -9,11 +9,13 @@ from __future__ import annotations
 import struct
 from typing import Final, NamedTuple
 
-from z4sql.proto.fields import MAX_STEP_BYTES, MAX_STEPS, Extra
+from z4sql.proto.fields import MAX_STEP_BYTES, MAX_STEPS, Extra, find_step_excess
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.record import NONE, Record
 
+_ANNOTATIONS_SINCE: Final = 6
+"""The first cluster version in which annotations do not count toward the limits on steps."""
 _HEADER: Final = struct.Struct("<BHIqq")
 """The lengths of a step's name and value, and its numbers."""
 _LENGTHS: Final = struct.Struct(_HEADER.format[:3])
@@ -29,18 +31,21 @@ class Step(NamedTuple):
     wake_at_us: int | None
 
 
-def add_step(record: Record, step: pb.Step, stamp_us: int, wake_at_us: int | None) -> bool:
+def add_step(
+    record: Record, step: pb.Step, stamp_us: int, wake_at_us: int | None, cluster_version: int
+) -> bool:
     """Add a step of the running attempt to a record, and return False if the step must be rejected.
 
     A repeated step retains its first value. A repeated sleep is rejected, so that `MAX_STEPS` bounds how
     often a task can sleep.
     """
     stored = record.extras.get(Extra.STEPS, b"")
-    names, name, value = list_step_names(stored), step.name.encode(), step.value.encode()
-    if name in names:
+    sizes_bytes, name, value = measure_steps(stored), step.name.encode(), step.value.encode()
+    if name in sizes_bytes:
         return wake_at_us is None
-    used_bytes = len(stored) - len(names) * _HEADER.size
-    if len(names) >= MAX_STEPS or used_bytes + len(name) + len(value) > MAX_STEP_BYTES:
+    sizes_bytes[name] = len(name) + len(value)
+    is_large = len(sizes_bytes) > MAX_STEPS or sum(sizes_bytes.values()) > MAX_STEP_BYTES
+    if is_large and (cluster_version < _ANNOTATIONS_SINCE or find_step_excess(sizes_bytes)):
         return False
     times_us = stamp_us, NONE if wake_at_us is None else wake_at_us
     header = _HEADER.pack(len(name), len(value), record.attempts, *times_us)
@@ -48,15 +53,15 @@ def add_step(record: Record, step: pb.Step, stamp_us: int, wake_at_us: int | Non
     return True
 
 
-def list_step_names(data: bytes) -> list[bytes]:
-    """Return the encoded names in a value of `Extra.STEPS`. This is much faster than `read_steps`."""
-    names, at, header_bytes = [], 0, _HEADER.size
+def measure_steps(data: bytes) -> dict[bytes, int]:
+    """Return the size of each step in a value of `Extra.STEPS`, by name. `read_steps` is much slower."""
+    sizes_bytes, at, header_bytes = {}, 0, _HEADER.size
     while at < len(data):
         name_bytes, value_bytes = _LENGTHS.unpack_from(data, at)
         at += header_bytes + name_bytes
-        names.append(data[at - name_bytes : at])
+        sizes_bytes[data[at - name_bytes : at]] = name_bytes + value_bytes
         at += value_bytes
-    return names
+    return sizes_bytes
 
 
 def read_steps(record: Record, clock: ClockSteps = NEVER_SET) -> tuple[Step, ...]:

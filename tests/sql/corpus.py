@@ -46,7 +46,7 @@ from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.server import WireServer
 from z4sql.sql.wire.stream import WireSettings
 from z4sql.tasks.effects import Effects
-from z4sql.tasks.keys import build_store_key, namespace_prefix
+from z4sql.tasks.keys import TASK, encode_suffix, namespace_prefix
 from z4sql.tasks.record import NONE, RECORD_VERSION, Header, metadata_json
 from z4sql.tasks.table import CounterTable
 
@@ -227,7 +227,7 @@ def recorded_tasks(directory: Path, rows: Iterable[Row]) -> Iterator[Store]:
     batch, counters = Batch(), CounterTable(Effects())
     ordered = sorted(rows, key=lambda row: (row["deliver_at"], row["id"]))
     for sequence, row in enumerate(ordered):
-        key = build_store_key(row["namespace"].encode(), row["deliver_at"], sequence)
+        key = TASK + namespace_prefix(row["namespace"].encode()) + encode_suffix(row["deliver_at"], sequence)
         found[row["namespace"], row["id"]].append((key, record := _record(row)))
         batch.put(key, record)
         counters.created(namespace_prefix(row["namespace"].encode()), 1)

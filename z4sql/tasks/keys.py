@@ -165,10 +165,6 @@ def decode_suffix(suffix: bytes) -> tuple[int, int]:
     return biased - BIAS, sequence
 
 
-def build_store_key(namespace: bytes, deliver_at_us: int, sequence: int) -> bytes:
-    return TASK + namespace_prefix(namespace) + encode_suffix(deliver_at_us, sequence)
-
-
 def index_key(kind: bytes, task_key: bytes, time_us: int) -> bytes:
     """Return the key under which a task is listed at ``time_us`` in the due-time or finish-time index.
 

@@ -17,7 +17,7 @@ from z4sql.sql.scan.record_columns import (
     join_key_suffixes,
 )
 from z4sql.tasks.clock_steps import ClockSteps
-from z4sql.tasks.keys import build_store_key
+from z4sql.tasks.keys import TASK, encode_suffix, namespace_prefix
 from z4sql.tasks.record import (
     FLAG_BY_CLOCK,
     FLAG_EXTERNAL_PAYLOAD,
@@ -81,7 +81,7 @@ def _task(draw: st.DrawFn) -> tuple[bytes, bytes, bytes | None]:
     extras = encode_extras(draw(st.sampled_from(EXTRAS)))
     header.flags |= FLAG_EXTRAS if extras else 0
     inside = b"" if apart else payload
-    key = build_store_key(b"shop", at, draw(st.integers(0, (1 << 64) - 1)))
+    key = TASK + namespace_prefix(b"shop") + encode_suffix(at, draw(st.integers(0, (1 << 64) - 1)))
     return key, b"".join((header, *texts, moved, extras, events, inside)), payload if apart else None
 
 

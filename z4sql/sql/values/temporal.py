@@ -74,12 +74,6 @@ class Temporal:
         """The value as a naive datetime, converted to UTC if the string had a UTC offset."""
         return EPOCH + timedelta(microseconds=self.naive_us - (self.offset_us or 0))
 
-    def utc_us(self, zone: tzinfo) -> int:
-        """Return microseconds since the Unix epoch, assuming ``zone`` if the value has no UTC offset."""
-        if self.offset_us is not None:
-            return self.naive_us - self.offset_us
-        return to_utc_us(self.naive_us, zone)
-
     def local_us(self, zone: tzinfo) -> int:
         """Return the local time in ``zone``, as naive microseconds since 1970."""
         return self.naive_us if self.offset_us is None else from_utc_us(self.naive_us - self.offset_us, zone)

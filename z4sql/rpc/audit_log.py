@@ -23,7 +23,7 @@ from z4sql.rpc.forwarding import is_forwarded
 from z4sql.rpc.methods import CallHeaders, Context
 
 _GATHER_S: Final = 1.0
-_EVENTS_PER_ITERATION: Final = 200
+_EVENTS_PER_ITERATION: Final = 50
 _UNKNOWN: Final = frozenset({StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED, StatusCode.INTERNAL})
 """The status codes with which a call can fail even though its change was applied."""
 
@@ -76,8 +76,9 @@ class AuditLog:
         `counts` holds the number of created tasks by namespace.
         """
         if sum(counts.values()) > 1 and not is_forwarded(context):
+            caller = _caller(context)
             for namespace, count in counts.items():
-                self._gather(_caller(context), "create", namespace, count)
+                self._gather(caller, "create", namespace, count)
 
     def stream(self, context: Context) -> Callable[[str], None]:
         """Return a callback that records in the audit log that a streaming call created one task.

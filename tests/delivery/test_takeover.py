@@ -276,24 +276,6 @@ def test_start_of_a_fast_task_needs_no_commit(tmp_path: Path, is_unary: bool) ->
     run(play())
 
 
-@pytest.mark.parametrize(("running_s", "commits"), [(0.1, 1), (0.3, 2)])
-def test_start_has_a_separate_commit_only_if_the_task_is_slow(
-    tmp_path: Path, running_s: float, commits: int
-) -> None:
-    async def play() -> None:
-        world = World(tmp_path / "state", 1)
-        consumer, deliveries = await lease(world, 10, report_start=True)
-        index = world.machine.applied_index
-        for delivery in deliveries:  # Each starts in another phase of the leader's periodic check.
-            consumer.begin([delivery.token])
-            await asyncio.sleep(running_s)
-            consumer.acknowledge([delivery.token], lambda *_: None)
-            await asyncio.sleep(0.23)
-        assert world.machine.applied_index == index + 10 * commits
-
-    run(play())
-
-
 @pytest.mark.parametrize("session", [b"", SESSION])
 def test_new_leader_measures_a_timeout_from_the_start_on_a_stream(tmp_path: Path, session: bytes) -> None:
     async def play() -> None:

@@ -13,7 +13,7 @@ from z4sql.delivery.context import DeliveryContext
 from z4sql.delivery.leases import LeaseTable, TaskLease, choose_timeout_ms
 from z4sql.tasks.keys import SUFFIX_BYTES
 
-_PAUSE_S: Final = 0.125
+_PAUSE_S: Final = 0.25
 _LEASES_PER_STEP: Final = 250
 _GRACE_US: Final = 250_000
 """How long the leader waits after a task's timeout before it fails the task, in microseconds.
@@ -82,9 +82,8 @@ class AttemptMonitor:
     async def _run(self) -> None:
         try:
             while True:
-                started = self._leases.take_started()
-                # Most attempts end during the pause, and their settlements then include their starts.
                 await asyncio.sleep(_PAUSE_S)
+                started = self._leases.take_started()
                 if self._added > 2 * len(self._leases) + _LEASES_PER_STEP:
                     # Most of the entries belong to attempts that have ended, so rebuild the heaps.
                     started += await self._clear()

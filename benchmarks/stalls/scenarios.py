@@ -377,13 +377,15 @@ async def payload_flood(caller: Caller) -> None:
 
 
 async def forwarded_batches(caller: Caller) -> None:
-    """Send expensive batches through every follower. They are small enough to bypass the request queue."""
+    """Send expensive batches through every follower."""
     info = pb.ClusterInfo.FromString(await caller.call("Admin/GetClusterInfo", b""))
-    tasks = [pb.CreateTaskRequest(namespace="via", group="g")] * 10_000
+    tasks = [
+        pb.CreateTaskRequest(namespace="via", group=key, request_id=key) for key in map(str, range(5_000))
+    ]
     for address in {member.service_address for member in info.members} - {caller.address}:
         follower = Caller(address)
         async with follower.channel:
-            await follower.create(tasks, concurrency=10)
+            await follower.create(tasks)
 
 
 async def new_namespaces(caller: Caller) -> None:

@@ -327,7 +327,7 @@ async def test_payloads_cannot_fill_the_queue_of_the_log(
             leader.creator.create_batch(data, print, None, f"@{number % connections}")
         else:
             leader.creator.create(data, task, print, f"@{number % connections}")
-    assert sum(len(command) for command, _ in leader._proposed) < 32 << 20
+    assert sum(len(command) for command, _ in leader._proposed) < 12 << 20
     leader.machine.close()
 
 
@@ -340,7 +340,7 @@ async def test_small_task_waits_only_for_the_large_ones_of_its_client(tmp_path: 
         while len(finished) < 15:
             leader.commit()
             await asyncio.sleep(0)
-    assert finished == [*range(10), 14, *range(10, 14)]
+    assert finished == [*range(4), 14, *range(4, 14)]
     leader.machine.close()
 
 

@@ -51,7 +51,7 @@ class Terminal:
         self.environment = {
             name: value
             for name, value in without_settings(os.environ).items()
-            if not name.startswith(("GRPC_", "MAKE", "PYTHON"))
+            if not name.startswith(("COLUMNS", "FORCE_COLOR", "GRPC_", "MAKE", "PYTHON"))
         }
 
     @property

@@ -76,11 +76,14 @@ def test_only_queries_on_z4_tables_wake_a_replica_and_they_see_every_write(tmp_p
 
 
 def test_index_survives_a_restart_while_idle_and_the_statement_limits_apply(tmp_path: Path) -> None:
-    """The row limit is so low that only a search with the index succeeds."""
+    """The row limit is so low that only a search with the index succeeds.
+
+    The limit exceeds the 1,024 tasks that may stay unindexed if they are written after a build of the index.
+    """
     search = f"{COUNT} AND 'user7' MEMBER OF (argument_values)"
     with LocalCluster(tmp_path, free_ports(1)) as cluster:
         (peer,) = cluster.peers
-        limits = {"Z4_SQL_MAX_SCANNED_ROWS": "500", "Z4_SQL_STATEMENT_TIMEOUT": "5s"}
+        limits = {"Z4_SQL_MAX_SCANNED_ROWS": "1500", "Z4_SQL_STATEMENT_TIMEOUT": "5s"}
         peer.environment |= {"Z4_SQL_IDLE_SECONDS": "1", **limits}
         cluster.form()
         files = peer.directory / "db" / "sql"
@@ -93,7 +96,7 @@ def test_index_survives_a_restart_while_idle_and_the_statement_limits_apply(tmp_
                     return json.load(error)["message"]
 
         with Client(peer.service_address) as client:
-            for first in (0, 1_000):
+            for first in range(0, 4_000, 1_000):
                 client.create_many([NewTask("n", payload=b'"user%d"' % (first + n)) for n in range(1_000)])
             wait_for(lambda: run(search) == [[1]])
             wait_for(lambda: is_zipfile(files / "search-index"))

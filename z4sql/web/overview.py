@@ -62,7 +62,8 @@ _MAX_CACHE_AGE_S: Final = 4.5
 _REFRESH_FACTOR: Final = 20
 """Controls how often the overview charts are recomputed, so that expensive charts are recomputed less often.
 
-The interval is this factor times the duration of the last computation, but at most `_MAX_REFRESH_S`.
+The interval is this factor times the shorter of the last two computations, but at most `_MAX_REFRESH_S`.
+One slow computation, such as the first after a start, therefore does not freeze the charts.
 """
 _MAX_REFRESH_S: Final = 60.0
 _EARLY_REFRESH_FACTOR: Final = 4
@@ -247,6 +248,8 @@ class _View:
         starting.
         """
         self.refresh_task: asyncio.Task[None] | None = None
+        self.last_refresh_s = 0.0
+        """The duration of the last computation of the charts."""
         self.refresh_at_s = 0.0
         """The `time.monotonic` time at which the charts are due to be recomputed."""
         self.early_refresh_at_s = 0.0
@@ -487,11 +490,10 @@ class Overview:
             _log.info("overview_charts_failed", reason=problem.message)
         finally:
             elapsed_s = time.monotonic() - started_s
-            view.refresh_task, view.refresh_at_s = (
-                None,
-                started_s + min(_REFRESH_FACTOR * elapsed_s, _MAX_REFRESH_S),
-            )
+            usual_s = min(_REFRESH_FACTOR * min(elapsed_s, view.last_refresh_s), _MAX_REFRESH_S)
+            view.refresh_task, view.last_refresh_s = None, elapsed_s
             view.early_refresh_at_s = started_s + min(_EARLY_REFRESH_FACTOR * elapsed_s, _MAX_REFRESH_S)
+            view.refresh_at_s = max(started_s + usual_s, view.early_refresh_at_s)
 
     async def _query_charts(self, user: str, scope: _ChartScope, now: datetime) -> _Charts:
         begin, end = now - _WINDOW, now + _WINDOW

@@ -63,7 +63,8 @@ ERROR = "connection to smtp.example.com:587 refused"
 MARKUP = "<img src=x onerror=alert(1)>"
 HOUR = timedelta(hours=1)
 AXE = Path(__file__).parents[3] / ".axe" / "node_modules" / "axe-core" / "axe.min.js"
-TIMEOUT_MS = 30_000
+TIMEOUT_MS = HANG_TIMEOUT_S * 1000
+"""The guard against a hang. On a busy machine, the overview keeps its charts for up to a minute."""
 """The timeout for browser actions and assertions. It is long because the machine may be busy."""
 expect.set_options(timeout=TIMEOUT_MS)
 
@@ -323,14 +324,14 @@ def test_02_missing_worker_raises_alert_that_clears_when_it_returns(
 ) -> None:
     env.client.create_many([NewTask("payouts")] * 3)
     page = console.open()
-    expect(title(page)).to_have_text("1 alert", timeout=70_000 + TIMEOUT_MS)
+    expect(title(page)).to_have_text("1 alert")
     expect(page.locator(".alerts li")).to_contain_text("payouts has no consumer: 3 tasks are overdue")
     assert page.title().startswith("(1) ")
     page.get_by_role("link", name="View tasks").click()
     expect(rows(page)).to_have_count(3)
     with env.run_worker("payouts", lambda _task: None):
         page.get_by_role("link", name="Overview").click()
-        expect(title(page)).to_have_text("No alerts", timeout=10_000 + TIMEOUT_MS)
+        expect(title(page)).to_have_text("No alerts")
 
 
 def test_03_copied_link_shows_same_tasks_later_on_another_peer(
@@ -360,7 +361,7 @@ def test_new_rows_are_not_inserted_until_requested(env: ConsoleCluster, console:
     env.client.create_many([NewTask("arrivals")] * 2)
     fresh = page.get_by_role("button", name="2 new")
     # A list is polled every ten seconds, or less often if responses are slow.
-    expect(fresh).to_be_visible(timeout=3 * TIMEOUT_MS)
+    expect(fresh).to_be_visible()
     expect(rows(page)).to_have_count(3)
     fresh.click()
     expect(rows(page)).to_have_count(5)
@@ -378,7 +379,7 @@ def test_04_bulk_change_affects_only_the_counted_tasks(env: ConsoleCluster, cons
     env.fail("mail_bulk", 5000)
     page = console.open()
     line = page.locator(".errors li").filter(has_text=ERROR)
-    expect(line).to_have_count(1, timeout=60_000 + TIMEOUT_MS)
+    expect(line).to_have_count(1)
     open_view(page, "#/tasks?ns=mail_bulk&state=failing")
     page.get_by_label("Select this page").check()
     press(page, "Select all 5,000 matching tasks")
@@ -573,7 +574,7 @@ def test_10_views_of_many_namespaces_need_little_cpu_and_two_round_trips(
         expect(title(page)).to_be_visible()
         # The overview is computed once for all viewers, and its charts once a minute, so warm them up.
         open_view(page, "#/")
-        expect(title(page)).to_contain_text(re.compile("alerts?$"), timeout=3 * TIMEOUT_MS)
+        expect(title(page)).to_contain_text(re.compile("alerts?$"))
         assert peer.pid is not None
         # Measure the peer's idle CPU usage, so that it can be subtracted however long a view takes.
         before_s, started_s = cpu_s(peer.pid), time.monotonic()

@@ -130,13 +130,14 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
 
 
 @pytest.mark.parametrize("consistency", Consistency)
+@pytest.mark.parametrize("padding", [0, 5_000])
 async def test_concurrent_first_queries_are_fresh_and_share_one_unverified_checkpoint(
-    world: World, consistency: Consistency
+    world: World, consistency: Consistency, padding: int
 ) -> None:
     world.add(3)
     assert not (world.directory / "copy").exists()
     with world.copy.activity.query():
-        sql = f"SELECT COUNT(*), z4_applied_index() FROM {TASKS}"
+        sql = f"SELECT COUNT(*), z4_applied_index() {' ' * padding} FROM {TASKS}"
         assert await asyncio.gather(*(world.query(sql, consistency) for _ in range(5))) == [[(3, 1)]] * 5
         world.add(2)
         assert await world.query(COUNT, Consistency.LINEARIZABLE) == [(5,)]

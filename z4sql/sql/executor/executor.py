@@ -275,6 +275,9 @@ class QueryService:
         planned = compiled.first
         require_granted(planned.plan.ranges, context)
         if len(text) > _SHORT:
+            if planned.plan.stored:  # Lowering evaluates the replica's position.
+                with self._replica.activity.query():
+                    await self._catch_up(context, limits)
             await _run_in_thread(limits, compiled.runnable, planned.plan, context)
         live_rows = await self._fetch_live_rows(planned.plan, context)
         estimates = await self._estimate_rows(compiled, context)

@@ -10,6 +10,7 @@ from pathlib import Path
 from zoneinfo import ZoneInfo
 
 import pytest
+from structlog.testing import capture_logs
 
 from tests.sql.planner_tables import NOW_US, us
 from tests.sql.service import DirectCopy, create_service, run_query
@@ -202,8 +203,10 @@ async def test_row_and_byte_limits_are_named_in_the_error(large: Setting) -> Non
         (ResourceLimits(max_scanned_rows=20_000), "examined more than 20000 rows"),
         (ResourceLimits(max_result_bytes=200_000), "larger than 200000 bytes"),
     ):
-        with pytest.raises(LimitExceeded, match=words):
-            await large.rows(sql, limits=limits)
+        for statement in (sql, f"{sql} ORDER BY payload"):
+            with capture_logs() as events, pytest.raises(LimitExceeded, match=words):
+                await large.rows(statement, limits=limits)
+            assert not [event for event in events if event["log_level"] == "error"]
 
 
 SLOW = (

@@ -313,6 +313,7 @@ class RunningQuery:
         if "Max expression depth" in str(error):
             return mysql_error(1436)
         # If z4's own code has raised an SqlError inside the engine, the caller reports that error instead.
-        if not any(f"{cause.__name__}: " in str(error) for cause in (SqlError, *SqlError.__subclasses__())):
+        causes: list[type[SqlError]] = [SqlError, *SqlError.__subclasses__()]
+        if not any(f"{cause.__name__}: " in str(error) for cause in causes):
             _log.error("engine_failed", kind=kind.__name__, error=str(error)[:2000], sql=self._sql[:2000])
         return SqlError("The query could not be executed by this version of z4")

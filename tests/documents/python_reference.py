@@ -23,6 +23,24 @@ _CLIENT_PARTS = {
     "AsyncSchedules": "z4sql.client.schedules",
 }
 """The classes of the client's attributes, which are public although the package does not export them."""
+_INTERNAL = {
+    "AsyncKeys": "__init__ watch_batches",
+    "AsyncNamespaces": "__init__",
+    "Attempt": "__init__ branch cancel conceal has_seen_cancellation is_interrupted is_stopped log "
+    "step_cipher",
+    "CapturedTask": "to_task",
+    "CapturedTasks": "__init__",
+    "Clock": "__init__",
+    "Consumer": "__init__",
+    "Delivery": "__init__ extension_sent_s renewer",
+    "Mirror": "__init__",
+    "NewTask": "to_request",
+    "TaskFunction": "authenticate decode_arguments decode_result handle handle_async has_default_scope "
+    "reencrypt serializer",
+    "Tls": "credentials fingerprint read_files ssl_context",
+    "Worker": "list_child_handlers",
+}
+"""The members that only z4's own modules use, by class, in addition to every ``from_message``."""
 _SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Yields):\n((?:\n* {4}.*\n?)+)", re.MULTILINE)
 _SHOWN_DECORATORS = ("asynccontextmanager", "classmethod", "contextmanager", "staticmethod")
 _MAX_SIGNATURE_COLUMNS = 100
@@ -107,6 +125,11 @@ def _render_class(definition: ast.ClassDef) -> Iterator[str]:
             docstring = docstring.replace(section[0], "")
             for name, description in _split_entries(section[2]):
                 attributes[name] = (attributes[name][0] if name in attributes else name, description)
+    internal = _INTERNAL.get(definition.name, "").split()
+    assert {*internal} <= {*methods, *attributes}, f"{definition.name} has lost a member of _INTERNAL"
+    for name in ("from_message", *internal):
+        methods.pop(name, None)
+        attributes.pop(name, None)
     yield _render_docstring(docstring)
     if attributes:
         yield _render_list("Attributes", attributes.values())

@@ -33,6 +33,10 @@ def test_generated_page_is_current(uri: str) -> None:
         pytest.fail(f"docs/{uri} is out of date: run `make reference`", pytrace=False)
 
 
+def test_python_reference_omits_conversions_of_protobuf_messages() -> None:
+    assert re.findall(r"\bpb\.(\w+)", render_page("reference/python.md")) == ["ClusterInfo"]
+
+
 def test_every_page_is_in_the_navigation() -> None:
     navigation = (ROOT / "mkdocs.yml").read_text()
     pages = [page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md")]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import timedelta
@@ -11,11 +12,12 @@ from pathlib import Path
 
 import pytest
 from celery import chord, group
-from celery.exceptions import BackendError, NotRegistered, TaskError
+from celery.exceptions import BackendError, ChordError, NotRegistered, TaskError
 
 from tests.contrib.celery import application as tasks
 from tests.contrib.celery.application import create_app, echo, read_lines, run_worker
 from tests.contrib.celery.test_final_results import describe
+from tests.servers import run_redis
 from tests.system.peers import FaultyCluster
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.app import App
@@ -40,7 +42,8 @@ def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 def client(address: str) -> Iterator[Client]:
     with Client(address, timeout_s=HANG_TIMEOUT_S) as connected:
         yield connected
-        connected.keys.delete("other")
+        for key in list(connected.keys.list("")):
+            connected.keys.delete(key.key)
 
 
 def exhaust(client: Client, limit: str, name: str) -> None:
@@ -178,9 +181,53 @@ def test_errbacks_run_once_whichever_write_does_not_fit(
     assert list(map(read_lines, paths)) == [["TaskRevokedError"]] * 2 + [[] if is_group else ["ChordError"]]
 
 
-def test_large_result_that_does_not_fit_leaves_no_chunks(cluster: TestCluster) -> None:
+def test_worker_of_another_broker_waits_for_space(address: str, client: Client, tmp_path: Path) -> None:
+    backend, log = f"z4://{address}/redis", tmp_path / "log"
+    cases = {
+        "success": (echo.s(1), "SUCCESS int", []),
+        "ignored": (tasks.echo_ignored.s(1), "PENDING NoneType", []),
+        "failure": (tasks.fail.s("ada"), "FAILURE ValueError", ["ValueError"]),
+        "crash": (tasks.crash.s(), "FAILURE WorkerLostError", ["WorkerLostError"]),
+        "expired": (echo.s(1).set(expires=0.001), "REVOKED TaskRevokedError", []),
+        "large": (tasks.noise.s(100_000), "FAILURE BackendError", []),
+        "large failure": (tasks.fail.s("a" * 100_000), "FAILURE BackendError", ["ValueError"]),
+    }
+    with (
+        run_redis() as url,
+        create_app(url, backend) as app,
+        run_worker(url, log, "--pool=prefork", "-c1", "--without-mingle", backend=backend) as worker,
+    ):
+        for name, (signature, outcome, errors) in cases.items():
+            member = app.signature(dict(signature)).on_error(tasks.record_error.s(str(tmp_path / name)))
+            worker.send_signal(signal.SIGSTOP)
+            callback = chord([member, echo.s(2)], tasks.total.s()).delay()
+            result = callback.parent.results[0]
+            # The keys of an earlier chord expire gradually, so the store would not stay full.
+            exhaust(client, "store" if name == "success" else "quota", "redis")
+            worker.send_signal(signal.SIGCONT)
+            wait_for(lambda result=result: f"the result {result.id}" in log.read_text(), "a rejected result")
+            client.keys.delete("other")
+            client.quotas.set("redis.*", max_keys=1_000)
+            total = callback.get(timeout=HANG_TIMEOUT_S, propagate=False, interval=0.05)
+            assert total == 3 if name in ("success", "ignored") else isinstance(total, ChordError), name
+            echo.delay(0).get(timeout=HANG_TIMEOUT_S)  # The worker has then finished the chord.
+            assert (describe(result), read_lines(tmp_path / name)) == (outcome, errors), name
+
+
+@pytest.mark.usefixtures("client")
+def test_chord_fails_when_a_result_fits_only_once(address: str, tmp_path: Path) -> None:
+    url = f"z4://{address}/once"
+    with create_app(url) as app, run_worker(url, tmp_path / "log", "--pool=solo"):
+        members = [tasks.noise.s(40_000), tasks.reject.s(False)]
+        callback = chord(members, echo.s(), app=app).delay()
+        assert isinstance(callback.get(timeout=HANG_TIMEOUT_S, propagate=False), ChordError)
+        assert list(map(describe, callback.parent.results)) == ["SUCCESS str", "FAILURE TaskError"]
+
+
+@pytest.mark.parametrize("max_keys", [1, 3], ids=["chunk", "reference"])
+def test_large_result_that_does_not_fit_leaves_no_chunks(cluster: TestCluster, max_keys: int) -> None:
     shop = tasks.Shop(cluster)
-    cluster.client.quotas.set(f"{shop.name}.*", max_keys=1)
+    cluster.client.quotas.set(f"{shop.name}.*", max_keys=max_keys)
     with shop.app, pytest.raises(QuotaExceeded):
         shop.app.backend.mark_as_done("large", os.urandom(2 << 20).hex())
     assert not list(cluster.client.keys.list(shop.name))

@@ -7,14 +7,15 @@ import math
 import queue
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import closing, suppress
 from functools import partial
 from operator import contains
 from typing import Any, Final
 
 from celery import exceptions, states
 from celery._state import get_current_worker_task
+from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
 from kombu.utils.encoding import bytes_to_str, str_to_bytes
 
@@ -35,6 +36,9 @@ DROPPED: Final = " (the key-value store had no space for the result)"
 SUCCESS_DROPPED: Final = "the task succeeded" + DROPPED
 _QUICK_POLL_S: Final = 0.02
 """The polling interval at the start of a wait, so that a short task does not take Celery's 0.5 s."""
+_SPACE_POLL_S: Final = 1.0
+_MAX_WAITING_BYTES: Final = 16 << 10
+"""The size of the largest outcome for which a worker waits for space. A larger one may never fit."""
 _OPTIONS: Final = ("global_keyprefix", "result_chord_ordered")
 _RETRIES: Final = "z4_retries"
 """The key in a stored result for the number of retries before the attempt that stored it, unless it is 0."""
@@ -80,8 +84,8 @@ class Backend(KeyValueStoreBackend):
         if ttl_ms > MAX_TTL_MS:
             ttl_ms = 0
         try:
-            packed = large_values.pack(self.cluster, name, str_to_bytes(value), ttl_ms)
-            self.cluster.set_key(name, packed, ttl_ms, expected_version=version)
+            with large_values.pack(self.cluster, name, str_to_bytes(value), ttl_ms) as packed:
+                self.cluster.set_key(name, packed, ttl_ms, expected_version=version)
         except InvalidArgument as error:
             raise exceptions.BackendStoreError(f"cannot store the result in z4: {error}") from error
 
@@ -113,29 +117,63 @@ class Backend(KeyValueStoreBackend):
         call_errbacks: bool = True,
         state: str = states.FAILURE,
     ) -> None:
-        with _drop_if_full(task_id, request):
-            super().mark_as_failure(task_id, exc, traceback, request, store_result, False, state)
+        mark = partial(super().mark_as_failure, task_id, exc, traceback, request, store_result, False, state)
+        self._finish(mark, task_id, request, (state, exc, traceback))
         if call_errbacks and request and request.errbacks:
             self._call_task_errbacks(request, exc, traceback)
 
     def mark_as_revoked(
         self, task_id: str, reason: str = "", request: Any = None, *args: Any, **kwargs: Any
     ) -> None:
-        with _drop_if_full(task_id, request):
-            super().mark_as_revoked(task_id, reason, request, *args, **kwargs)
+        mark = partial(super().mark_as_revoked, task_id, reason, request, *args, **kwargs)
+        self._finish(mark, task_id, request, (states.REVOKED, reason, None))
 
     def mark_as_done(self, task_id: str, result: Any, request: Any = None, *args: Any, **kwargs: Any) -> None:
-        """Store a result. If there is no space, ack the task with a note, so that it gets an error later."""
-        delivery = request and Delivery.find(request)
-        with _drop_if_full(task_id, request if delivery else None):
-            super().mark_as_done(task_id, result, request, *args, **kwargs)
-        if delivery and request.get(IS_DROPPED):
+        """Store a result. If it is dropped, ack the task with a note, so that it gets an error later."""
+        mark = partial(super().mark_as_done, task_id, result, request, *args, **kwargs)
+        self._finish(mark, task_id, request, (states.SUCCESS, result, None))
+        if getattr(request, IS_DROPPED, False) and (delivery := Delivery.find(request)):
             # Celery passes no details of a success to the process that holds the message.
             ack = pb.Ack(lease_token=delivery.lease_token, result=SUCCESS_DROPPED.encode())
             settle = pb.SettleRequest(namespaces=[delivery.namespace], acks=[ack])
             broker = self.app.connection_for_read().transport.connect_to_cluster()
             with closing(broker.connection):
                 broker.call(Rpc.SETTLE, settle, pb.SettleResponse)
+
+    def _finish(
+        self, mark: Callable[[], None], task_id: str, request: Any, outcome: tuple[str, Any, Any]
+    ) -> None:
+        """Call `mark`, which stores `outcome`: a final state, a result and a traceback.
+
+        If there is no space, `EndingMonitor` later reports the task from z4's record of it. Other brokers
+        retain no record, so the worker has to wait.
+
+        Raises:
+            QuotaExceeded: There is no space, and `request` is not from a worker.
+        """
+        try:
+            return mark()
+        except QuotaExceeded as error:
+            if request is None or getattr(request, "is_eager", False):
+                raise
+            if self.app.connection_for_read().transport.driver_type == "z4":
+                _log.error("dropped the result %s: %s", task_id, error)
+                setattr(request, IS_DROPPED, True)
+                return None
+            _log.error("waiting for space for the result %s: %s", task_id, error)
+        state, result, traceback = outcome
+        meta = self._get_result_meta(self.encode_result(result, state), state, traceback, request)
+        if len(self.encode(meta)) > _MAX_WAITING_BYTES:
+            brief = Context(vars(request), args=(), kwargs={}, _children=None)
+            reason = f"the task ended with {state}{DROPPED}"
+            if state == states.SUCCESS:
+                brief.chain, reason = None, SUCCESS_DROPPED  # The chain has continued.
+            failure = exceptions.BackendError(reason)
+            mark = partial(super().mark_as_failure, task_id, failure, request=brief, call_errbacks=False)
+        while True:
+            with suppress(QuotaExceeded, *TRANSIENT_ERRORS):
+                return mark()
+            time.sleep(_SPACE_POLL_S)
 
     def _set_unless_outdated(self, key: bytes, value: str | bytes, expires: Any, state: str) -> None:
         """Store a state unless the stored one takes precedence.
@@ -230,18 +268,6 @@ class Backend(KeyValueStoreBackend):
             raise exceptions.TimeoutError("The operation timed out.")
         finally:
             cluster.connection.close()
-
-
-@contextmanager
-def _drop_if_full(task_id: str, request: Any) -> Iterator[None]:
-    """Leave an outcome that does not fit to `EndingMonitor`. Without a request, the caller gets the error."""
-    try:
-        yield
-    except QuotaExceeded as error:
-        if request is None:
-            raise
-        _log.error("dropped the result %s: %s", task_id, error)
-        setattr(request, IS_DROPPED, True)
 
 
 def _is_outdated(meta: dict[str, Any], stored: dict[str, Any]) -> bool:

@@ -22,7 +22,7 @@ import logging
 import random
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from itertools import islice
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote
@@ -88,9 +88,9 @@ class Chord:
         while True:
             self._renew()
             values = {self._prefix + _SIZE: b"", self._waiting_key: b""}
-            values[self._prefix + "header"] = self._pack("header", header)
-            if self._write(values, {_SIZE: 0}):
-                return
+            with self._pack("header", header) as packed:
+                if self._write(values | {self._prefix + "header": packed}, {_SIZE: 0}):
+                    return
             self._close()  # The application runs the same frozen signature again.
 
     def set_size(self, size: int) -> None:
@@ -173,21 +173,22 @@ class Chord:
         if _SIZE not in state:
             return False
         self._renew()
-        packed, version = self._pack(name, value), 0
-        while _SIZE in state:
-            counter = f"{_COUNTS}{random.randrange(_COUNTERS)}"  # noqa: S311
-            stored = state.get(counter, pb.Key(value=b"{}"))
-            totals = Counter(json.loads(stored.value))
-            totals.update(Counter(failed=-1) if version else counts)
-            values = {self._prefix + name: packed, self._prefix + counter: json.dumps(totals).encode()}
-            if self._write(values, {name: version, counter: stored.version, _SIZE: state[_SIZE].version}):
-                break
-            if (earlier := self._cluster.read_key(self._prefix + name)) is not None:
-                is_success = counts["finished"] and not counts["failed"]
-                if not is_success or self._decode_outcome(earlier).state not in states.PROPAGATE_STATES:
+        version = 0
+        with self._pack(name, value) as packed:
+            while _SIZE in state:
+                counter = f"{_COUNTS}{random.randrange(_COUNTERS)}"  # noqa: S311
+                stored = state.get(counter, pb.Key(value=b"{}"))
+                totals = Counter(json.loads(stored.value))
+                totals.update(Counter(failed=-1) if version else counts)
+                values = {self._prefix + name: packed, self._prefix + counter: json.dumps(totals).encode()}
+                if self._write(values, {name: version, counter: stored.version, _SIZE: state[_SIZE].version}):
                     break
-                version = earlier.version
-            state = self._read_state()
+                if (earlier := self._cluster.read_key(self._prefix + name)) is not None:
+                    is_success = counts["finished"] and not counts["failed"]
+                    if not is_success or self._decode_outcome(earlier).state not in states.PROPAGATE_STATES:
+                        break
+                    version = earlier.version
+                state = self._read_state()
         return True
 
     def _conclude(
@@ -308,7 +309,7 @@ class Chord:
     def _decode(self, key: pb.Key) -> Any:
         return self._backend.decode(large_values.unpack(self._cluster, key.value))
 
-    def _pack(self, name: str, value: str | bytes) -> bytes:
+    def _pack(self, name: str, value: str | bytes) -> AbstractContextManager[bytes]:
         return large_values.pack(self._cluster, self._prefix + name, str_to_bytes(value), lease=self._prefix)
 
     def _write(self, values: Mapping[str, bytes], versions: Mapping[str, int], ttl_ms: int = 0) -> bool:

@@ -67,7 +67,11 @@ class FinalResult:
         request, backend, error = self._request, self._backend, self._build_error()
         stored: Any = backend.get_task_meta(request.id, cache=False) if is_readable(backend) else {}
         if self._reason == SUCCESS_DROPPED and request.chord and stored.get("status") == states.SUCCESS:
-            backend.on_chord_part_return(request, states.SUCCESS, stored["result"])
+            try:
+                backend.on_chord_part_return(request, states.SUCCESS, stored["result"])
+            except QuotaExceeded:
+                # The chord's copy of a large result may never fit, which would block all later reports.
+                self._count_in_chord(request, error)
         # Clients may have seen a success, and its chain has continued. Release 0.4.0 reports timeouts itself.
         if stored.get("status") == states.SUCCESS or (
             isinstance(stored.get("result"), exceptions.TimeLimitExceeded)

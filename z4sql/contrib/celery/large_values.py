@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from z4sql.client.errors import QuotaExceeded
@@ -44,15 +46,25 @@ def delete_chunks(cluster: Cluster, name: str) -> None:
         cluster.delete_key(key.key)
 
 
-def pack(cluster: Cluster, key: str, value: bytes, ttl_ms: int = 0, lease: str = "") -> bytes:
-    """Return `value` if it fits into `key`. Otherwise, store it in chunks and return a reference to them."""
+@contextmanager
+def pack(cluster: Cluster, key: str, value: bytes, ttl_ms: int = 0, lease: str = "") -> Iterator[bytes]:
+    """Yield `value` if it fits into `key`. Otherwise, store it in chunks and yield a reference to them.
+
+    The chunks are deleted if the block finds no space for the reference.
+    """
     if len(value) <= MAX_BYTES:
-        return value
-    return _REFERENCE + write_chunks(cluster, key, value, ttl_ms, lease).encode()
+        yield value
+        return
+    name = write_chunks(cluster, key, value, ttl_ms, lease)
+    try:
+        yield _REFERENCE + name.encode()
+    except QuotaExceeded:
+        delete_chunks(cluster, name)
+        raise
 
 
 def unpack(cluster: Cluster, value: bytes) -> bytes:
-    """Return the original of a value that `pack` returned. See `read_chunks` for the errors."""
+    """Return the original of a value that `pack` yielded. See `read_chunks` for the errors."""
     if not value.startswith(_REFERENCE):
         return value
     return read_chunks(cluster, value.removeprefix(_REFERENCE).decode())

@@ -87,20 +87,21 @@ def _render_cli() -> Iterator[str]:
     yield "## Connection and output options"
     yield "All `z4t` commands accept these options, and so do `z4 push` and `z4 archive`."
     yield _render_arguments(common)
-    omitted = {(action.dest, *action.option_strings) for action in common} | {("help", "-h", "--help")}
+    # Compare help texts, because a command can give the name of a common option another meaning.
+    omitted = {(action.dest, action.help) for action in common}
     for name, parser in build_parsers().items():
         yield from _render_command(parser, name, "", omitted)
 
 
 def _render_command(
-    parser: argparse.ArgumentParser, name: str, summary: str, omitted: set[tuple[str, ...]]
+    parser: argparse.ArgumentParser, name: str, summary: str, omitted: set[tuple[str, str | None]]
 ) -> Iterator[str]:
     """Yield the section of a command, followed by the sections of its subcommands."""
     groups = [action for action in parser._actions if isinstance(action, argparse._SubParsersAction)]
     actions = [
         action
         for action in parser._actions
-        if action not in groups and (action.dest, *action.option_strings) not in omitted
+        if action not in groups and action.dest != "help" and (action.dest, action.help) not in omitted
     ]
     positionals = [_format_value(action) for action in actions + groups if not action.option_strings]
     yield f"{'#' * min(2 + name.count(' '), 4)} `{name}`"

@@ -18,7 +18,12 @@ EXPECTED = {
         "### `TestCluster`",
     ],
     "reference/settings.md": ["## `Z4_SQL_PORT`"],
-    "reference/cli.md": ["### `z4 server`", "#### `z4t task create`", "`--peer-id VALUE`"],
+    "reference/cli.md": [
+        "### `z4 server`",
+        "#### `z4t task create`",
+        "`--peer-id VALUE`",
+        "`--token-file FILE`: New file",
+    ],
     "reference/rpcs.md": [f"### {rpc.removeprefix('/z4.')}\n" for rpc in Rpc],
     "reference/sql-tables.md": ["## `tasks`", "| `deliver_at` |", "| `due_next` |"],
     "reference/metrics.md": ["| `z4_tasks` | gauge | task_namespace, state |"],

@@ -5,20 +5,38 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import grpc
 import pytest
 
 from tests.cli.runner import run_cli
-from tests.system.peers import info_of
-from tests.waiting import wait_for
+from tests.system.peers import FaultyCluster, info_of
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 
 pytestmark = pytest.mark.system
 
 ROOT = Path(__file__).parents[2]
 ZONES = ("a", "b", "c", "c")
+GATED_SERVER = """
+import asyncio, os
+from z4sql.cli import z4
+from raftcore.host.replicas import Replicas
+
+async def create_later(*arguments, create=Replicas._create):
+    while not os.path.exists(os.environ["GATE"]):
+        await asyncio.sleep(0.01)
+    await create(*arguments)
+
+Replicas._create = create_later
+z4.main(["server"])
+"""
+"""A server that starts its built-in shards only when the file ``$GATE`` exists."""
 
 
 @pytest.fixture(scope="module")
@@ -113,3 +131,23 @@ def test_documented_shard_commands_work_and_a_lost_replica_is_replaced(cluster: 
         "an old map",
     )
     assert list_replicas(cluster, "sessions") == ["peer1", "peer2", "peer3"]
+
+
+def test_placement_changes_are_retryable_until_the_registry_has_started(tmp_path: Path) -> None:
+    with FaultyCluster(tmp_path, 1) as new:
+        (peer,), gate = new.members, tmp_path / "gate"
+        peer.program, peer.environment["GATE"] = [sys.executable, "-c", GATED_SERVER], str(gate)
+        new.revive()
+        with grpc.insecure_channel(peer.service_address) as channel:
+            for rpc, request in (
+                (Rpc.CREATE_SHARD, pb.CreateShardRequest(name="early", replicas=1)),
+                (Rpc.DELETE_SHARD, pb.DeleteShardRequest(name="early")),
+                (Rpc.SET_PLACEMENT, pb.Placement(voters=1)),
+                (Rpc.DRAIN_MEMBER, pb.DrainMemberRequest(member_id=peer.name, undo=True)),
+            ):
+                with pytest.raises(grpc.RpcError) as raised:
+                    channel.unary_unary(rpc)(request.SerializeToString(), timeout=HANG_TIMEOUT_S)
+                assert raised.value.code() is grpc.StatusCode.UNAVAILABLE, raised.value
+        gate.touch()
+        done = run_cli("z4t", "-t", peer.service_address, "shard", "create", "early", "--replicas", "1")
+        assert done.returncode == 0, done

@@ -179,7 +179,7 @@ def upgrade_incomplete(missing: str, field: str = "") -> CallError:
     """Return the error for a feature that is unavailable until all members are upgraded.
 
     Args:
-        missing: The start of the message, such as ``cannot manage shards``.
+        missing: The start of the message, such as ``cannot call PATH``.
         field: The request field that needs the upgrade, if any.
     """
     return CallError(

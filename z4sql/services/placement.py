@@ -26,7 +26,7 @@ from raftcore.cluster.reconciler import Reconciler
 from z4sql.cluster.shards import REGISTRY, TASKS, shard_names
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
-from z4sql.rpc.errors import CallError, invalid, upgrade_incomplete
+from z4sql.rpc.errors import CallError, invalid, no_leader
 from z4sql.rpc.forwarding import time_left_s
 from z4sql.rpc.methods import Context, Methods
 from z4sql.services.context import ServiceContext
@@ -117,9 +117,9 @@ class PlacementCalls:
         return Empty()
 
     def _check_registry(self) -> None:
-        """Raise `CallError` if the cluster has not created its registry shard yet."""
+        """Raise a retryable `CallError` if a new or restored cluster has not started its registry yet."""
         if self._host.status(REGISTRY) is None:
-            raise upgrade_incomplete("cannot manage placement")
+            raise no_leader()
 
 
 def _describe_step(step: Step, shard: str) -> str:

@@ -20,7 +20,7 @@ from z4sql.cluster.kv_stores import KvStores
 from z4sql.cluster.shards import NAMES, REGISTRY
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
-from z4sql.rpc.errors import CallError, from_raft, invalid, truncate, upgrade_incomplete
+from z4sql.rpc.errors import CallError, from_raft, invalid, truncate
 from z4sql.rpc.forwarding import time_left_s
 from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import Context, Methods
@@ -204,10 +204,8 @@ class ShardCalls:
         """Wait until the local replica of the registry has applied all acknowledged writes.
 
         Raises:
-            CallError: If the registry does not exist yet or has no leader.
+            RaftError: If the registry does not exist yet or has no leader.
         """
-        if self._host.status(REGISTRY) is None:
-            raise upgrade_incomplete("cannot manage shards")
         await self._host.barrier(time_left_s(context), REGISTRY)
 
 

@@ -44,8 +44,7 @@ def two_clusters(directory: Path, release: str = "") -> Iterator[list[PeerProces
             if release:
                 run_source(peer, source_of(release, directory))
             peer.start()
-        for peer in local.peers:
-            local.wait_healthy(peer)
+        local.wait_ready()
         yield local.peers
 
 

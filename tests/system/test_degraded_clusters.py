@@ -10,7 +10,7 @@ from tests.api_errors import raises_api_error
 from tests.client.typescript_package import install_package
 from tests.system.fleet import Fleet
 from tests.system.load_balancer import LoadBalancer
-from tests.system.peers import FaultyCluster
+from tests.system.peers import FaultyCluster, info_of
 from tests.system.releases import LAST, run_source, source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client, Overloaded, PreconditionFailed
@@ -31,6 +31,11 @@ def restart(cluster: FaultyCluster, **settings: str) -> None:
     cluster.revive()
 
 
+def has_one_leader(cluster: FaultyCluster) -> bool:
+    info = info_of(leader := cluster.leader())
+    return info is not None and {shard.leader_id for shard in info.shards} == {leader.name}
+
+
 def wait_for_declarations(client: Client, name: str) -> None:
     wait_for(lambda: list(client.schedules.list(f"{name}.report")), "the declared schedule")
     wait_for(lambda: list(client.keys.list(f"{name}.kombu/bindings/topics/")), "the declared binding")
@@ -45,6 +50,8 @@ def test_new_workers_drain_a_cluster_with_low_disks(tmp_path: Path, directory: P
             results = [celery.AsyncResult(fleet.enqueue()), celery.send_task("double", (-1,))]
             restart(cluster, Z4_DISK_RESERVE="1000000GB")
             wait_for(lambda: "creates_rejected" in cluster.leader().log_text(), "low disks")
+            # Only the leader of the tasks rejects keys, and it takes over the other shards after an election.
+            wait_for(lambda: has_one_leader(cluster), "the same leader in all shards")
             with raises_api_error(Overloaded, "DISK_LOW"):
                 client.keys.set("other", "")
             (follower,) = cluster.others(cluster.leader())

@@ -17,7 +17,7 @@ from playwright.sync_api import expect, sync_playwright
 from tests.contrib.test_failures import run_worker
 from tests.proto.test_fields import cluster, query, run_z4t  # noqa: F401 - a fixture
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from tests.web.console.test_scenarios import CHROMIUM, TIMEOUT_MS
+from tests.web.console.test_scenarios import CHROMIUM
 from z4sql.client import NewTask
 from z4sql.sql.executor.explanations import MAX_EXPLAINED_TASKS
 from z4sql.tasks.keys import format_id
@@ -128,16 +128,20 @@ def test_z4t_prints_the_same_lines(
 
 @pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")
 def test_console_shows_the_same_lines_and_links_the_blocker(peer: TestCluster) -> None:
+    def has_same_lines(ticket: str) -> bool:
+        """Compare with the current explanation, which gains a line when the leader records a backlog."""
+        # The console shows times in its own format.
+        times = re.compile(r"\d{4}-\S+Z(?: \(.*?\))?|(?<=running on ).*?\. ")
+        pattern = ".+".join(map(re.escape, times.split(find(peer, ticket)[-1]["explanation"])))
+        lines = page.locator(".explanation > div > :is(h2, p)").all_text_contents()
+        return bool(re.fullmatch(pattern, "\n".join(lines)))
+
     with sync_playwright() as playwright:
         page = playwright.chromium.launch(executable_path=CHROMIUM).new_page()
         for ticket in ("errors", "group"):
             row = await_explanation(peer, ticket, TICKETS[ticket])
             page.goto(f"http://{peer.address}/#/tasks/{row['namespace']}/{row['id']}")
-            # The console shows times in its own format.
-            times = re.compile(r"\d{4}-\S+Z(?: \(.*?\))?|(?<=running on ).*?\. ")
-            lines = [times.split(line) for line in row["explanation"].splitlines()]
-            patterns = [re.compile(f"^{'.+'.join(map(re.escape, line))}$") for line in lines]
-            expect(page.locator(".explanation > div > :is(h2, p)")).to_have_text(patterns, timeout=TIMEOUT_MS)
+            wait_for(partial(has_same_lines, ticket), f"the lines of {row['explanation']}")
         (blocker,) = find(peer, "blocker")
         expect(page.locator(f".explanation a[href$='typed.sync/{blocker['id']}']")).to_have_count(2)
 

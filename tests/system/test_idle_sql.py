@@ -13,7 +13,7 @@ import pymysql
 import pytest
 
 from tests.metrics import read_metrics
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask
 
@@ -83,8 +83,7 @@ def test_index_survives_a_restart_while_idle_and_the_statement_limits_apply(tmp_
     search = f"{COUNT} AND 'user7' MEMBER OF (argument_values)"
     with LocalCluster(tmp_path, free_ports(1)) as cluster:
         (peer,) = cluster.peers
-        limits = {"Z4_SQL_MAX_SCANNED_ROWS": "1500", "Z4_SQL_STATEMENT_TIMEOUT": "5s"}
-        peer.environment |= {"Z4_SQL_IDLE_SECONDS": "1", **limits}
+        peer.environment |= {"Z4_SQL_IDLE_SECONDS": "1", "Z4_SQL_MAX_SCANNED_ROWS": "1500"}
         cluster.form()
         files = peer.directory / "db" / "sql"
 
@@ -95,7 +94,7 @@ def test_index_survives_a_restart_while_idle_and_the_statement_limits_apply(tmp_
                 with error:
                     return json.load(error)["message"]
 
-        with Client(peer.service_address) as client:
+        with Client(peer.service_address, timeout_s=HANG_TIMEOUT_S) as client:
             for first in range(0, 4_000, 1_000):
                 client.create_many([NewTask("n", payload=b'"user%d"' % (first + n)) for n in range(1_000)])
             wait_for(lambda: run(search) == [[1]])
@@ -109,4 +108,8 @@ def test_index_survives_a_restart_while_idle_and_the_statement_limits_apply(tmp_
             peer.log.read_text().rpartition("peer_stopped")[2].split("sql_replica_idle")[0],
         )
         assert "Z4_SQL_MAX_SCANNED_ROWS" in str(run(f"SELECT MAX(id) FROM {TASKS}"))
+        # A short timeout could also stop the statements above on a busy machine.
+        peer.environment["Z4_SQL_STATEMENT_TIMEOUT"] = "1s"
+        cluster.stop()
+        cluster.form()
         assert "Z4_SQL_STATEMENT_TIMEOUT" in str(run("SELECT SLEEP(20)"))

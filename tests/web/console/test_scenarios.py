@@ -65,7 +65,6 @@ HOUR = timedelta(hours=1)
 AXE = Path(__file__).parents[3] / ".axe" / "node_modules" / "axe-core" / "axe.min.js"
 TIMEOUT_MS = HANG_TIMEOUT_S * 1000
 """The guard against a hang. On a busy machine, the overview keeps its charts for up to a minute."""
-"""The timeout for browser actions and assertions. It is long because the machine may be busy."""
 expect.set_options(timeout=TIMEOUT_MS)
 
 
@@ -389,7 +388,7 @@ def test_04_bulk_change_affects_only_the_counted_tasks(env: ConsoleCluster, cons
     expect(dialog).to_contain_text("No consumers are connected. The tasks will wait until one connects.")
     env.fail("mail_bulk", 10)
     dialog.get_by_role("button", name="Run 5,000 tasks").click()
-    expect(page.get_by_role("status")).to_have_text("5,000 set to run", timeout=60_000)
+    expect(page.get_by_role("status")).to_have_text("5,000 set to run")
     assert env.count("next_attempt_at <= NOW(6)", "mail_bulk") == 5000
     assert env.count("next_attempt_at > NOW(6)", "mail_bulk") == 10
 
@@ -1252,9 +1251,9 @@ def test_skipped_runs_appear_in_the_schedules_view_the_overview_and_sql(
     env.client.schedule("feeds", every=timedelta(seconds=1))
     page = console.open("#/schedules")
     row = page.get_by_role("row", name="feeds")
-    expect(row).to_contain_text("skipped (waiting)", timeout=30_000)
+    expect(row).to_contain_text("skipped (waiting)")
     open_view(page, "#/")
-    expect(page.locator("main")).to_contain_text("has a schedule, 'feeds', that skipped", timeout=30_000)
+    expect(page.locator("main")).to_contain_text("has a schedule, 'feeds', that skipped")
     query = {"query": "SELECT last_outcome, skipped_waiting > 0 FROM schedules WHERE name = 'feeds'"}
     assert env.send_http("/v1/sql", query).content["rows"] == [["waiting", 1]]
     open_view(page, "#/schedules")

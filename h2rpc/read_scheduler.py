@@ -383,6 +383,8 @@ class Metered(Generic[T]):
         while True:
             if error is None and not scheduler.has_time(self, is_granted=self._is_granted):
                 error = yield from self._wait()
+            while has_started and error is not None and self._must_postpone(error):
+                error = (yield from self._wait()) or error
             self._is_granted = False
             started_s, exempt_s, cpu_s = perf_counter(), _exempt.total_s, thread_time()
             try:
@@ -418,6 +420,12 @@ class Metered(Generic[T]):
 
     def on_input_drained(self) -> None:
         """Do nothing, because `read_part` has already woken the handler."""
+
+    def _must_postpone(self, error: BaseException) -> bool:
+        """Return True if handling `error` must wait, because thousands of calls can time out together."""
+        if isinstance(error, GeneratorExit) or self.scheduler.is_stopping or not self.share.is_authenticated:
+            return False
+        return not self.scheduler.has_time(self, is_granted=self._is_granted)
 
     def _wait(self) -> Generator[Any, Any, BaseException | None]:
         """Wait until the scheduler lets the handler resume.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import gzip
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import aclosing, contextmanager
@@ -21,7 +22,7 @@ from h2rpc.asgi import Request
 from h2rpc.connection import Http2Connection
 from h2rpc.grpc_messages import CompressedMessage, MessageParser
 from h2rpc.pacer import Pacer
-from h2rpc.read_scheduler import ReadScheduler
+from h2rpc.read_scheduler import Metered, ReadScheduler, Share
 from raftcore.core.codec import decode_group
 from raftcore.core.types import Index, NodeId, ShardId
 from raftcore.host.runner import ReplicaRunner
@@ -149,6 +150,37 @@ async def test_postponed_requests_resume_in_steps(monkeypatch: pytest.MonkeyPatc
             client.send(frames.frame(frames.PING, 0, 0, bytes(8)))
             await reads.wait_for(501)
     reads.check(501, 100)
+
+
+@pytest.mark.parametrize("cancellations", [0, 1, 3])
+async def test_calls_that_are_interrupted_together_end_in_steps(cancellations: int) -> None:
+    """Each call needs an eighth of a time slice to end. A cancellation must not be lost in a timeout."""
+    scheduler, share, timeouts = ReadScheduler(), Share(is_authenticated=True), list[asyncio.Timeout]()
+    started, ended = IterationCounter(), IterationCounter()
+
+    async def handle() -> None:
+        try:
+            async with asyncio.timeout(None) as timeout:
+                timeouts.append(timeout)
+                started.add()
+                await asyncio.Event().wait()
+        finally:
+            until_s = time.thread_time() + 0.001
+            while time.thread_time() < until_s:
+                pass
+            ended.add()
+
+    calls = [asyncio.ensure_future(Metered(scheduler, share, handle())) for _ in range(100)]
+    await started.wait_for(100)
+    for timeout in timeouts:
+        timeout.reschedule(0)
+    for _ in range(cancellations):
+        await asyncio.sleep(0)
+        for call in calls:
+            call.cancel()
+    errors = await asyncio.gather(*calls, return_exceptions=True)
+    assert set(map(type, errors)) == {asyncio.CancelledError if cancellations else TimeoutError}
+    ended.check(100, 16)
 
 
 # Log entries

@@ -7,6 +7,7 @@ import json
 import urllib.request
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from itertools import product
 from typing import Any, Final
 from urllib.error import HTTPError
 
@@ -14,6 +15,7 @@ import grpc
 from google.protobuf.message import Message
 
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import StepSuffix
 from z4sql.rpc.limits import MAX_BATCH_TASKS, MAX_SETTLEMENTS
 from z4sql.rpc.messages import varint
 from z4sql.tasks.keys import SEQUENCE_BITS
@@ -212,10 +214,11 @@ async def expiring_leases(caller: Caller) -> None:
 
 
 async def many_steps(caller: Caller) -> None:
-    """Store 100 steps and a failure in each of 900 tasks, and then deliver, list and archive them."""
+    """Store 300 step records and a failure in each of 900 tasks, and deliver, list and archive them."""
     stream, tokens = await _lease_all(caller, "steps", 900, lease_ms=_HOUR_MS)
-    for tens in range(10):
-        steps = [pb.Extension(lease_token=token, step=f"{tens}{n}") for n in range(10) for token in tokens]
+    for tens, suffix in product(range(10), ("", f" [{StepSuffix.INNER_STEPS}]", f" [{StepSuffix.CANCELED}]")):
+        names = [f"{tens}{n}{suffix}" for n in range(10)]
+        steps = [pb.Extension(lease_token=token, step=name) for name in names for token in tokens]
         await caller.call("Queue/Settle", pb.SettleRequest(namespaces=["steps"], extensions=steps))
     nacks = [
         pb.Nack(lease_token=token, delay_ms=0, traceback='  File "a", line 1, in f\n' * 150)
@@ -244,6 +247,17 @@ async def heavy_records(caller: Caller) -> None:
         stream.cancel()
     await caller.wait_until_none("leased", names[-1])
     await caller.call_all("Admin/DeleteNamespace", [pb.DeleteNamespaceRequest(namespace=n) for n in names])
+
+
+async def single_changes(caller: Caller) -> None:
+    """Reschedule 128 tasks of 1 MiB each in concurrent calls."""
+    keys, payload = list(map(str, range(128))), bytes(1 << 20)
+    for key in keys:
+        await caller.create([pb.CreateTaskRequest(namespace="single", unique_key=key, payload=payload)])
+    changes = [
+        pb.ChangeTaskRequest(namespace="single", unique_key=k, reschedule={"seconds": 1}) for k in keys
+    ]
+    await caller.call_all("Collection/ChangeTask", changes)
 
 
 async def _receive(stream: Any, count: int) -> list[int]:
@@ -414,7 +428,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         *(keyed_tasks, large_metadata, rejected_input, json_bodies, bulk_changes, delete_namespace),
         *(settlements, departing_consumers, many_consumers, key_batches, watchers, disconnect),
         *(tiny_tasks, suspects, polling_process, automatic_renewals, throttled_namespaces, pattern_credit),
-        *(expiring_leases, many_steps, heavy_records, takeover),
+        *(expiring_leases, many_steps, heavy_records, single_changes, takeover),
         *(write_flood, payload_flood, forwarded_batches),
         # new_namespaces creates the namespaces that the three scenarios after it use.
         *(new_namespaces, list_namespaces, pattern_settings, pattern_lease),

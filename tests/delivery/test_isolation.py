@@ -334,6 +334,81 @@ def test_many_namespaces_do_not_delay_the_expiry_and_retention_of_another_tenant
     run(play())
 
 
+@pytest.mark.parametrize("template", ["a{}", "a{}.tasks"])
+def test_sweep_skips_idle_namespaces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, template: str) -> None:
+    async def play() -> None:
+        world, names, visits = World(tmp_path, 1), list(map(template.format, range(400))), list[str]()
+        await world.create(list(map(NewTask, names[::2])))
+        await world.create([NewTask(name, expire_at_us=world.clock_us() + 500_000) for name in names[1::2]])
+        await asyncio.sleep(5)
+        sweep = retention.Retention._sweep_namespace
+        monkeypatch.setattr(
+            retention.Retention, "_sweep_namespace", lambda job, name: visits.append(name) or sweep(job, name)
+        )
+        await hold(world, 1, lease_ms=5_000)
+        await until_none(world, State.LEASED)
+        assert set(visits) == {"n"}
+        await close(world)
+
+    run(play())
+
+
+@pytest.mark.parametrize("options", [{}, {"tts_ms": 4_000}, {"priority": 3}, {"group": "g"}], ids=str)
+def test_idle_namespace_is_swept_on_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any]
+) -> None:
+    async def play() -> None:
+        world = World(tmp_path, 1)
+
+        async def count_after(delay_s: float, state: State) -> int:
+            await asyncio.sleep(delay_s)
+            return world.reader.counts("n")[state]
+
+        await world.create([NewTask("n")])
+        for is_configured in (False, True):
+            assert await count_after(3, State.SCHEDULED) == 1
+            await world.create([NewTask("n", expire_at_us=world.clock_us() + 8_000_000, **options)])
+            assert await count_after(10, State.EXPIRED) == 1
+            if not is_configured:
+                await world.configure("n", SettingsChange(retention_seconds=5))
+            assert await count_after(6, State.EXPIRED) == 0
+        await Client(world, ["n"], 1, lease_ms=3_000).receive(1)
+        assert await count_after(5, State.LEASED) == 0
+        await close(world)
+
+    monkeypatch.setattr(retention, "_SUSPENSION_PER_NAMESPACE_S", 1_000)
+    run(play())
+
+
+@pytest.mark.parametrize(
+    "task",
+    [NewTask("n", payload=bytes(200_000)), NewTask("n", {str(number): "v" * 240 for number in range(64)})],
+    ids=["payload", "metadata"],
+)
+def test_few_single_changes_of_heavy_tasks_are_in_flight(tmp_path: Path, task: NewTask) -> None:
+    async def play() -> None:
+        world, in_flight = World(tmp_path, 1), [0]
+
+        async def execute(build: Callable[[], bytes], _context: object) -> bytes:
+            in_flight.append(in_flight[-1] + 1)
+            result = await world.execute_command(build())
+            in_flight.append(in_flight[-1] - 1)
+            return result
+
+        forwarding = SimpleNamespace(execute_change=execute)
+        service = change_tasks.TaskChanges(
+            build_context(reader=world.reader, builder=world.builder, forwarding=forwarding)
+        )
+        task_ids, call = await world.create([task] * 40), LocalCall((), None, "client")
+        requests = [pb.ChangeTaskRequest(namespace="n", task_id=one, cancel={}) for one in task_ids]
+        await asyncio.gather(*(service.change_task(request, call) for request in requests))
+        assert world.reader.counts("n")[State.CANCELED] == 40
+        assert 1 < max(in_flight) <= 22
+        await close(world)
+
+    run(play())
+
+
 def test_lease_cannot_be_extended_while_its_release_waits(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path, 1)

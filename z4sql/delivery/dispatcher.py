@@ -336,6 +336,7 @@ class _Leadership:
                 for consumer in self._claims.get(token, ()):
                     consumer.notify_revoked([token])
         self.queues.applied(self.effects)
+        self._retention.sweep_list.on_applied(self.effects)
         for insertion in self.effects.group_insertions(steps.offset_us):
             self.queues.on_insert(insertion)
             self._retention.on_insert(insertion)

@@ -4,6 +4,7 @@ Three background loops visit the namespaces. The *sweep* expires and deletes, th
 and the *check* looks for rare problems. The last two can take minutes with many namespaces, so the sweep does
 not wait for them. To limit CPU use, each loop sleeps for at least its working time multiplied by
 `_IDLE_RATIO`. While nothing is written and no task is running, many namespaces are visited less often.
+The sweep skips the namespaces in which nothing can expire soon.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from typing import Final
+from zlib import crc32
 
 import structlog
 
@@ -26,6 +28,7 @@ from z4sql.delivery.due_counter import DueCounter
 from z4sql.delivery.due_queue import DueQueues
 from z4sql.delivery.leases import LeaseTable
 from z4sql.delivery.levels import Level
+from z4sql.delivery.sweep_list import SweepList
 from z4sql.tasks.archives import position_us, read_archive_progress
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.costs import BULK_STEP_ITEMS
@@ -41,13 +44,17 @@ from z4sql.tasks.keys import (
 from z4sql.tasks.lanes import EXPIRING, LEVELS, find_next_lane_owner, lanes_in
 from z4sql.tasks.lifecycle import MAX_RETIRED, retire_outcome
 from z4sql.tasks.namespaces import NamespaceSettings
-from z4sql.tasks.record import STATE_NAMES, Record, State
+from z4sql.tasks.record import FINISHED, STATE_NAMES, Record, State
 
 _PAUSE_S: Final = 0.5
 _RETRY_S: Final = 0.02
 _IDLE_RATIO: Final = 10
 _QUIET_PAUSE_PER_NAMESPACE_S: Final = 0.05
 _MAX_QUIET_PAUSE_S: Final = 10.0
+_SUSPENSION_PER_NAMESPACE_S: Final = 0.05
+"""How long the sweep skips an idle namespace, in seconds for each namespace of the cluster."""
+_MAX_IDLE_TASKS: Final = 32
+"""The largest backlog that is read to find out whether a namespace is idle."""
 _DUES_PER_STEP: Final = 256
 _STEPS_PER_ROUND: Final = 20
 _DELETIONS_PER_ROUND: Final = 20_000
@@ -82,6 +89,13 @@ class _Examined:
 
     cursor: bytes
     until_us: float = math.inf
+
+
+def _list_names(names: list[str], start: str = "", prefix: str = "") -> Iterator[str]:
+    """Yield the sorted ``names`` with ``prefix`` from ``start`` on. They may change between two yields."""
+    while (at := bisect_left(names, start)) < len(names) and names[at].startswith(prefix):
+        start = names[at] + "\0"
+        yield names[at]
 
 
 class Retention:
@@ -127,6 +141,7 @@ class Retention:
         self.overdue_us: dict[str, int] = {}
         """The age of each namespace's oldest due task at its last survey. It is 0 during a pause."""
         self._loop = asyncio.get_running_loop()
+        self.sweep_list = SweepList(queues.names)
         self._unswept: dict[str, str] = {}
         """The next namespace to sweep, for each application that the last sweep did not finish."""
         self._quiet_index: int | None = None
@@ -142,6 +157,7 @@ class Retention:
     def stop(self) -> None:
         for loop in self._loops:
             loop.cancel()
+        self.sweep_list.resume_all()  # This cancels its timers.
 
     def reset(self) -> None:
         """Discard all saved scan positions, because a change of the cluster's clock has invalidated them."""
@@ -149,10 +165,12 @@ class Retention:
         self._floors.clear()
         self._examined.clear()
         self._expiring.clear()
+        self.sweep_list.resume_all()
 
     def on_insert(self, insertion: Insertion) -> None:
         """Move the saved scan positions back, so that later scans find the new index entries."""
         level = insertion.level
+        self.sweep_list.resume(namespace_of_level(level))
         if examined := self._examined.get(level):
             examined.cursor = min(examined.cursor, insertion.cursor)
         if level in self._floors:
@@ -170,18 +188,11 @@ class Retention:
         except Exception as error:
             self._context.failed(error)
 
-    def _can_rest(self, visited_s: float) -> bool:
+    def _can_rest(self, visited_s: float, names: list[str]) -> bool:
         """Return True if the cluster is idle, and a loop that last ran at ``visited_s`` need not run yet."""
-        pause_s = min(len(self._queues.names) * _QUIET_PAUSE_PER_NAMESPACE_S, _MAX_QUIET_PAUSE_S)
+        pause_s = min(len(names) * _QUIET_PAUSE_PER_NAMESPACE_S, _MAX_QUIET_PAUSE_S)
         is_quiet = self._context.state.applied_index() == self._quiet_index and not self._positions
         return is_quiet and self._loop.time() - visited_s < pause_s
-
-    def _list_names(self, start: str = "", prefix: str = "") -> Iterator[str]:
-        """Yield the namespaces with ``prefix`` from ``start`` on. They may change between two yields."""
-        names = self._queues.names
-        while (at := bisect_left(names, start)) < len(names) and names[at].startswith(prefix):
-            start = names[at] + "\0"
-            yield names[at]
 
     async def _run_sweeps(self) -> None:
         ahead_s, swept_s = self._context.builder.monotonic_us() / 1e6 - self._loop.time(), -math.inf
@@ -191,7 +202,8 @@ class Retention:
             previous_s, ahead_s = ahead_s, self._context.builder.monotonic_us() / 1e6 - self._loop.time()
             if abs(ahead_s - previous_s) > _STEP_S:
                 self._queues.wake_all()
-            if not self._can_rest(swept_s):
+                self.sweep_list.resume_all()
+            if not self._can_rest(swept_s, self.sweep_list.names):
                 swept_s = self._loop.time()
                 await self._measure_quotas()
                 await self._sweep()
@@ -200,12 +212,13 @@ class Retention:
     async def _sweep(self) -> None:
         """Give each application one turn, so that one with many namespaces does not delay the others."""
         unswept, self._unswept, start = self._unswept, {}, ""
-        while first := next(self._list_names(start), ""):
+        names = self.sweep_list.names
+        while first := next(_list_names(names, start), ""):
             application, dot, _ = first.partition(".")
             # The next application starts at a slash or later, which is the character after the dot.
             start, steps = application + ("/" if dot else "\0"), 0
             for name in (
-                self._list_names(unswept.get(application, first), application + dot) if dot else [first]
+                _list_names(names, unswept.get(application, first), application + dot) if dot else [first]
             ):
                 if steps >= _STEPS_PER_APPLICATION:
                     self._unswept[application] = name
@@ -217,11 +230,11 @@ class Retention:
         while True:
             await asyncio.sleep(max(_PAUSE_S, worked_s * _IDLE_RATIO))
             worked_s = 0.0
-            if self._loop.time() - surveyed_s < _SURVEY_S or self._can_rest(surveyed_s):
+            if self._loop.time() - surveyed_s < _SURVEY_S or self._can_rest(surveyed_s, self._queues.names):
                 continue
             surveyed_s, self._quiet_index = self._loop.time(), self._context.state.applied_index()
             deleted = self._key_limits.keys() | self.overdue_us.keys()
-            for name in self._list_names():
+            for name in _list_names(self._queues.names):
                 deleted.discard(name)
                 started_s = self._loop.time()
                 self._survey(name, self._context.settings(name))
@@ -240,7 +253,7 @@ class Retention:
     async def _run_checks(self) -> None:
         while True:
             await asyncio.sleep(_CHECK_S)
-            for name in self._list_names():
+            for name in _list_names(self._queues.names):
                 self._check_archive(name, self._context.settings(name))
                 self._check_holds(name)
                 self._lane_cursors.setdefault(name, b"")
@@ -269,6 +282,7 @@ class Retention:
         """
         started_s, ns_prefix, steps = self._loop.time(), namespace_prefix(name.encode()), 1
         settings = self._context.settings(name)
+        is_first_visit, worked_s = name not in self._key_limits, self._worked_s
         for _ in range(_STEPS_PER_ROUND):
             more = self._step(name, settings)
             self._worked_s += self._loop.time() - started_s
@@ -291,7 +305,47 @@ class Retention:
             if after is None or (after := await self._check_lanes(ns_prefix, settings, after)) is None:
                 break
             self._lane_cursors[name], steps = after, steps + 1
+        started_s = self._loop.time()
+        if self._suspend_if_idle(name, settings) and is_first_visit:
+            # This work does not recur, and a pause for thousands of new namespaces would delay all others.
+            self._worked_s = worked_s
+        else:
+            self._worked_s += self._loop.time() - started_s
         return steps
+
+    def _suspend_if_idle(self, name: str, settings: NamespaceSettings) -> bool:
+        """Suspend a namespace that was swept with ``settings`` and return True, unless it may need work soon.
+
+        A namespace with tasks that are not due yet is never idle. Finding those tasks could take long,
+        because every acknowledged lease leaves a tombstone among them.
+        """
+        context, namespace = self._context, name.encode()
+        # The durations differ, so that the namespaces do not all return to the same sweep.
+        duration_s = len(self._queues.names) * _SUSPENSION_PER_NAMESPACE_S * (1 + crc32(namespace) / 2**32)
+        if duration_s <= _PAUSE_S or name in self._positions or name in self._lane_cursors:
+            return False
+        counts, now_us = context.reader.counts(name), context.builder.stamp_us()
+        if counts[State.LEASED] or counts[State.SCHEDULED] > _MAX_IDLE_TASKS:
+            return False
+        if waiting := counts[State.SCHEDULED]:
+            dues = context.due.due(namespace, after=self._scan_start(name), until_us=now_us, limit=waiting)
+            if len(dues) < waiting:
+                return False
+            expiry_us = min(math.inf if due.expire_at_us is None else due.expire_at_us for due in dues)
+            duration_s = min(duration_s, (expiry_us - context.clock_us(now_us)) / 1e6)
+        retentions_s = [
+            settings.effective_dead_retention_seconds if state is State.DEAD else settings.retention_seconds
+            for state in FINISHED
+            if counts[state]
+        ]
+        if duration_s <= 0 or context.settings(name) != settings:
+            return False
+        if retentions_s:
+            finished_us = now_us + int((duration_s - min(retentions_s)) * 1e6)
+            if context.due.finished_before(namespace, finished_us, 1):
+                return False
+        self.sweep_list.suspend(name, duration_s)
+        return True
 
     def _step(self, name: str, settings: NamespaceSettings) -> bool:
         """Scan the next batch of a namespace's due tasks for expired leases and expired tasks.

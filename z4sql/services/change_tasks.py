@@ -28,8 +28,9 @@ from z4sql.rpc.errors import (
 )
 from z4sql.rpc.forwarding import time_left_s
 from z4sql.rpc.messages import task_message, timestamp_us
-from z4sql.rpc.methods import Context, Methods, reject_pattern, require_open
+from z4sql.rpc.methods import Context, Methods, identify_client, reject_pattern, require_open
 from z4sql.rpc.time_slices import TimeSliced
+from z4sql.rpc.write_window import WriteWindow, weigh
 from z4sql.services.context import ServiceContext
 from z4sql.services.read_tasks import (
     RESPONSE_MARGIN_S,
@@ -169,6 +170,8 @@ class TaskChanges:
         self._reports = context.reports
         self._metrics = context.metrics
         self._turns = context.bulk_turns
+        self._window = WriteWindow()
+        """Limits single changes by the weight of the stored task, which their requests do not show."""
         self._commands = LifecycleCommands(context.builder)
         self._partial_calls: dict[tuple[str, str, str], bytes] = {}
         """The bulk call that each page token continues, by user, namespace and token.
@@ -190,10 +193,13 @@ class TaskChanges:
             # A Celery worker updates a task to retry it.
             self._reports.check_disk_space(may_use_reserve=is_automatic(context))
         before = lookup_task(self._open_reader(), request)
-
+        items = 1
+        if before is not None:
+            items = max(weigh(len(before.payload)), *self._open_reader().fill_step([before.task_key], 1))
         build_command = partial(self._commands.change_task, change, request.request_id)
+        execute = partial(self._forwarding.execute_change, build_command, context)
         try:
-            changed = change_outcome(await self._forwarding.execute_change(build_command, context))
+            changed = change_outcome(await self._window.run(identify_client(context), items, execute))
         except TaskHeld as held:
             raise _build_held_error(held) from None
         if changed.problem is ChangeProblem.UNIQUE_KEY_HELD and changed.task_key is not None:

@@ -1,0 +1,51 @@
+"""Tracks the namespaces that the sweep for expired leases and old tasks must visit."""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left, insort
+from collections.abc import Iterable
+
+from z4sql.tasks.effects import Effects
+from z4sql.tasks.keys import namespace_prefix
+
+
+class SweepList:
+    """The sorted `names` of all namespaces, except those that are suspended because they need no work."""
+
+    def __init__(self, names: Iterable[str]) -> None:
+        self.names = sorted(names)
+        self._suspended: dict[bytes, asyncio.TimerHandle] = {}
+
+    def suspend(self, name: str, duration_s: float) -> None:
+        """Omit a namespace until it changes, but at most for `duration_s` seconds."""
+        if self._remove(name):
+            ns_prefix, loop = namespace_prefix(name.encode()), asyncio.get_running_loop()
+            self._suspended[ns_prefix] = loop.call_later(duration_s, self.resume, ns_prefix)
+
+    def resume(self, ns_prefix: bytes) -> None:
+        if (timer := self._suspended.pop(ns_prefix, None)) is not None:
+            timer.cancel()
+            insort(self.names, ns_prefix[1:].decode())
+
+    def resume_all(self) -> None:
+        for ns_prefix, timer in self._suspended.items():
+            timer.cancel()
+            self.names.append(ns_prefix[1:].decode())
+        self._suspended.clear()
+        self.names.sort()
+
+    def on_applied(self, effects: Effects) -> None:
+        for ns_prefix in effects.recounted:
+            self.resume(ns_prefix)
+        for ns_prefix, exists in effects.namespaces.items():
+            self.resume(ns_prefix)
+            self._remove(name := ns_prefix[1:].decode())
+            if exists:
+                insort(self.names, name)
+
+    def _remove(self, name: str) -> bool:
+        at = bisect_left(self.names, name)
+        if is_listed := self.names[at : at + 1] == [name]:
+            del self.names[at]
+        return is_listed

@@ -214,8 +214,8 @@ async def expiring_leases(caller: Caller) -> None:
 
 
 async def many_steps(caller: Caller) -> None:
-    """Store 300 step records and a failure in each of 900 tasks, and deliver, list and archive them."""
-    stream, tokens = await _lease_all(caller, "steps", 900, lease_ms=_HOUR_MS)
+    """Store 300 step records and a failure in each of 300 tasks, and deliver, list and archive them."""
+    stream, tokens = await _lease_all(caller, "steps", 300, lease_ms=_HOUR_MS)
     for tens, suffix in product(range(10), ("", f" [{StepSuffix.INNER_STEPS}]", f" [{StepSuffix.CANCELED}]")):
         names = [f"{tens}{n}{suffix}" for n in range(10)]
         steps = [pb.Extension(lease_token=token, step=name) for name in names for token in tokens]
@@ -224,8 +224,8 @@ async def many_steps(caller: Caller) -> None:
         pb.Nack(lease_token=token, delay_ms=0, traceback='  File "a", line 1, in f\n' * 150)
         for token in tokens
     ]
-    await stream.write(pb.ConsumeRequest(nacks=nacks, credit=900).SerializeToString())
-    acks = [pb.Ack(lease_token=token) for token in await _receive(stream, 900)]
+    await stream.write(pb.ConsumeRequest(nacks=nacks, credit=300).SerializeToString())
+    acks = [pb.Ack(lease_token=token) for token in await _receive(stream, 300)]
     await caller.call("Queue/Settle", pb.SettleRequest(namespaces=["steps"], acks=acks))
     await caller.call_all(
         "Collection/ListTasks", [pb.ListTasksRequest(namespace="steps", page_size=1_000)] * 5

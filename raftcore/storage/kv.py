@@ -534,6 +534,9 @@ class Store:
         Raises:
             StorageError: If the store cannot be read.
         """
+        if len(keys) == 1:
+            # A batched read releases the GIL, and regaining it from a busy thread takes 5 ms.
+            return [self.get(keys[0])]
         try:
             values: list[bytes | None] = self._get(list(keys))
         except Exception as error:

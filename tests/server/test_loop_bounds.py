@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import gzip
+import sys
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, closing, contextmanager
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -181,6 +183,32 @@ async def test_calls_that_are_interrupted_together_end_in_steps(cancellations: i
     errors = await asyncio.gather(*calls, return_exceptions=True)
     assert set(map(type, errors)) == {asyncio.CancelledError if cancellations else TimeoutError}
     ended.check(100, 16)
+
+
+# Threads
+
+
+def test_reads_of_single_records_do_not_wait_for_other_threads(tmp_path: Path) -> None:
+    """A busy thread retains the GIL for 5 ms, so a step must not release the GIL once for each task."""
+    is_done, turns, interval_s = threading.Event(), [0], sys.getswitchinterval()
+
+    def take_turns() -> None:
+        while not is_done.wait(0.0001):
+            turns[0] += 1
+
+    with closing(opened(tmp_path)) as machine:
+        records = TaskReader(machine.store)
+        sys.setswitchinterval(HANG_TIMEOUT_S)
+        (thread := threading.Thread(target=take_turns)).start()
+        try:
+            before = turns[0]
+            for _ in range(20_000):
+                records.records_at([b"missing"])
+            assert turns[0] == before
+        finally:
+            is_done.set()
+            thread.join()
+            sys.setswitchinterval(interval_s)
 
 
 # Log entries

@@ -214,18 +214,18 @@ async def expiring_leases(caller: Caller) -> None:
 
 
 async def many_steps(caller: Caller) -> None:
-    """Store 300 step records and a failure in each of 300 tasks, and deliver, list and archive them."""
-    stream, tokens = await _lease_all(caller, "steps", 300, lease_ms=_HOUR_MS)
+    """Deliver, list and archive 900 tasks with 100 steps and a failure. 40 also have 200 annotations."""
+    stream, tokens = await _lease_all(caller, "steps", 900, lease_ms=_HOUR_MS)
     for tens, suffix in product(range(10), ("", f" [{StepSuffix.INNER_STEPS}]", f" [{StepSuffix.CANCELED}]")):
-        names = [f"{tens}{n}{suffix}" for n in range(10)]
-        steps = [pb.Extension(lease_token=token, step=name) for name in names for token in tokens]
+        names, selected = [f"{tens}{n}{suffix}" for n in range(10)], tokens[:40] if suffix else tokens
+        steps = [pb.Extension(lease_token=token, step=name) for name in names for token in selected]
         await caller.call("Queue/Settle", pb.SettleRequest(namespaces=["steps"], extensions=steps))
     nacks = [
         pb.Nack(lease_token=token, delay_ms=0, traceback='  File "a", line 1, in f\n' * 150)
         for token in tokens
     ]
-    await stream.write(pb.ConsumeRequest(nacks=nacks, credit=300).SerializeToString())
-    acks = [pb.Ack(lease_token=token) for token in await _receive(stream, 300)]
+    await stream.write(pb.ConsumeRequest(nacks=nacks, credit=900).SerializeToString())
+    acks = [pb.Ack(lease_token=token) for token in await _receive(stream, 900)]
     await caller.call("Queue/Settle", pb.SettleRequest(namespaces=["steps"], acks=acks))
     await caller.call_all(
         "Collection/ListTasks", [pb.ListTasksRequest(namespace="steps", page_size=1_000)] * 5

@@ -19,6 +19,7 @@ from tests.tasks.life_history import History
 from tests.tasks.task_log import opened
 from z4sql.access.users import Grant, User, UserRole
 from z4sql.sql.catalog.catalog import Z4Catalog
+from z4sql.sql.catalog.help_topics import find_help_topics
 from z4sql.sql.statements.server import Front
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.server import WireServer
@@ -147,12 +148,26 @@ async def test_errors_name_a_remedy_that_works(server: Server) -> None:
 
 async def test_help_lists_topics_whose_examples_run(server: Server) -> None:
     names = [name for name, _ in await server.rows("HELP 'contents'")]
-    assert names == ["bounds", "recipes", "tables"] and await server.rows("HELP 'none'") == []
+    assert names == ["bounds", "recipes", "tables"] and await server.rows("HELP 'zebra'") == []
     for name in names:
         (topic,) = await server.rows(f"HELP {name.upper()}")
         assert topic in await server.rows("SELECT name, description, example FROM mysql.help_topic")
         for statement in topic[2].split(";")[:-1]:
             await server.rows(statement)
+
+
+async def test_help_describes_every_table_and_column(server: Server) -> None:
+    comments = await server.rows(
+        "SELECT column_name, MAX(column_comment) FROM information_schema.columns WHERE table_schema = 'z4'"
+        " GROUP BY 1 UNION SELECT table_name, MAX(column_comment) FROM information_schema.columns"
+        " WHERE table_schema = 'z4' GROUP BY 1"
+    )
+    for name, comment in (*comments, ("explanation", "Why the task failed"), ("recent_tasks", "explanation")):
+        (topic,) = find_help_topics(Z4Catalog(), name)
+        assert topic.name == name and comment in topic.description
+    ((_, _, example),) = await server.rows("HELP 'Explanation'")
+    assert "explanation" in [column[0] for column in (await server.run(example))[0]]
+    assert {"alerts", "lateness_ms"} <= dict(await server.rows("HELP late")).keys()
 
 
 async def test_join_on_the_task_key_inherits_bounds_without_losing_rows(server: Server) -> None:

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from z4sql.sql.catalog.catalog import Z4Catalog
+from z4sql.sql.catalog.views import View
 from z4sql.sql.catalog.z4_tables import DATABASE
+from z4sql.sql.values.like_patterns import LikePattern
 
 
 class HelpTopic(NamedTuple):
@@ -52,6 +56,44 @@ SELECT kind, message FROM alerts;
 
 
 def list_help_topics(catalog: Z4Catalog) -> list[HelpTopic]:
-    """Return all topics, sorted by name."""
+    """Return the topics in the table of contents, sorted by name."""
     tables = "".join(f"{table.name:18} {table.comment}\n" for table in catalog.tables(DATABASE))
-    return [BOUNDS, RECIPES, HelpTopic("tables", tables, "SHOW FULL COLUMNS FROM tasks;\n")]
+    return [BOUNDS, RECIPES, HelpTopic("tables", tables, "HELP 'tasks';\nHELP 'explanation';\n")]
+
+
+def find_help_topics(catalog: Z4Catalog, search: str) -> list[HelpTopic]:
+    """Return the topics whose name matches a LIKE pattern, or else those that have a word starting with it.
+
+    Every table name and column name is a topic too, although the table of contents omits it.
+    """
+    topics, search = list_help_topics(catalog), search.lower()
+    if search == "contents":
+        return topics
+    topics += _describe_names(catalog)
+    pattern = LikePattern(search, "\\")
+    return [topic for topic in topics if pattern.matches(topic.name)] or [
+        topic for topic in topics if f" {search}" in f" {topic.name} {topic.description}".lower()
+    ]
+
+
+def _describe_names(catalog: Z4Catalog) -> Iterator[HelpTopic]:
+    """Yield one topic for each name. A name such as ``dead`` belongs to both a table and a column."""
+    tables: dict[str, str] = {}
+    meanings: dict[str, dict[str, list[str]]] = {}
+    for table in catalog.tables(DATABASE):
+        tables[table.name] = f"{table.comment}\n"
+        unlisted = (table.base if isinstance(table, View) else table).unlisted
+        for column in (*table.columns, *table.computed, *unlisted):
+            tables[table.name] += f"  {column.name:24} {column.comment}\n"
+            meanings.setdefault(column.name, {}).setdefault(column.comment, []).append(table.name)
+    for name in sorted({*tables, *meanings}):
+        columns = (
+            f"Column of {', '.join(owners)}:\n  {comment}\n"
+            for comment, owners in meanings.get(name, {}).items()
+        )
+        examples = (
+            f"{query.strip()}\n"
+            for query in RECIPES.example.split("\n\n")
+            if name in re.findall(r"\w+", query)
+        )
+        yield HelpTopic(name, tables.get(name, "") + "".join(columns), next(examples, ""))

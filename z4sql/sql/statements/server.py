@@ -16,7 +16,7 @@ from sqlglot.tokenizer_core import TokenType as T
 
 from z4sql.access.users import EVERYTHING, Grant, UserRole
 from z4sql.sql.catalog.catalog import Z4Catalog
-from z4sql.sql.catalog.help_topics import HelpTopic, list_help_topics
+from z4sql.sql.catalog.help_topics import HelpTopic, find_help_topics
 from z4sql.sql.catalog.system_variables import Value
 from z4sql.sql.context import NO_REPLICA, ReplicaPosition, ResourceLimits, StatementContext
 from z4sql.sql.errors import SqlError, SqlSyntaxError, UnknownDatabase, UnknownTable, mysql_error
@@ -66,7 +66,6 @@ from z4sql.sql.statements.show import (
 )
 from z4sql.sql.statements.system_rows import ServerState, static_rows
 from z4sql.sql.statements.user_variables import assign_row, cell_value
-from z4sql.sql.values.like_patterns import LikePattern
 from z4sql.sql.values.types import ResultColumn, Scalar
 
 _TIME_HINT = re.compile(r"MAX_EXECUTION_TIME\s*\(\s*(\d{1,10})\s*\)", re.IGNORECASE)
@@ -646,10 +645,9 @@ def help_statement(source: Statement, catalog: Z4Catalog) -> ResultSet:
     See "HELP Statement" in the MySQL manual.
     """
     cursor = Cursor(source, 1)
-    wanted = (cursor.name() if source.word(1) else cursor.string()).lower()
+    wanted = cursor.name() if source.word(1) else cursor.string()
     cursor.end()
-    pattern = LikePattern("%" if wanted == "contents" else wanted, "\\")
-    topics = [topic for topic in list_help_topics(catalog) if pattern.matches(topic.name)]
+    topics = find_help_topics(catalog, wanted)
     if len(topics) == 1:
         return result_set(text_columns(*HelpTopic._fields), topics)
     return result_set(text_columns("name", "is_it_category"), [(topic.name, "N") for topic in topics])

@@ -146,6 +146,21 @@ async def test_errors_name_a_remedy_that_works(server: Server) -> None:
             await server.rows(f"SELECT {value} FROM recent_tasks")
 
 
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT 1 FROM tasks `a ``t` JOIN task_events `order` ON task_id = `a ``t`.id",
+        "SELECT t.Arguments, t.task_name FROM dead d LEFT JOIN tasks t USING (id)",
+        "SELECT f.explanation, f.queue FROM (SELECT '' task_id) d NATURAL LEFT JOIN task_failures f",
+        "SELECT id FROM tasks WHERE Created_At < NOW() - INTERVAL 3 DAY",
+    ],
+)
+async def test_suggested_query_runs_and_covers_tasks_of_any_age(server: Server, sql: str) -> None:
+    with pytest.raises(mysql.connector.Error, match=r"1104.*Suggested query: .*1900") as caught:
+        await server.rows(sql)
+    await server.rows(caught.value.msg.partition("Suggested query: ")[2])
+
+
 async def test_help_lists_topics_whose_examples_run(server: Server) -> None:
     names = [name for name, _ in await server.rows("HELP 'contents'")]
     assert names == ["bounds", "recipes", "tables"] and await server.rows("HELP 'zebra'") == []

@@ -13,6 +13,7 @@ from z4sql.sql.binder.bind import BoundQuery, Join, TableReference
 from z4sql.sql.catalog.views import RECENT_VIEWS, View
 from z4sql.sql.errors import Unbounded
 from z4sql.sql.parser.nodes import SOURCE_SPAN
+from z4sql.sql.parser.tokens import RESERVED_KEYWORDS
 from z4sql.sql.planner.predicates import DELIVER_AT, NAMESPACE
 
 _EXAMPLES: Final = {NAMESPACE: "namespace LIKE '%'", DELIVER_AT: "deliver_at >= '1900-01-01'"}
@@ -56,7 +57,9 @@ class UnboundedReference:
         Set ``inside`` if they go in a subquery that reads only this table, so that columns need no prefix.
         """
         is_single_table = inside or len(self.table.block.tables) == 1
-        prefix = "" if is_single_table else f"{self.table.alias}."
+        alias = self.table.alias
+        needs_quotes = not alias.isidentifier() or alias.upper() in RESERVED_KEYWORDS
+        prefix = "" if is_single_table else f"{exp.to_identifier(alias, quoted=needs_quotes).sql('mysql')}."
         return " AND ".join(prefix + _EXAMPLES[column] for column in self.missing)
 
     @property
@@ -99,7 +102,8 @@ def unbounded(references: Sequence[UnboundedReference], text: str, bound: BoundQ
         # A query that mentions a time or an ID is probably looking for tasks that the view may not have.
         where = bound.query.args.get("where") or exp.true()
         is_specific = any(
-            one.name.lower() in (DELIVER_AT, "id", "task_id") for one in where.find_all(exp.Column)
+            one.name.lower().endswith(("_at", "_until")) or one.name.lower() in ("id", "task_id")
+            for one in where.find_all(exp.Column)
         )
         if NAMESPACE in first.missing and len(bound.blocks) == len(bound.tables) == 1 and not is_specific:
             node = first.table.node
@@ -137,7 +141,8 @@ def _edits(references: Sequence[UnboundedReference]) -> list[tuple[int, int, str
             start, end = table.meta[SOURCE_SPAN]
             alias = "" if table.alias else f" {table.this.sql('mysql')}"
             after = f" WHERE {reference.addition(inside=True)}){alias}"
-            edits += [(start, start, "(SELECT * FROM "), (end, end, after)]
+            columns = ", ".join(["*", *_list_hidden_columns(reference.table)])
+            edits += [(start, start, f"(SELECT {columns} FROM "), (end, end, after)]  # noqa: S608 - shown
         else:
             condition = owner.args.get("on") or owner.args.get("where")
             missing_bounds.setdefault(owner.meta[SOURCE_SPAN], (condition, []))[1].append(
@@ -155,6 +160,16 @@ def _edits(references: Sequence[UnboundedReference]) -> list[tuple[int, int, str
         else:
             edits.append((end, end, f" AND {added}"))
     return sorted(edits, key=itemgetter(0))
+
+
+def _list_hidden_columns(table: TableReference) -> list[str]:
+    """Return the columns of ``table`` that the query names and that ``*`` omits."""
+    names = {
+        column.name.lower()
+        for column in table.block.select.find_all(exp.Column)
+        if column.table.lower() in ("", table.alias.lower())
+    }
+    return sorted(name for name in names.difference(table.columns) if table.column(name) is not None)
 
 
 def _owner(table: TableReference) -> exp.Expression | None:

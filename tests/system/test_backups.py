@@ -32,6 +32,7 @@ from z4sql.backup.restore import RecoveryError, Survivor, find_live_members, res
 from z4sql.cli.cluster import backup
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
+from z4sql.cluster.shards import KEYS
 from z4sql.versions import NEWEST, RELEASE
 
 pytestmark = pytest.mark.system
@@ -453,3 +454,29 @@ def _directories(peer: PeerProcess) -> tuple[str, ...]:
         *("--peer-id", peer.name, "--peer-advertise-addr", peer.peer_address),
         *("--db-data-dir", str(peer.directory / "db"), "--peer-data-dir", str(peer.directory / "peer")),
     )
+
+
+SLOW_SHARD_CREATION = """
+import asyncio
+from raftcore.host.replicas import Replicas
+
+create = Replicas._create
+
+async def create_slowly(self, created, parent):
+    print("creating shard", created.shard, flush=True)
+    await asyncio.sleep(2)
+    await create(self, created, parent)
+
+Replicas._create = create_slowly
+"""
+
+
+def test_backup_of_a_new_cluster_waits_for_its_built_in_shards(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(SLOW_SHARD_CREATION)
+    with LocalCluster(tmp_path, free_ports(1), sql=False) as cluster:
+        (peer,) = cluster.peers
+        peer.environment["PYTHONPATH"] = str(tmp_path)
+        peer.start()
+        wait_for(lambda: f"creating shard {KEYS}" in peer.log.read_text(), "the creation of the last shard")
+        saved = run_cli("z4t", "-t", peer.service_address, "backup", tmp_path / "backup")
+        assert saved.returncode == 0, saved.stderr

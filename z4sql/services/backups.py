@@ -8,9 +8,11 @@ from __future__ import annotations
 import asyncio
 import secrets
 import shutil
+import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import compress
 from pathlib import Path
 from typing import Final
 
@@ -20,7 +22,7 @@ from grpc import StatusCode
 from raftcore import Host, Index, NotLeader, RaftError, ReadFailed, ShardId, StateDamaged, StateMachine
 from raftcore.kv.machine import KvMachine
 from z4sql.cluster.kv_stores import KvStores
-from z4sql.cluster.shards import NAMES, REGISTRY, TASKS, format_backup_name
+from z4sql.cluster.shards import BUILT_IN, NAMES, REGISTRY, TASKS, format_backup_name
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import SHARD_MISSING, CallError, from_raft
@@ -45,6 +47,12 @@ If the shard does have a leader, that leader responds within this time.
 """
 _LEADER_WAIT_S: Final = 5.0
 """How long a backup waits for a shard to become up to date if its leader is known, in seconds."""
+_START_WAIT_S: Final = 10.0
+"""How long a backup waits for a built-in shard while the task shard has a leader, in seconds.
+
+Every peer gets a replica of these shards, but in a new or restored cluster they start after the task shard.
+"""
+_START_POLL_S: Final = 0.05
 
 
 class Backups:
@@ -86,9 +94,11 @@ class Backups:
         replica = self._directory / secrets.token_hex(8)
         replicas = {} if only else {TASKS: replica}
         try:
-            current = await self._catch_up()
+            # The task shard comes first, because it records which other shards exist.
+            await self._is_current(TASKS)
             index = Index(0) if only else await self._host.checkpoint(replica)
             created = [each.shard for each in self._host.created_shards()]
+            current = set(compress(created, await asyncio.gather(*map(self._catch_up, created))))
             for shard in created:
                 if only in (0, shard) and self._has_state(shard):
                     replicas[shard] = replica.with_name(f"{replica.name}-{shard}")
@@ -140,23 +150,18 @@ class Backups:
             if only in (0, shard):
                 raise StateDamaged(f"this peer's replica of shard {shard} is damaged: {damage.error}")
 
-    async def _catch_up(self) -> set[ShardId]:
-        """Try to bring the local replica of every shard up to date before a backup.
+    async def _catch_up(self, shard: ShardId) -> bool:
+        """Try to bring the local replica of a key-value shard up to date, and return whether it is.
 
         A shard without a leader cannot be brought up to date, but does not cause an error. The backup
         continues, and ``z4t`` warns the user.
-
-        Returns:
-            The IDs of the key-value shards that are now up to date.
-
-        Raises:
-            NotLeader: If this peer is not a member of a cluster.
         """
-        # Catch up with the task shard first, because it records which other shards exist.
-        await self._is_current(TASKS)
-        shards = [each.shard for each in self._host.created_shards()]
-        are_current = await asyncio.gather(*map(self._is_current, shards))
-        return {shard for shard, is_current in zip(shards, are_current, strict=True) if is_current}
+        deadline_s = time.monotonic() + _START_WAIT_S
+        while not await self._is_current(shard):
+            if shard not in BUILT_IN or self._host.leader() is None or time.monotonic() > deadline_s:
+                return False
+            await asyncio.sleep(_START_POLL_S)
+        return True
 
     async def _is_current(self, shard: ShardId) -> bool:
         if self._host.status(shard) is None:

@@ -402,6 +402,19 @@ async def forwarded_batches(caller: Caller) -> None:
             await follower.create(tasks)
 
 
+async def many_connections(caller: Caller) -> None:
+    """Send large batches of keys and tasks on 14 connections to each peer."""
+    info = pb.ClusterInfo.FromString(await caller.call("Admin/GetClusterInfo", b""))
+    keys = pb.WriteKeysRequest(operations=[{"set": {"key": f"spread/{n}"}} for n in range(1_000)])
+    tasks = [pb.CreateTaskRequest(namespace="spread", group=str(n)) for n in range(500)]
+
+    async def send(connection: Caller) -> None:
+        async with connection.channel:
+            await asyncio.gather(connection.call("KeyValue/WriteKeys", keys), connection.create(tasks))
+
+    await asyncio.gather(*(send(Caller(member.service_address)) for member in [*info.members] * 14))
+
+
 async def new_namespaces(caller: Caller) -> None:
     await caller.create([pb.CreateTaskRequest(namespace=f"many.{n:x>245}") for n in range(20_000)])
 
@@ -429,7 +442,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         *(settlements, departing_consumers, many_consumers, key_batches, watchers, disconnect),
         *(tiny_tasks, suspects, polling_process, automatic_renewals, throttled_namespaces, pattern_credit),
         *(expiring_leases, many_steps, heavy_records, single_changes, takeover),
-        *(write_flood, payload_flood, forwarded_batches),
+        *(write_flood, payload_flood, forwarded_batches, many_connections),
         # new_namespaces creates the namespaces that the three scenarios after it use.
         *(new_namespaces, list_namespaces, pattern_settings, pattern_lease),
     )

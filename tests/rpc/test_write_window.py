@@ -14,7 +14,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.methods import Context, LocalCall, Methods
-from z4sql.rpc.write_window import MIN_CLIENT_ITEMS, WINDOW_ITEMS, WriteWindow
+from z4sql.rpc.write_window import MIN_CLIENT_ITEMS, WINDOW_ITEMS, LargeWrites, WriteWindow
 
 pytestmark = pytest.mark.fast
 
@@ -33,6 +33,8 @@ _SMALL_WRITES = (
         (Rpc.SET_KEY, pb.SetKeyRequest(value=bytes(100_000)), 1, WINDOW_ITEMS // 4),
         (Rpc.WRITE_KEYS, pb.WriteKeysRequest(operations=[{}] * 64), 1, 2),
         (Rpc.END_LEASE, pb.EndLeaseRequest(), 1, 1),
+        (Rpc.WRITE_KEYS, pb.WriteKeysRequest(operations=[{}] * 1_000), 40, 2),
+        (Rpc.SET_KEY, pb.SetKeyRequest(value=bytes(1 << 20)), 100, 32),
     ],
 )
 def test_write_overtakes_the_flood_of_another_client(
@@ -47,11 +49,27 @@ def test_write_overtakes_the_flood_of_another_client(
     async def play() -> None:
         methods, data = Methods(), message.SerializeToString()
         methods.add(rpc, commit)
-        clients = [*(str(number % connections) for number in range(300)), "other"]
-        await asyncio.gather(*(methods.unary_calls[rpc](data, LocalCall((), None, name)) for name in clients))
+        call = methods.unary_calls[rpc]
+        flood = (call(data, LocalCall((), None, str(number % connections))) for number in range(300))
+        await asyncio.gather(*flood, call(b"", LocalCall((), None, "other")))
 
     run(play())
     assert (len(log), log.index("other")) == (301, ahead)
+
+
+def test_user_gains_no_turns_for_large_writes_by_opening_connections() -> None:
+    writes, log = LargeWrites(), list[str]()
+
+    async def commit(client: str) -> None:
+        log.append(client)
+        await asyncio.sleep(0.01)
+
+    async def play() -> None:
+        clients = [*(f"flood@{number}" for number in range(40)), "other@1"]
+        await asyncio.gather(*(writes.run(name, None, 1_000, partial(commit, name)) for name in clients))
+
+    run(play())
+    assert (len(log), log.index("other@1")) == (41, 2)
 
 
 def test_canceled_write_still_counts_and_a_rejected_write_does_not_start() -> None:

@@ -49,20 +49,21 @@ class SharedBuffer:
         Raises:
             CallError: RESOURCE_EXHAUSTED if the client's tenant would exceed its share.
         """
-        tenant = _get_tenant(client)
+        tenant = get_tenant(client)
         if self._held_bytes[tenant] + size_bytes > HELD_PER_FREE * (self._free_bytes - size_bytes):
             raise buffer_full()
         self._held_bytes[tenant] += size_bytes
         self._free_bytes -= size_bytes
 
     def release(self, client: str, size_bytes: int) -> None:
-        tenant = _get_tenant(client)
+        tenant = get_tenant(client)
         self._free_bytes += size_bytes
         self._held_bytes[tenant] -= size_bytes
         if not self._held_bytes[tenant]:
             del self._held_bytes[tenant]
 
 
-def _get_tenant(client: str) -> str:
+def get_tenant(client: str) -> str:
+    """Return the user of `client`, or the client itself if it has no user."""
     user = client.rpartition("@")[0]
     return f"{user}@" if user else client

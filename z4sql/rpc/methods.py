@@ -39,7 +39,7 @@ from z4sql.rpc.errors import (
     upgrade_incomplete,
 )
 from z4sql.rpc.messages import parse
-from z4sql.rpc.write_window import WriteWindow, weigh
+from z4sql.rpc.write_window import LARGE_ITEMS, LargeWrites, WriteWindow, weigh
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, RequestIdReused
 from z4sql.tasks.reader import TaskReader
 from z4sql.versions import NEWEST
@@ -151,6 +151,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         self._guard = guard
         self._shares = Shares()
         self._writes = WriteWindow()
+        self._large_writes = LargeWrites()
         self._open = None if guard is None else OpenStreams(guard)
         self._on_ended = on_ended
         self.find_rejection: Callable[[], CallError | None] = lambda: None
@@ -246,10 +247,11 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
             if not may_write or declaration.role == "admin":
                 return await run(request, data, context)
             # Each shard has its own log, and one without a leader must not delay writes to the others.
-            writer = identify_client(context), getattr(request, "shard", None)
-            return await self._writes.run(
-                writer, weigh(len(data), request), partial(run, request, data, context)
-            )
+            client, shard = identify_client(context), getattr(request, "shard", None)
+            items, write = weigh(len(data), request), partial(run, request, data, context)
+            if items >= LARGE_ITEMS:
+                write = partial(self._large_writes.run, client, (rpc, shard), items, write)
+            return await self._writes.run((client, shard), items, write)
 
         async def run(request: Q, data: bytes, context: Context) -> bytes:
             if forwarding and (forwarded := await forwarding.forward(rpc, data, context)) is not None:

@@ -6,11 +6,13 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, TypeVar
 
 from google.protobuf.message import Message
 
 from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.clients import get_tenant
 from z4sql.rpc.errors import buffer_full
 
 T = TypeVar("T")
@@ -18,6 +20,10 @@ T = TypeVar("T")
 WINDOW_ITEMS: Final = 128
 """The weight of the writes in flight, which is divided equally among the clients that are writing."""
 MIN_CLIENT_ITEMS: Final = 4
+LARGE_ITEMS: Final = 16
+"""The weight from which a write also waits for the large writes of other clients."""
+_LARGE_WINDOWS: Final = 8
+"""The weight of all large writes in flight, in multiples of `WINDOW_ITEMS`."""
 _ITEM_BYTES: Final = 32 << 10
 _MAX_WAIT_S: Final = 10.0
 _ABANDONED_S: Final = 0.25
@@ -99,3 +105,23 @@ class WriteWindow:
                 turn.set_result(None)
         if not writer.items:
             del self._writers[client]
+
+
+class LargeWrites:
+    """Limits the large writes that all clients together have in flight, and lets tenants take turns.
+
+    A `WriteWindow` admits one write of any size per client, so it does not bound those of many connections.
+    """
+
+    def __init__(self) -> None:
+        self._by_tenant, self._total = WriteWindow(), WriteWindow()
+
+    async def run(self, client: str, kind: Hashable, items: int, write: Callable[[], Awaitable[T]]) -> T:
+        """Call `write`, whose weight is `items`, in turn with the other large writes of the same `kind`.
+
+        Raises:
+            CallError: RESOURCE_EXHAUSTED if the write could not start in time.
+        """
+        items //= _LARGE_WINDOWS
+        admit = partial(self._total.run, kind, items, write)
+        return await self._by_tenant.run((get_tenant(client), kind), items, admit)

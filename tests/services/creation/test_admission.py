@@ -1,13 +1,14 @@
-"""Tests that small batches from many connections do not starve a large batch."""
+"""Tests that batches from many connections do not starve a large batch."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
+from functools import partial
 
 import pytest
 
-from z4sql.services.creation.admission import Admission
+from z4sql.services.creation.admission import MAX_COST_US, Admission
 
 pytestmark = pytest.mark.fast
 
@@ -34,3 +35,12 @@ async def test_steady_small_batches_leave_capacity_for_a_large_one(clients: int,
         await asyncio.sleep(0)
         submit(client, size)
     pytest.fail("the large batch never started")
+
+
+async def test_user_gains_no_turns_by_opening_connections() -> None:
+    admission, started = Admission(), asyncio.Queue[str]()
+    admission.on_proposed("earlier", MAX_COST_US)
+    for client in ("flood@1", "flood@2", "flood@3", "other@4") * 2:
+        admission.submit(client, partial(started.put_nowait, client), 100, 1)
+    admission.on_completed("earlier", MAX_COST_US)
+    assert "".join([(await started.get())[-1] for _ in range(8)]) == "14243123"

@@ -8,7 +8,7 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from typing import Final
 
-from z4sql.rpc.clients import SharedBuffer
+from z4sql.rpc.clients import SharedBuffer, get_tenant
 
 MAX_COST_US: Final = 50_000
 """The estimated time to apply the batches in flight at which further batches wait, in microseconds."""
@@ -26,7 +26,10 @@ _RECENT_S: Final = 1.0
 
 
 class Admission:
-    """Starts the batches of each connection in order. If the log is busy, the connections take turns."""
+    """Starts the batches of each connection in order.
+
+    If the log is busy, tenants take turns, as do the connections of each tenant.
+    """
 
     def __init__(self) -> None:
         self._costs_us: Counter[str] = Counter()
@@ -34,7 +37,9 @@ class Admission:
         self._buffer = SharedBuffer(_MAX_WAITING_BYTES)
         self._ahead_us = 0
         """The cost after which the next waiting batch starts, even if small batches keep the log busy."""
-        self._waiting: OrderedDict[str, deque[tuple[Callable[[], None], int, int]]] = OrderedDict()
+        self._waiting: dict[str, deque[tuple[Callable[[], None], int, int]]] = {}
+        self._turns: OrderedDict[str, deque[str]] = OrderedDict()
+        """The connections in `_waiting` by tenant, both in the order of their turns."""
         self._is_scheduled = False
         self._last_small = "", -math.inf
         """The connection and the event loop time of the latest small batch."""
@@ -57,6 +62,8 @@ class Admission:
             self._buffer.acquire(client, size_bytes := max(size_bytes, FREE_BYTES))
             if not self._waiting:
                 self._ahead_us = self._total_us
+            if client not in self._waiting:
+                self._turns.setdefault(get_tenant(client), deque()).append(client)
             self._waiting.setdefault(client, deque()).append((start, task_count, size_bytes))
 
     def is_waiting(self, client: str) -> bool:
@@ -92,12 +99,16 @@ class Admission:
         self._is_scheduled = False
         left_tasks = _SMALL_TASKS
         while left_tasks > 0 and self._waiting and (self._total_us < MAX_COST_US or self._ahead_us <= 0):
-            client, batches = self._waiting.popitem(last=False)
+            tenant, clients = self._turns.popitem(last=False)
+            batches = self._waiting.pop(client := clients.popleft())
             start, task_count, size_bytes = batches.popleft()
             self._buffer.release(client, size_bytes)
             left_tasks -= max(task_count, size_bytes // FREE_BYTES)
             if batches:
                 self._waiting[client] = batches
+                clients.append(client)
+            if clients:
+                self._turns[tenant] = clients
             self._schedule()
             start()
             self._ahead_us = self._total_us

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import select
 import shutil
 import signal
 import subprocess
@@ -13,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.app.hosting import HOSTED, Host
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -43,21 +42,29 @@ def test_reloading_worker_survives_a_syntax_error(tmp_path: Path) -> None:
     tasks = tmp_path / "shop/tasks.py"
     source = tasks.read_text()
     tasks.write_text("def (")
-    with subprocess.Popen(
-        [PYTHON, "-u", "manage.py", "z4_worker", "--reload"],
-        cwd=tmp_path,
-        env=os.environ | {"Z4_ENDPOINT": "127.0.0.1:1"},
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        start_new_session=True,
-    ) as worker:
+    log = tmp_path / "worker.log"
+
+    def is_reloading() -> bool:
+        # Django notices only changes that follow its first scan of the files.
+        tasks.touch()
+        return "changed, reloading" in log.read_text()
+
+    with (
+        log.open("w") as output,
+        subprocess.Popen(
+            [PYTHON, "-u", "manage.py", "z4_worker", "--reload"],
+            cwd=tmp_path,
+            env=os.environ | {"Z4_ENDPOINT": "127.0.0.1:1"},
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        ) as worker,
+    ):
         try:
-            assert any("SyntaxError" in line for line in worker.stdout)
-            # Django notices only changes that follow its first scan of the files.
-            while not select.select([worker.stdout], [], [], 1)[0]:
-                tasks.write_text(source)
-            assert any("Running the tasks" in line for line in worker.stdout)
+            wait_for(lambda: "SyntaxError" in log.read_text(), "the syntax error")
+            tasks.write_text(source)
+            wait_for(is_reloading, "the reload")
+            wait_for(lambda: "Running the tasks" in log.read_text(), "the worker to start")
         finally:
             os.killpg(worker.pid, signal.SIGKILL)
 

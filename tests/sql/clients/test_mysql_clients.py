@@ -115,7 +115,7 @@ def test_mysql_client_works_interactively(peer: MatrixPeer) -> None:
         terminal.type_and_expect("\\r z4\n", "Current database: z4")
         terminal.type_and_expect("\\W\n", "Show warnings enabled")
         terminal.type_and_expect("SELECT 'a' + 1;\n", "Truncated incorrect DOUBLE value: 'a'")
-        terminal.type_and_expect("help select\n", "Nothing found")
+        terminal.type_and_expect("help select\n", "Many help items", "recipes")
         terminal.type_and_expect("\\q\n", "Bye")
 
 

@@ -125,6 +125,8 @@ def test_peers_restore_every_shard_under_load(tmp_path: Path) -> None:
         with Writer(cluster.ledger, cluster.members) as writer:
             # A follower cannot open any of its states.
             follower = cluster.others(cluster.leader())[0]
+            # A follower can lag behind the majority, and only its first write creates a store.
+            wait_for(lambda: len(list(follower.directory.glob("db/state-[23]-*/store"))) == 2, "the stores")
             follower.stop()
             for shard in (1, 2, 3):
                 largest_table(follower, shard).unlink()

@@ -303,7 +303,7 @@ def test_guide_to_extending_cites_only_existing_identifiers_and_paths() -> None:
     sources += ROOT.glob("clients/typescript/src/*.ts")
     known = {word for path in sources for word in re.findall(r"\w+", path.read_text())}
     known |= {path.stem for path in ROOT.glob("*.md")}
-    examples = {"BUDGET", "budgetMs", "budget_ms", "cooldown"}
+    examples = {"BUDGET", "budgetMs", "budget_ms", "cooldown", "dev0"}
     cited = {word for span in spans - paths for word in re.findall(r"\b[A-Za-z_]\w+", span)}
     assert cited - known - examples == set()
 

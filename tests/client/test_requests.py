@@ -6,6 +6,7 @@ import asyncio
 import gc
 import pickle
 import re
+import socket
 from collections.abc import Callable, Coroutine
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -321,8 +322,8 @@ def test_closing_a_client_fails_pending_calls_with_client_errors() -> None:
     """
 
     async def run_scenario() -> list[object]:
-        unresponsive = await asyncio.start_server(lambda _reader, _writer: None, "127.0.0.1", 0)
-        address = f"127.0.0.1:{unresponsive.sockets[0].getsockname()[1]}"
+        unresponsive = socket.create_server(("127.0.0.1", 0))
+        address = f"127.0.0.1:{unresponsive.getsockname()[1]}"
         client, probing = AsyncClient(address), AsyncClient(address)
         pin(client, address)
         calls = [

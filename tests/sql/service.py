@@ -14,7 +14,8 @@ from z4sql.archive.reader import ArchiveReader
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import Engine
-from z4sql.sql.executor.executor import LiveRows, QueryService, QuerySettings
+from z4sql.sql.executor.executor import QueryService, QuerySettings
+from z4sql.sql.executor.explanations import LiveRows
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.scan.builder import QueryActivity
 from z4sql.sql.scan.column_cache import ReplicaView, SegmentCache

@@ -14,7 +14,7 @@ from z4sql.server.config import PREFIX, RENAMED_SETTINGS
 from z4sql.versions import RELEASES
 
 ROOT = Path(__file__).resolve().parents[2]
-COMMITS = {"0.2.0": "5cdcf85", "0.3.0": "8aeab649", "0.4.0": "2f0e1432"}
+COMMITS = {"0.2.0": "5cdcf85", "0.3.0": "8aeab649", "0.4.0": "2f0e1432", "0.5.0": "6c06f5ee"}
 """The last commit of each release."""
 LAST = RELEASES[-2].name
 """The release from which this one can be upgraded."""

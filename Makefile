@@ -23,7 +23,7 @@ SYSTEM_TOOLS := $(SYSTEM_STAMP) $(MYSQL) .tools $(TYPESCRIPT)
 
 .PHONY: help setup accelerator fuzz-accelerator upgrade-deps demo test test-main test-system test-compose test-kubernetes test-fast test-long coverage lint sim sql-corpus test-clients \
 	test-console fuzz bench bench-reads bench-queues bench-apps rivals bench-consensus bench-backups bench-stalls screenshots proto \
-	soak bench-bytecodes bench-archive bench-mysql test-celery test-apps test-engines bench-celery dist docs reference helm-schema compose_up compose_down clean
+	test-scenarios soak bench-bytecodes bench-archive bench-mysql test-celery test-apps test-engines bench-celery dist docs reference helm-schema compose_up compose_down clean
 
 ## List the targets.
 help:
@@ -113,9 +113,14 @@ coverage: $(SYSTEM_TOOLS)
 $(TYPESCRIPT):
 	-npm install --silent --no-audit --no-fund --no-package-lock --prefix clients/typescript
 
-## Run the long tests, and the randomized tests with new seeds and more examples (DURATION=20m).
+## Run every scenario to completion: rare faults, floods and planted bugs. Each release needs this.
+test-scenarios: $(SYSTEM_TOOLS)
+	$(BIN)/pytest -q -n 2 --dist loadfile --timeout 1800 -m 'scenario and not client' $(ARGS)
+
+## Run the randomized tests with new seeds and more examples (DURATION=20m).
 test-long: $(SYSTEM_TOOLS)
-	Z4_SEED=$(SEED) Z4_EXAMPLES_TIMES=10 $(BIN)/pytest -q -n 2 --maxschedchunk 1 --timeout 1800 -m 'not client' \
+	Z4_SEED=$(SEED) Z4_EXAMPLES_TIMES=10 $(BIN)/pytest -q -n 2 --maxschedchunk 1 --timeout 1800 \
+		-m '(long and not scenario or randomized or hypothesis) and not client' \
 		-p tests.time_budget --time-limit $(or $(DURATION),20m) --start $(START) $(ARGS)
 
 ## Run the console tests in Chromium.

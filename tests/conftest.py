@@ -206,7 +206,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Apply the ``long_after`` marker and the ``--tier`` option, and interleave the test modules.
+    """Add the derived markers, apply the ``--tier`` option, and interleave the test modules.
 
     This hook runs before the ``-m`` option selects tests.
     """
@@ -214,9 +214,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     tiers: dict[pytest.Item, str] = {}
     for item in items:
         function = item.nodeid.partition("[")[0]
-        cases[function] += item.get_closest_marker("long") is None
-        if (marker := item.get_closest_marker("long_after")) and cases[function] > marker.args[0]:
-            item.add_marker(pytest.mark.long)
+        cases[function] += not (item.get_closest_marker("long") or item.get_closest_marker("scenario"))
+        for name in ("long", "scenario"):
+            if (marker := item.get_closest_marker(f"{name}_after")) and cases[function] > marker.args[0]:
+                item.add_marker(name)
+        if item.get_closest_marker("scenario"):
+            item.add_marker("long")
         is_end_to_end = cases[function] == 1 and item.get_closest_marker("end_to_end")
         tiers[item] = "system" if item.get_closest_marker("system") and not is_end_to_end else "main"
     if tier := config.getoption("--tier"):

@@ -1,6 +1,6 @@
 """Scales the number of random seeds and examples: few in `make test`, many in `make test-long`.
 
-Do not use these helpers to sample distinct behaviors. Every behavior must be tested in every run.
+Mark a test as ``randomized`` if it uses `first_seed` or `repeats`, so that `make test-long` selects it.
 """
 
 from __future__ import annotations
@@ -42,16 +42,10 @@ def examples(count: int, *unchecked: HealthCheck) -> settings:
     return settings(max_examples=repeats(count), suppress_health_check=checks)
 
 
-def some(cases: Iterable[T], count: int) -> list[T]:
-    """Return `count` evenly spaced cases, or all cases in a long run."""
-    every = list(cases)
-    return every if _LONG_TIMES else [every[at * len(every) // count] for at in range(count)]
-
-
-def sampled(cases: Iterable[T], count: int) -> list[T | ParameterSet]:
-    """Return the cases for ``parametrize``, marking all but `count` evenly spaced ones as long."""
+def sampled(
+    cases: Iterable[T], count: int, mark: pytest.MarkDecorator = pytest.mark.long
+) -> list[T | ParameterSet]:
+    """Return the cases for ``parametrize``, with `mark` on all but `count` evenly spaced ones."""
     every = list(cases)
     chosen = {at * len(every) // count for at in range(count)}
-    return [
-        case if at in chosen else pytest.param(case, marks=pytest.mark.long) for at, case in enumerate(every)
-    ]
+    return [case if at in chosen else pytest.param(case, marks=mark) for at, case in enumerate(every)]

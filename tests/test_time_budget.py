@@ -14,9 +14,6 @@ TESTS = """
 import pytest
 from tests.samples import more_seeds
 
-def test_without_random_input():
-    raise AssertionError("CI runs this test")
-
 @pytest.mark.parametrize("seed", more_seeds(3))
 def test_many(seed):
     pass

@@ -1,4 +1,4 @@
-"""The pytest plugin of `make test-long`, which runs the long and the randomized tests for a given duration.
+"""The pytest plugin of `make test-long`, which runs the selected tests for a given duration.
 
 The seed ``Z4_SEED`` determines the random inputs and the order of the tests. A run stops at a position in
 that order, and prints the command that continues there.
@@ -29,15 +29,6 @@ def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(TimeBudget(config))
 
 
-def is_repeated_by_ci(item: pytest.Function) -> bool:
-    """Return True if CI runs the test with the same inputs."""
-    return not (
-        item.get_closest_marker("long")
-        or getattr(item.obj, "is_hypothesis_test", False)
-        or {"examples", "first_seed", "repeats", "some"} & vars(item.module).keys()
-    )
-
-
 class TimeBudget:
     """Orders the tests, starts none after the deadline, and reports which ones ran.
 
@@ -62,7 +53,7 @@ class TimeBudget:
             # Each pass takes twice as many cases as the previous one, and sets up each module once.
             return cases[function].bit_length(), crc32(f"{item.module.__name__} {first_seed()}".encode())
 
-        ordered = sorted((item for item in items if not is_repeated_by_ci(item)), key=rank)
+        ordered = sorted(items, key=rank)
         items[:] = ordered[self._config.option.start :]
         self._planned = [item.nodeid for item in items]
 

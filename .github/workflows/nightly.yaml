@@ -22,7 +22,8 @@ jobs:
           python-version: "3.11"
           cache: pip
           cache-dependency-path: constraints.txt
-      - run: make test-long DURATION=4h
+      - run: make test-scenarios
+      - run: make test-long DURATION=2h
       - run: make sim DURATION=20m ARGS=--quiet
 
   test-apps:

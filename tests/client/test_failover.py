@@ -51,7 +51,7 @@ async def find_done(client: AsyncClient, tasks: list[Task]) -> set[str]:
     return {task.id for task in current if task.state == "done"}
 
 
-@pytest.mark.parametrize("mode", ["kill", pytest.param("stop", marks=pytest.mark.long)])
+@pytest.mark.parametrize("mode", ["kill", pytest.param("stop", marks=pytest.mark.scenario)])
 def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, mode: str) -> None:
     """A worker handles each task exactly once when the leader fails.
 

@@ -83,7 +83,7 @@ async def test_key_lease_is_lost_before_a_rival_acquires_the_lock(
 
 @pytest.mark.parametrize(
     ("lease", "fault"),
-    [(SHORT, "drop"), (LONG, "reset"), pytest.param(LONG, "drop", marks=pytest.mark.long)],
+    [(SHORT, "drop"), (LONG, "reset"), pytest.param(LONG, "drop", marks=pytest.mark.scenario)],
     ids=["expires", "stream-breaks", "connection-times-out"],
 )
 async def test_delivery_is_lost_before_a_rival_receives_the_task(

@@ -48,7 +48,7 @@ def two_clusters(directory: Path, release: str = "") -> Iterator[list[PeerProces
         yield local.peers
 
 
-@pytest.fixture(scope="module", params=["", pytest.param(LAST, marks=pytest.mark.long)])
+@pytest.fixture(scope="module", params=["", pytest.param(LAST, marks=pytest.mark.scenario)])
 def peers(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[list[PeerProcess]]:

@@ -428,6 +428,7 @@ async def play_all(directory: Path, count: int) -> None:
         assert not problems, f"replay with Z4_CLOCK_SEED={seed}: {problems[:5]}"
 
 
+@pytest.mark.randomized
 def test_wrong_clocks_make_no_task_early_or_late(tmp_path: Path) -> None:
     asyncio.run(play_all(tmp_path, HISTORIES))
 

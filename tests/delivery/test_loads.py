@@ -68,7 +68,7 @@ class Heartbeats:
         )
 
 
-@pytest.mark.parametrize("number", [10_000, pytest.param(100_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("number", [10_000, pytest.param(100_000, marks=pytest.mark.scenario)])
 def test_burst_of_due_tasks_is_delivered_without_an_election(cluster: LocalCluster, number: int) -> None:
     """Many tasks that become due at the same time are each delivered once, without causing a leader election.
 

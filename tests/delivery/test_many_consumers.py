@@ -91,7 +91,7 @@ class Crowd:
         return sum(self.received_tasks, Counter())
 
 
-@pytest.mark.parametrize("number", [60, pytest.param(500, marks=pytest.mark.long)])
+@pytest.mark.parametrize("number", [60, pytest.param(500, marks=pytest.mark.scenario)])
 def test_consumers_of_one_namespace_share_tasks_without_starvation(
     cluster: LocalCluster, number: int
 ) -> None:
@@ -120,7 +120,7 @@ async def share(cluster: LocalCluster, number: int) -> None:
     assert resident_mib(leader.pid) - memory < 200 + 0.3 * number
 
 
-@pytest.mark.parametrize("number", [60, pytest.param(500, marks=pytest.mark.long)])
+@pytest.mark.parametrize("number", [60, pytest.param(500, marks=pytest.mark.scenario)])
 def test_consumers_of_many_namespaces_are_served_concurrently(cluster: LocalCluster, number: int) -> None:
     asyncio.run(run_concurrently(cluster, number))
 

@@ -289,7 +289,7 @@ async def store_unchecked(world: World, namespace: str, name: str, plan: pb.Sche
 
 @pytest.mark.parametrize(
     ("count", "payload_bytes", "late_s"),
-    [(1, 1 << 20, 12), (100, 3_000, 86_400), pytest.param(100, 1 << 20, 86_400, marks=pytest.mark.long)],
+    [(1, 1 << 20, 12), (100, 3_000, 86_400), pytest.param(100, 1 << 20, 86_400, marks=pytest.mark.scenario)],
 )
 def test_backlogs_delay_no_other_schedule(
     tmp_path: Path, count: int, payload_bytes: int, late_s: int

@@ -138,14 +138,14 @@ def wheels(outdir: Path) -> dict[str, Path]:
     return {wheel.name.partition("-")[0]: wheel for wheel in outdir.glob(f"*-{RELEASE}-*.whl")}
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_metadata_is_valid(outdir: Path, build_tools: Path) -> None:
     files = list(outdir.glob(f"*-{RELEASE}[-.]*"))
     assert sorted(file.suffix for file in files) == [".gz", ".gz", ".whl", ".whl"]
     run(build_tools, "-m", "twine", "check", "--strict", *files, cwd=outdir)
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_wheels_contain_all_of_their_files(wheels: dict[str, Path]) -> None:
     shipped = CLIENT_PROJECT["tool"]["hatch"]["build"]["only-include"]
     assert list_wheel_files(wheels["z4sql_client"]) == list_tracked_files(ROOT, *shipped)
@@ -154,7 +154,7 @@ def test_wheels_contain_all_of_their_files(wheels: dict[str, Path]) -> None:
     assert "-cp311-abi3-" in wheels["z4sql"].name
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_wheel_is_pure_python_when_there_is_no_compiler(tmp_path: Path, outdir: Path) -> None:
     sdist = outdir / f"z4sql-{RELEASE}.tar.gz"
     run("env", "CC=no-such-compiler", sys.executable, "-m", "pip", "wheel", "--no-deps", sdist, cwd=tmp_path)
@@ -162,7 +162,7 @@ def test_wheel_is_pure_python_when_there_is_no_compiler(tmp_path: Path, outdir: 
     assert list_wheel_files(wheel) == list_tracked_files(ROOT, "h2rpc", "raftcore", "z4sql")
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 @pytest.mark.parametrize("grpcio", ["oldest", "newest"])
 @pytest.mark.parametrize("protobuf", ["oldest", "newest"])
 def test_client_works_without_the_server(
@@ -182,7 +182,7 @@ def test_client_works_without_the_server(
     run(venv / "bin/python", "-I", APPLICATION, cluster.address, f"{grpcio}_{protobuf}", cwd=tmp_path)
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 @pytest.mark.parametrize("versions", [("celery==5.6.0", "kombu==5.6.0"), ()], ids=["oldest", "newest"])
 def test_celery_example_works_with_the_client_and_its_extra(
     tmp_path: Path, cluster: TestCluster, wheels: dict[str, Path], versions: tuple[str, ...]
@@ -204,7 +204,7 @@ def test_celery_example_works_with_the_client_and_its_extra(
     cluster.client.namespaces.delete("shop.celery", force=True)
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_server_works_alone_and_with_the_client(tmp_path: Path, wheels: dict[str, Path]) -> None:
     venv = tmp_path / "venv"
     pip(venv, "install", "--no-compile", "--constraint", ROOT / "constraints.txt", wheels["z4sql"])

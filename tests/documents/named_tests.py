@@ -40,7 +40,9 @@ def validate_test_names(cell: str) -> None:
 def is_run_every_time(name: str) -> bool:
     """Return True if the named test runs in CI, and not only in a long run."""
     path, _, function = name.partition("::")
-    return not path.endswith(".py") or function not in find_marked(TESTS / path, "long")
+    return not path.endswith(".py") or not any(
+        function in find_marked(TESTS / path, marker) for marker in ("long", "scenario")
+    )
 
 
 @cache

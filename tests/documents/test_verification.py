@@ -46,7 +46,7 @@ def test_make_test_runs_an_end_to_end_test_of_each_guarantee_and_interface() -> 
     assert len(cited) > 10
     for file, function in cited:
         assert function in find_marked(TESTS / file, "end_to_end"), f"mark {function} as `end_to_end`"
-        for marker in ("long", "client"):
+        for marker in ("long", "scenario", "client"):
             assert function not in find_marked(TESTS / file, marker), f"{function} is marked `{marker}`"
 
 

@@ -178,9 +178,9 @@ def parse_error(error: grpc.RpcError) -> tuple[StatusCode, str, str]:
     return error.code(), info.reason, bad.field_violations[0].field if bad.field_violations else ""
 
 
-@pytest.mark.parametrize("role", [pytest.param("leader", marks=pytest.mark.long), "follower"])
+@pytest.mark.parametrize("role", [pytest.param("leader", marks=pytest.mark.scenario), "follower"])
 @pytest.mark.parametrize("mode", ["calls", "stream", "client"])
-@pytest.mark.long_after(1)
+@pytest.mark.scenario_after(1)
 def test_maximum_size_tasks_can_be_created_concurrently(
     peers: Peers, namespace: str, role: str, mode: str
 ) -> None:

@@ -107,7 +107,7 @@ def _flood(port: int, stopping: threading.Event, sent: list[int]) -> None:
 @pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("load_s", "queries_at_once", "query_s"),
-    [pytest.param(3.0, 1, 1, id="short"), pytest.param(10.0, 3, 3, id="long", marks=pytest.mark.long)],
+    [pytest.param(3.0, 1, 1, id="short"), pytest.param(10.0, 3, 3, id="long", marks=pytest.mark.scenario)],
 )
 def test_heavy_queries_and_floods_cause_no_election(
     cluster: LocalCluster, load_s: float, queries_at_once: int, query_s: int

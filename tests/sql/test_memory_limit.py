@@ -180,8 +180,8 @@ async def serve(folder: Path, limit_mb: int) -> AsyncIterator[tuple[Server, Serv
     ("limit_mb", "names"),
     [
         pytest.param(SMALL_LIMIT_MB, QUICK_ATTACKS, id="quick"),
-        pytest.param(SMALL_LIMIT_MB, tuple(ATTACKS), id="small", marks=pytest.mark.long),
-        pytest.param(DEFAULT_LIMIT_MB, tuple(ATTACKS), id="default", marks=pytest.mark.long),
+        pytest.param(SMALL_LIMIT_MB, tuple(ATTACKS), id="small", marks=pytest.mark.scenario),
+        pytest.param(DEFAULT_LIMIT_MB, tuple(ATTACKS), id="default", marks=pytest.mark.scenario),
     ],
 )
 async def test_expression_stays_within_memory_limit(
@@ -212,7 +212,7 @@ def hostile_calls(function: Signature) -> Iterator[str]:
             yield f"{function.name}({', '.join(arguments)})"
 
 
-@pytest.mark.parametrize("step", [24, pytest.param(1, marks=pytest.mark.long)])
+@pytest.mark.parametrize("step", [24, pytest.param(1, marks=pytest.mark.scenario)])
 async def test_every_function_stays_within_memory_limit(tmp_path: Path, step: int) -> None:
     """No SQL function exceeds the memory limit when it is called with a long string.
 
@@ -250,7 +250,7 @@ async def test_unaccounted_allocation_fails_only_its_query(tmp_path: Path) -> No
         assert (await server.run(f"SELECT MAX(HEX(id)) FROM {TASKS}"))[0] == 0
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 async def test_payloads_may_add_up_to_more_than_memory_limit(tmp_path: Path) -> None:
     """A query can read payloads whose total size exceeds the memory limit.
 
@@ -275,7 +275,7 @@ async def test_query_may_stream_more_than_memory_limit(tmp_path: Path) -> None:
         assert (await server.run(sql))[0] == 0
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     "expression",
     [

@@ -88,12 +88,13 @@ def differing(members: Sequence[PeerProcess]) -> set[str] | None:
     return set(found.pop()) if len(found) == 1 and None not in reported else None
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_cluster_is_unaffected_when_the_leader_clock_jumps_by_hours(tmp_path: Path) -> None:
     jumps(tmp_path, [HOUR_S, -2 * HOUR_S])
 
 
-@pytest.mark.long
+@pytest.mark.randomized
+@pytest.mark.scenario
 def test_cluster_is_unaffected_when_the_leader_clock_jumps_randomly(tmp_path: Path) -> None:
     seed = first_seed()
     print(f"seed {seed}")

@@ -13,7 +13,7 @@ from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay]
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_no_election_happens_while_streams_flood_the_leader(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(3), sql=False) as cluster:
         cluster.form()

@@ -76,7 +76,7 @@ def verify_repaired(cluster: FaultyCluster) -> None:
     [
         truncation,
         *(
-            pytest.param(one, marks=pytest.mark.long)
+            pytest.param(one, marks=pytest.mark.scenario)
             for one in (bit_flip, length_flip, lost_file, lost_manifest)
         ),
     ],
@@ -123,7 +123,7 @@ def test_damaged_follower_and_lagging_peer_wait_for_the_leader(
         verify_repaired(cluster)
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 @pytest.mark.parametrize("fault", ["table bit flip", "lost tables", "older directory"])
 def test_running_leader_repairs_a_log_that_is_behind_its_state(tmp_path: Path, fault: str) -> None:
     """The leader repairs a restarted peer whose log has lost entries that its state already contains.
@@ -189,7 +189,7 @@ def test_single_peer_refuses_a_damaged_log_and_continues_after_recover(
         assert len(list(tasks_of(peer))) == (11 if is_state_ahead else 6)
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_log_is_shared_with_the_previous_release_across_upgrade_and_rollback(tmp_path: Path) -> None:
     previous = source_of(LAST, tmp_path)
     with FaultyCluster(tmp_path / "cluster") as cluster:

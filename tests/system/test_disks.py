@@ -34,6 +34,7 @@ def cluster(formed: FaultyCluster) -> FaultyCluster:
     return formed
 
 
+@pytest.mark.randomized
 @needs_root
 @pytest.mark.root
 def test_torn_unsynced_log_record_is_dropped(cluster: FaultyCluster) -> None:
@@ -81,21 +82,21 @@ def full_disk(directory: Path, store: str) -> None:
 
 @needs_root
 @pytest.mark.root
-@pytest.mark.long
+@pytest.mark.scenario
 def test_follower_survives_a_full_log_disk_and_catches_up(tmp_path: Path) -> None:
     full_disk(tmp_path, "peer")
 
 
 @needs_root
 @pytest.mark.root
-@pytest.mark.long
+@pytest.mark.scenario
 def test_follower_survives_a_full_state_disk_and_catches_up(tmp_path: Path) -> None:
     full_disk(tmp_path, "db")
 
 
 @needs_root
 @pytest.mark.root
-@pytest.mark.long
+@pytest.mark.scenario
 def test_leader_exits_and_writes_continue_when_its_log_write_fails(cluster: FaultyCluster) -> None:
     ledger = cluster.ledger
     victim = cluster.leader()
@@ -129,14 +130,14 @@ def failing_sync(cluster: FaultyCluster, *, leader: bool) -> None:
 
 @needs_root
 @pytest.mark.root
-@pytest.mark.long
+@pytest.mark.scenario
 def test_leader_exits_and_writes_continue_when_its_sync_fails(cluster: FaultyCluster) -> None:
     failing_sync(cluster, leader=True)
 
 
 @needs_root
 @pytest.mark.root
-@pytest.mark.long
+@pytest.mark.scenario
 def test_follower_exits_and_writes_continue_when_its_sync_fails(cluster: FaultyCluster) -> None:
     failing_sync(cluster, leader=False)
 
@@ -162,14 +163,14 @@ def slow_disk(cluster: FaultyCluster, *, leader: bool, slow_s: float) -> None:
 
 @needs_root
 @pytest.mark.root
-@pytest.mark.long
+@pytest.mark.scenario
 def test_writes_continue_when_the_leader_disk_is_slow(cluster: FaultyCluster) -> None:
     slow_disk(cluster, leader=True, slow_s=1)
 
 
 @needs_root
 @pytest.mark.root
-@pytest.mark.long
+@pytest.mark.scenario
 @pytest.mark.parametrize("leader", [True, False])
 def test_writes_continue_when_a_disk_stays_slow(cluster: FaultyCluster, leader: bool) -> None:
     slow_disk(cluster, leader=leader, slow_s=15)
@@ -214,18 +215,20 @@ def power_cuts(directory: Path, cuts: int, seed: int) -> None:
         cluster.stop()
 
 
+@pytest.mark.randomized
 @needs_root
 @pytest.mark.root
-@pytest.mark.long
+@pytest.mark.scenario
 def test_acknowledged_writes_survive_a_power_cut_of_all_peers(tmp_path: Path) -> None:
     seed = first_seed()
     print(f"seed {seed}; replay: power_cuts(directory, 1, {seed})")
     power_cuts(tmp_path, 1, seed)
 
 
+@pytest.mark.randomized
 @needs_root
 @pytest.mark.root
-@pytest.mark.long
+@pytest.mark.scenario
 def test_acknowledged_writes_survive_twenty_power_cuts_of_all_peers(tmp_path: Path) -> None:
     seed = first_seed()
     print(f"seed {seed}; replay: power_cuts(directory, 20, {seed})")

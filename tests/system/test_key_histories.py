@@ -45,7 +45,7 @@ def use(endpoints: Sequence[str], number: int, history: list[Operation], is_over
             history.append(Operation(number, kind, key, value, started_s, ended_s, result))
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_keys_are_linearizable_while_all_peers_are_replaced(tmp_path: Path) -> None:
     """Key-value operations stay linearizable while all three peers are replaced, one at a time.
 

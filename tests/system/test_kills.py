@@ -143,7 +143,7 @@ def single_peer_run(directory: Path, moment: Moment) -> Death:
         pytest.param(Moment(SCRIPT_WRITES, 2), id="in a clean stop"),
     ],
 )
-@pytest.mark.long_after(1)
+@pytest.mark.scenario_after(1)
 def test_single_peer_keeps_acknowledged_writes_when_killed_at_a_chosen_sync(
     tmp_path: Path, moment: Moment
 ) -> None:
@@ -163,7 +163,7 @@ def check_deaths(deaths: list[Death], unharmed: list[str]) -> None:
     assert len(after_writes) > SCRIPT_WRITES // 2
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_single_peer_keeps_acknowledged_writes_when_killed_at_each_sync(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path / "unharmed", 1) as cluster:
         unharmed = unharmed_syncs(cluster, cluster.members[0])
@@ -205,7 +205,7 @@ def three_peers_run(cluster: FaultyCluster, moment: Moment, *, leader: bool) -> 
         pytest.param(Moment(8, 1, after=True), False, id="after a write was synced"),
     ],
 )
-@pytest.mark.long
+@pytest.mark.scenario
 def test_cluster_loses_no_writes_when_a_peer_is_killed_at_a_chosen_sync(
     cluster: FaultyCluster, moment: Moment, leader: bool
 ) -> None:
@@ -213,7 +213,7 @@ def test_cluster_loses_no_writes_when_a_peer_is_killed_at_a_chosen_sync(
     assert death.sync and death.acknowledged_count >= moment.writes
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_cluster_loses_no_writes_when_a_peer_is_killed_at_each_sync(cluster: FaultyCluster) -> None:
     unharmed = unharmed_syncs(cluster, set_apart(cluster, leader=False))
     cluster.revive()
@@ -244,6 +244,7 @@ def random_kills(cluster: FaultyCluster, rounds: int, seed: int) -> None:
     ledger.verify_cluster(cluster.members)
 
 
+@pytest.mark.randomized
 @pytest.mark.end_to_end
 def test_acknowledged_writes_survive_3_rounds_of_random_kills(cluster: FaultyCluster) -> None:
     seed = first_seed()
@@ -251,7 +252,8 @@ def test_acknowledged_writes_survive_3_rounds_of_random_kills(cluster: FaultyClu
     random_kills(cluster, 3, seed)
 
 
-@pytest.mark.long
+@pytest.mark.randomized
+@pytest.mark.scenario
 def test_acknowledged_writes_survive_100_rounds_of_random_kills(cluster: FaultyCluster) -> None:
     seed = first_seed()
     print(f"seed {seed}; replay: random_kills(cluster, 100, {seed})")
@@ -289,12 +291,12 @@ def longest_pause(moments: list[float], since: float) -> float:
     return max(later - earlier for earlier, later in zip(after, after[1:], strict=False))
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_writes_resume_within_two_seconds_when_the_leader_is_suspended(cluster: FaultyCluster) -> None:
     stopped_leader(cluster, 2.5)
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_leader_becomes_a_follower_after_a_ten_second_suspension(cluster: FaultyCluster) -> None:
     stopped_leader(cluster, 10)
 

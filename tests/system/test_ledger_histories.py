@@ -48,20 +48,23 @@ def on_loopback(directory: Path, seed: int, faults: list[str], name: str) -> His
         return judge(cluster, seed, faults, replay, directory)
 
 
+@pytest.mark.randomized
 @pytest.mark.end_to_end
 def test_invariants_hold_after_a_kill_and_a_pause(tmp_path: Path) -> None:
     history = on_loopback(tmp_path, chosen_seed(), ["kill_leader", "pause_leader"], "a_kill_and_a_pause")
     assert len(history.deliveries) > 50, history.summary()
 
 
-@pytest.mark.long
+@pytest.mark.randomized
+@pytest.mark.scenario
 @pytest.mark.parametrize("seed", seeds())
 def test_invariants_hold_under_many_faults(tmp_path: Path, seed: int) -> None:
     faults = random.Random(seed).choices(sorted(FAULTS), k=10)
     on_loopback(tmp_path, seed, faults, "many_faults")
 
 
-@pytest.mark.long
+@pytest.mark.randomized
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("defect", "rule"),
     [pytest.param(plant.__name__, rule, id=plant.__name__) for plant, rule in PLANTED.items()],
@@ -85,9 +88,10 @@ def test_checker_detects_an_injected_server_bug(tmp_path: Path, defect: str, rul
     pytest.fail(f"{defect} was not found; seeds {first} to {seed}")
 
 
+@pytest.mark.randomized
 @needs_root
 @pytest.mark.root
-@pytest.mark.long
+@pytest.mark.scenario
 @pytest.mark.parametrize("seed", seeds())
 def test_invariants_hold_under_partitions(tmp_path: Path, seed: int) -> None:
     names = [*sorted(PARTITIONS), *random.Random(seed).choices(sorted(FAULTS | PARTITIONS), k=3)]

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.system
 
 @pytest.mark.skipif(accelerator.load(LIBRARY)[0] is None, reason="needs `make accelerator`")
 @pytest.mark.parametrize("switches", [("on", "off", "on"), ("off", "on", "off")], ids="-".join)
-@pytest.mark.long_after(1)
+@pytest.mark.scenario_after(1)
 def test_check_reports_equal_states_in_a_mixed_cluster(tmp_path: Path, switches: tuple[str, ...]) -> None:
     options = [{}, {"priority": 3}, {"limit_key": "api"}, {"delay": timedelta(milliseconds=5)}]
     metadata = {"name": 'Zoë "\\\n\U0001f980'}

@@ -45,6 +45,6 @@ def test_isolated_leader_rejects_writes_while_the_majority_accepts_them(tmp_path
 
 @needs_root
 @pytest.mark.root
-@pytest.mark.long
+@pytest.mark.scenario
 def test_replicas_converge_after_every_kind_of_partition(tmp_path: Path) -> None:
     run([*SCENARIOS] * 3, tmp_path, 600)

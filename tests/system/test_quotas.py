@@ -45,7 +45,7 @@ def create_batch(peer: FaultyPeer, namespace: str) -> pb.CreateTaskResult:
         return pb.CreateTasksResponse.FromString(call(channel, "Collection/CreateTasks", request)).results[0]
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_tenants_are_isolated_with_data_from_release_0_2_0(tmp_path: Path) -> None:
     source = source_of("0.2.0", tmp_path)
     with FaultyCluster(tmp_path) as cluster:

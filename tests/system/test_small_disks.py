@@ -177,7 +177,7 @@ def accepts(cluster: SmallCluster, client: Client) -> bool:
 @needs_root
 @pytest.mark.root
 @pytest.mark.parametrize("cluster", [1], indirect=True)
-@pytest.mark.long
+@pytest.mark.scenario
 def test_single_peer_restarts_and_can_purge_when_its_disk_is_full(cluster: SmallCluster) -> None:
     (peer,) = cluster.members
     disk, later = cluster.disks[peer.name], datetime(2100, 1, 1, tzinfo=UTC)
@@ -202,7 +202,7 @@ def test_single_peer_restarts_and_can_purge_when_its_disk_is_full(cluster: Small
 
 @needs_root
 @pytest.mark.root
-@pytest.mark.long
+@pytest.mark.scenario
 def test_peer_with_a_full_disk_yields_leadership_restarts_and_catches_up(cluster: SmallCluster) -> None:
     ledger, victim = Ledger(), cluster.members[0]
     disk, others = cluster.disks[victim.name], cluster.others(victim)

@@ -249,7 +249,7 @@ def test_standby_replaces_all_voters_and_keeps_a_prefix_of_the_writes(
         record_property(name, value)
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_peer_starts_with_its_tasks_after_recovery_is_interrupted(tmp_path: Path) -> None:
     """A recovery advances the state and the log separately, and can be killed before either step."""
     with LocalCluster(tmp_path, free_ports(1), sql=False) as cluster:

@@ -115,7 +115,7 @@ def test_single_peer_reports_damage_and_never_propagates_it(
         assert table.read_bytes() == contents[table.name]
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_peers_restore_every_shard_under_load(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path, sql=True) as cluster:
         for peer in cluster.members:
@@ -151,7 +151,7 @@ def test_peers_restore_every_shard_under_load(tmp_path: Path) -> None:
             assert payload_bytes(peer, NAMESPACE)
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_halted_peer_is_not_ready_and_waits_for_a_healthy_one(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path) as cluster:
         cluster.form()
@@ -173,7 +173,7 @@ def test_halted_peer_is_not_ready_and_waits_for_a_healthy_one(tmp_path: Path) ->
         cluster.ledger.verify_cluster(cluster.members)
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_peer_restores_shards_whose_directories_are_missing(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path) as cluster:
         for peer in cluster.members:
@@ -194,7 +194,7 @@ def test_peer_restores_shards_whose_directories_are_missing(tmp_path: Path) -> N
         cluster.ledger.verify_cluster(cluster.members)
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_consumer_receives_every_task_when_the_leader_reads_a_damaged_block(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path) as cluster:
         for peer in cluster.members:
@@ -231,7 +231,7 @@ def files_with(secret: bytes, directory: Path) -> list[Path]:
     return found
 
 
-@pytest.mark.parametrize("count", [1, pytest.param(3, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [1, pytest.param(3, marks=pytest.mark.scenario)])
 def test_removed_payload_is_erased_from_all_files_of_an_idle_cluster(tmp_path: Path, count: int) -> None:
     """The payload of a removed task disappears from all files, even if the cluster is idle.
 

@@ -136,7 +136,7 @@ def test_stored_steps_never_run_again_and_lost_leases_store_none(tmp_path: Path)
         assert observe(cluster, tmp_path) == []
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("defect", "rule"), [("steps_are_not_stored", RUNS_AGAIN), ("steps_are_not_fenced", LATE)]
 )

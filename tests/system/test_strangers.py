@@ -122,7 +122,7 @@ def flood(port: int, part: Callable[[int], bytes], seconds: float) -> None:
             key.fileobj.close()  # type: ignore[union-attr]  # a socket
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_no_election_happens_while_many_connections_flood_the_leader(tmp_path: Path) -> None:
     access = tmp_path / "access.toml"
     access.write_text(

@@ -91,7 +91,7 @@ def test_two_releases_work_together_until_all_members_run_the_new_one(
         assert z4t.main(adding) != 0 and "runs an earlier release" in capsys.readouterr().err
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_rolling_upgrade_under_load_loses_no_tasks_and_keeps_replicas_equal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

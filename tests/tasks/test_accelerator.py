@@ -46,6 +46,7 @@ def test_both_implementations_produce_identical_bytes(loops: Loops, data: bytes)
     Comparison(loops, data).run()
 
 
+@pytest.mark.randomized
 def test_comparison_reaches_every_function_with_random_input(loops: Loops) -> None:
     """Each C function handles more than a tenth of the random inputs, with the same output as Python.
 

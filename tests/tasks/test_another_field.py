@@ -49,7 +49,7 @@ sys.exit(pytest.main(["-q", "-x", "-p", "no:cacheprovider", *sys.argv[1:]]))
 """
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_new_record_field_needs_only_one_line_and_a_version_change() -> None:
     ran = subprocess.run([sys.executable, "-c", PROGRAM, *TESTS], cwd=ROOT, capture_output=True, text=True)
     assert ran.returncode == 0, ran.stdout[-3000:] + ran.stderr[-3000:]

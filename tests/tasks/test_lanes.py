@@ -365,7 +365,7 @@ BUGS = {
 
 
 @pytest.mark.parametrize("bug", BUGS)
-@pytest.mark.long_after(2)
+@pytest.mark.scenario_after(2)
 def test_random_histories_detect_injected_bug(
     tmp_path: Path, bug: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -517,7 +517,7 @@ def test_create_with_expired_deadline_times_out_without_affecting_peer(peer: Pee
     assert peer.is_running()
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_floods_of_tiny_chunks_and_frames_do_not_block_other_clients(peer: PeerProcess) -> None:
     """A client that floods the server with tiny pieces of data does not block other clients.
 

@@ -311,7 +311,7 @@ def priorities(app: Celery, path: Path) -> Any:
     return consume_in_order(app, {"zero_is_highest": True}, [("a", 9), ("a", 0), ("a", 3)])
 
 
-@pytest.fixture(scope="module", params=["z4", pytest.param("redis", marks=pytest.mark.long)])
+@pytest.fixture(scope="module", params=["z4", pytest.param("redis", marks=pytest.mark.scenario)])
 def app(
     request: pytest.FixtureRequest, cluster: TestCluster, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Celery]:

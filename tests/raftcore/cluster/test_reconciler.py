@@ -340,7 +340,7 @@ async def test_partially_replicated_shard_follows_host_changes_and_keeps_its_dat
         await until(lambda: {each.parent.name for each in tmp_path.glob("*/state-4-*")} <= absent)
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 async def test_new_leader_does_not_remove_a_host_that_a_leaderless_shard_needs(tmp_path: Path) -> None:
     """A new cluster leader does not remove a host that a shard without a leader still needs.
 

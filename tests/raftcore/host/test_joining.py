@@ -268,7 +268,7 @@ async def test_join_is_rejected_when_name_is_taken_or_secret_is_wrong(
 
 
 @pytest.mark.parametrize("has_led", [False, True])
-@pytest.mark.long_after(1)
+@pytest.mark.scenario_after(1)
 async def test_host_with_a_duplicate_name_does_not_replace_a_restarting_member(
     hosts: Hosts, has_led: bool
 ) -> None:
@@ -287,7 +287,7 @@ async def test_host_with_a_duplicate_name_does_not_replace_a_restarting_member(
     await hosts.until_all_vote("peer1", "peer2", "peer3")
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 async def test_wiped_host_rejoins_under_an_alias_of_its_address(hosts: Hosts) -> None:
     await hosts.start("peer1", "peer2", "peer3")
     await hosts.until_all_vote()
@@ -299,7 +299,7 @@ async def test_wiped_host_rejoins_under_an_alias_of_its_address(hosts: Hosts) ->
     await hosts.until_all_vote()
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 async def test_former_members_exit_when_they_reach_any_host_of_the_recovered_cluster(hosts: Hosts) -> None:
     await hosts.start("peer1", "peer2", "peer3")
     await hosts.until_all_vote()

@@ -21,6 +21,7 @@ pytestmark = pytest.mark.system
 SEEDS = int(os.environ.get("JOIN_SEEDS", "60"))
 
 
+@pytest.mark.randomized
 def test_automatic_joining_never_forms_two_clusters() -> None:
     seeds = range(first_seed(), first_seed() + SEEDS)
     outcomes = {tuple(cluster.id for cluster in run(seed).clusters) for seed in seeds}

@@ -33,12 +33,12 @@ async def wait_for_log(peer: Peer, words: str, timeout_s: float = HANG_TIMEOUT_S
     ("bootstrap", "was_leader"),
     [
         (True, True),
-        pytest.param(True, False, marks=pytest.mark.long),
+        pytest.param(True, False, marks=pytest.mark.scenario),
         (False, False),
-        pytest.param(False, True, marks=pytest.mark.long),
+        pytest.param(False, True, marks=pytest.mark.scenario),
     ],
 )
-@pytest.mark.long_after(1)
+@pytest.mark.scenario_after(1)
 async def test_wiped_member_forms_no_cluster_and_rejoins_after_remove_and_add(
     peers: list[Peer], bootstrap: bool, was_leader: bool
 ) -> None:

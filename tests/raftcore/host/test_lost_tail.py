@@ -64,7 +64,7 @@ async def without_its_tail(peers: list[Peer], *, state_is_durable: bool) -> tupl
     return victim, leader
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 async def test_follower_refuses_to_run_when_its_watermarks_are_lost_too(peers: list[Peer]) -> None:
     victim, leader = await without_its_tail(peers, state_is_durable=True)
     (victim.directory / "log-watermark").unlink()
@@ -75,7 +75,7 @@ async def test_follower_refuses_to_run_when_its_watermarks_are_lost_too(peers: l
     await write_one_by_one(leader, 0, 10)
 
 
-@pytest.mark.parametrize("state_is_durable", [True, pytest.param(False, marks=pytest.mark.long)])
+@pytest.mark.parametrize("state_is_durable", [True, pytest.param(False, marks=pytest.mark.scenario)])
 async def test_follower_receives_lost_entries_again(peers: list[Peer], state_is_durable: bool) -> None:
     victim, leader = await without_its_tail(peers, state_is_durable=state_is_durable)
     await victim.start(**environment(600))

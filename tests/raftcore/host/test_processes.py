@@ -158,7 +158,7 @@ async def test_paused_follower_does_not_block_writes_and_catches_up(peers: list[
 
 
 @pytest.mark.parametrize("rounds", [4])
-@pytest.mark.long
+@pytest.mark.scenario
 async def test_randomly_killed_peers_converge_and_keep_acknowledged_writes(
     peers: list[Peer], rounds: int
 ) -> None:

@@ -29,7 +29,6 @@ from tests.waiting import until
 from z4sql.testing.ports import free_address
 
 ROWS = {b"row%03d" % number: Random(number).randbytes(1000) for number in range(100)}
-long = pytest.mark.long
 
 
 class RowMachine(Parent):
@@ -133,11 +132,11 @@ DAMAGE: dict[str, Callable[[Path], object]] = {
 def kinds(*fast: str, without: str | None = None) -> list[Any]:
     """Return the kinds of damage in `DAMAGE` as pytest parameters.
 
-    Kinds that are not listed in ``fast`` are marked as long tests. Kinds whose name ends with ``without`` are
+    Kinds that are not listed in ``fast`` are marked as scenarios. Kinds whose name ends with ``without`` are
     omitted.
     """
     chosen = [kind for kind in DAMAGE if without is None or not kind.endswith(without)]
-    return [pytest.param(kind, marks=() if kind in fast else long) for kind in chosen]
+    return [pytest.param(kind, marks=() if kind in fast else pytest.mark.scenario) for kind in chosen]
 
 
 def table_files(store: Path) -> dict[str, bytes]:
@@ -171,7 +170,7 @@ async def test_scrub_makes_a_running_leader_step_down_and_restore_itself(tmp_pat
 
 @pytest.mark.parametrize("finder", ["apply", "read", "compaction"])
 @pytest.mark.parametrize("number", [0, 1], ids=["leader", "follower"])
-@long
+@pytest.mark.scenario
 async def test_damage_is_repaired_without_a_scrub(tmp_path: Path, finder: str, number: int) -> None:
     async with cluster_of(tmp_path, 3, scrub_interval_s=0) as cluster:
         host = cluster.hosts[number]
@@ -188,7 +187,7 @@ async def test_damage_is_repaired_without_a_scrub(tmp_path: Path, finder: str, n
         await cluster.wait_restored(host)
 
 
-@long
+@pytest.mark.scenario
 async def test_halted_replica_with_the_newest_entries_brings_the_others_up_to_date(tmp_path: Path) -> None:
     """A replica that stopped because its state is damaged still passes on its newest log entries.
 
@@ -208,7 +207,7 @@ async def test_halted_replica_with_the_newest_entries_brings_the_others_up_to_da
         assert await total(damaged, FIRST) == b"77"
 
 
-@long
+@pytest.mark.scenario
 @pytest.mark.parametrize("kind", ["flipped table", "missing table"])
 async def test_replica_repairs_its_log_and_its_state_together(tmp_path: Path, kind: str) -> None:
     async with cluster_of(tmp_path, 3) as cluster:
@@ -232,7 +231,7 @@ async def test_replica_repairs_its_log_and_its_state_together(tmp_path: Path, ki
         await cluster.wait_restored(await cluster.restart_host(2))
 
 
-@long
+@pytest.mark.scenario
 async def test_damaged_replicas_keep_serving_and_keep_their_files_without_a_healthy_one(
     tmp_path: Path,
 ) -> None:
@@ -264,7 +263,7 @@ async def test_single_host_reports_an_unusable_state_and_deletes_nothing(tmp_pat
             assert table_files(cluster.store(0)) == files
 
 
-@long
+@pytest.mark.scenario
 @pytest.mark.parametrize("sender_verifies", [True, False])
 async def test_damaged_snapshot_is_never_installed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sender_verifies: bool

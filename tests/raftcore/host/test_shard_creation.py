@@ -175,7 +175,7 @@ async def test_founder_listed_only_by_node_id_starts_alone_and_admits_others(
         assert await total(hosts[1], CHILD) == b"7"
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 async def test_recovered_host_without_a_replica_recreates_the_shard_and_admits_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -165,7 +165,7 @@ Each name is a value for the HOST_DIE_AT environment variable of the host proces
 """
 
 
-@pytest.mark.parametrize("steps", [STEPS[2::4], pytest.param(STEPS, marks=pytest.mark.long)])
+@pytest.mark.parametrize("steps", [STEPS[2::4], pytest.param(STEPS, marks=pytest.mark.scenario)])
 async def test_follower_recovers_from_a_crash_at_any_step_of_snapshot_installation(
     peers: list[Peer], steps: tuple[str, ...]
 ) -> None:
@@ -198,7 +198,7 @@ async def test_log_size_stays_bounded(peers: list[Peer]) -> None:
     assert 12 * 20 * len(PADDING) > 130 << 20
 
 
-@pytest.mark.parametrize("megabytes", [24, pytest.param(208, marks=pytest.mark.long)])
+@pytest.mark.parametrize("megabytes", [24, pytest.param(208, marks=pytest.mark.scenario)])
 async def test_large_snapshot_transfer_causes_no_election_and_does_not_block_writes(
     peers: list[Peer], megabytes: int
 ) -> None:
@@ -228,7 +228,7 @@ async def test_large_snapshot_transfer_causes_no_election_and_does_not_block_wri
     await assert_same_digest(peers)
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 async def test_killed_follower_resumes_snapshot_transfer_and_detects_corruption(
     peers: list[Peer],
 ) -> None:
@@ -311,8 +311,8 @@ async def received(peer: Peer, size_bytes: int) -> None:
             await asyncio.sleep(0.02)
 
 
-@pytest.mark.parametrize(("seed", "rounds"), [(1, 3), pytest.param(2, 30, marks=pytest.mark.long)])
-@pytest.mark.long
+@pytest.mark.parametrize(("seed", "rounds"), [(1, 3), pytest.param(2, 30, marks=pytest.mark.scenario)])
+@pytest.mark.scenario
 async def test_random_kills_during_compaction_and_installation_lose_no_writes(
     peers: list[Peer], seed: int, rounds: int
 ) -> None:

@@ -145,7 +145,8 @@ async def test_histories_are_linearizable_for_minutes(kv_cluster, request, seed:
     await inject_faults(await kv_cluster(size), seed, seconds_or(60), request.node.nodeid)
 
 
-@pytest.mark.long
+@pytest.mark.randomized
+@pytest.mark.scenario
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("ip") is None, reason="needs root and iproute2")
 @pytest.mark.parametrize("size", [3, 5])

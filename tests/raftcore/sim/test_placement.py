@@ -23,6 +23,7 @@ DURATION_US = 2_000_000
 SEEDS = 8 * int(os.environ.get("Z4_EXAMPLES_TIMES", "1"))
 
 
+@pytest.mark.randomized
 @pytest.mark.parametrize("first", range(first_seed(), first_seed() + SEEDS, 8))
 def test_placement_reaches_the_desired_state_and_stays_there(first: int) -> None:
     worlds = [PlacementWorld(seed, duration_us=DURATION_US) for seed in range(first, first + 8)]
@@ -52,7 +53,7 @@ def test_simulation_detects_a_reader_that_votes(monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.parametrize("plant", [spread_votes_for_the_least_gain, move_copies_for_the_least_gain])
-@pytest.mark.long_after(1)
+@pytest.mark.scenario_after(1)
 def test_simulation_detects_placement_steps_that_never_terminate(
     plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:

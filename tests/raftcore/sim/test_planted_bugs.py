@@ -510,7 +510,9 @@ PLANTED = [
 ]
 
 
-@pytest.mark.parametrize("planted", sampled(PLANTED, 10), ids=lambda planted: planted.name.replace(" ", "-"))
+@pytest.mark.parametrize(
+    "planted", sampled(PLANTED, 10, pytest.mark.scenario), ids=lambda planted: planted.name.replace(" ", "-")
+)
 def test_planted_bug_is_caught(planted: Planted, monkeypatch: pytest.MonkeyPatch) -> None:
     if planted.plant is not None:
         planted.plant(monkeypatch)

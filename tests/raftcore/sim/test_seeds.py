@@ -20,6 +20,7 @@ SEEDS = repeats(50)
 CHUNK = 10
 
 
+@pytest.mark.randomized
 @pytest.mark.parametrize("first", range(first_seed(), first_seed() + SEEDS, CHUNK))
 def test_every_seed_is_safe_and_converges(first: int) -> None:
     for seed in range(first, first + CHUNK):

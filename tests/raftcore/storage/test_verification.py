@@ -54,6 +54,7 @@ def damaged_copies(directory: Path, random: Random, count: int) -> Iterator[tupl
             shutil.rmtree(copy)
 
 
+@pytest.mark.randomized
 @pytest.mark.parametrize("count", [4, pytest.param(150, marks=pytest.mark.long)])
 def test_damage_is_detected_or_harmless(tmp_path: Path, count: int) -> None:
     print(f"seed {(seed := first_seed())}")
@@ -72,6 +73,7 @@ def test_damage_is_detected_or_harmless(tmp_path: Path, count: int) -> None:
     assert detected > 4 * count
 
 
+@pytest.mark.randomized
 @pytest.mark.parametrize("backwards", [False, True])
 def test_reads_of_a_damaged_store_fail_or_are_complete(tmp_path: Path, backwards: bool) -> None:
     """Reading a store with a damaged block raises an error instead of returning incomplete results.

@@ -137,6 +137,7 @@ def delete_segments(file: Path, *_: object) -> None:
 Damage = Callable[[Path, int, Random], None]
 
 
+@pytest.mark.randomized
 @pytest.mark.parametrize("damage", [flip_bit, zero_block, cut, delete, delete_segments])
 def test_damaged_store_keeps_its_promises_or_awaits_repair(tmp_path: Path, damage: Damage) -> None:
     first = first_seed()
@@ -164,6 +165,7 @@ def test_damaged_store_keeps_its_promises_or_awaits_repair(tmp_path: Path, damag
         shutil.rmtree(directory)
 
 
+@pytest.mark.randomized
 @pytest.mark.parametrize("damage", [flip_bit, zero_block, cut])
 @pytest.mark.parametrize("voters", [(1,), (1, 2, 3)])
 def test_torn_write_needs_no_repair_however_stale_the_watermarks_are(

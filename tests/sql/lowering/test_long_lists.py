@@ -40,7 +40,7 @@ async def rows(front: Front, sql: str) -> list[list[str | int | None]]:
         ("SECOND(deliver_at)", "0"),
     ],
 )
-@pytest.mark.long_after(1)
+@pytest.mark.scenario_after(1)
 async def test_in_list_with_20000_values_is_evaluated(front: Front, value: str, inside: str) -> None:
     many = ", ".join(map(str, range(1_000, 21_000)))
     counted = f"SELECT COUNT(*) FROM tasks WHERE {BOUND} AND {value}"

@@ -56,7 +56,7 @@ COLUMNS_OF_THE_SERVER = frozenset(
     }
 )
 _SAMPLE = frozenset({"command_line", "dbeaver", "dump", "grafana", "python"})
-"""The client tools whose statements CI checks. `make test-long` checks those of all tools."""
+"""The client tools whose statements CI checks. `make test-scenarios` checks those of all tools."""
 OURS = re.compile(r"(?i)\b(from|table|oj)\s+(`?z4`?\.)?`?(tasks|namespaces)\b")
 
 
@@ -161,9 +161,9 @@ def difference(statement: Statement, theirs: QueryOutcome) -> str | None:
 
 
 @pytest.mark.parametrize(
-    "tool", [tool if tool in _SAMPLE else pytest.param(tool, marks=pytest.mark.long) for tool in TOOLS]
+    "tool", [tool if tool in _SAMPLE else pytest.param(tool, marks=pytest.mark.scenario) for tool in TOOLS]
 )
-@pytest.mark.long_after(1)
+@pytest.mark.scenario_after(1)
 def test_tool_statements_match_mysql(reference: Reference, tool: str) -> None:
     wrong, compared = [], 0
     for one in statements(tool):

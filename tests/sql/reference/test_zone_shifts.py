@@ -72,7 +72,7 @@ def texts(local_times: Sequence[int]) -> list[str]:
     return [naive_text(at, 6 if at % SECOND_US else 0) for at in local_times]
 
 
-@pytest.mark.parametrize("name", sampled(ZONES, 2))
+@pytest.mark.parametrize("name", sampled(ZONES, 2, pytest.mark.scenario))
 def test_planner_and_engine_convert_local_times_identically(name: str) -> None:
     zone, local_times = ZoneInfo(name), readings(name)
     calls = [f"UNIX_TIMESTAMP('{text}')" for text in texts(local_times)]

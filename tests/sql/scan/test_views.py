@@ -245,7 +245,7 @@ QUERIES = (
 )
 
 
-@pytest.mark.parametrize("index_chunks", [32, pytest.param(0, marks=pytest.mark.long)])
+@pytest.mark.parametrize("index_chunks", [32, pytest.param(0, marks=pytest.mark.scenario)])
 async def test_query_on_a_view_matches_the_query_on_its_definition(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, index_chunks: int
 ) -> None:

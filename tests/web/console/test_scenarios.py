@@ -473,7 +473,7 @@ def test_09_rejected_query_runs_after_suggested_correction(console: ConsoleBrows
     expect(page.get_by_label("Query")).to_contain_text("half of a query")
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_10_fifty_open_pages_cause_about_as_many_queries_as_one(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:
@@ -549,7 +549,7 @@ def cpu_s(pid: int) -> float:
     return spent
 
 
-@pytest.mark.long
+@pytest.mark.scenario
 def test_10_views_of_many_namespaces_need_little_cpu_and_two_round_trips(
     tmp_path: Path, chromium: Browser
 ) -> None:

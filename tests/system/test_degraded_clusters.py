@@ -13,7 +13,7 @@ from tests.system.load_balancer import LoadBalancer
 from tests.system.peers import FaultyCluster, info_of
 from tests.system.releases import LAST, run_source, source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from z4sql.client import Client, Overloaded, PreconditionFailed
+from z4sql.client import Client, Overloaded
 
 pytestmark = pytest.mark.system
 
@@ -100,8 +100,6 @@ def test_new_workers_run_during_an_upgrade_while_a_peer_is_down(tmp_path: Path, 
             # The client probes the new peer. Its next connection leads to the old one.
             client.cluster_info()
             client._connection._transport.disconnect(balancer.address)
-            with raises_api_error(PreconditionFailed, "UPGRADE_INCOMPLETE", field="linearizable"):
-                client.namespaces.get("upgrade.typed", linearizable=True)
             with fleet.run(lambda: balancer.address):
                 fleet.wait_until_done()
                 wait_for_declarations(client, "upgrade")

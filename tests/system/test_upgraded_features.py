@@ -34,7 +34,6 @@ from z4sql.client import (
     Client,
     Dead,
     NewTask,
-    PreconditionFailed,
     Task,
     Worker,
     current_attempt,
@@ -125,13 +124,11 @@ class Load:
 
 
 def check_options(cluster: FaultyCluster) -> None:
-    """Check that the peers of both releases accept the previous release's options, and reject newer ones."""
+    """Check that the peers of both releases accept the previous release's options."""
     for count, address in enumerate(addresses_of(cluster), start=1):
         with Client(address, timeout_s=HANG_TIMEOUT_S) as client:
             assert client.quotas.set("accepted*", max_keys=count).max_keys == count
-            with pytest.raises(PreconditionFailed) as raised:
-                list(client.list("load", linearizable=True))
-        assert (raised.value.reason, raised.value.field) == ("UPGRADE_INCOMPLETE", "linearizable")
+            assert list(client.list("load", linearizable=True))
 
 
 @contextmanager
@@ -205,7 +202,6 @@ def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
             lease(cluster, "hung")
             restart_with(cluster, leader.name, ROOT)
             wait_for(lambda: versions_of(cluster) == {NEWEST}, "the newest cluster version")
-            assert list(client.list("load", linearizable=True))
             settle(cluster, "extensions", token)
             # The next leader can learn of the old leases only from the state.
             restart_with(cluster, cluster.leader().name, ROOT)

@@ -16,7 +16,6 @@ from tests.system.fleet_apps.orders_app import CARD, DAY_S, ENCRYPTED, NAMESPACE
 from tests.system.releases import LAST, ROOT, source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client, Task
-from z4sql.proto.fields import INCOMPATIBLE_PREFIX
 from z4sql.versions import RELEASE
 
 _ARGUMENTS = {
@@ -104,7 +103,6 @@ class TypedLoad(ExitStack):
         for call, old_result in zip(calls, self.stop(LAST, "reader"), strict=True):
             self._check(call, results[call.id], old_result)
         print(f"checked {len(calls)} typed tasks")
-        assert any(INCOMPATIBLE_PREFIX in repr(self._get(call).events) for call in calls)
         self.wait_for_scheduled_run(RELEASE)
         self.stop(RELEASE, "worker")
 
@@ -119,7 +117,7 @@ class TypedLoad(ExitStack):
         assert (CARD in repr((task.payload, task.steps, task.result, task.events))) != (
             call.namespace in ENCRYPTED
         )
-        assert old_result == ("rejected" if task.result.startswith(b"z4enc:2:") else describe(stamps)), task
+        assert old_result == describe(stamps), task
 
     def wait_for_scheduled_run(self, release: str) -> None:
         function = self._app.functions["orders.report"]

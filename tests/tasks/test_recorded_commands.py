@@ -100,7 +100,10 @@ def recorded(directory: Path) -> Iterator[Part]:
 
 
 def others(history: History, number: int) -> list[Entry]:
-    """Return entries that `History` does not generate, such as settings, members, batches and no-ops."""
+    """Return entries that `History` does not generate, such as settings, members, batches and no-ops.
+
+    They must not create tasks in the namespaces of `History`, because its model would not know those tasks.
+    """
     log = history.log
     build = log.builder
     changes = [
@@ -161,8 +164,8 @@ def others(history: History, number: int) -> list[Entry]:
         creates += [*quotas, ScheduleCommands(build).set("s", "s", plan, log.now_us + 1, keep_next=True)]
     if log.cluster_version >= 6:
         creates += [
-            build.create_tasks([NewTask("a", {"z4_hold": ""})]).data or b"",
-            build.confirm_finished("a", b"\xff" * 8),
+            build.create_tasks([NewTask("held", {"z4_hold": ""})]).data or b"",
+            build.confirm_finished("held", b"\xff" * 8),
         ]
     settings = [build.set_clock(number * 1_000_000), *settings, build.set_clock(0)]
     settings += [build.create_shard(ShardId(2 + number % 3), MEMBERS)]

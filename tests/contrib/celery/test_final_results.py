@@ -19,7 +19,7 @@ from celery.result import AsyncResult
 from tests.contrib.celery import application as tasks
 from tests.contrib.celery.application import Shop, add, echo, read_lines, run_worker
 from tests.servers import run_redis
-from tests.system.releases import LAST, source_of
+from tests.system.releases import source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Conflict, PreconditionFailed
 from z4sql.contrib.celery.cluster import Cluster
@@ -268,7 +268,7 @@ def test_task_that_outlives_its_timeout_does_not_succeed(shop: Shop, tmp_path: P
 
 
 def test_endings_on_a_worker_of_the_previous_release_are_reported_once(shop: Shop, tmp_path: Path) -> None:
-    source = source_of(LAST, tmp_path)
+    source = source_of("0.4.0", tmp_path)
     shutil.rmtree(source / "tests")
     failed, rejected = (
         Canvas(shop, tmp_path, first) for first in (tasks.fail.s("ana"), tasks.reject.s(False))

@@ -112,10 +112,7 @@ def produce() -> None:
 
 def print_results() -> None:
     for namespace, task_id, *_ in read(Path("calls")):
-        try:
-            print(describe(app.functions[namespace].get_handle(task_id).wait()))
-        except ValueError:
-            print("rejected")
+        print(describe(app.functions[namespace].get_handle(task_id).wait()))
 
 
 app = build_app()

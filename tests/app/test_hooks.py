@@ -16,8 +16,7 @@ from opentelemetry import baggage, context, propagate
 
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.app import App
-from z4sql.client import Attempt, InvalidArgument, Task, TaskFailed, Worker, current_attempt, without_origin
-from z4sql.client.errors import Misconfigured
+from z4sql.client import Attempt, InvalidArgument, TaskFailed, Worker, without_origin
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -250,10 +249,6 @@ async def async_generator(_: object) -> Any:
 async def coroutine(_: object) -> None: ...
 
 
-def without_parameter() -> Iterator[None]:
-    yield
-
-
 class Generates:
     def __call__(self, _: object) -> Iterator[None]:
         yield
@@ -264,11 +259,8 @@ NO_MANAGER_FACTORIES: dict[str, Any] = {
     "async_generator": async_generator,
     "coroutine": coroutine,
     "generating_object": Generates(),
-    "no_parameter": contextmanager(without_parameter),
+    "no_parameter": lambda: None,
     "two_parameters": lambda attempt, call_next: None,
-    "async_decorator_on_def": asynccontextmanager(generator),
-    "plain_decorator_on_async_def": contextmanager(async_generator),
-    "no_yield": asynccontextmanager(coroutine),
     "manager": contextmanager(generator)(None),
     "class_without_enter": str,
     "name": "shop.middleware",
@@ -316,65 +308,29 @@ async def test_worker_does_not_start_without_the_key_of_an_encrypted_function() 
         await app.run_worker()
 
 
-IS_TRACING = False
-
-
 @contextmanager
-def trace_if_enabled(attempt: Attempt) -> Iterator[None]:
-    if IS_TRACING:
-        yield
+def never_yield(_: Attempt) -> Iterator[None]:
+    yield from ()
 
 
-@asynccontextmanager
-async def return_early(attempt: Attempt) -> AsyncIterator[None]:
-    if not IS_TRACING:
-        return
-    yield
-
-
-@contextmanager
-def yield_for_tenants(attempt: Attempt) -> Iterator[None]:
-    if "tenant" in current_attempt().task.metadata:
-        yield
-
-
-def return_for_tenants(attempt: Attempt) -> Any:
-    return contextmanager(generator)(None) if "tenant" in attempt.task.metadata else None
-
-
-@pytest.mark.parametrize("function", [lambda _: None, coroutine])
 @pytest.mark.parametrize(
-    ("middleware", "error"),
+    ("middleware", "function", "text"),
     [
-        (trace_if_enabled, Misconfigured),
-        (return_early, Misconfigured),
-        (yield_for_tenants, TypeError),
-        (return_for_tenants, TypeError),
+        ([lambda _: None], lambda _: None, "instead of a context manager"),
+        ([lambda _: None], coroutine, "instead of a context manager"),
+        ([never_yield], coroutine, "didn't yield"),
+        ([], wrap(generator), "generator function"),
+        ([], wrap(async_generator), "generator function"),
+        ([], contextmanager(generator), "result is invalid"),
     ],
 )
-def test_middleware_stops_the_worker_only_if_no_task_can_be_the_cause(
-    middleware: Any, error: Any, function: Any
+async def test_mistake_that_only_a_call_reveals_fails_the_attempt_and_not_the_worker(
+    cluster: TestCluster, middleware: Any, function: Any, text: str
 ) -> None:
-    task = (app := App("wrong", middleware=[middleware])).task(name="wrong")(function)
-    with app.capture(), pytest.raises(error, match=f"the middleware {middleware.__name__} "):
-        task.enqueue(1).wait()
-
-
-@pytest.mark.parametrize("process", [False, True])
-@pytest.mark.parametrize("mistake", ["middleware", "no_yield", "encrypted", "generator", "async_generator"])
-async def test_mistake_that_only_a_call_reveals_stops_the_worker_and_uses_no_attempt(
-    cluster: TestCluster, mistake: str, process: bool
-) -> None:
-    is_hidden = "generator" in mistake
-    middleware: Any = [] if is_hidden else [contextmanager(generator), lambda _: None]
-    if mistake == "no_yield":
-        middleware = [return_early]
-    app = App(uuid.uuid4().hex, cluster.address, middleware=middleware, encryption_keys={"1": b"k" * 32})
-    function = wrap({"generator": generator}.get(mistake, async_generator) if is_hidden else lambda _: None)
-    encrypt = ["_"] if mistake == "encrypted" else []
+    app = App(uuid.uuid4().hex, cluster.address, middleware=middleware)
+    task = app.task(name="wrong", max_attempts=1)(function)
     with app.client:
-        handle = app.task(name="wrong", process=process, max_attempts=1, encrypt=encrypt)(function).enqueue(1)
-        with pytest.raises(RuntimeError, match="generator function" if is_hidden else "context manager"):
-            await app.run_worker()
-        task: Task = handle.get()
-    assert (task.state, task.attempts) == ("scheduled", 0)
+        async with serving(app):
+            for number in range(2):
+                with pytest.raises(TaskFailed, match=text):
+                    await task.enqueue(number).wait_async(HANG_TIMEOUT_S)

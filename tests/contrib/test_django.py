@@ -13,6 +13,7 @@ import pytest
 
 from tests.app.hosting import HOSTED, Host
 from tests.waiting import HANG_TIMEOUT_S, wait_for
+from z4sql.client import TaskFailed
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -69,14 +70,6 @@ def test_reloading_worker_survives_a_syntax_error(tmp_path: Path) -> None:
             os.killpg(worker.pid, signal.SIGKILL)
 
 
-def test_surplus_argument_stops_the_worker(cluster: TestCluster, tmp_path: Path) -> None:
-    host = Host(cluster, tmp_path)
-    with host.run(str(HOSTED / "manage.py"), "z4_worker"):
-        task = host.enqueue("default", "decorated.without_session")
-        assert "passes a surplus argument" in host.wait_for_error()
-    assert (host.get(task).state, host.get(task).attempts) == ("scheduled", 0)
-
-
 @pytest.mark.parametrize(
     ("flags", "generator"), [((), "wrapped_generator"), (("--processes",), "wrapped_async_generator")]
 )
@@ -93,5 +86,6 @@ def test_decorated_coroutine_runs_and_generator_is_an_error(
             "decorated.async_generator",
         ]
         task = host.enqueue("default", f"decorated.{generator}")
-        assert "is a generator function" in host.wait_for_error()
-    assert (host.get(task).state, host.get(task).attempts) == ("scheduled", 0)
+        with pytest.raises(TaskFailed, match="is a generator function"):
+            host.wait(task)
+        assert host.stop() == 0

@@ -31,7 +31,6 @@ from z4sql.client import AccessDenied, Client, NewTask, Task, Tls, TokenFile, Z4
 from z4sql.client.hook_checks import (
     check_manager_factory,
     check_middleware,
-    find_manager_decorator,
     is_generator,
     read_signature,
 )
@@ -169,6 +168,7 @@ class App:
         aliases: Sequence[str] = (),
         process: bool = False,
         encrypt: Sequence[str] = (),
+        injected: Sequence[str] = (),
         **policy: Unpack[TaskPolicy],
     ) -> _Decorator: ...
 
@@ -181,6 +181,7 @@ class App:
         aliases: Sequence[str] = (),
         process: bool = False,
         encrypt: Sequence[str] = (),
+        injected: Sequence[str] = (),
         **options: Any,
     ) -> Any:
         """Register a function as a task. Use this as ``@app.task`` or ``@app.task(OPTIONS)``.
@@ -193,14 +194,16 @@ class App:
                 (default: False).
             encrypt: The parameters whose arguments the client encrypts with the application's
                 ``encryption_keys``. The name ``return`` selects the result (default: none).
+            injected: The parameters that a decorator supplies, and that callers omit (default: none). A
+                parameter with a default need not be listed.
             **options: The retry policy, limits and schedule. See `TaskPolicy`.
 
         Returns:
             The `TaskFunction`, or a decorator that returns it.
 
         Raises:
-            TypeError: An option or a name in `encrypt` is unknown, a duration has the wrong type, the
-                function is a generator or an unbound method, or it has both a schedule and required
+            TypeError: An option or a name in `encrypt` or `injected` is unknown, a duration has the wrong
+                type, the function is a generator or an unbound method, or it has both a schedule and required
                 parameters.
             ValueError: Another function has the same name.
         """
@@ -210,7 +213,7 @@ class App:
         policy = cast(TaskPolicy, options)
         if unknown := policy.keys() - TaskPolicy.__optional_keys__:
             known = ", ".join(
-                sorted({"name", "aliases", "process", "encrypt", *TaskPolicy.__optional_keys__})
+                sorted({"name", "aliases", "process", "encrypt", "injected", *TaskPolicy.__optional_keys__})
             )
             raise TypeError(f"unknown option {min(unknown)!r} for @app.task; the options are {known}")
 
@@ -225,9 +228,12 @@ class App:
                 raise ValueError(
                     f"two functions are named {min(taken)}; pass name= to @app.task for one of them"
                 )
-            _check_function(function, namespace, policy)
-            _check_encrypted(function, namespace, encrypt)
-            registered = self.functions[namespace] = TaskFunction(self, function, namespace, policy, process)
+            _check_function(function, namespace)
+            _check_names(f"injected of {namespace}", injected, function)
+            call = QueuedCall(function, injected)
+            _check_schedule(call, namespace, policy)
+            _check_names(f"encrypt of {namespace}", encrypt, call.stand_in, "return")
+            registered = self.functions[namespace] = TaskFunction(self, call, namespace, policy, process)
             registered.aliases, registered.encrypted = former, frozenset(encrypt)
             self._aliases.update(dict.fromkeys(former, namespace))
             return registered
@@ -350,7 +356,6 @@ class App:
             function = self.functions[namespace]
             try:
                 function.serializer.check_annotations()
-                function._call.check_decorators()
             except Exception as error:  # The class of pydantic's errors depends on its version.
                 raise TypeError(f"cannot run {namespace}: {error}") from error
             if function.encrypted and not self.keyring.key_ids:
@@ -428,10 +433,10 @@ async def _keep_reconciling(reconciler: PolicyReconciler) -> None:
             _log.warning("policies_not_applied error=%s", error)
 
 
-def _check_function(function: Callable[..., Any], namespace: str, policy: TaskPolicy) -> None:
+def _check_function(function: Callable[..., Any], namespace: str) -> None:
     if not callable(function):
         raise TypeError(f"{namespace} must be a function, got {function!r}")
-    if is_generator(function) or find_manager_decorator(function):
+    if is_generator(function):
         raise TypeError(f"{namespace} must not be a generator function, because its body would never run")
     # Since Python 3.14, `inspect.signature` would evaluate annotations whose types may not exist yet.
     plain = inspect.unwrap(function, stop=inspect.ismethod)
@@ -439,22 +444,26 @@ def _check_function(function: Callable[..., Any], namespace: str, policy: TaskPo
         raise TypeError(
             f"{namespace} must not be a method, because a worker has no instance; use a function instead"
         )
+
+
+def _check_schedule(call: QueuedCall, namespace: str, policy: TaskPolicy) -> None:
     if (options := SCHEDULE_OPTIONS.intersection(policy)) and options.isdisjoint(("cron", "every")):
         raise TypeError(f"{min(options)} of {namespace}: requires cron or every")
     if SCHEDULE_OPTIONS.intersection(policy):
         try:
-            read_signature(QueuedCall(function).stand_in).bind()
+            read_signature(call.stand_in).bind()
         except TypeError as error:
             raise TypeError(
                 f"{namespace} has a schedule, so it must work without arguments: {error}"
             ) from None
 
 
-def _check_encrypted(function: Callable[..., Any], namespace: str, names: Sequence[str]) -> None:
+def _check_names(field: str, names: Sequence[str], function: Callable[..., Any], *others: str) -> None:
+    """Raise `TypeError` unless `names` lists only parameters of `function` and items of `others`."""
     if isinstance(names, str | bool):
-        raise TypeError(f"encrypt of {namespace}: must be a list of parameter names, got {names!r}")
+        raise TypeError(f"{field}: must be a list of parameter names, got {names!r}")
     if not names:
         return
-    known = [*read_signature(function).parameters, "return"]
+    known = [*read_signature(function).parameters, *others]
     if unknown := set(names).difference(known):
-        raise TypeError(f"encrypt of {namespace}: unknown name {min(unknown)!r}; use {', '.join(known)}")
+        raise TypeError(f"{field}: unknown name {min(unknown)!r}; use {', '.join(known)}")

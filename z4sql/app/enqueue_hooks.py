@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from z4sql.client import NewTask
-from z4sql.client.hook_checks import check_call, find_manager_decorator, is_async, is_generator, list_hooks
+from z4sql.client.hook_checks import check_call, is_async, is_generator, list_hooks
 from z4sql.client.origins import MetadataWithOrigin, is_origin_enabled
 
 EnqueueHook = Callable[[dict[str, str]], object]
@@ -18,7 +18,7 @@ def check_enqueue_hooks(hooks: Sequence[EnqueueHook]) -> tuple[EnqueueHook, ...]
     """Return the items of `hooks`, or raise `TypeError` if one of them cannot work."""
     for hook in (functions := list_hooks("on_enqueue", hooks)):
         check_call("on_enqueue", hook, "metadata")
-        if is_async(hook) or is_generator(hook) or find_manager_decorator(hook):
+        if is_async(hook) or is_generator(inspect.unwrap(hook)):
             raise _build_kind_error(hook)
     return functions
 

@@ -222,11 +222,12 @@ class TaskFunction(Generic[P, CallT, ResultT]):
     """
 
     def __init__(
-        self, app: StoreOwner, function: Callable[P, CallT], namespace: str, policy: TaskPolicy, process: bool
+        self, app: StoreOwner, call: QueuedCall, namespace: str, policy: TaskPolicy, process: bool
     ) -> None:
+        function: Callable[P, CallT] = call.function
         update_wrapper(self, function)
-        for name in ("serializer", "_call"):
-            vars(self).pop(name, None)  # `function` may wrap another task, whose attributes were just copied.
+        # `function` may wrap another task, whose attributes were just copied.
+        vars(self).pop("serializer", None)
         self.namespace = namespace
         self.aliases: tuple[str, ...] = ()
         self.encrypted: frozenset[str] = frozenset()
@@ -235,6 +236,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         self.runs_in_process = process
         self._app = app
         self._function = function
+        self._call = call
         self._options: EnqueueOptions = {}
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> CallT:
@@ -251,10 +253,6 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         It is created on first use, so that forward references in the annotations can be resolved.
         """
         return Serializer(self._call.stand_in, self.encrypted)
-
-    @cached_property
-    def _call(self) -> QueuedCall:
-        return QueuedCall(self._function)
 
     @property
     def has_default_scope(self) -> bool:

@@ -209,10 +209,6 @@ class Snooze(HandlerVerdict):
         self.after_s = validate_delay_s(after_s)
 
 
-class Misconfigured(Snooze):
-    """No attempt can succeed with this code, so the worker returns the task and stops."""
-
-
 def validate_delay_s(after: float | timedelta | None) -> float | None:
     """Return a validated retry delay in seconds, or None if `after` is None.
 

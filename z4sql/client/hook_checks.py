@@ -33,14 +33,6 @@ def is_async(function: object) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
 
 
-def find_manager_decorator(function: object) -> str:
-    """Return the name of the decorator from `contextlib` that has created `function`, or an empty string."""
-    if getattr(function, "__globals__", {}).get("__name__") != "contextlib":
-        return ""
-    name: str = function.__code__.co_qualname.partition(".")[0]  # type: ignore[attr-defined]  # It has globals.
-    return name if name.endswith("contextmanager") else ""
-
-
 def list_hooks(field: str, hooks: Iterable[T]) -> tuple[T, ...]:
     """Return the items of the option `field`, or raise `TypeError` if it is a single function."""
     if not isinstance(hooks, Iterable):
@@ -53,8 +45,8 @@ def check_call(field: str, function: object, *parameters: str) -> None:
     if not callable(function):
         raise TypeError(f"{field}: must be a function, got {function!r}")
     try:
-        # Any other decorator may supply arguments itself.
-        signature = read_signature(function, follow_wrapped=bool(find_manager_decorator(function)))
+        # A decorator may supply arguments itself.
+        signature = read_signature(function, follow_wrapped=False)
     except ValueError:
         return  # Some built-in functions have no signature.
     try:
@@ -67,12 +59,7 @@ def check_call(field: str, function: object, *parameters: str) -> None:
 def check_manager_factory(field: str, function: Any, *parameters: str) -> None:
     """Raise `TypeError` if calling `function` with `parameters` cannot return a context manager."""
     check_call(field, function, *parameters)
-    if decorator := find_manager_decorator(function):
-        is_right = (
-            inspect.isgeneratorfunction if decorator == "contextmanager" else inspect.isasyncgenfunction
-        )
-        is_wrong = not is_right(inspect.unwrap(function, stop=is_right))
-    elif inspect.isclass(function):
+    if inspect.isclass(function):
         is_wrong = not (hasattr(function, "__enter__") or hasattr(function, "__aenter__"))
     else:
         is_manager = type(function).__call__ in (ContextDecorator.__call__, AsyncContextDecorator.__call__)

@@ -48,12 +48,3 @@ for plain in (generator, async_generator):
 @task
 def list_rejections():
     return rejections
-
-
-def pass_session(function):
-    return functools.wraps(function)(lambda: function(session=1))
-
-
-@task
-@pass_session
-def without_session(): ...

@@ -23,11 +23,10 @@ from typing import Any, Final, ParamSpec, TypeVar, cast
 
 from z4sql.client.consumer.leases import TIMED_OUT, Delivery, encode_progress
 from z4sql.client.consumer.progress import ProgressSink
-from z4sql.client.errors import Misconfigured, PublicText
+from z4sql.client.errors import PublicText
 from z4sql.client.hook_checks import is_async, is_generator
 from z4sql.client.model import Task
 from z4sql.client.origins import Parent, running_parent
-from z4sql.client.source_checks import is_result_literal, is_yield_unreachable
 from z4sql.client.worker_log import log
 from z4sql.client.workers.async_middleware import AsyncMiddleware
 from z4sql.client.workers.attempt_logs import AttemptLog, capture_logs
@@ -335,11 +334,7 @@ class WrappedHandler:
                 if not isinstance(manager, AbstractContextManager):
                     _check_manager(middleware, manager)
                     manager = AsyncMiddleware(manager)
-                try:
-                    stack.enter_context(manager)
-                except RuntimeError as error:
-                    _check_yield(middleware, error)
-                    raise
+                stack.enter_context(manager)
                 entered.append(manager)
             stack.callback(failure.capture_context)
             result = self._function(attempt.task)
@@ -361,15 +356,11 @@ class WrappedHandler:
             async with AsyncExitStack() as stack:
                 for middleware in self._middleware:
                     manager = middleware(attempt)
-                    try:
-                        if isinstance(manager, AbstractAsyncContextManager):
-                            await stack.enter_async_context(manager)
-                        else:
-                            _check_manager(middleware, manager)
-                            stack.enter_context(manager)
-                    except RuntimeError as error:
-                        _check_yield(middleware, error)
-                        raise
+                    if isinstance(manager, AbstractAsyncContextManager):
+                        await stack.enter_async_context(manager)
+                    else:
+                        _check_manager(middleware, manager)
+                        stack.enter_context(manager)
                 try:
                     return await self._function(attempt.task)  # type: ignore[misc]  # `is_async` is True
                 except Suspended:
@@ -380,36 +371,16 @@ class WrappedHandler:
 
 
 def _check_manager(middleware: Middleware, manager: object) -> None:
-    if hasattr(manager, "__enter__") or hasattr(manager, "__aenter__"):
-        return
-    inner = inspect.unwrap(middleware)
-    is_undecorated = isinstance(manager, (*_GENERATORS, Coroutine)) and (
-        is_generator(inner) or is_async(inner)
-    )
-    problem = f"returns {type(manager).__name__} instead of a context manager"
-    raise _blame(middleware, problem, is_certain=is_undecorated or is_result_literal(middleware))
-
-
-def _check_yield(middleware: Middleware, error: RuntimeError) -> None:
-    if error.args == ("generator didn't yield",):
-        is_certain = is_generator(inspect.unwrap(middleware)) and is_yield_unreachable(middleware)
-        problem = "has not yielded, but a context manager must yield or raise on every path"
-        raise _blame(middleware, problem, is_certain=is_certain) from error
-
-
-def _blame(middleware: Middleware, problem: str, *, is_certain: bool) -> Exception:
-    """Return the error for a mistake. It stops the worker only if it is certain to affect every task."""
-    text = PublicText(
-        f"the middleware {getattr(middleware, '__name__', type(middleware).__name__)} {problem}"
-    )
-    return Misconfigured(reason=text) if is_certain else TypeError(text)
+    if not (hasattr(manager, "__enter__") or hasattr(manager, "__aenter__")):
+        name, kind = getattr(middleware, "__name__", type(middleware).__name__), type(manager).__name__
+        raise TypeError(PublicText(f"the middleware {name} returns {kind} instead of a context manager"))
 
 
 def check_has_run(function: Callable[..., object], result: object) -> None:
-    """Raise `Misconfigured` if `result` shows that a decorator has hidden a generator function."""
+    """Raise `TypeError` if `result` shows that a decorator has hidden a generator function."""
     if isinstance(result, _GENERATORS) and is_generator(inspect.unwrap(function)):
         name = getattr(function, "__name__", "the handler")
-        raise Misconfigured(reason=PublicText(f"{name} is a generator function, whose body would never run"))
+        raise TypeError(PublicText(f"{name} is a generator function, whose body would never run"))
 
 
 async def _await_within(

@@ -13,7 +13,7 @@ from traceback import walk_tb
 from types import FunctionType, TracebackType
 from typing import Final
 
-from z4sql.client.errors import Dead, Misconfigured, PublicText, Retry, Snooze
+from z4sql.client.errors import Dead, PublicText, Retry, Snooze
 from z4sql.client.workers.failures import FailedAttempt
 from z4sql.client.workers.steps import Sleep
 from z4sql.proto.failures import OMITTED_TEXT
@@ -24,7 +24,6 @@ _BASES: Final = (
     FailedAttempt,
     Retry,
     Sleep,
-    Misconfigured,
     Snooze,
     asyncio.CancelledError,
     BaseExceptionGroup,

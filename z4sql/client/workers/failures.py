@@ -16,7 +16,6 @@ from typing import Any, Final
 from z4sql.client.errors import (
     Dead,
     HandlerVerdict,
-    Misconfigured,
     Retry,
     Snooze,
     flatten_errors,
@@ -192,8 +191,7 @@ def copy_error(error: BaseException) -> BaseException:
         case Sleep():
             return Sleep(error.after_s, error.name)
         case Snooze():
-            kind = Misconfigured if isinstance(error, Misconfigured) else Snooze
-            return kind(get_verdict_delay(error), format_error(error))
+            return Snooze(get_verdict_delay(error), format_error(error))
         case asyncio.CancelledError():
             return asyncio.CancelledError(text)
     return _build_surrogate(type(error).__module__, type(error).__name__, text)

@@ -21,7 +21,7 @@ from z4sql.client.consumer.consumer import Consumer
 from z4sql.client.consumer.leases import TIMED_OUT, Delivery, LeaseRenewer
 from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.consumer.progress import ProgressReporter
-from z4sql.client.errors import Dead, Misconfigured, Retry, Snooze, Z4Error, format_error
+from z4sql.client.errors import Dead, Retry, Snooze, Z4Error, format_error
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Attempt, WrappedHandler
 from z4sql.client.workers.django_connections import enlarge_pools
@@ -235,8 +235,6 @@ class HandlerRunner:
                 # A queued record retains the local variables, so failures must not outpace the log.
                 await log.flush_async()
             renewer.stop()
-            if isinstance(mistake := run.ended.result(), Misconfigured):
-                self._health.fail(f"{mistake}; fix the code")
             self._free_slot(delivery)
             await progress.flush()
             outcome = await _settle(delivery, run)

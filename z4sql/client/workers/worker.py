@@ -27,7 +27,6 @@ from z4sql.client.forks import check_threads
 from z4sql.client.hook_checks import check_call, check_manager_factory, check_middleware, is_generator
 from z4sql.client.model import MAX_UINT32, Task, to_ms, to_timedelta
 from z4sql.client.origins import build_worker_name
-from z4sql.client.source_checks import check_decorators
 from z4sql.client.worker_log import log
 from z4sql.client.workers.async_middleware import async_handler_loop
 from z4sql.client.workers.attempts import Middleware, WrappedHandler
@@ -241,7 +240,6 @@ class Worker:
 
         def register(function: Handler) -> Handler:
             check_call("handler", function, "task")
-            check_decorators(function, 1)
             if is_generator(function):
                 raise TypeError(
                     "a handler must not be a generator function, because its body would never run"

@@ -28,7 +28,7 @@ from django.utils.safestring import SafeString
 
 from z4sql.client import Client, InvalidArgument, NewTask, NotFound, Retry, Snooze
 from z4sql.client import Task as StoredTask
-from z4sql.client.errors import Misconfigured, PublicText, format_error
+from z4sql.client.errors import format_error
 from z4sql.client.hook_checks import is_generator
 from z4sql.client.http_connection import run_blocking
 from z4sql.client.lazy_client import LazyClient
@@ -257,7 +257,6 @@ class Z4Backend(BaseTaskBackend):
             Dead: The task's last allowed attempt has failed or timed out.
         """
         from z4sql.client.consumer.leases import TIMED_OUT
-        from z4sql.client.source_checks import check_decorators
         from z4sql.client.workers.deploys import postpone_incompatible
         from z4sql.client.workers.failures import FailedTask
 
@@ -267,10 +266,6 @@ class Z4Backend(BaseTaskBackend):
         except Exception as error:  # Importing the task's module may raise anything.
             path = stored.metadata.get("task", "")
             raise postpone_incompatible(stored, f"{path}: {type(error).__name__}: {error}") from error
-        try:
-            check_decorators(result.task.func, int(result.task.takes_context))
-        except TypeError as error:
-            raise Misconfigured(reason=PublicText(str(error))) from error
         # The leader retries an attempt that timed out, because it does not know MAX_ATTEMPTS.
         if stored.attempts > self._max_attempts and stored.last_error.startswith(TIMED_OUT):
             self._finish(result, TaskResultStatus.FAILED)

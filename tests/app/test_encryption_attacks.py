@@ -11,6 +11,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
+from importlib import import_module
 from typing import Any
 
 import pytest
@@ -267,7 +268,7 @@ async def test_consumer_cannot_forge_or_move_steps_and_sleeps(shop: Shop) -> Non
     assert all(map(is_rejected, await shop.work(*handles))) and shop.calls == [(SECRET,)]
 
 
-@pytest.mark.parametrize("attack", ["swap", "rename", "plain call", "other call", "restore"])
+@pytest.mark.parametrize("attack", ["swap", "rename", "plain call", "other call", "omit", "restore"])
 async def test_steps_of_a_task_are_valid_only_under_their_name_and_for_their_call(
     shop: Shop, attack: str
 ) -> None:
@@ -283,40 +284,49 @@ async def test_steps_of_a_task_are_valid_only_under_their_name_and_for_their_cal
         steps = {
             "swap": [("source", target[1]), ("target", source[1])],
             "rename": [(review[0].replace("review", "other"), "")],
-            "restore": [target, review],
+            "omit": [target, review],
+            "restore": [source, review, target],
         }
         with shop.intercept(handle) as delivery:
             for step in steps[attack]:
                 delivery.store_step(*step)
             delivery.release()
     (task,) = await shop.work(handle)
-    if attack == "restore":  # A deleted step runs again, as it does if the whole call is replayed.
+    if attack == "restore":
         assert handle.wait() == f"source of {SECRET} to target of {SECRET}"
+    elif attack == "omit":
+        assert is_rejected(task) and len(task.steps) == 2
     else:
         assert is_rejected(task) and shop.calls == [(SECRET,)]
 
 
-async def test_stored_failure_of_a_step_is_encrypted_and_cannot_be_forged(shop: Shop) -> None:
-    def pay(token: str) -> str:
-        try:
-            return str(current_attempt().step("card", int, token))
-        except ValueError as error:
-            current_attempt().sleep("grace", DAY_S)
-            return str(error)
+async def test_consumer_cannot_read_the_key_through_a_forged_exception(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Release 0.5.0 rebuilt this exception, and its class then formatted the template into the traceback."""
+    import_module("pydantic.v1.errors")  # FastAPI loads this module.
+    monkeypatch.setenv("SHOP_KEY", SECRET)
 
-    function = shop.app.task(encrypt=["token", "return"])(pay)
-    unprotected = shop.app.task(name="unprotected")(pay)
-    donor, plain = await shop.work(handle := function.enqueue(SECRET), unprotected.enqueue(SECRET))
-    assert SECRET in repr(plain.steps) and SECRET not in repr(donor)
-    victims = []
-    for task in (donor, plain):
-        victims.append(victim := function.using(priority=len(victims)).enqueue("7"))
-        with shop.intercept(victim) as delivery:
-            delivery.store_step("card", task.steps[0].value)
-            delivery.release()
-    shop.producer.run_now(handle.namespace, handle.id)
-    _, *attacked = await shop.work(handle, *victims)
-    assert SECRET in handle.wait() and all(map(is_rejected, attacked))
+    @shop.app.task
+    def unprotected() -> None:
+        current_attempt().step("card", shop.calls.append, ())
+
+    template = "{pad:.>2000}\n{part._fail.__func__.__globals__[sys].modules[os].environ[SHOP_KEY]}"
+    error = {
+        "classes": ["pydantic.v1.errors:PydanticValueError"],
+        "is_global": True,
+        "message": "." * 2_000,
+        "args": [],
+        "attributes": {"part": {}, "pad": "''", "msg_template": repr(template)},
+        "members": [],
+        "is_complete": True,
+    }
+    with shop.intercept(handle := unprotected.enqueue()) as delivery:
+        delivery.store_step("card", "z4failed:" + json.dumps({"error": error, "next": ""}))
+        delivery.release()
+    (task,) = await shop.work(handle)
+    assert SECRET not in repr((task, task.traceback, task.failures, task.events))
+    assert is_rejected(task) and not shop.calls
 
 
 @pytest.mark.parametrize("name", ["send", "report"])

@@ -40,6 +40,7 @@ class Expected(NamedTuple):
 OUTCOMES = {
     "success": Expected("done", signal="SUCCESSFUL"),
     "exception": Expected("dead", "ValueError", "handler_failed", "ValueError", "ValueError", "FAILED"),
+    "refused step": Expected("dead", "ValueError", "handler_failed", "ValueError", "ValueError", "FAILED"),
     "exception group": Expected(
         "dead", "ValueError", "handler_failed", "ExceptionGroup", "ValueError", "FAILED"
     ),
@@ -153,13 +154,13 @@ def test_outcome_is_the_same_in_every_host(host: ObservedHost, outcome: str) -> 
         assert_matches([entry["error"] for entry in errors], expected.exception)
         assert_matches([report["error"] for report in reports], expected.exception)
         assert spans[0]["error"]
-    if outcome in ("exception", "exception group", "dead", "retry"):
+    if outcome in ("exception", "exception group", "refused step", "dead", "retry"):
         assert "in finish\n" in stored.traceback and "in finish" in spans[0]["whole"]
         assert "FailedTask" not in stored.traceback and "FailedAttempt" not in stored.traceback
         assert (host.message in stored.last_error) != ("encrypted" in host.kind)
     if "encrypted" in host.kind:
         assert host.message not in str([stored, errors, reports, spans])
     if "django" in host.kind:
-        is_retried = "retrying" in host.kind and outcome.startswith("exception")
+        is_retried = "retrying" in host.kind and outcome.startswith(("exception", "refused"))
         statuses = [signal["status"] for signal in host.find("signal", task)]
         assert statuses == ([] if is_retried or expected.signal is None else [expected.signal])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import threading
 import traceback
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -22,10 +21,9 @@ from z4sql.app import App
 from z4sql.app.capture import CapturedTask
 from z4sql.client import Attempt, Dead, Snooze, Task, TaskFailed, current_attempt
 from z4sql.client.consumer.credit import Credit
-from z4sql.client.consumer.leases import Delivery, LeaseTable
 from z4sql.client.consumer.outbox import Outbox, Outcome
 from z4sql.client.workers.attempts import WrappedHandler, apply_step_verdict, running_attempt
-from z4sql.client.workers.steps import NewStep, StepWriter, Suspended, resolve_with
+from z4sql.client.workers.steps import NewStep, Suspended, resolve_with
 from z4sql.proto import z4_pb2 as pb
 
 if TYPE_CHECKING:
@@ -107,59 +105,10 @@ def test_caught_sleep_still_ends_the_attempt_and_later_steps_do_not_run() -> Non
     )
 
 
-@pytest.mark.parametrize("combine", [list, sum, str], ids=["invalid result", "error", "wrong result"])
-@pytest.mark.parametrize("is_nested", [False, True])
-def test_suspension_that_gather_returns_does_not_affect_the_result(combine: Any, is_nested: bool) -> None:
-    async def pause() -> int:
-        current_attempt().sleep("pause", 60)
-        return 7
-
-    async def collect() -> Any:
-        return combine(await asyncio.gather(pause(), return_exceptions=True))
-
-    @(app := App("steps")).task(max_attempts=1)
-    async def task() -> Any:
-        return await (current_attempt().step_async("outer", collect) if is_nested else collect())
-
-    with app.capture():
-        assert task.enqueue().wait() == combine([7])
-
-
-@pytest.mark.parametrize("case", ["step", "wrapped", "group", "verdict"])
-def test_concurrent_sleep_does_not_hide_a_failure(case: str) -> None:
-    async def fail() -> None:
-        raise ExceptionGroup("failed", [OSError()]) if case == "group" else OSError("failed")
-
-    async def branch() -> None:
-        if case == "verdict":
-            raise Dead("failed")
-        try:
-            await current_attempt().step_async("fail", fail)
-        except OSError as error:
-            if case == "wrapped":
-                raise Dead("failed") from error
-            raise
-
-    async def pause() -> None:
-        current_attempt().sleep("pause", 60)
-
-    @(app := App("steps")).task(max_attempts=1)
-    async def task() -> None:
-        await asyncio.gather(branch(), pause())
-
-    with app.capture() as tasks, pytest.raises((OSError, ExceptionGroup, Dead), match="failed"):
-        task.enqueue()
-        tasks[0].run()
-    assert (tasks[0].state, tasks[0].steps) == ("dead", [])
-
-
-@pytest.mark.parametrize("divisor", [0, 1])
-def test_framework_sees_a_caught_sleep_instead_of_the_outcome(divisor: int) -> None:
+def test_framework_sees_a_caught_sleep_instead_of_the_result() -> None:
     def body(attempt: Attempt) -> None:
-        with pytest.raises(Snooze), apply_step_verdict(attempt):
-            with suppress(Suspended):
-                attempt.sleep("pause", 60)
-            divmod(1, divisor)
+        with pytest.raises(Snooze), apply_step_verdict(attempt), suppress(Suspended):
+            attempt.sleep("pause", 60)
         checked.append(True)
 
     checked: list[bool] = []
@@ -167,12 +116,10 @@ def test_framework_sees_a_caught_sleep_instead_of_the_outcome(divisor: int) -> N
     assert checked
 
 
-def test_name_can_be_reused_only_after_its_step_has_failed() -> None:
+def test_repeated_or_invalid_name_is_rejected() -> None:
     def body(attempt: Attempt) -> None:
-        with suppress(ZeroDivisionError):
-            attempt.step("name", lambda: 1 // 0)
         attempt.step("name", int)
-        for name in ("name", "", "a\n", "ä" * 128):
+        for name in ("name", "", "a\n", "ä" * 128, "a [after timeout]"):
             with pytest.raises(ValueError, match="step name"):
                 attempt.step(name, int)
         with pytest.raises(TypeError, match="step_async"):
@@ -201,8 +148,8 @@ def test_step_over_the_limit_does_not_run() -> None:
     assert len(runs) == 100
 
 
-def test_incompatible_value_postpones_the_task_and_unused_steps_are_ignored() -> None:
-    versions = iter([[("old", int), ("day", lambda: "soon")], [("day", Period(DAY))], [("day", str)]])
+def test_incompatible_value_postpones_the_task() -> None:
+    versions = iter([[("day", lambda: "soon")], [("day", Period(DAY))], [("day", str)]])
 
     def body(attempt: Attempt) -> Any:
         values = [attempt.step(*step) for step in next(versions)]
@@ -236,7 +183,7 @@ def test_errors_do_not_quote_an_encrypted_value() -> None:
         task.run()
 
 
-def test_waiting_continues_through_concurrent_steps_and_sleeps() -> None:
+def test_waiting_continues_through_steps_and_sleeps() -> None:
     app, runs = App("steps"), []
 
     def fetch(number: int) -> Awaitable[date]:
@@ -246,52 +193,15 @@ def test_waiting_continues_through_concurrent_steps_and_sleeps() -> None:
     @app.task
     async def collect() -> list[int]:
         attempt = current_attempt()
-        days = await asyncio.gather(*(attempt.step_async(f"day {n}", fetch, n) for n in range(2)))
-
-        async def pause(name: str) -> None:
+        days = [await attempt.step_async(f"day {n}", fetch, n) for n in range(2)]
+        for name in ("first", "second"):
             attempt.sleep(name, timedelta(days=7))
-
-        async with asyncio.TaskGroup() as group:
-            group.create_task(pause("first"))
-            group.create_task(pause("second"))
         return [day.day for day in days]
 
     with app.capture():
         assert (collect.enqueue().wait(), runs) == ([2, 3], [0, 1])
         with pytest.raises(TaskFailed, match="expired"):
             collect.using(expire_at=datetime.now(UTC) + timedelta(days=10)).enqueue().wait()
-
-
-@pytest.mark.parametrize("case", ["gather and sleep", "gather and stop", "group and stop", "nested and stop"])
-def test_running_step_is_stored_when_another_one_ends_the_attempt(case: str) -> None:
-    stored, is_stopping = [], False
-
-    class Sink:
-        def submit(self, step: NewStep | None) -> Any:
-            stored.extend([step.name] if step else [])
-            return resolve_with(Snooze(0) if is_stopping and step is None else None)
-
-    async def interrupt() -> None:
-        nonlocal is_stopping
-        is_stopping = "stop" in case
-        if is_stopping:
-            await attempt.step_async("next", asyncio.sleep, 0)
-        attempt.sleep("pause", 60)
-
-    async def handle(_: Task) -> None:
-        other = attempt.step_async("outer", interrupt) if "nested" in case else interrupt()
-        branches = attempt.step_async("slow", asyncio.sleep, 0.01), other
-        if "group" not in case:
-            await asyncio.gather(*branches)
-        async with asyncio.TaskGroup() as group:
-            for branch in branches:
-                group.create_task(branch)
-
-    attempt, context = Attempt(Task.from_message(pb.Task()), step_sink=Sink()), copy_context()
-    context.run(running_attempt.set, attempt)
-    with pytest.raises(Snooze):
-        context.run(lambda: asyncio.run(WrappedHandler(handle, (), None)(attempt.task)))
-    assert stored == ["slow"]
 
 
 def test_step_that_outlives_its_timeout_counts_as_interrupted() -> None:
@@ -305,7 +215,7 @@ def test_step_that_outlives_its_timeout_counts_as_interrupted() -> None:
     assert attempt.has_seen_cancellation
 
 
-@pytest.mark.parametrize("case", ["handler", "enclosing step", "step", "polling step", "own timeout"])
+@pytest.mark.parametrize("case", ["handler", "step", "polling step", "own timeout"])
 async def test_caught_cancellation_yields_no_result_and_no_step(case: str) -> None:
     stored: list[NewStep | None] = []
 
@@ -324,7 +234,7 @@ async def test_caught_cancellation_yields_no_result_and_no_step(case: str) -> No
 
     async def catch() -> str:
         with suppress(BaseException):
-            await (work() if case in ("step", "polling step") else attempt.step_async("work", work))
+            await (attempt.step_async("work", work) if case == "handler" else work())
         return "incomplete"
 
     async def handle(_: Task) -> str:
@@ -369,21 +279,6 @@ def test_errors_name_the_step_and_the_remedy() -> None:
         with pytest.raises((ArithmeticError, TypeError, ValueError)):
             task.run()
         assert re.match(error, task.last_error)
-
-
-def test_concurrent_steps_do_not_queue_ahead_of_a_renewal() -> None:
-    async def scenario() -> None:
-        outbox = Outbox(Credit(1, None), 10)
-        leases = LeaseTable(outbox)
-        leases.open[1] = Delivery(leases, Task.from_message(pb.Task()), 1, 0)
-        writer = StepWriter(leases.open[1], threading.Event())
-        for name in "abc":
-            writer.submit(NewStep(name, ""))
-        for _ in range(5):
-            await asyncio.sleep(0)
-        assert [request.message.step for request in outbox.pending[1]] == ["a"]
-
-    asyncio.run(scenario())
 
 
 def test_late_response_to_an_extension_does_not_confirm_a_step() -> None:

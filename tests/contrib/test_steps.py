@@ -76,31 +76,55 @@ def test_typed_tasks_resume_after_their_steps(cluster: TestCluster, tmp_path: Pa
 
 
 @pytest.mark.parametrize("is_django", [False, True])
-def test_caught_failure_survives_a_kill_and_the_previous_release(
+def test_steps_of_the_previous_release_run_or_stay_intact(
     cluster: TestCluster,  # noqa: F811
     tmp_path: Path,
     is_django: bool,
 ) -> None:
-    client, paths = cluster.client, {}
+    client, old = cluster.client, {"PYTHONPATH": str(source_of("0.5.0", tmp_path))}
     command = ("django", "z4_worker", "--settings=settings") if is_django else TYPED
-    for name in ("pay", "pay_async") if is_django else ("pay_thread", "pay_process", "pay_coroutine"):
-        namespace, arguments = (
-            "django.default" if is_django else f"steps.{name}",
-            {"path": str(tmp_path / name)},
-        )
+    reasons = {"pay": "Keep a worker with z4 0.5.0"}
+    if not is_django:
+        reasons |= {
+            "pay_encrypted": reasons["pay"],
+            "nested": "before 'inner'",
+            "concurrent": "one at a time",
+        }
+    paths: dict[tuple[str, str], Path] = {}
+
+    def create(name: str) -> tuple[str, str]:
+        arguments = {"path": str(path := tmp_path / str(len(paths)))}
         payload = json.dumps({"kwargs": arguments} if is_django else arguments).encode()
-        task_id = client.create(namespace, payload=payload, metadata={"task": f"django_jobs.{name}"})
-        paths[namespace, task_id] = tmp_path / name
-    with run_worker(cluster.address, *command):
-        wait_for(lambda: all(client.get(*key).last_step == "shipping" for key in paths))
+        namespace = "django.default" if is_django else f"steps.{name}"
+        key = namespace, client.create(namespace, payload=payload, metadata={"task": f"django_jobs.{name}"})
+        paths[key] = path
+        return key
+
+    def wait_for_sleeps(*keys: tuple[str, str]) -> None:
+        wait_for(lambda: all(client.get(*key).last_step == "shipping" for key in keys), "the sleeps")
+
+    postponed = {create(name): reason for name, reason in reasons.items()}
+    upgraded = [] if is_django else [create("ordinary")]
+    with run_worker(cluster.address, *command, **old):
+        wait_for_sleeps(*paths)
+    steps = {key: client.get(*key).steps for key in paths}
+    assert all(steps[key][0].name == "primary [after timeout]" for key in upgraded)
     for key in paths:
         client.run_now(*key)
-    with run_worker(cluster.address, *command, PYTHONPATH=str(source_of("0.4.0", tmp_path))):
-        wait_for(lambda: all("compatible worker" in str(client.get(*key).events) for key in paths))
-    with run_worker(cluster.address, *command):
+    downgraded = [] if is_django else [create("ordinary")]
+    with run_worker(cluster.address, *command) as worker:
+        wait_for(lambda: all(reason in str(client.get(*key).events) for key, reason in postponed.items()))
+        wait_for(lambda: all(client.get(*key).state == "done" for key in upgraded), "the upgraded task")
+        wait_for_sleeps(*downgraded)
+        worker.terminate()
+        worker.wait(HANG_TIMEOUT_S)
+    assert all(client.get(*key).steps == steps[key] and not client.get(*key).failures for key in postponed)
+    for key in (*postponed, *downgraded):
+        client.run_now(*key)
+    with run_worker(cluster.address, *command, **old):
         for key, path in paths.items():
-            assert client.wait(*key, timeout_s=HANG_TIMEOUT_S) == b"111"
-            assert read_runs(path) == ["primary", "fallback"]
+            client.wait(*key, timeout_s=HANG_TIMEOUT_S)
+            assert read_runs(path) in (["primary", "fallback"], ["primary", "last"])
             client.delete(*key)
 
 

@@ -26,8 +26,7 @@ _CLIENT_PARTS = {
 _INTERNAL = {
     "AsyncKeys": "__init__ watch_batches",
     "AsyncNamespaces": "__init__",
-    "Attempt": "__init__ branch cancel conceal has_seen_cancellation is_interrupted is_stopped log "
-    "step_cipher",
+    "Attempt": "__init__ cancel conceal has_seen_cancellation is_interrupted is_stopped log step_cipher",
     "CapturedTask": "to_task",
     "CapturedTasks": "__init__",
     "Clock": "__init__",

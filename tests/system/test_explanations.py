@@ -31,7 +31,7 @@ TICKETS = {
     "step twice": "The task sleeps in step 'cool off'…Step 'pay' ran 2 times…503",
     "step crash": "The task sleeps…Step 'pay' probably ran twice…the handler's process",
     "step dead": "The task has been dead…in step 'pay'…'reserve'…Step 'pay' ran and failed 3 times",
-    "encrypted": "The task has been dead…in step 'pay'…ValueError…encrypted values…--discard-steps",
+    "encrypted": "The task has been dead…in step 'pay'…ValueError…encrypted values…To retry it",
     "group": "The task has been due…it waits for typed.sync(ticket='blocker'…a retry…409",
     "batch": "The task has been due…1 done, 1 scheduled…unfinished member is typed.sync…409",
     "member": "The task completed…member of batch 'import'…typed.sync…409",

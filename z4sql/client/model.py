@@ -260,7 +260,6 @@ class Step:
     Attributes:
         name: The name of the step.
         value: The step's return value as JSON or in encrypted form. It is empty for None and for a sleep.
-            The exception of a failed step starts with ``z4failed:``.
         attempt: The number of the attempt that stored the step.
         finished_at: The time at which the step finished, or at which the sleep started.
         wake_at: The planned end of a sleep, or None for other steps.

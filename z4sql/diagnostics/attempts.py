@@ -10,7 +10,6 @@ from datetime import datetime, timedelta
 from statistics import median_low
 from typing import TYPE_CHECKING, Final
 
-from z4sql.arguments import ENCRYPTED_PREFIX
 from z4sql.diagnostics.evidence import Evidence, Extent, OpenLease
 from z4sql.diagnostics.frameworks import count_retries, find_time_limit, is_celery, is_django
 from z4sql.proto.failures import (
@@ -146,21 +145,9 @@ def find_failed_step(task: Task) -> str:
     return _find_step(task.last_error, task.traceback)
 
 
-def has_stored_failure(task: Task) -> bool:
-    """Return True if the last error is stored as a step's outcome, so that each attempt raises it again."""
-    tries = [step for step in task.steps if _name_step(step) == find_failed_step(task)]
-    return bool(tries) and _is_failed(task, tries[-1])
-
-
-def _is_failed(task: Task, step: Step) -> bool:
-    if not step.value.startswith(ENCRYPTED_PREFIX):
-        return step.value.startswith(FAILED_STEP_PREFIX)
-    # An encrypted outcome is known to be a failure only if the step was tried again, or raised it later.
-    name = _name_step(step)
-    later = task.steps[task.steps.index(step) + 1 :]
-    return any(one.name.startswith(f"{name} [try ") for one in later) or (
-        any(one.last_at >= step.finished_at for one in task.failures) and name == find_failed_step(task)
-    )
+def _is_failed(step: Step) -> bool:
+    """Return True if `step` is an exception that a worker of release 0.5.0 has stored."""
+    return step.value.startswith(FAILED_STEP_PREFIX)
 
 
 def _find_step(*texts: str) -> str:
@@ -174,7 +161,7 @@ def _name_step(step: Step) -> str:
 def explain_steps(task: Task) -> Iterator[str]:
     """Yield the steps that have finished, failed, slept or run more than once. Their values are not shown."""
     steps = [step for step in task.steps if not step.name.encode().endswith(ANNOTATION_ENDINGS)]
-    done = [step for step in steps if not step.wake_at and not _is_failed(task, step)]
+    done = [step for step in steps if not step.wake_at and not _is_failed(step)]
     names = [_name_step(step) for step in done]
     if names:
         omitted = f"{len(names) - _MAX_LISTED} earlier ones, " * (len(names) > _MAX_LISTED)
@@ -206,7 +193,7 @@ def _count_step_failures(task: Task, steps: Sequence[Step]) -> dict[str, tuple[i
     for name, count, error in max(errors, merged, key=lambda rows: sum(row[1] for row in rows if row[0])):
         if name:
             found[name] = found[name][0] + count, _STEP_NOTE.sub("", error).strip()
-    caught = [_name_step(step) for step in steps if _is_failed(task, step)]
+    caught = [_name_step(step) for step in steps if _is_failed(step)]
     for name in dict.fromkeys(caught):
         found[name] = caught.count(name), found[name][1] or "the task caught the exception"
     return found

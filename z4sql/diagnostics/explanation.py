@@ -19,7 +19,6 @@ from z4sql.diagnostics.attempts import (
     find_failed_step,
     find_sleep,
     format_count,
-    has_stored_failure,
     list_failures,
     measure_run,
     name_attempt,
@@ -129,8 +128,6 @@ def _suggest_remedy(task: Task, namespace: Namespace | None, evidence: Evidence,
     if holder := evidence.successor:
         return to_line(f"It cannot be redriven while its unique key is held by {name_task(holder)}.")
     run = f"{'resume the namespace and ' * is_paused}run `z4t dead redrive {name} {task.id}"
-    if has_stored_failure(task):
-        return f"A redrive would repeat the step's stored error. To rerun all steps, {run} --discard-steps`"
     return f"{'To retry it' if task.state == 'dead' else 'To deliver it anyway'}, {run}`"
 
 

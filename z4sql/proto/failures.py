@@ -26,7 +26,7 @@ OMITTED_TEXT: Final = "the message and the log are omitted because they may reve
 STEP_NOTE_PREFIX: Final = "in step "
 """The start of the note that names the step in which an exception was raised."""
 FAILED_STEP_PREFIX: Final = "z4failed:"
-"""The start of the stored value of a step whose exception the task has caught."""
+"""The start of the stored value of a step whose exception a worker of release 0.5.0 has caught."""
 CELERY_RETRIED: Final = " (retried as a new task)"
 """The end of the error of a Celery task whose retry is another z4 task."""
 CELERY_STARTED: Final = "started without acks_late"

@@ -222,7 +222,7 @@ def format_json_object(members: Mapping[str, object]) -> str:
 
 
 class StepSuffix(StrEnum):
-    """The suffix, in square brackets, of an *annotation*: a record that a worker stores next to a step."""
+    """The suffix, in brackets, of an *annotation*: a record that release 0.5.0 stored next to a step."""
 
     INNER_STEPS = "inner steps"
     CANCELED = "canceled"

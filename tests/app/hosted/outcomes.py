@@ -8,7 +8,6 @@ import os
 import signal
 import sys
 import weakref
-from contextlib import suppress
 from contextvars import ContextVar
 from pathlib import Path
 
@@ -81,10 +80,6 @@ def fail(held, message):
     raise error  # The frame and the exception refer to each other.
 
 
-def fail_step(held):
-    raise KeyError(len(held.data))
-
-
 def start(size_bytes):
     _request.set(Held("context"))
     record("started", text=current_attempt().task.id, pid=os.getpid())
@@ -110,13 +105,16 @@ def finish(outcome, held, message):
         case "snooze in a group":
             raise ExceptionGroup("several", [Snooze(3600, message)])
         case "sleep":
-            with suppress(KeyError):
-                attempt.step("fail", fail_step, held)
+            attempt.step("measure", len, held.data)
             attempt.sleep("pause", 3600)
         case "resumption":
-            with suppress(KeyError):
-                attempt.step("fail", fail_step, held)
+            attempt.step("measure", len, held.data)
             attempt.sleep("pause", 0)
+        case "refused step":
+            try:
+                attempt.step("fail", fail, held, message)
+            finally:
+                attempt.step("clean up", int)
         case "unstorable value":
             return held
         case "oversized value":

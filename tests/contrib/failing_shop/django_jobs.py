@@ -32,8 +32,3 @@ async def onboard_async(path):
 @task
 def pay(path):
     return onboarding.pay(path)
-
-
-@task
-async def pay_async(path):
-    return onboarding.pay(path)

@@ -57,7 +57,7 @@ def order(ticket: str, plan: str) -> None:
     attempt.sleep("cool off", 3600)
 
 
-@app.task(encrypt=["card"], **FAST)
+@app.task(encrypt=["card"], max_attempts=1, **FAST)
 def secret(ticket: str, card: str) -> None:
     try:
         current_attempt().step("pay", lambda: int(card))

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date, timedelta
 from pathlib import Path
@@ -10,7 +11,7 @@ from pathlib import Path
 from z4sql.app import App
 from z4sql.client import current_attempt
 
-app = App("steps")
+app = App("steps", encryption_keys={"key": b"k" * 32})
 OPTIONS = {"max_attempts": 3, "min_backoff": timedelta(0), "max_backoff": timedelta(0)}
 
 
@@ -52,18 +53,14 @@ process = app.task(name="process", process=True, **OPTIONS)(onboard)
 
 
 async def onboard_async(path: str) -> int:
-    """Start the sleep while the first step is still running."""
-
     async def create_async() -> Account:
         account = create(path)
         await asyncio.sleep(0.05)
         return account
 
-    async def sleep() -> None:
-        attempt.sleep("trial", timedelta(days=14))
-
     attempt = current_attempt()
-    account, _ = await asyncio.gather(attempt.step_async("create", create_async), sleep())
+    account = await attempt.step_async("create", create_async)
+    await attempt.sleep("trial", timedelta(days=14))
     return attempt.step("offer", offer, path, account)
 
 
@@ -80,6 +77,7 @@ def decline(path: str) -> None:
 
 
 def pay(path: str) -> int:
+    """Continue after the failure of a step, which only release 0.5.0 allows."""
     attempt = current_attempt()
     try:
         attempt.step("primary", decline, path)
@@ -90,13 +88,36 @@ def pay(path: str) -> int:
     return 0
 
 
-async def pay_async(path: str) -> int:
-    return pay(path)
+app.task(name="pay")(pay)
+app.task(name="pay_encrypted", encrypt=["path"])(pay)
 
 
-app.task(name="pay_thread")(pay)
-app.task(name="pay_process", process=True)(pay)
-app.task(name="pay_coroutine")(pay_async)
+@app.task
+def nested(path: str) -> None:
+    attempt = current_attempt()
+    attempt.step("outer", attempt.step, "inner", record, path, "primary")
+    attempt.sleep("shipping", timedelta(days=1))
+    attempt.step("last", record, path, "last")
+
+
+@app.task
+async def concurrent(path: str) -> None:
+    attempt = current_attempt()
+    await asyncio.gather(attempt.step_async("a", asyncio.sleep, 0), attempt.step_async("b", asyncio.sleep, 0))
+    attempt.step("primary", record, path, "primary")
+    attempt.sleep("shipping", timedelta(days=1))
+    attempt.step("last", record, path, "last")
+
+
+@app.task
+async def ordinary(path: str) -> None:
+    """Follow the rules of every release. Release 0.5.0 stores an annotation for the timeout."""
+    attempt = current_attempt()
+    with suppress(TimeoutError):
+        await asyncio.wait_for(asyncio.Event().wait(), 0.01)
+    attempt.step("primary", record, path, "primary")
+    attempt.sleep("shipping", timedelta(days=1))
+    attempt.step("last", record, path, "last")
 
 
 def wait_at_gate(path: str) -> str:

@@ -15,6 +15,7 @@ from contextlib import (
     ExitStack,
     contextmanager,
     nullcontext,
+    suppress,
 )
 from contextvars import Context, ContextVar, copy_context
 from datetime import timedelta
@@ -30,12 +31,10 @@ from z4sql.client.origins import Parent, running_parent
 from z4sql.client.worker_log import log
 from z4sql.client.workers.async_middleware import AsyncMiddleware
 from z4sql.client.workers.attempt_logs import AttemptLog, capture_logs
-from z4sql.client.workers.branches import Branch, cancel_branch, current_branch
 from z4sql.client.workers.concealment import conceal_error
 from z4sql.client.workers.failures import FailedAttempt, FailedTask, is_failure
 from z4sql.client.workers.inherited_files import explain_disabled_files
-from z4sql.client.workers.steps import StepCipher, StepRunner, StepSink, Suspended
-from z4sql.client.workers.timeouts import watch_timeouts
+from z4sql.client.workers.steps import StepCipher, StepRunner, StepSink
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -83,8 +82,8 @@ class Attempt:
 
         It may then return early, so a normal return does not mean that the task succeeded.
         """
-        self.branch: Branch | None = None
-        """The asyncio task or the thread that runs the handler."""
+        self._asyncio_task: asyncio.Task[Any] | None = None
+        """The asyncio task in which a synchronous handler, such as Django's, runs a coroutine."""
         self.has_ended = False
         self.is_stopped = False
         """True if the worker has canceled the handler's coroutine or killed its process."""
@@ -134,8 +133,9 @@ class Attempt:
         The call returns once the value is durable. A step can run again only if the worker fails or loses its
         lease before that. If the lease is lost or the worker is stopping, the attempt ends here instead.
 
-        If `function` raises and the task continues with another step or a sleep, the exception is stored, and
-        later attempts get a copy of it from this call. Otherwise, the step runs again.
+        Steps run one at a time and do not nest. If `function` raises, the attempt starts no further step, and
+        a retry runs this step again. To continue after an exception, catch it in `function` and return a
+        value. A resumed task must pass its stored steps before it starts a new one, or else it is postponed.
 
         Args:
             name: The name that identifies the step within the task, at most 255 bytes.
@@ -149,7 +149,8 @@ class Attempt:
         Raises:
             ValueError: `name` is invalid, or this attempt has already used it.
             TypeError: `function` is asynchronous or a generator, or its return type cannot be stored as JSON.
-            Dead: The value cannot be stored, or the task would have more than 100 steps or 16 KiB of them.
+            Dead: Another step has not finished, the value cannot be stored, or the task would have more than
+                100 steps or 16 KiB of them.
         """
         return cast("T", self._steps.run(name, function, lambda: function(*args, **kwargs)))
 
@@ -158,7 +159,7 @@ class Attempt:
     ) -> Coroutine[Any, Any, T]:
         """Return the coroutine of a step whose function is asynchronous. This is the async form of `step`.
 
-        If the handler sleeps or returns without awaiting it, the attempt fails with `TypeError`.
+        The step counts as running from this call, so await it before you call another step or return.
         """
         return self._steps.start_async(name, function, lambda: function(*args, **kwargs))
 
@@ -176,14 +177,30 @@ class Attempt:
 
         Raises:
             ValueError: `name` is invalid or was already used, or `duration` is longer than 366 days.
-            Dead: The task would have more than 100 steps or 16 KiB of them.
+            Dead: A step has not finished, or the task would have more than 100 steps or 16 KiB of them.
         """
         self._steps.sleep(name, duration)
-        if not isinstance(branch := current_branch(), asyncio.Task):
+        try:
+            finished = asyncio.get_running_loop().create_future()
+        except RuntimeError:
             return None
         # The first attempt never gets here, so ``await None`` would fail only after the sleep.
-        (finished := branch.get_loop().create_future()).set_result(None)
+        finished.set_result(None)
         return finished
+
+    def allow_step_changes(self, *names: str) -> None:
+        """Declare the steps and sleeps that a deploy has added or removed. Call this before the first step.
+
+        A resumed task may skip these steps although they are stored. If they are not stored, they run when
+        the task reaches them, even if it had already passed that position. A renamed step thus runs again.
+
+        Args:
+            *names: The names of the added and the removed steps.
+
+        Raises:
+            ValueError: A name is invalid.
+        """
+        self._steps.allow_changes(names)
 
     def conceal_failures(self) -> None:
         """Omit the messages and the log if this attempt fails. Typed tasks with encrypted values do this."""
@@ -218,7 +235,7 @@ class Attempt:
 
     def _end(self) -> None:
         """Prevent further steps, and break the reference cycles that would retain the handler's objects."""
-        self.has_ended, self.branch = True, None
+        self.has_ended, self._asyncio_task = True, None
         while self._step_runners:
             self._step_runners.pop().close()
 
@@ -261,23 +278,21 @@ def _find_log() -> AttemptLog | None:
     return None if attempt is None else attempt.log
 
 
-def _on_timeout(branch: Branch, length_s: float) -> None:
-    if (attempt := running_attempt.get()) is not None and attempt.step_sink and not attempt.has_ended:
-        attempt._steps.on_timeout(branch, length_s)
+def cancel_asyncio_task(task: asyncio.Task[Any] | None) -> bool:
+    """Cancel `task` from any thread, and return False if it is None."""
+    if task is not None:
+        with suppress(RuntimeError):  # The loop is closed.
+            task.get_loop().call_soon_threadsafe(task.cancel)
+    return task is not None
 
 
 async def await_handler(running: Awaitable[T]) -> T:
-    """Return the result of an async handler. If a step suspends it, let its concurrent steps finish."""
+    """Return the result of a coroutine that a synchronous handler runs, and let the worker cancel it."""
     attempt = current_attempt()
-    attempt.branch = current_branch()
-    watch_timeouts(_on_timeout)
+    attempt._asyncio_task = asyncio.current_task()
     if attempt.cancel_reason:
-        cancel_branch(attempt.branch)  # The worker did not know this branch yet.
-    try:
-        return await running
-    except Suspended:
-        await attempt._steps.wait_for_others()
-        raise
+        cancel_asyncio_task(attempt._asyncio_task)  # The worker did not know this task yet.
+    return await running
 
 
 @contextmanager
@@ -325,7 +340,7 @@ class WrappedHandler:
         return self._call_async(attempt) if self.is_async else self._call(attempt)
 
     def _call(self, attempt: Attempt) -> object:
-        failure, attempt.branch = _FailureLog(attempt), threading.current_thread()
+        failure = _FailureLog(attempt)
         with ExitStack() as stack:
             entered: list[AbstractContextManager[object]] = [failure.report()]
             stack.enter_context(entered[0])
@@ -350,8 +365,7 @@ class WrappedHandler:
             return running
 
     async def _call_async(self, attempt: Attempt) -> object:
-        failure, attempt.branch = _FailureLog(attempt), asyncio.current_task()
-        watch_timeouts(_on_timeout)
+        failure = _FailureLog(attempt)
         with failure.report():
             async with AsyncExitStack() as stack:
                 for middleware in self._middleware:
@@ -363,9 +377,6 @@ class WrappedHandler:
                         stack.enter_context(manager)
                 try:
                     return await self._function(attempt.task)  # type: ignore[misc]  # `is_async` is True
-                except Suspended:
-                    await attempt._steps.wait_for_others()
-                    raise
                 finally:
                     failure.capture_context()
 

@@ -24,12 +24,13 @@ from z4sql.client.errors import (
 )
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempt_logs import AttemptLog
-from z4sql.client.workers.steps import Sleep, Suspended
+from z4sql.client.workers.steps import REFUSAL_NOTE_PREFIX, Sleep, Suspended
 from z4sql.proto.failures import STEP_NOTE_PREFIX, FailureReport, Frame, compute_fingerprint
 
 _MAX_CAUSES: Final = 16
-_MAX_STEP_ERROR_CHARACTERS: Final = 1_600
-"""The length of a message that leaves space for the name of its step in the stored error."""
+_MAX_STEP_ERROR_CHARACTERS: Final = 1_850
+"""The maximum length of a message with its notes, which leaves space for a class name in the stored error."""
+_STEP_NOTE_PREFIXES: Final = (STEP_NOTE_PREFIX, REFUSAL_NOTE_PREFIX)
 _STATUS_ATTRIBUTES: Final = (
     "status_code",
     "status",
@@ -159,14 +160,15 @@ def get_verdict_delay(verdict: Retry | Snooze) -> timedelta | None:
 
 
 def describe_error(error: BaseException) -> str:
-    """Return the message of a handler's exception, followed by the step that has raised it, if any."""
-    text = format_error(error)
+    """Return the message of a handler's exception, followed by the notes that steps have added to it."""
+    text, notes = format_error(error), {}
     with suppress(Exception):  # The notes may be anything.
-        for link in (error, error.__cause__):
+        for link in (error.__cause__, error):
             for note in getattr(link, "__notes__", ()):
-                if note.startswith(STEP_NOTE_PREFIX):
-                    return f"{text[:_MAX_STEP_ERROR_CHARACTERS]} ({note})"
-    return text
+                for prefix in filter(note.startswith, _STEP_NOTE_PREFIXES):
+                    notes[prefix] = f" ({note})"
+    suffix = "".join(notes.values())
+    return text[: _MAX_STEP_ERROR_CHARACTERS - len(suffix)] + suffix if suffix else text
 
 
 def describe_errors(error: BaseException) -> str:

@@ -25,8 +25,7 @@ from z4sql.client.consumer.leases import INTERRUPTED, TIMED_OUT, format_timeout
 from z4sql.client.errors import Dead, InvalidArgument, PublicText, Snooze, format_error
 from z4sql.client.model import Task, encode_result
 from z4sql.client.worker_log import log
-from z4sql.client.workers.attempts import Attempt, running_attempt
-from z4sql.client.workers.branches import cancel_branch
+from z4sql.client.workers.attempts import Attempt, cancel_asyncio_task, running_attempt
 from z4sql.client.workers.concealment import conceal_error
 from z4sql.client.workers.failures import copy_error, find_verdict, is_failure, release_frames, report_failure
 from z4sql.client.workers.tracing import HandlerSpan
@@ -118,7 +117,7 @@ class HandlerRun:
             self._child.kill()
         else:
             # A synchronous handler, such as Django's, may run a coroutine on an event loop in another thread.
-            self.attempt.is_stopped |= cancel_branch(self._running or self.attempt.branch)
+            self.attempt.is_stopped |= cancel_asyncio_task(self._running or self.attempt._asyncio_task)
 
     def on_lease_lost(self, reason: str) -> None:
         """Cancel the handler, unless it is already cleaning up after a cancellation."""

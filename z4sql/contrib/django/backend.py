@@ -372,7 +372,7 @@ class Z4Backend(BaseTaskBackend):
 
 
 def _call(attempt: Attempt, task: Task, args: Sequence[object], kwargs: Mapping[str, object]) -> object:
-    """Return the result of a task's function. `Task.call` would cancel an async one's running steps."""
+    """Return the result of a task's function. The worker could not cancel an async one in `Task.call`."""
     from z4sql.client.workers.attempts import apply_step_verdict, await_handler, check_has_run
 
     async def call_async(call: Callable[[], Any]) -> object:

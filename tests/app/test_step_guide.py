@@ -1,0 +1,79 @@
+"""Runs each example of the guide on steps through a sleep and the crash of a real worker."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.documents.pages import DOCS, Page
+from tests.waiting import wait_for
+from z4sql.testing import TestCluster
+
+pytestmark = pytest.mark.system
+
+EXAMPLES = {
+    "collect": ({"order_id": 1}, ["charge 1", "mail Invoice for 1", "ship 1"]),
+    "deliver": ({"order_id": 2}, ["charge 2", "lock 2", "ship 2", "unlock 2", "refund 2"]),
+    "book_freight": ({"order_id": 3}, ["quote air", "quote rail", "book 3 for 3"]),
+    "run_trial": ({"user_id": 4}, None),
+    "remind_all": ({}, ["query", "mail Reminder for 1", "mail Reminder for 2"]),
+    "renew": ({"user_id": 5}, None),
+}
+"""The arguments of each task, and its calls until the crash."""
+
+
+@contextmanager
+def run_worker(address: str, directory: Path, code: str, is_doomed: bool) -> Iterator[None]:
+    (directory / "guide.py").write_text(f"from step_services import *\n{code}")
+    variables = {"Z4_ENDPOINT": address, "PYTHONPATH": str(Path(__file__).parent / "hosted")}
+    with subprocess.Popen(
+        [sys.executable, "-B", "-m", "z4sql.app", "guide:app", "--no-apply-policies"],
+        cwd=directory,
+        env=os.environ | variables | {"IS_DOOMED": "1" * is_doomed},
+    ) as worker:
+        try:
+            yield
+        finally:
+            worker.kill()
+
+
+def test_examples_keep_their_path_through_a_sleep_and_a_crash(cluster: TestCluster, tmp_path: Path) -> None:
+    blocks = Page(DOCS / "how-to" / "resume-a-task.md").find_examples("python")
+    code, client = "\n".join(block.code for block in blocks if "capture()" not in block.code), cluster.client
+    # The first worker runs the code from before the deploy that the guide describes.
+    old_code = code.replace('attempt.allow_step_changes("send letter", "send email")', "").replace(
+        '"send email", mail.send, f"Renewal', '"send letter", mail.send, f"Letter'
+    )
+    ids = {}
+    for name, (arguments, _) in EXAMPLES.items():
+        client.namespaces.set(f"shop.{name}", min_backoff=0, max_backoff=0)
+        ids[f"shop.{name}"] = client.create(f"shop.{name}", payload=json.dumps(arguments).encode())
+    woken = set()
+
+    def wake_and_list_states() -> set[str]:
+        tasks = [client.get(*key) for key in ids.items()]
+        for task in tasks:
+            if task.steps and task.steps[-1].wake_at and (task.id, task.last_step) not in woken:
+                woken.add((task.id, task.last_step))
+                client.run_now(task.namespace, task.id)
+        return {task.state for task in tasks}
+
+    with run_worker(cluster.address, tmp_path, old_code, is_doomed=True):
+        wait_for(lambda: wake_and_list_states() and len(list(tmp_path.glob("*.hangs"))) == len(ids))
+    assert {task_id for task_id, _ in woken} == set(ids.values())
+    with run_worker(cluster.address, tmp_path, code, is_doomed=False):
+        wait_for(lambda: wake_and_list_states() == {"done"}, "the tasks to finish")
+    calls = {name: (tmp_path / f"shop.{name}").read_text().splitlines() for name in EXAMPLES}
+    # Only the call that the crash has interrupted is repeated, with the same arguments.
+    for name, (_, expected) in EXAMPLES.items():
+        assert expected is None or calls[name] == [*expected, expected[-1]]
+    first, repeated = calls["run_trial"]
+    assert first == repeated and first.startswith("mail Trial of 4 since 20")
+    assert calls["renew"] == ["mail Letter for 5", "activate 5", "mail Renewal for 5", "activate 5"]

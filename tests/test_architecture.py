@@ -87,7 +87,7 @@ LAYERS = {
     "cluster": "raftcore raftcore.kv raftcore.cluster versions proto tasks runtime rpc",
     "backup": "h2rpc raftcore raftcore.kv raftcore.cluster versions tasks cluster",
     "services": "h2rpc raftcore raftcore.kv raftcore.cluster versions times urls proto tasks archive "
-    "runtime delivery rpc cluster",
+    "access client diagnostics runtime delivery rpc cluster",
     "web": "h2rpc raftcore raftcore.cluster versions times proto access tasks client diagnostics "
     "rpc cluster services",
     "server": "h2rpc raftcore raftcore.kv raftcore.cluster versions times urls proto changefeed access tasks "

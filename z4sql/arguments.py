@@ -98,8 +98,11 @@ class _Verbatim(str):
     __repr__ = str.__str__
 
 
-def read_arguments(payload: bytes) -> TaskArguments | None:
-    """Return the arguments in `payload`, or None if it is not JSON."""
+def read_arguments(payload: bytes, *, can_decompress: bool = True) -> TaskArguments | None:
+    """Return the arguments in `payload`, or None if it is not JSON.
+
+    Without `can_decompress`, the arguments of a compressed Celery message are read from its headers.
+    """
     if not _JSON_START.match(payload):
         return None
     arguments = TaskArguments()
@@ -113,7 +116,7 @@ def read_arguments(payload: bytes) -> TaskArguments | None:
             arguments.add(document)
         elif "content-type" in document and "properties" in document and _is_envelope(document):
             arguments.covers_payload = False
-            body = _read_body(document, len(payload))
+            body = _read_body(document, len(payload)) if can_decompress else document.get("body")
             _add_celery_arguments(arguments, document["headers"], body)
         elif len(document) == 2 and _is_call(document.get("args"), document.get("kwargs")):
             arguments.add(document["args"])
@@ -128,8 +131,11 @@ def read_arguments(payload: bytes) -> TaskArguments | None:
 def format_arguments(payload: bytes) -> str | None:
     """Return the SQL column ``arguments``, such as ``'Ada', retries=3``, or None if `payload` is not JSON."""
     arguments = read_arguments(payload)
-    if arguments is None:
-        return None
+    return None if arguments is None else summarize_arguments(arguments)
+
+
+def summarize_arguments(arguments: TaskArguments) -> str:
+    """Return the arguments as a short string."""
     parts = []
     for name, value in arguments.items[:_MAX_SUMMARY_CHARACTERS]:
         text = _ENCRYPTED.sub("<encrypted>", f"{name}={value!r}" if name else repr(value))

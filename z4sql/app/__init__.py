@@ -4,7 +4,7 @@ An `App` registers functions as `TaskFunction` objects. Each function has its ow
 limits, counts and permissions are separate from those of the others. Arguments and results are stored as
 JSON, which SQL can query and programs in other languages can write.
 
-This package is built on the public API of `z4sql.client`, and is distributed with it.
+This package is distributed with `z4sql.client`, and also uses that package's internal modules.
 """
 
 from z4sql.app.application import App

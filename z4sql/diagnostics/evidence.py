@@ -1,4 +1,4 @@
-"""The facts about other tasks from which an explanation is written. `z4sql.web.evidence` collects them."""
+"""The facts about other tasks that an explanation cites. `z4sql.services.evidence` collects them."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
-from z4sql.arguments import format_arguments
+from z4sql.arguments import read_arguments, summarize_arguments
 from z4sql.diagnostics.attempts import explain_timeout, find_sleep, format_count, format_states, measure_run
 from z4sql.diagnostics.evidence import Evidence, Members
 from z4sql.diagnostics.frameworks import find_callback
@@ -28,8 +28,8 @@ def get_name(task: Task) -> str:
 
 def name_task(task: Task) -> str:
     """Return a phrase such as ``send(user=7), task ID of NAMESPACE``. The console links this form."""
-    is_cheap = len(task.payload) <= _MAX_PARSED_BYTES and b'"compression"' not in task.payload
-    arguments = (is_cheap and format_arguments(task.payload)) or ""
+    found = len(task.payload) <= _MAX_PARSED_BYTES and read_arguments(task.payload, can_decompress=False)
+    arguments = summarize_arguments(found) if found else ""
     if len(arguments) > _MAX_ARGUMENT_CHARACTERS:
         arguments = arguments[:_MAX_ARGUMENT_CHARACTERS] + "..."
     return f"{get_name(task)}{f'({arguments})' * bool(arguments)}, task {task.id} of {task.namespace!r}"

@@ -11,9 +11,9 @@ from raftcore import Entry, Host, Index, RaftError
 from z4sql.access.users import Grant
 from z4sql.cluster.peer_state import PeerState
 from z4sql.rpc.errors import CallError
+from z4sql.services.explanations import Explainer
 from z4sql.services.live_tables import LiveTables
 from z4sql.tasks.machine import TaskMachine
-from z4sql.web.explanations import Explainer
 from z4sql.web.overview import Overview
 
 

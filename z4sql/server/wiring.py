@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 
 from h2rpc.grpc_app import GrpcApp
 from raftcore import CoreConfig, Host, HostClocks, HostConfig
@@ -42,6 +43,7 @@ from z4sql.services.consume import ConsumeService
 from z4sql.services.context import ServiceContext
 from z4sql.services.create_tasks import TaskCreates
 from z4sql.services.creation.creator import Creator
+from z4sql.services.explanations import Explainer
 from z4sql.services.faults import FaultSwitches
 from z4sql.services.kv import KeyValue
 from z4sql.services.leasing import Leasing
@@ -61,7 +63,7 @@ from z4sql.versions import NEWEST
 from z4sql.web.app import ServiceApp
 from z4sql.web.bodies import BodyReader
 from z4sql.web.cluster_history import ClusterHistory
-from z4sql.web.explanations import Explainer
+from z4sql.web.explanations import serve_explanation
 from z4sql.web.kv import KeyValueEndpoints
 from z4sql.web.overview import Overview
 from z4sql.web.sql import SqlQueries
@@ -290,7 +292,7 @@ def build_web(
     queries = SqlQueries(cluster.sql.options.json_socket if settings.sql_enabled else None, guard, bodies)
     history = ClusterHistory(cluster, services.admin, guard)
     overview = Overview(cluster, services.live, queries, history, guard)
-    explainer = Explainer(cluster, services.live, guard)
+    explainer = Explainer(cluster, services.live)
     app = ServiceApp(
         grpc,
         methods,
@@ -302,7 +304,7 @@ def build_web(
         cluster_name=settings.cluster_name,
         handlers={
             OVERVIEW: overview.respond,
-            EXPLAIN: explainer.respond,
+            EXPLAIN: partial(serve_explanation, explainer, guard),
             HISTORY: history.respond,
         },
         routes=KeyValueEndpoints(methods, bodies).routes(),

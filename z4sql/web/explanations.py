@@ -1,190 +1,43 @@
-"""Explains a task for ``GET /v1/explain``, ``z4t task explain`` and SQL."""
+"""Serves ``GET /v1/explain``, which the console and ``z4t task explain`` call."""
 
 from __future__ import annotations
-
-import asyncio
-import time
-from collections.abc import Iterable, Sequence
-from datetime import UTC, datetime, timedelta
-from itertools import groupby
-from typing import Final
 
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from raftcore import RaftError
-from z4sql.access.users import EVERYTHING, Grant
-from z4sql.client.model import ConnectedConsumer, Namespace, Task
-from z4sql.diagnostics.explanation import Explanation, explain, to_line
-from z4sql.diagnostics.history import Change, explain_missing
+from z4sql.access.users import EVERYTHING
+from z4sql.diagnostics.explanation import to_line
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.auth import EXPLAIN, Guard
 from z4sql.rpc.errors import CallError
-from z4sql.rpc.messages import namespace_message
-from z4sql.rpc.methods import LocalCall, as_call_error, require_open
-from z4sql.services.context import ServiceContext
-from z4sql.services.live_tables import LiveRows, LiveTables
-from z4sql.tasks.clock_steps import ClockSteps
+from z4sql.rpc.methods import as_call_error
+from z4sql.services.explanations import Explainer
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.history_reader import StoredChange, select_related
-from z4sql.tasks.keys import SEQUENCE_BITS, parse_id
-from z4sql.tasks.model import MAX_DELIVER_AT_US, MAX_NAMESPACE_BYTES, MIN_DELIVER_AT_US, id_key
-from z4sql.tasks.reader import TaskReader
-from z4sql.web.evidence import EvidenceReader
+from z4sql.tasks.model import id_key
 from z4sql.web.gateway import error_response
 
-_CATCH_UP_TIMEOUT_S: Final = 2.0
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_NO_LEADER: Final = (
-    "This peer cannot reach a leader, so its data may be out of date. Without a leader, the cluster delivers "
-    "no tasks. The table alerts names the unreachable peers."
-)
 
+async def serve_explanation(explainer: Explainer, guard: Guard | None, request: Request) -> Response:
+    """Explain the task that the query parameters ``namespace`` and ``task_id`` identify.
 
-class Explainer:
-    """Explains the state and the history of tasks. `respond` is the HTTP endpoint."""
-
-    def __init__(self, context: ServiceContext, live: LiveTables, guard: Guard | None) -> None:
-        self._state = context.state
-        self._clock = context.clock
-        self._forwarding = context.forwarding
-        self._live = live
-        self._guard = guard
-        self._thread = asyncio.Lock()
-        """Admits one thread at a time, because each competes with the event loop for the GIL."""
-
-    async def respond(self, request: Request) -> Response:
-        """Explain the task that the query parameters ``namespace`` and ``task_id`` identify.
-
-        The JSON response has the sentences in ``lines``, a command to run in ``remedy``, and ``exists``. The
-        task's last error message appears at the end of one of the lines, and also separately in ``error``.
-        """
-        namespace, task_id = (request.query_params.get(name, "") for name in ("namespace", "task_id"))
-        try:
-            admitted = self._guard and self._guard.admit_request(EXPLAIN, request)
-            if admitted:
-                admitted.check(pb.GetTaskRequest(namespace=namespace, task_id=task_id).SerializeToString())
-            id_key(namespace, task_id)
-            ((task, explanation),) = await self._explain(
-                [(namespace, task_id)], admitted.grant if admitted else EVERYTHING
-            )
-        except (CallError, InvalidTask, RaftError) as error:
-            return error_response(as_call_error(error, EXPLAIN))
-        content = {
-            **explanation._asdict(),
-            "exists": task is not None,
-            "error": to_line(task.last_error) if task else "",
-        }
-        return JSONResponse(content, headers={"cache-control": "no-store"})
-
-    async def list_rows(self, tasks: Sequence[tuple[str, str]], grant: Grant) -> LiveRows:
-        """Return the rows of ``task_explanations`` for pairs of a namespace and a task ID.
-
-        The rows cite only tasks in the namespaces that ``grant`` allows.
-
-        Raises:
-            CallError: If this peer has no task data.
-            RaftError: If a snapshot is replacing the data.
-        """
-        rows, ordered = [], sorted(tasks)
-        explained = await self._explain(ordered, grant)
-        for (namespace, task_id), (task, (lines, remedy)) in zip(ordered, explained, strict=True):
-            key = {"namespace": namespace, "task_id": task_id, "state": task and task.state}
-            numbered = enumerate(filter(None, [*lines, remedy]), 1)
-            rows += [{**key, "line": number, "explanation": text} for number, text in numbered]
-        return LiveRows(rows)
-
-    async def _catch_up(self) -> bool:
-        """Wait until this peer has all acknowledged writes. Return False if no leader confirms that."""
-        try:
-            await self._forwarding.catch_up(LocalCall((), _CATCH_UP_TIMEOUT_S))
-        except CallError:
-            return False
-        return True
-
-    async def _explain(
-        self, tasks: Sequence[tuple[str, str]], grant: Grant
-    ) -> list[tuple[Task | None, Explanation]]:
-        has_leader, explained = await self._catch_up(), []
-        found = await self._live.rows("consumers", list(dict(tasks))) if has_leader else None
-        async with self._thread:
-            leases = machine.grants.by_token.copy() if (machine := self._state.machine) else {}
-            source = EvidenceReader(require_open(self._state.reader()), leases, grant, self._clock.now_us())
-            for name, keys in groupby(tasks, lambda task: task[0]):
-                explained += await asyncio.to_thread(
-                    _explain_all, source, name, [key[1] for key in keys], found
-                )
-        for task, explanation in explained:
-            explanation.lines[:] = map(to_line, explanation.lines)
-            if not has_leader:
-                is_cause = task is not None and task.state == "scheduled"
-                explanation.lines.insert(0 if is_cause else len(explanation.lines), _NO_LEADER)
-        return explained
-
-
-def _explain_all(
-    source: EvidenceReader, name: str, task_ids: Sequence[str], connected: LiveRows | None
-) -> list[tuple[Task | None, Explanation]]:
-    """Explain tasks of one namespace. This function blocks, so run it in a thread."""
+    The JSON response has the sentences in ``lines``, a command to run in ``remedy``, and ``exists``. The
+    task's last error message appears at the end of one of the lines, and also separately in ``error``.
+    """
+    namespace, task_id = (request.query_params.get(name, "") for name in ("namespace", "task_id"))
     try:
-        namespace, stored = _read_namespace(source.reader, name)
-    except InvalidTask as problem:
-        return [(None, Explanation([f"The namespace {problem.problem}."])) for _ in task_ids]
-    clock, now, consumers = source.clock, source.now, None
-    if connected and not connected.is_truncated:
-        rows = (row for row in connected.rows if row["namespace"] == name)
-        consumers = [
-            ConnectedConsumer(row["name"], row["leases"], row["credit"], row["draining"]) for row in rows
-        ]
-    explained: list[tuple[Task | None, Explanation]] = []
-    for task_id in task_ids:
-        time.sleep(0)  # Release the GIL to the event loop.
-        try:
-            due_us, sequence = parse_id(task_id)
-        except InvalidTask as problem:
-            explained.append(
-                (None, Explanation([f"This is not the ID of a z4 task: an ID {problem.problem}."]))
-            )
-            continue
-        related = list(select_related(stored, due_us, sequence))
-        if (task := source.read(name, task_id)) is None:
-            due_at = _to_datetime(min(max(due_us, MIN_DELIVER_AT_US), MAX_DELIVER_AT_US))
-            history = _convert((one for one in related if one.row.index >= sequence >> SEQUENCE_BITS), clock)
-            lines = explain_missing(task_id.upper(), due_at, namespace, history, now)
-            explained.append((None, Explanation(lines)))
-        else:
-            history, workers = _convert(related, clock), [consumer.name for consumer in consumers or ()]
-            evidence = source.collect(task, namespace, workers, history) if namespace else None
-            explained.append((task, explain(task, namespace, now, consumers, history, evidence=evidence)))
-    return explained
-
-
-def _read_namespace(reader: TaskReader, name: str) -> tuple[Namespace | None, list[StoredChange]]:
-    """Return the settings of a namespace, and the changes that affected it, oldest first."""
-    history, settings = reader.history(), reader.settings(name)
-    changes, namespace = [*history.read(""), *history.read(name)], None
-    if settings is not None:
-        message = namespace_message(name, settings, reader.clock())
-        message.archive = archive.location if (archive := reader.archive(name)) else ""
-        namespace = Namespace.from_message(message)
-        # A new namespace inherits the pause and the limits of the longest matching pattern.
-        patterns = (name[:end] + "*" for end in range(len(name), -1, -1))
-        for pattern in patterns:
-            if len(pattern.encode()) <= MAX_NAMESPACE_BYTES and reader.settings(pattern):
-                changes += (
-                    change
-                    for change in history.read(pattern)
-                    if change.row.at_us < settings.created_at_us
-                    and change.kind in ("paused", "resumed", "limit_changed")
-                )
-                break
-    return namespace, sorted(changes, key=lambda change: (change.row.at_us, change.row.index))
-
-
-def _convert(changes: Iterable[StoredChange], clock: ClockSteps) -> list[Change]:
-    rows = (change.to_columns(clock) for change in changes)
-    return [Change(**{**row, "at": _to_datetime(row["at"])}) for row in rows]
-
-
-def _to_datetime(time_us: int) -> datetime:
-    return _EPOCH + timedelta(microseconds=time_us)
+        admitted = guard and guard.admit_request(EXPLAIN, request)
+        if admitted:
+            admitted.check(pb.GetTaskRequest(namespace=namespace, task_id=task_id).SerializeToString())
+        id_key(namespace, task_id)
+        ((task, explanation),) = await explainer.explain(
+            [(namespace, task_id)], admitted.grant if admitted else EVERYTHING
+        )
+    except (CallError, InvalidTask, RaftError) as error:
+        return error_response(as_call_error(error, EXPLAIN))
+    content = {
+        **explanation._asdict(),
+        "exists": task is not None,
+        "error": to_line(task.last_error) if task else "",
+    }
+    return JSONResponse(content, headers={"cache-control": "no-store"})

@@ -1,0 +1,23 @@
+"""Tests how an explanation names another task."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tests.cli.base.test_output import TASK
+from tests.test_arguments import celery_payload
+from z4sql.arguments import format_arguments
+from z4sql.diagnostics.related import name_task
+
+pytestmark = pytest.mark.fast
+
+
+@pytest.mark.parametrize("header", [b'"compression"', rb'"compressio\u006e"'])
+def test_compressed_body_is_not_read_however_its_header_is_spelled(header: bytes) -> None:
+    """Protocol 1 has no repr of the arguments in its headers, so only the body can reveal them."""
+    payload = celery_payload("Ada", protocol=1, compression="zlib").replace(b'"compression"', header)
+    assert format_arguments(payload) == "'Ada'"
+    assert "Ada" not in name_task(replace(TASK, payload=payload))
+    assert "('Ada')" in name_task(replace(TASK, payload=celery_payload("Ada", compression="zlib")))

@@ -149,6 +149,12 @@ def format_argument_values(payload: bytes) -> str:
     return replace_surrogates(_encode_json([] if arguments is None else list(arguments.values)))
 
 
+def format_keywords(payload: bytes, metadata: str) -> str:
+    """Return the values of the arguments and of the JSON object `metadata`, as a JSON array of strings."""
+    values = (read_arguments(payload) or TaskArguments()).values
+    return replace_surrogates(_encode_json(list(values | dict.fromkeys(json.loads(metadata).values()))))
+
+
 def replace_surrogates(text: str) -> str:
     """Replace each unpaired surrogate, which JSON can express but UTF-8 cannot, with a question mark."""
     return text if text.isascii() else text.encode(errors="replace").decode()

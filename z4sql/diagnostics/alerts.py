@@ -44,6 +44,7 @@ class Alert:
     about: str
     text: str
     tasks: int
+    """The number of affected tasks, or 0 if they were not counted."""
     namespaces: Sequence[str] = ()
     error: str = ""
     search: Mapping[str, str] | None = None
@@ -220,7 +221,7 @@ def create_incompatibility_alert(namespace: str, consumer: str, reason: str) -> 
         f"has had tasks that wait for a compatible worker in the last 5 minutes: {consumer} cannot run them"
     )
     search = {"ns": _join_namespaces([namespace]), "from": "-30d", "to": "+0s", "state": "scheduled"}
-    return Alert("late", namespace, text, 1, [namespace], reason, search)
+    return Alert("late", namespace, text, 0, [namespace], reason, search)
 
 
 def create_unserved_alert(namespace: str, tasks: int, *, has_schedule: bool) -> Alert:

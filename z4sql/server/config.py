@@ -461,8 +461,9 @@ class Settings:
     sql_recent_hours: int = _setting(
         _parse_recent_hours,
         str(DEFAULT_RECENT_HOURS),
-        "number of hours before and after now that the views `recent_tasks` and `recent_failures` cover",
-        details="The views select tasks by `deliver_at`. See [Views](sql.md#views-and-row-limits).",
+        "number of past hours that the views `recent_tasks` and `recent_failures` cover",
+        details="The views select tasks by `deliver_at`, and include all future tasks. "
+        "See [Views](sql.md#views-and-row-limits).",
     )
     sql_preview_rows: int = _setting(
         _parse_preview_rows,

@@ -37,6 +37,14 @@ MAX_LISTED_IDS: Final = 100
 _MAX_LISTED_REQUESTS: Final = 5
 DAY_US: Final = 86_400_000_000
 RETENTION_US: Final = 90 * DAY_US
+KINDS: Final = (
+    *("canceled", "rescheduled", "run_now", "updated", "redriven", "deleted", "purged"),
+    *("removed_by_retention", "skipped", "replaced", "paused", "resumed", "namespace_deleted"),
+    *("limit_changed", "settings_changed", "quota_changed", "archive_changed"),
+    *("schedule_created", "schedule_changed", "schedule_paused", "schedule_resumed", "schedule_deleted"),
+    *("schedule_run", "overdue", "caught_up", "outage"),
+)
+"""The kinds of rows."""
 NUMBER: Final = struct.Struct(">Q")
 """The end of a row's key, which is its position in its series."""
 _COUNTERS: Final = struct.Struct("<QI")

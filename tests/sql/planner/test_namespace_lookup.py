@@ -6,6 +6,8 @@ may also read a view, which must warn if it omits tasks.
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,7 +20,9 @@ from tests.sql.planner_tables import NOW_US
 from tests.sql.service import DirectCopy, create_service, run_query
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.access.users import Grant, User, UserRole
+from z4sql.rpc.health import Readiness
 from z4sql.sql.catalog.catalog import Z4Catalog
+from z4sql.sql.catalog.z4_tables import ENUMERATIONS
 from z4sql.sql.context import ResourceLimits
 from z4sql.sql.errors import SqlError, Unbounded
 from z4sql.sql.executor.executor import QueryService
@@ -256,12 +260,58 @@ async def test_recent_view_follows_its_setting_and_the_clock_when_cached(server:
     catalog, now_us = Z4Catalog(recent_hours=2), NOW_US + 7_200_000_000
     service = QueryService(DirectCopy(server.machine), engine(), catalog)
     server.front = Front(service, catalog, ConnectionRegistry(), lambda: now_us)
-    for expected in (1, 0):
+    for expected in (2, 1):
         assert await server.rows("SELECT COUNT(*) FROM recent_tasks WHERE namespace = 'mail'") == [
             (expected,)
         ]
         now_us += 1_000_000
     service.close()
+
+
+async def test_keyword_finds_arguments_and_metadata_in_any_case_at_any_future_time(server: Server) -> None:
+    later_us, values = NOW_US + 200 * 86_400_000_000, ("Ada_1@Example.com", 'ΟΔΟΣ, "İ"', "42")
+    add_tasks(server.machine, [NewTask("mail", payload=b'{"Ada": 7}', deliver_at_us=NOW_US)] * 200)
+    for value in values:
+        payload = json.dumps({"to": [int(value) if value.isdigit() else value]}).encode()
+        add_tasks(
+            server.machine,
+            [
+                NewTask("mail", payload=payload, deliver_at_us=later_us),
+                NewTask("mail", {"task": "remind", "user": value}, b"\xff", deliver_at_us=later_us + 1),
+            ],
+        )
+    for constant in ("LOWER('aDA_1@example.COM')", f"LOWER('{values[1]}')", "'42'", "42"):
+        sql = f"SELECT task_name FROM recent_tasks WHERE {constant} MEMBER OF (keywords)"
+        assert sorted(await server.rows(sql)) == [("mail",), ("remind",)], constant
+        assert "search index" in str(await server.rows(f"EXPLAIN {sql}"))
+    assert not await server.rows("SELECT id FROM recent_tasks WHERE 'ada' MEMBER OF (keywords)")
+
+
+async def test_value_that_a_column_cannot_have_gives_a_warning(server: Server) -> None:
+    states = "for column 'state'. Valid values: scheduled, leased, done, dead, canceled, expired"
+    bounds = f"namespace = 'mail' AND {ANY_TIME}"
+    for source, messages in (
+        (f"tasks WHERE {bounds} AND state = 'Done '", []),
+        (f"tasks WHERE {bounds} AND state = 'failed'", [f"Unknown value 'failed' {states}"]),
+        (f"tasks WHERE {bounds} AND state = 'failed'", [f"Unknown value 'failed' {states}"]),
+        ("recent_failures WHERE state NOT IN ('dead', ('cancelled'))", [f"'cancelled' {states}"]),
+        ("(SELECT state s FROM dead) t WHERE 'x' <> s", [f"'x' {states}"]),
+        ("(SELECT 'x' state) t WHERE state = 'x'", []),
+        (f"task_events WHERE {bounds} AND kind = 'failed'", ["created, leased, acked"]),
+        ("changes WHERE kind = 'pause'", ["paused, resumed"]),
+        ("recent_tasks WHERE 'Ada' MEMBER OF (keywords)", ["Use LOWER('Ada')"]),
+    ):
+        result = await server.run(f"SELECT * FROM {source}")
+        await rows_of(result)
+        found = [warning.message for warning in result.warnings.conditions]
+        assert len(found) == len(messages) and all(map(str.__contains__, found, messages)), source
+
+
+def test_enumerations_have_the_values_that_the_peer_reports() -> None:
+    assert set(ENUMERATIONS["members", "state"]) == set(Readiness)
+    section = Path("docs/reference/changes.md").read_text().partition("\n### ")[0]
+    documented = re.findall(r"`(\w+)`", " ".join(re.findall(r"^\| ([^|]+)", section, re.MULTILINE)))
+    assert set(documented) == {"kind", *ENUMERATIONS["changes", "kind"]}
 
 
 async def test_conditions_on_a_view_reach_its_scan(server: Server) -> None:

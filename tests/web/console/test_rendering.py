@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
+from urllib.parse import quote
 
 import pytest
 from playwright.sync_api import Browser, Page, Route, expect, sync_playwright
@@ -293,3 +294,24 @@ def test_overview_breaks_no_word_across_lines(page: Page) -> None:
     for width in (1120, 1280, 1400):
         page.set_viewport_size({"width": width, "height": 900})
         assert page.evaluate(BROKEN_WORDS_JS) == [], width
+
+
+def test_long_names_and_recent_history_are_legible_and_mistakes_are_visible(
+    page: Page, cluster: TestCluster
+) -> None:
+    name, now = "clinic.send_queue_text", cluster.clock.now()
+    times = [now - MINUTE * (number % 10 + 1) for number in range(50)] + [now + MINUTE * 600] * 2
+    cluster.client.create_many(NewTask(name, at, metadata={"z4_note": "x", "to": "bo"}) for at in times)
+    page.set_viewport_size({"width": 1400, "height": 900})
+    open_view(page, f"#/tasks?ns={name}&from=-1d&to=%2B1d")
+    expect(page.get_by_text("The chart omits 2 later tasks.")).to_be_visible()
+    expect(rows(page).first).to_contain_text("to:bo")
+    expect(rows(page).first).not_to_contain_text("z4_note")
+    open_view(page, "#/")
+    cell = page.locator(".name-cell", has_text=name)
+    expect(cell.locator("> *")).to_have_count(2, timeout=HANG_TIMEOUT_S * 1000)
+    assert cell.locator("a").evaluate("link => link.scrollWidth <= link.clientWidth")
+    open_view(page, "#/sql?q=" + quote("SELECT id FROM recent_tasks WHERE state = 'failed'"))
+    page.get_by_role("button", name="Run").first.click()
+    expect(page.get_by_text("Unknown value 'failed' for column 'state'")).to_be_visible()
+    cluster.client.namespaces.delete(name)

@@ -44,8 +44,8 @@ the conditions that need attention. The column explanation is expensive, so SELE
 DESCRIBE omit it. Select it by name, and only for the tasks that you are investigating.
 """,
     """\
-SELECT namespace, arguments, state, explanation FROM recent_tasks
-WHERE 'ada@example.com' MEMBER OF (argument_values);
+SELECT task_name, arguments, state, explanation FROM recent_tasks
+WHERE LOWER('ada@example.com') MEMBER OF (keywords);
 
 SELECT fingerprint, ANY_VALUE(error) AS error, COUNT(*) AS tasks FROM recent_failures
 GROUP BY fingerprint ORDER BY tasks DESC LIMIT 10;

@@ -19,7 +19,7 @@ NEAREST_ROWS: Final = 2_000
 _FIRST_COLUMNS: Final = (
     *("namespace", "id", "task_id", "arguments", "state", "last_error", "error", "deliver_at"),
 )
-_LAST_COLUMNS: Final = ("argument_values", "payload_json", "payload")
+_LAST_COLUMNS: Final = ("argument_values", "keywords", "payload_json", "payload")
 
 
 @dataclass(slots=True, frozen=True, kw_only=True)
@@ -27,7 +27,7 @@ class View(TableDefinition):
     """A view that selects the rows of ``base`` either by their delivery time or by their state.
 
     Attributes:
-        window_hours: The maximum distance between ``deliver_at`` and now, or 0 for a view by state.
+        window_hours: The maximum time since ``deliver_at``, or 0 for a view by state.
         states: The task states that a view by state includes.
         time: The timestamp column by which a view by state chooses its first `NEAREST_ROWS` tasks.
         failed: Whether to include only tasks that have had at least one attempt.
@@ -55,11 +55,7 @@ class View(TableDefinition):
         table = f"`{DATABASE}`.`{self.base.name}`"
         columns = ",".join(f"{table}.`{one.name}` AS `{one.name}`" for one in self.columns)
         if self.window_hours:
-            interval = f"interval {self.window_hours} hour"
-            terms = [
-                "`namespace` like '%'",
-                f"`deliver_at` between (now() - {interval}) and (now() + {interval})",
-            ]
+            terms = ["`namespace` like '%'", f"`deliver_at` >= (now() - interval {self.window_hours} hour)"]
         else:
             names = ",".join(map(repr, self.names))
             terms = [f"`state` in ({names})" if len(self.names) > 1 else f"`state` = {names}"]
@@ -92,9 +88,9 @@ RECENT_VIEWS: Final = {TASKS.name: "recent_tasks", TASK_FAILURES.name: "recent_f
 
 
 def build_views(recent_hours: int) -> list[View]:
-    """Return all views. Those by delivery time reach ``recent_hours`` into the past and the future."""
+    """Return all views. Those by delivery time start ``recent_hours`` ago, and have no end."""
     recent = (
-        _define(RECENT_VIEWS[base.name], f"{rows} that are due within {recent_hours} hours of now", base)
+        _define(RECENT_VIEWS[base.name], f"{rows} that are due {recent_hours} hours ago or later", base)
         for base, rows in ((TASKS, "Tasks"), (TASK_FAILURES, "Failures of the tasks"))
     )
     return [*(replace(view, window_hours=recent_hours) for view in recent), *STATE_VIEWS.values()]

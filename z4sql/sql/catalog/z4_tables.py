@@ -8,6 +8,10 @@ from typing import Final
 from z4sql.proto.fields import SETTINGS, TASK_FIELDS, FieldType
 from z4sql.sql.catalog.definitions import read_tables
 from z4sql.sql.values.types import ColumnDefinition, Kind
+from z4sql.tasks.events import EVENT_NAMES
+from z4sql.tasks.history import KINDS
+from z4sql.tasks.record import STATE_NAMES
+from z4sql.tasks.schedules import CATCH_UPS, OVERLAPS
 
 DATABASE = "z4"
 MAX_LANES = 100_000
@@ -27,6 +31,25 @@ KEYS: dict[str, tuple[tuple[str, bool, tuple[str, ...]], ...]] = {
     "leases": (("task", False, ("namespace", "task_id")),),
 }
 """The indexes reported for each table, as (index name, is unique, column names)."""
+ENUMERATIONS: Final[dict[tuple[str, str], tuple[str, ...]]] = {
+    **{
+        (table, "state"): STATE_NAMES
+        for table in ("tasks", "archived_tasks", "task_failures", "task_steps", "task_explanations")
+    },
+    ("task_events", "kind"): EVENT_NAMES,
+    ("changes", "kind"): KINDS,
+    ("alerts", "kind"): ("peer", "late", "failing", "dead", "note"),
+    ("lanes", "kind"): ("group", "limit_key"),
+    ("schedules", "overlap"): OVERLAPS,
+    ("schedules", "catch_up"): CATCH_UPS,
+    ("schedules", "last_outcome"): ("created", "running", "waiting", "missed"),
+    ("members", "role"): ("leader", "follower", "learner", "reader"),
+    ("members", "state"): (
+        *("starting", "joining", "repairing", "leaderless", "ready", "damaged", "draining", "stopping"),
+        "removed",
+    ),
+}
+"""The values of the enumerated columns, by table and column."""
 
 
 def get_key(table: str, column: str) -> str:

@@ -22,6 +22,7 @@ from z4sql.sql.executor.access_paths import RunnableQuery, choose_access, remove
 from z4sql.sql.lowering.statement import lower
 from z4sql.sql.parser.nodes import IMPLIED
 from z4sql.sql.planner.fold import NO_ENGINE, EngineNeeded, Evaluator
+from z4sql.sql.planner.mistakes import find_mistakes
 from z4sql.sql.planner.plan import Plan, Planner
 from z4sql.sql.planner.requests import AccessPath
 from z4sql.sql.values.types import TableDefinition
@@ -101,6 +102,8 @@ class CompiledQuery:
         self._disabled = disabled_paths if len(text) <= _SHORT else disabled_paths | {AccessPath.KEY_ORDER}
         tracked = TrackedContext(context)
         self._bound = bind(query, catalog, tracked.as_context.database)
+        self.mistakes = list(find_mistakes(query))
+        """The warnings about constants that a column cannot have."""
         self._planner = Planner(self._bound, text, tracked.as_context, engine)
         try:
             self.first = self._planned(self._planner.plan(), tracked)

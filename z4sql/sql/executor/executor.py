@@ -89,8 +89,8 @@ _TRUNCATED_MESSAGE: Final = (
     "fewer namespaces"
 )
 _EXCEEDED_MESSAGE: Final = (
-    "The view '{view.name}' covers only tasks that are due within {view.window_hours} hours of now. To find "
-    "other tasks, query the table '{view.base.name}'"
+    "The view '{view.name}' omits tasks that were due more than {view.window_hours} hours ago. To find "
+    "them, query the table '{view.base.name}'"
 )
 _SHORT: Final = 2 << 10
 """The maximum length, in characters, of a statement that is compiled on the event loop.
@@ -312,6 +312,8 @@ class QueryService:
             run = self._create_run(request, view, held)
             if run is None:
                 return None
+            for message in request.compiled.mistakes:
+                run.warnings.add_once(TRUNCATED, message)
             run.held = held.pop_all()
         return await self._start(run)
 

@@ -8,7 +8,7 @@ from typing import Final
 from z4sql.sql.lowering.explanations import explain_key
 from z4sql.sql.lowering.tree import Constant, Node, call, sql
 
-PAYLOAD_COLUMNS: Final = frozenset({"arguments", "argument_values", "payload_json"})
+PAYLOAD_COLUMNS: Final = frozenset({"arguments", "argument_values", "keywords", "payload_json"})
 """The computed columns that parse the payload."""
 
 
@@ -30,6 +30,9 @@ def compute_column(name: str, read: Callable[[str], Node]) -> Node:
             return sql(pattern, read("state"), elapsed_us)
         case "explanation":
             return explain_key(sql("{}::varchar || {}::varchar", read("id"), read("namespace")))
+        case "keywords":
+            # The engine converts the case, so that the result always agrees with LOWER().
+            return sql("lower(my_keywords({}, {}::varchar))::json", read("payload"), read("metadata"))
         case "arguments":
             return call("my_arguments", read("payload"))
         case _:

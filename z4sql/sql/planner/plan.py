@@ -425,7 +425,7 @@ class Planner:
         """Return the range of `deliver_at` that ``view`` covers."""
         # Reading the time also prevents the caching of a view by state, whose order depends on it.
         now_us, reach_us = self._context.now_us // 1_000_000 * 1_000_000, view.window_hours * 3_600_000_000
-        return interval(now_us - reach_us, now_us + reach_us + 1) if reach_us else ALL_TIME
+        return interval(now_us - reach_us, MAX_TIMESTAMP_US) if reach_us else ALL_TIME
 
     def _bound_finished_at(
         self, table: TableReference, table_conditions: list[exp.Expression]

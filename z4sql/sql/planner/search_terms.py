@@ -102,6 +102,8 @@ class _TermFinder:
             return self._equality(node.this, node.expressions)
         if isinstance(node, exp.Like) and not node.args.get("negate") and not node.args.get("escape"):
             return self._like(self._column_name(node.this), node.expression)
+        if isinstance(node, exp.JSONArrayContains) and self._column_name(node.expression) == "keywords":
+            return _find_keyword(strip_parentheses(node.this))
         if isinstance(node, exp.JSONArrayContains) and (source := self._find_source(node.expression)):
             is_number = (
                 source is TermSource.ARGUMENTS and isinstance(node.this, exp.Literal) and node.this.is_int
@@ -166,6 +168,14 @@ class _TermFinder:
         """Return the column name if ``node`` refers to a column of the scanned table, and "" otherwise."""
         column = table_column(strip_parentheses(node), self._table)
         return column.name if column is not None and column.table is self._table else ""
+
+
+def _find_keyword(node: exp.Expression) -> list[SearchClause]:
+    """Return the search clauses for ``node MEMBER OF (keywords)``. Terms ignore case anyway."""
+    if function_name(node) in ("LOWER", "LCASE"):
+        node = node.expressions[0]
+    text = str(int(node.name)) if isinstance(node, exp.Literal) and node.is_int else _string(node)
+    return [one | other for one in _any_of([text]) for other in _any_of([text], TermSource.ARGUMENTS)]
 
 
 def _any_of(

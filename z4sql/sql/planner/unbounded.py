@@ -97,7 +97,7 @@ def unbounded(references: Sequence[UnboundedReference], text: str, bound: BoundQ
     view = bound.catalog.table(table.database, RECENT_VIEWS.get(table.name, ""))
     if isinstance(view, View) and DELIVER_AT in first.missing:
         advice = (
-            f". The view {view.name} (due within {view.window_hours} hours of now) needs no filter{advice}"
+            f". The view {view.name} (due {view.window_hours} hours ago or later) needs no filter{advice}"
         )
         # A query that mentions a time or an ID is probably looking for tasks that the view may not have.
         where = bound.query.args.get("where") or exp.true()

@@ -33,7 +33,7 @@ import {
 } from "./api.js";
 import { schedulesPanel } from "./schedules.js";
 import { escapeLike, exactTerm, selectOldFailedTasks } from "./search.js";
-import { TASK_COLUMNS, fetchCounts, taskTable } from "./tasks.js";
+import { TASK_COLUMNS, fetchCounts, taskTable, unchartedNote } from "./tasks.js";
 import {
   formatRelative,
   formatTime,
@@ -520,6 +520,7 @@ export async function namespaceView({ names: [name] }, context) {
               },
             })
           : unavailable(charted),
+        unchartedNote(charted.uncharted),
       ),
       h(
         "div",

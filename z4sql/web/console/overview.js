@@ -265,7 +265,7 @@ export async function overviewView(_at, { session, hasRole, runAction }) {
           ),
           table(
             [
-              "Name",
+              ["Name", "wide"],
               ["Activity", "optional"],
               ["Waiting", "num"],
               ["Running", "num optional"],

@@ -53,6 +53,8 @@ const PAGE_SIZE = 50,
   MAX_BARS = 72,
   // A chart zooms in if its bars are longer than a minute, and its tasks span at most this many of them.
   MAX_ZOOMED_BARS = 3,
+  // It may then omit future tasks, if they are at most this share of all tasks.
+  MAX_UNCHARTED_SHARE = 0.2,
   MIN_CHART_MARGIN_MS = 30_000;
 // The columns that `taskTable` needs.
 export const TASK_COLUMNS =
@@ -62,7 +64,7 @@ const EXPORTED_COLUMNS = [
   ...["next_attempt_at", "last_error", "finished_at", "lateness_ms"],
 ];
 // The metadata keys that z4's own libraries set. They do not help to distinguish the tasks in a list.
-const AUTOMATIC_KEYS = /^(task|task_id|(root|parent|group)_(id|namespace)|retries|priority|traceparent|tracestate)$/;
+const AUTOMATIC_KEYS = /^(task|task_id|(root|parent|group)_(id|namespace)|retries|priority|trace(parent|state)|z4_.*)$/;
 
 export const displayState = ({ state: name, attempts }) => (name === "scheduled" && attempts > 0 ? "failing" : name);
 
@@ -118,7 +120,7 @@ async function fetchPage(search, query, limit = PAGE_SIZE, options = {}) {
 // The URL for which the user requested the longer count timeout.
 let longTimeoutHash = "";
 // Count the matching tasks by time slot and state. The chart spans only the matching tasks if the time range is open,
-// or if they would fill only a few of its bars.
+// or if they would fill only a few of its bars. `uncharted` is the number of later tasks that it omits.
 export async function fetchCounts({ where, params, from, to }) {
   const options = longTimeoutHash === location.hash ? { timeout_ms: LONG_TIMEOUT_MS, max_age_ms: 60_000 } : {};
   if (from === EARLIEST || to === LATEST) {
@@ -142,12 +144,23 @@ export async function fetchCounts({ where, params, from, to }) {
     return { counts, step_s, chart: barsFromRows(counts, start, end, step_s) };
   };
   const whole = await count(from, to),
-    slots = whole.counts.map(({ slot }) => slot),
-    [first, end] = [Math.min(...slots), Math.max(...slots) + 1];
-  return slots.length && whole.step_s > 60 && end - first <= MAX_ZOOMED_BARS
-    ? count(first * whole.step_s * 1000, end * whole.step_s * 1000)
-    : whole;
+    sum = (rows) => rows.reduce((total, { n }) => total + n, 0),
+    past = whole.counts.filter(({ slot }) => slot * whole.step_s * 1000 <= Date.now());
+  for (const charted of [whole.counts, past]) {
+    const slots = charted.map(({ slot }) => slot),
+      [first, end] = [Math.min(...slots), Math.max(...slots) + 1],
+      uncharted = sum(whole.counts) - sum(charted),
+      isDense = end - first <= MAX_ZOOMED_BARS && uncharted <= MAX_UNCHARTED_SHARE * sum(whole.counts);
+    if (slots.length && whole.step_s > 60 && isDense) {
+      const zoomed = await count(first * whole.step_s * 1000, end * whole.step_s * 1000);
+      return uncharted ? { ...zoomed, counts: whole.counts, uncharted } : zoomed;
+    }
+  }
+  return whole;
 }
+
+export const unchartedNote = (count) =>
+  count > 0 && h("p", { class: "count-timeout" }, `The chart omits ${plural(count, "later task")}.`);
 
 // Render a task's name with its arguments, followed by the metadata that the application has set.
 function callCell({ namespace, id, task_name: name, arguments: text, metadata }) {
@@ -367,7 +380,8 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
   if (activeAnchor) list.ahead = activeAnchor.ahead;
   const similar = list.results.length ? null : await findSimilarNamespaces(filters.ns);
   // The count runs last, so that the search does not use up its short timeout.
-  const { counts = null, chart } = (canCount ? await fetchCounts(parts[0]).catch(() => null) : null) ?? {},
+  const counted = canCount ? await fetchCounts(parts[0]).catch(() => null) : null,
+    { counts = null, chart, uncharted } = counted ?? {},
     more = list.results.length > PAGE_SIZE,
     results = list.results.slice(0, PAGE_SIZE),
     newCount = await newer;
@@ -475,6 +489,7 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
                 ),
               )
             : h("div", { class: "gap" }),
+        unchartedNote(uncharted),
         newCount > 0 &&
           h(
             "div",

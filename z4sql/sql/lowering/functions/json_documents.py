@@ -19,7 +19,7 @@ from typing import Final, NamedTuple, Never, TypeVar
 import pyarrow as pa
 from sqlglot import exp
 
-from z4sql.arguments import format_argument_values, format_arguments
+from z4sql.arguments import format_argument_values, format_arguments, format_keywords
 from z4sql.sql.binder.expression_types import BOOL, JSON, NUMBERS, TIMESTAMP_KINDS
 from z4sql.sql.errors import SqlError, UdfError, mysql_error, udf_error
 from z4sql.sql.lowering.explanations import EXPLAIN_FUNCTION, explain_keys
@@ -181,6 +181,7 @@ def payload_json(payload: bytes) -> str | None:
         return None
 
 
+in_python("my_keywords")(format_keywords)
 in_python("my_arguments")(format_arguments)
 in_python("my_argument_values")(format_argument_values)
 

@@ -348,11 +348,12 @@ def _member_of(lowering: Lowering, node: exp.Expression) -> Node:
 
 
 def _is_argument_values(node: exp.Expression) -> bool:
-    """Return whether ``node`` is the column ``argument_values``, directly or through derived tables."""
+    """Return whether ``node`` is ``argument_values`` or ``keywords``, also through derived tables."""
     column = get_column(strip_parentheses(node))
     while column is not None and column.table.result_blocks:
         column = get_column(column.table.result_blocks[0].items[column.table.columns.index(column.name)])
-    return column is not None and column.name == "argument_values" and column in column.table.computed
+    names = ("argument_values", "keywords")
+    return column is not None and column.name in names and column in column.table.computed
 
 
 @function("JSON_ARRAYAGG", JSON)

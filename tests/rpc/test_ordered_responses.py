@@ -31,9 +31,9 @@ class Creator:
         self.pending: list[Any] = []
 
     def create(
-        self, _data: bytes, request: pb.CreateTaskRequest, done: Any, _client: str, *, pipelined: bool
+        self, _data: bytes, request: pb.CreateTaskRequest, done: Any, _client: str, position: object
     ) -> None:
-        assert pipelined
+        assert position is not None
         self.pending.append((request.namespace, done))
 
     def count(self, namespace: str) -> int:
@@ -150,7 +150,7 @@ async def test_new_stream_makes_progress_despite_many_flooding_streams(
 class Batches:
     """A fake creator that responds immediately, with responses as large as the requests."""
 
-    def create_batch(self, data: bytes, done: Any, _forward_s: float, _client: str) -> None:
+    def create_batch(self, data: bytes, done: Any, *_: object) -> None:
         asyncio.get_running_loop().call_soon(done, BatchResponse(data, {}))
 
 

@@ -32,6 +32,7 @@ from z4sql.services.creation.admission import FREE_BYTES
 from z4sql.services.creation.creator import Creator
 from z4sql.services.creation.forwarder import CreateResult, QueuedCreate
 from z4sql.services.creation.responses import BatchResponse, encode_created_task, rejected_result, task_field
+from z4sql.services.creation.stream_order import Position, StreamOrder
 
 STREAMS_WINDOW: Final = 768
 """Maximum number of task creation requests in flight on all streams together.
@@ -185,12 +186,14 @@ class TaskCreates:
         items: StreamItems,
         created: Callable[[str], None],
     ) -> None:
-        client = identify_client(context)
+        client, order = identify_client(context), StreamOrder()
         try:
             while (data := await context.read()) is not grpc.aio.EOF:
                 assert isinstance(data, bytes)
                 slot = await responses.open(len(data))
-                self._start_item(data, responses, slot, items, created, client=client)
+                self._start_item(
+                    data, responses, slot, items, created, client=client, position=order.append()
+                )
         finally:
             responses.finish()
 
@@ -203,6 +206,7 @@ class TaskCreates:
         created: Callable[[str], None],
         *,
         client: str,
+        position: Position,
     ) -> None:
         request = _UNREAD
 
@@ -227,11 +231,12 @@ class TaskCreates:
                         forwarded_to=result.forwarded_to, request_id=request.request_id
                     ).SerializeToString()
             responses.fill(slot, encoded_response)
+            position.finish()
 
         try:
             data = items.convert_request(data)
             request = parse(pb.CreateTaskRequest, data)
-            self._creator.create(data, request, done, client, pipelined=True)
+            self._creator.create(data, request, done, client, position)
         except CallError as error:
             done(error)
 
@@ -254,24 +259,34 @@ class TaskCreates:
         self._start_batch(data, headers, "CreateTasks", time_left_s(headers), release)
 
     async def create_tasks_stream(self, context: Context) -> None:
-        """Serve a stream of batches. Several batches run concurrently, and responses are sent in order."""
+        """Serve a stream of batches. Several batches can be in flight, and they are executed in order."""
         async with self._open_responses(Window(_STREAM_BATCHES)) as responses:
             await responses.write(context, self._read_batches(context, responses))
 
     async def _read_batches(self, context: Context, responses: OrderedResponses) -> None:
-        def respond(data: bytes, slot: Slot, result: bytes | CallError) -> None:
+        def respond(data: bytes, slot: Slot, position: Position, result: bytes | CallError) -> None:
             responses.fill(slot, result if isinstance(result, bytes) else _reject_batch(data, result))
+            position.finish()
 
+        order = StreamOrder()
         try:
             while (data := await context.read()) is not grpc.aio.EOF:
                 assert isinstance(data, bytes)
-                done = partial(respond, data, await responses.open(len(data)))
-                self._start_batch(data, context, "CreateTasksStream", TIMEOUT_S, done)
+                slot, position = await responses.open(len(data)), order.append()
+                done = partial(respond, data, slot, position)
+                self._start_batch(data, context, "CreateTasksStream", TIMEOUT_S, done, position=position)
         finally:
             responses.finish()
 
     def _start_batch(
-        self, data: bytes, headers: CallHeaders, method: str, timeout_s: float, respond: ResponseCallback
+        self,
+        data: bytes,
+        headers: CallHeaders,
+        method: str,
+        timeout_s: float,
+        respond: ResponseCallback,
+        *,
+        position: Position | None = None,
     ) -> None:
         """Execute an encoded CreateTasksRequest, and call `respond` once with the response or the error."""
         is_finished = False
@@ -298,7 +313,7 @@ class TaskCreates:
             timeout_s + _CLOSE_TIMEOUT_S, lambda: finish(outcome_unknown())
         )
         try:
-            self._creator.create_batch(data, finish, None if is_from_peer else timeout_s, client)
+            self._creator.create_batch(data, finish, None if is_from_peer else timeout_s, client, position)
         except Exception as problem:
             finish(as_call_error(problem, method))
 

@@ -6,6 +6,7 @@ import asyncio
 import time
 import uuid
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
@@ -50,6 +51,7 @@ from z4sql.services.creation.responses import (
     encode_single_response,
     rejection_error,
 )
+from z4sql.services.creation.stream_order import Position
 from z4sql.tasks import commands
 from z4sql.tasks.commands import CommandBuilder, CreateCommand
 from z4sql.tasks.costs import estimate_cost_us
@@ -90,6 +92,7 @@ class _PendingTask:
     request: pb.CreateTaskRequest
     done: CreateCallback
     client: str
+    position: Position | None
     batch_id: ClassVar[str] = ""
     with_etags: ClassVar[bool] = True
     is_single: ClassVar[bool] = True
@@ -126,6 +129,7 @@ class _PendingBatch:
     deadline_s: float | None
     """The `time.monotonic` time until which the batch may be forwarded, or None if it must not be."""
     client: str
+    position: Position | None
 
     def encode(self) -> bytes:
         return self.data
@@ -174,8 +178,7 @@ class Creator:
         request: pb.CreateTaskRequest,
         done: CreateCallback,
         client: str = "",
-        *,
-        pipelined: bool = False,
+        position: Position | None = None,
     ) -> QueuedCreate | None:
         """Create one task, locally on the leader or by forwarding the request from a follower.
 
@@ -183,11 +186,11 @@ class Creator:
             data: The encoded form of `request`.
             request: The task to create.
             done: Called once with the result, possibly before this method returns.
-            client: The name of the client, whose requests are executed in order.
-            pipelined: True if the client sends further requests without waiting for the response.
+            client: The name of the client, which takes turns with other clients.
+            position: The request's position in its stream, or None for a unary call.
 
         Returns:
-            On a follower, the queued request, which can be withdrawn. On the leader, None.
+            For a unary call on a follower, the queued request, which can be withdrawn. Otherwise, None.
 
         Raises:
             CallError: If the request is rejected immediately. In that case, `done` is not called.
@@ -195,10 +198,14 @@ class Creator:
         if len(data) > _MAX_TASK_BYTES:
             raise _too_large(request)
         check_version(Rpc.CREATE_TASK, request, self._builder.cluster_version())
+        pending = _PendingTask(data, request, done, client, position)
+        pipelined = position is not None
         if not self._forwarding.is_ready_leader:
-            return self._forwarder.add(data, done, client)
+            if not pipelined:
+                return self._forwarder.add(data, done, client)
+            self._divert(pending, was_attempted=False)
+            return None
         self._reports.check_disk_space()
-        pending = _PendingTask(data, request, done, client)
         if len(data) > FREE_BYTES or self._admission.is_waiting(client):
             self._admission.submit(client, partial(self._admit, pending, pipelined=pipelined), 1, len(data))
         else:
@@ -206,7 +213,12 @@ class Creator:
         return None
 
     def create_batch(
-        self, data: bytes, done: BatchCallback, forward_s: float | None, client: str = ""
+        self,
+        data: bytes,
+        done: BatchCallback,
+        forward_s: float | None,
+        client: str = "",
+        position: Position | None = None,
     ) -> None:
         """Execute a batch, locally on the leader or by forwarding it from a follower.
 
@@ -215,7 +227,8 @@ class Creator:
             done: Called once with the response or the error, possibly before this method returns.
             forward_s: The time limit for forwarding, in seconds. It is None for a batch that another peer
                 forwarded, which is never forwarded a second time.
-            client: The name of the client, whose requests are executed in order.
+            client: The name of the client, which takes turns with other clients.
+            position: The batch's position in its stream, or None for a unary call.
 
         Raises:
             CallError: If the batch is rejected immediately. In that case, `done` is not called.
@@ -230,7 +243,9 @@ class Creator:
             and len(batch_id.encode()) <= MAX_REQUEST_ID_BYTES
         )
         deadline_s = None if forward_s is None else time.monotonic() + forward_s
-        batch = _PendingBatch(data, tasks, done, batch_id, request.with_etags, is_single, deadline_s, client)
+        batch = _PendingBatch(
+            data, tasks, done, batch_id, request.with_etags, is_single, deadline_s, client, position
+        )
         if not self._forwarding.is_ready_leader:
             self._retry_or_fail(batch, NotLeader())
             return
@@ -265,10 +280,6 @@ class Creator:
 
     def _propose_pending(self) -> None:
         arrived, self._pending, self._pending_bytes, self._pending_tasks = self._pending, [], 0, 0
-        if not self._forwarding.is_ready_leader:
-            for pending in arrived:
-                self._retry_or_fail(pending, NotLeader())
-            return
         for is_single, consecutive in groupby(arrived, _is_single):
             if is_single:
                 self._propose([*consecutive])
@@ -278,6 +289,8 @@ class Creator:
 
     def _propose(self, group: list[_Pending]) -> None:
         """Propose one command for a single request, or for several requests that each have one task."""
+        if not (group := self._divert_unless_local(group)):
+            return
         first = group[0]
         batch = first if len(group) == 1 and isinstance(first, _PendingBatch) else None
         if batch is not None:
@@ -323,6 +336,16 @@ class Creator:
 
         self._submit(command, ended)
 
+    def _divert_unless_local(self, group: list[_Pending]) -> list[_Pending]:
+        """Return the requests of `group` that this peer may propose, and forward the others."""
+        is_leader, local = self._forwarding.is_ready_leader, []
+        for pending in group:
+            if is_leader and (pending.position is None or not pending.position.order.diverted_count):
+                local.append(pending)
+            else:
+                self._retry_or_fail(pending, NotLeader())
+        return local
+
     def _submit(self, command: CreateCommand, ended: Callable[[bytes | RaftError | None], None]) -> None:
         """Propose `command`, and pass its result to `ended`. The result is None if no task is valid."""
         if command.data is None:
@@ -336,27 +359,39 @@ class Creator:
         The request is sent to the current leader if that cannot create a duplicate: either the command was
         never appended to the log, or the request has a request ID. Otherwise, the error is reported.
         """
-        was_attempted = isinstance(error, OutcomeUnknown)
+        was_attempted, problem = isinstance(error, OutcomeUnknown), from_raft(error)
         if isinstance(pending, _PendingBatch):
-            problem = from_raft(error)
-            is_safe = bool(pending.batch_id) if was_attempted else problem.code is StatusCode.UNAVAILABLE
-            if is_safe and pending.deadline_s is not None:
-                self._start_forwarding(pending, pending.deadline_s, was_attempted=was_attempted)
-            else:
-                pending.done(problem)
-        elif isinstance(error, NotLeader) or (was_attempted and pending.request.request_id):
-            try:
-                self._forwarder.add(
-                    pending.data,
-                    _wrap_for_retry(pending.done) if was_attempted else pending.done,
-                    pending.client,
-                )
-            except CallError as problem:
-                pending.done(outcome_unknown() if was_attempted else problem)
+            request_id, may_forward = pending.batch_id, pending.deadline_s is not None
         else:
-            pending.done(from_raft(error))
+            request_id, may_forward = pending.request.request_id, True
+        is_safe = bool(request_id) if was_attempted else problem.code is StatusCode.UNAVAILABLE
+        if is_safe and may_forward:
+            self._divert(pending, was_attempted=was_attempted)
+        else:
+            pending.done(problem)
 
-    def _start_forwarding(self, batch: _PendingBatch, deadline_s: float, *, was_attempted: bool) -> None:
+    def _divert(self, pending: _Pending, *, was_attempted: bool) -> None:
+        """Forward a request to the leader, after the earlier requests of its stream."""
+        if isinstance(pending, _PendingBatch):
+            forward = partial(self._forward_batch, pending, was_attempted=was_attempted)
+        else:
+            forward = partial(self._forward_task, pending, was_attempted=was_attempted)
+        if pending.position is None:
+            forward()
+        else:
+            pending.position.divert(forward)
+
+    def _forward_task(self, task: _PendingTask, *, was_attempted: bool) -> None:
+        done = _wrap_for_retry(task.done) if was_attempted else task.done
+        try:
+            self._forwarder.add(task.data, done, task.client)
+        except CallError as problem:
+            done(problem)
+
+    def _forward_batch(self, batch: _PendingBatch, *, was_attempted: bool) -> None:
+        deadline_s = batch.deadline_s
+        assert deadline_s is not None
+
         async def send() -> LeaderResponse:
             data = batch.data
             if not batch.batch_id:
@@ -368,11 +403,12 @@ class Creator:
             )
 
         async def forward() -> BatchResponse:
-            if was_attempted:  # The window's error would claim that the batch was not executed.
-                response, address = await send()
-            else:
-                items, wait_s = weigh(len(batch.data)), deadline_s - time.monotonic()
-                response, address = await self._forward_window.run(batch.client, items, send, wait_s)
+            async with batch.position.order.batch_lock if batch.position else nullcontext():
+                if was_attempted:  # The window's error would claim that the batch was not executed.
+                    response, address = await send()
+                else:
+                    items, wait_s = weigh(len(batch.data)), deadline_s - time.monotonic()
+                    response, address = await self._forward_window.run(batch.client, items, send, wait_s)
             return BatchResponse(
                 response + pb.CreateTasksResponse(forwarded_to=address).SerializeToString(),
                 count_created(batch.tasks, response),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final
@@ -85,15 +85,20 @@ class _Withdrawn(Exception):
 
 
 class Forwarder:
-    """Sends task creation requests to the current leader, combining single-task requests into batches."""
+    """Sends task creation requests to the current leader, combining single-task requests into batches.
+
+    A client's requests are in at most one batch at a time, because a small call can overtake a large one.
+    """
 
     def __init__(self, forwarding: Forwarding, lead: Callable[[bytes], Awaitable[bytes]]) -> None:
         """Initialize the forwarder. `lead` executes an encoded batch locally if this peer becomes leader."""
         self._forwarding = forwarding
         self._lead = lead
-        self._queues: OrderedDict[str, deque[QueuedCreate]] = OrderedDict()
+        self._queues: dict[str, deque[QueuedCreate]] = {}
+        """The queued requests by client, in the order of the clients' turns."""
         self._buffer = SharedBuffer(_MAX_QUEUED_BYTES)
-        self._in_flight: set[asyncio.Task[None]] = set()
+        self._in_flight: dict[asyncio.Task[None], set[str]] = {}
+        """The clients of each batch in flight."""
 
     def add(self, request: bytes, done: CreateCallback, client: str = "") -> QueuedCreate:
         """Queue one encoded CreateTaskRequest. `done` is called once with its result.
@@ -166,27 +171,35 @@ class Forwarder:
         await asyncio.gather(*self._in_flight, return_exceptions=True)
 
     def _pump(self) -> None:
-        while self._queues and len(self._in_flight) < _MAX_BATCHES_IN_FLIGHT:
-            sending = asyncio.create_task(self._run(self._take()))
-            self._in_flight.add(sending)
+        while len(self._in_flight) < _MAX_BATCHES_IN_FLIGHT:
+            batch, clients = self._take()
+            if not batch:
+                return
+            sending = asyncio.create_task(self._run(batch))
+            self._in_flight[sending] = clients
             sending.add_done_callback(self._sent)
 
-    def _take(self) -> list[QueuedCreate]:
-        """Remove and return as many queued requests as fit into one batch, taking clients in turn."""
+    def _take(self) -> tuple[list[QueuedCreate], set[str]]:
+        """Remove the requests for one batch, taking clients in turn. Return them and their clients."""
         batch: list[QueuedCreate] = []
+        clients: set[str] = set()
+        busy = set[str]().union(*self._in_flight.values())
+        turns = deque(client for client in self._queues if client not in busy)
         size = 0
-        while self._queues and len(batch) < MAX_FORWARDED_TASKS and size < GROUP_BYTES:
-            client, queue = self._queues.popitem(last=False)
+        while turns and len(batch) < MAX_FORWARDED_TASKS and size < GROUP_BYTES:
+            queue = self._queues.pop(client := turns.popleft())
             item = queue.popleft()
             if queue:
                 self._queues[client] = queue
+                turns.append(client)
             self._buffer.release(client, len(item.data) + _OVERHEAD_BYTES)
             batch.append(item)
+            clients.add(client)
             size += len(item.data)
-        return batch
+        return batch, clients
 
     def _sent(self, sending: asyncio.Task[None]) -> None:
-        self._in_flight.discard(sending)
+        del self._in_flight[sending]
         self._pump()
 
     async def _run(self, batch: list[QueuedCreate]) -> None:
@@ -211,7 +224,8 @@ class Forwarder:
             if error.reason == TOO_LARGE and len(batch) > 1:
                 # Metadata can take more space in the log than in the request.
                 middle = len(batch) // 2
-                await asyncio.gather(self._run(batch[:middle]), self._run(batch[middle:]))
+                await self._run(batch[:middle])
+                await self._run(batch[middle:])
                 return
             for item in batch:
                 item.done(error)

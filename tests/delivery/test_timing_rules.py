@@ -73,3 +73,14 @@ def test_pause_takes_effect_after_earlier_timed_pause_expired(tmp_path: Path) ->
         assert len(worker.deliveries) == 2
 
     play(tmp_path, scenario)
+
+
+def test_former_leader_leaves_no_background_job_running(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        await asyncio.sleep(5)
+        earlier = asyncio.all_tasks()
+        world.depose()
+        await asyncio.sleep(5)
+        assert earlier & asyncio.all_tasks() == {asyncio.current_task()}
+
+    play(tmp_path, scenario)

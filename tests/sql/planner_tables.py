@@ -34,6 +34,7 @@ TASKS = TableDefinition(
         ColumnDefinition("attempts", SqlType(Kind.UINT), "int unsigned"),
         ColumnDefinition("metadata", SqlType(Kind.JSON), "json"),
         ColumnDefinition("payload", SqlType(Kind.BINARY), "longblob"),
+        ColumnDefinition("payload_json", SqlType(Kind.JSON), "json"),
     ),
     bounded=True,
     aliases={"queue": "namespace"},

@@ -82,6 +82,17 @@ def test_repeated_and_rejected_changes_add_no_rows(bench: Bench) -> None:
     assert "secret" not in json.dumps(rows)
 
 
+@pytest.mark.parametrize(("every_ms", "kind"), [(60_000, "schedule_paused"), (5_000, "schedule_changed")])
+def test_schedule_is_recorded_as_paused_only_if_nothing_else_changed(
+    bench: Bench, every_ms: int, kind: str
+) -> None:
+    plan = validate_plan(pb.Schedule(every_ms=60_000), None, 1)
+    bench.run(ScheduleCommands(bench.build).set("a", "daily", plan))
+    plan.every_ms, plan.paused = every_ms, True
+    bench.run(ScheduleCommands(bench.build).set("a", "daily", plan))
+    assert [row["kind"] for row in bench.read()] == ["schedule_created", kind]
+
+
 def test_first_duplicates_are_compared_with_the_holder_unless_they_are_encrypted(bench: Bench) -> None:
     payloads = (b"1", b"1", b"2", b'"z4enc:2:k:x"', bytes(5_000), b"1", b"1")
     bench.create(*(NewTask("a", unique_key="k", payload=payload) for payload in payloads))

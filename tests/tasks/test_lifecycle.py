@@ -183,6 +183,16 @@ class TestLeases:
         assert bench.get(task_id).expire_at_us is None
         assert all(bench.lease())
 
+    @pytest.mark.parametrize(
+        ("offset_us", "state"), [(MINUTE_US, State.EXPIRED), (-MINUTE_US, State.SCHEDULED)]
+    )
+    def test_expiry_follows_the_wall_clock(self, bench: Bench, offset_us: int, state: State) -> None:
+        task_id = bench.create(deliver_at_us=START_US + 1, expire_at_us=START_US + 2 * MINUTE_US)
+        bench.execute_command(bench.log.builder.set_clock(offset_us))
+        bench.log.now_us = START_US + 2 * MINUTE_US - offset_us // 2
+        bench.execute_command(bench.life.retire([], [bench.get(task_id).task_key]))
+        assert bench.get(task_id).state is state
+
     def test_long_owner_and_error_are_truncated_at_character_boundary(self, bench: Bench) -> None:
         task_id = bench.create()
         long = "ü" * 5_000

@@ -72,6 +72,13 @@ def test_pattern_is_rejected_for_tasks_limits_and_schedules() -> None:
     assert invalid.value.field == "namespace"
 
 
+@pytest.mark.parametrize("name", ["", "n" * 300])
+def test_deleting_a_namespace_with_an_invalid_name_is_rejected(name: str) -> None:
+    with pytest.raises(InvalidTask) as invalid:
+        TaskLog().builder.delete_namespace(name)
+    assert invalid.value.field == "namespace"
+
+
 def test_deleting_namespace_removes_all_its_keys(tmp_path: Path) -> None:
     machine, log = opened(tmp_path / "state"), TaskLog()
     build, life = log.builder, LifecycleCommands(log.builder)

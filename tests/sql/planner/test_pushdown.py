@@ -50,6 +50,24 @@ def test_metadata_equality_produces_needles(predicate: str, needles: list[bytes]
     assert list(only(f"SELECT * FROM tasks {WHERE} AND {predicate}").needles) == needles
 
 
+@pytest.mark.parametrize(
+    ("predicate", "term_counts"),
+    [
+        ("metadata->>'$.k' IN ('ana', 'bob')", [2]),
+        ("metadata->>'$.k' IN ('ana', 7)", []),
+        ("metadata->>'$.k' IN ('ana', state)", []),
+        ("metadata->>'$.k' = 7", []),
+        ("metadata LIKE '%\"ana\"%'", [1]),
+        ("state LIKE '%\"ana\"%'", []),
+        ("payload_json->>'$.k' IN ('ana', 'bob')", [2]),
+        ("payload_json->>'$.k' IN ('ana', '[1, 2]')", []),
+        ("payload_json->>'$.k' IN ('1.5', 'ana')", []),
+    ],
+)
+def test_search_index_is_used_only_if_it_covers_every_value(predicate: str, term_counts: list[int]) -> None:
+    assert [*map(len, only(f"SELECT id FROM tasks {WHERE} AND {predicate}").search)] == term_counts
+
+
 def test_outer_join_condition_filters_only_the_nullable_side() -> None:
     query_plan, _ = planned(
         "SELECT 1 FROM tasks x LEFT JOIN tasks y ON y.namespace = 'a' AND y.deliver_at < '2022-04-16' "

@@ -14,6 +14,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from raftcore import NotLeader
 from tests.services.contexts import build_context
 from tests.tasks.task_log import START_US, TaskLog, opened
 from tests.waiting import HANG_TIMEOUT_S
@@ -29,6 +30,7 @@ from z4sql.services.creation import admission, forwarder
 from z4sql.services.creation.creator import MAX_GATHERED_TASKS, Creator
 from z4sql.services.creation.forwarder import CreateResult
 from z4sql.services.creation.responses import BatchResponse
+from z4sql.services.creation.stream_order import StreamOrder
 from z4sql.tasks import accelerator
 from z4sql.tasks._pb.command_pb2 import Command
 from z4sql.tasks.keys import parse_id
@@ -360,3 +362,25 @@ async def test_follower_forwards_a_create_ahead_of_the_backlog_of_another_client
             await asyncio.sleep(0)
     names = [task.namespace for tasks in sent for task in tasks]
     assert len(names) == 601 and names.index("b") <= WINDOW_ITEMS
+
+
+@pytest.mark.parametrize("is_leader_again", [False, True])
+async def test_streamed_create_does_not_overtake_an_undecided_one(is_leader_again: bool) -> None:
+    """A former leader learns that its last entry was lost only after it has rejected later requests."""
+    proposed, sent, order = list[Callable[[object], None]](), list[Sequence[Task]](), StreamOrder()
+    creator = build_follower(sent)
+    forwarding: Any = creator._forwarding
+    creator._batch._propose = lambda _, done: proposed.append(done)  # type: ignore[assignment]
+    for name, is_leader in (("a", True), ("b", False), ("c", is_leader_again)):
+        forwarding.is_ready_leader = is_leader
+        task, position = Task(namespace=name), order.append()
+        creator.create(task.SerializeToString(), task, lambda _, at=position: at.finish(), "client", position)
+        creator._batch.end()
+        await asyncio.sleep(0)
+    assert not sent
+    (fail_first,) = proposed
+    fail_first(NotLeader())
+    async with asyncio.timeout(HANG_TIMEOUT_S):
+        while order.diverted_count:
+            await asyncio.sleep(0)
+    assert [task.namespace for tasks in sent for task in tasks] == ["a", "b", "c"]

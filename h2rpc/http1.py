@@ -430,6 +430,6 @@ def _socket_send_counts(transport: asyncio.Transport) -> tuple[int, int] | None:
     try:
         (waiting,) = _INT.unpack(fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, bytes(_INT.size)))
         state = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _ACKED_AT + _ACKED.size)
-    except OSError:
+        return waiting, _ACKED.unpack_from(state, _ACKED_AT)[0]
+    except (OSError, struct.error):  # QEMU's user mode returns only four bytes of TCP_INFO.
         return None
-    return waiting, _ACKED.unpack_from(state, _ACKED_AT)[0]

@@ -18,6 +18,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 import z4sql.grpc_defaults  # noqa: F401 - Test modules import gRPC before any entry point of the server.
+from h2rpc.sockets import raise_open_file_limit
 from raftcore.core.errors import StorageError
 from raftcore.storage.kv import Store
 from tests.documents.named_tests import read_module_markers
@@ -231,7 +232,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items.sort(key=lambda item: not item.nodeid.startswith(STARTED_FIRST))
 
 
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if sys.platform != "linux" and item.get_closest_marker("linux"):
+        pytest.skip("needs Linux")
+
+
 def pytest_configure(config: pytest.Config) -> None:
+    raise_open_file_limit()  # The default of macOS is 256.
     if config.getoption("--fast"):
         sys.addaudithook(forbid_subprocesses)
 

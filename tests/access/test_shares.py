@@ -48,6 +48,7 @@ async def test_sql_connections_are_shared_among_users(
                 assert await log_in_sql(stack, port, name.encode(), name.encode()) == 1226
 
 
+@pytest.mark.linux
 async def test_sql_flood_does_not_displace_a_login_from_another_address() -> None:
     async with (
         serving(settings=WireSettings(max_connections=8)) as (port, _),

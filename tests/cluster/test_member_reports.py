@@ -105,6 +105,7 @@ async def test_leader_transfers_leadership_when_log_is_full_despite_free_space(t
     running.cancel()
 
 
+@pytest.mark.linux
 def test_failed_ballast_allocation_is_not_retried_immediately(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

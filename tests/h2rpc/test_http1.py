@@ -259,3 +259,16 @@ async def test_task_of_a_small_request_is_cancelled_by_a_disconnect_or_a_stop(is
             assert (await reader.read()).startswith(b"HTTP/1.1 503 ")
         writer.close()
         await server.wait_for(3)
+
+
+@pytest.mark.linux
+async def test_short_tcp_info_is_treated_as_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
+    """QEMU's user mode, which runs images of other architectures, returns only four bytes."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        transport, _ = await asyncio.get_running_loop().create_connection(
+            asyncio.Protocol, *listener.getsockname()
+        )
+        assert http1._socket_send_counts(transport) is not None
+        monkeypatch.setattr(socket.socket, "getsockopt", lambda *_: bytes(4))
+        assert http1._socket_send_counts(transport) is None
+        transport.abort()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from pathlib import Path
 
 import pymysql
@@ -9,7 +10,7 @@ import pytest
 
 from tests.system.peers import FaultyCluster
 from tests.waiting import wait_for
-from z4sql.cli.dev.local_cluster import is_serving_sql
+from z4sql.cli.dev.local_cluster import find_busy_ports, free_ports, is_serving_sql
 from z4sql.client import Client
 
 pytestmark = pytest.mark.system
@@ -81,4 +82,13 @@ def test_peer_stores_delivers_and_queries_tasks_without_linux_only_calls(tmp_pat
         wait_for(lambda: ballast.exists() and ballast.stat().st_blocks, "an allocated ballast file")
         assert peer.stop() == 0
         assert "Linux-only calls removed" in peer.log_text()
+        assert "writes_not_durable" in peer.log_text()
         assert "Traceback" not in peer.log_text()
+
+
+def test_port_of_another_listener_is_busy_even_if_it_can_be_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On macOS, a socket can be bound to 127.0.0.1 while another one listens on all interfaces."""
+    (ports,) = free_ports(1)
+    with socket.create_server(("127.0.0.1", ports.sql)):
+        monkeypatch.setattr(socket.socket, "bind", lambda *_: None)
+        assert find_busy_ports([ports]) == [ports.sql]

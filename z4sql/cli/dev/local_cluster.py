@@ -283,11 +283,17 @@ def find_busy_ports(ports: list[PeerPorts]) -> list[int]:
     """Return the port numbers in `ports` that are already in use on loopback."""
     busy = []
     for number in _list_port_numbers(ports):
-        with socket.socket() as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        with socket.socket() as listener, socket.socket() as client:
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
-                probe.bind(("127.0.0.1", number))
+                listener.bind(("127.0.0.1", number))
             except OSError:
+                busy.append(number)
+                continue
+            # On macOS, the bind succeeds even if another program listens on all interfaces.
+            listener.close()
+            client.settimeout(1.0)
+            if client.connect_ex(("127.0.0.1", number)) == 0:
                 busy.append(number)
     return busy
 

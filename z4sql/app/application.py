@@ -345,7 +345,9 @@ class App:
             if reconciler is not None:
                 await call_in_thread(reconciler.stop)
 
-    def _build_worker(self, only: Sequence[str], options: WorkerOptions, **handler_options: Any) -> Worker:
+    def _build_worker(
+        self, only: Sequence[str], options: WorkerOptions, *, processes: bool = True, **handler_options: Any
+    ) -> Worker:
         selected = {f"{self.name}.{name}" for name in only} or self.functions.keys()
         if unknown := selected - self.functions.keys():
             raise ValueError(f"unknown task {min(unknown)}; the tasks are {', '.join(self.functions)}")
@@ -363,7 +365,9 @@ class App:
                     f"cannot run {namespace} without a key; pass encryption_keys to App, or use --only to "
                     "select other tasks"
                 )
-            pools[function.is_async, function.runs_in_process].extend((namespace, *function.aliases))
+            pools[function.is_async, processes and function.runs_in_process].extend(
+                (namespace, *function.aliases)
+            )
         from z4sql.client import Worker
 
         options = {"release": self._release, **options}

@@ -45,6 +45,7 @@ def build_parser() -> argparse.ArgumentParser:
     add("--only", nargs="+", default=(), metavar="TASK", help="names of the tasks to run (default: all)")
     add("--reload", action="store_true", help="restart when a Python file in the current directory changes")
     add("--no-apply-policies", action="store_true", help="leave retry policies and schedules unchanged")
+    add("--no-processes", action="store_true", help="run tasks with process=True in the worker's own process")
     add_worker_arguments(parser)
     return parser
 
@@ -103,6 +104,7 @@ def _build_worker(app: App, options: argparse.Namespace, program: Program | None
     return app._build_worker(
         options.only,
         read_worker_options(vars(options) | {"program": program}),
+        processes=not options.no_processes,
         concurrency=options.concurrency,
         **read_handler_options(vars(options)),
     )

@@ -78,7 +78,8 @@ def check_fork_support() -> None:
     """
     if not hasattr(os, "fork"):
         raise ValueError(
-            "cannot use process=True because this system lacks fork(); run several workers instead"
+            "cannot use process=True because this system lacks fork(); to run such tasks in the worker's "
+            "own process, start z4-worker with --no-processes"
         )
     if "gevent" in f"{os.fork.__module__} {signal.signal.__module__}":
         raise RuntimeError(

@@ -11,10 +11,11 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, contextmanager, nullcontext
 from contextvars import Context, copy_context
 from datetime import timedelta
 from typing import Final, Literal, TypeVar
@@ -588,18 +589,21 @@ class _Shutdown:
 @contextmanager
 def _handle_signals(on_signal: Callable[[], None]) -> Iterator[None]:
     """Call `on_signal` for each SIGTERM and SIGINT while the context is open, even if the loop is blocked."""
-    loop, numbers = asyncio.get_running_loop(), (signal.SIGTERM, signal.SIGINT)
-    for number in numbers:
-        # This makes the loop wake up the main thread if another thread receives the signal.
-        loop.add_signal_handler(number, lambda: None)
-        signal.signal(number, lambda *_: on_signal())
-    handled_signals.update(numbers)
-    try:
-        yield
-    finally:
+    loop, numbers = asyncio.get_running_loop(), [signal.SIGTERM, signal.SIGINT]
+    if sys.platform == "win32":
+        numbers.append(signal.SIGBREAK)  # Windows has no way to send SIGTERM to another process.
+    with ExitStack() as stack:
         for number in numbers:
-            loop.remove_signal_handler(number)
-        handled_signals.difference_update(numbers)
+            try:
+                # This makes the loop wake up the main thread if another thread receives the signal.
+                loop.add_signal_handler(number, lambda: None)
+                stack.callback(loop.remove_signal_handler, number)
+            except NotImplementedError:  # The default loop of Windows wakes up for every signal.
+                stack.callback(signal.signal, number, signal.getsignal(number))
+            signal.signal(number, lambda *_: on_signal())
+        handled_signals.update(numbers)
+        stack.callback(handled_signals.difference_update, numbers)
+        yield
 
 
 async def _warn_if_unknown(client: AsyncClient, namespace: str) -> None:

@@ -1,0 +1,11 @@
+"""The Django task of `client_checks.py`."""
+
+try:
+    from django.tasks import task
+except ImportError:
+    from django_tasks import task
+
+
+@task
+def double(number: int) -> int:
+    return 2 * number

@@ -41,6 +41,63 @@ jobs:
           cache-dependency-path: constraints.txt
       - run: make ${{ matrix.target }} PYTHON=python${{ matrix.python }}
 
+  arm64-image:
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.14"
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - run: make test-compose PYTHON=python3.14
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - run: make demo ARGS=--once
+      - run: make test
+      - name: Check the client and the workers
+        if: ${{ !cancelled() }}
+        run: |
+          .venv/bin/z4 dev &
+          curl --fail --silent --retry 60 --retry-delay 1 --retry-all-errors http://127.0.0.1:6355/readyz
+          .venv/bin/python tests/platforms/client_checks.py
+
+  windows:
+    runs-on: windows-2025
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: python -m pip install --constraint constraints.txt "./clients/python[celery,django]"
+      - uses: Vampire/setup-wsl@v6
+        with:
+          distribution: Ubuntu-24.04
+          additional-packages: curl python3-venv
+      # The server runs in WSL. This is one step, because WSL stops when its last shell exits.
+      - name: Check the client and the workers
+        shell: wsl-bash {0}
+        run: |
+          python3 -m venv /opt/z4
+          /opt/z4/bin/pip install --constraint constraints.txt .
+          (cd /tmp && exec /opt/z4/bin/z4 dev) &
+          trap 'kill $!' EXIT
+          curl --fail --silent --retry 60 --retry-delay 1 --retry-all-errors http://127.0.0.1:6355/readyz
+          python.exe tests/platforms/client_checks.py
+
   docs:
     runs-on: ubuntu-latest
     timeout-minutes: 15

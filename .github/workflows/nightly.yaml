@@ -38,6 +38,7 @@ jobs:
           cache-dependency-path: constraints.txt
       - run: make test-apps
       - run: make dist
+      - run: make check-wheels
 
   test-kubernetes:
     runs-on: ubuntu-latest

@@ -174,6 +174,7 @@ nav:
           - reference/recovery.md
           - reference/metrics.md
           - reference/limits.md
+          - reference/platforms.md
       - Access control:
           - reference/security.md
           - reference/quotas.md

@@ -28,7 +28,9 @@ LIBRARIES_WITH_USED_INTERNALS = (
     "sqlglot",
 )
 CELERY_INTERNALS = {
-    "celery._state": ("get_current_worker_task",),
+    "celery._state": ("get_current_app", "get_current_worker_task"),
+    # `worker.py` rebuilds the tracers of a spawned process.
+    "celery.app.task:Task": ("__trace__",),
     "celery.app.backends": ("BACKEND_ALIASES",),
     # `retries.py` cuts a stack at the frame with this name.
     "celery.app.trace:build_tracer": ("trace_task",),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import subprocess
@@ -12,7 +13,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from celery import Celery, group, shared_task
+import billiard
+from celery import VERSION, Celery, group, shared_task
 from celery.backends.cache import CacheBackend
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 from celery.result import AsyncResult
@@ -39,6 +41,11 @@ def create_app(url: str, backend: str = "") -> Celery:
 
 
 app = create_app(os.environ.get("BROKER_URL", "z4://"), os.environ.get("BACKEND_URL", ""))
+if os.environ.get("SPAWNS"):
+    app.conf.worker_pool_start_method = "spawn"
+    if VERSION < (5, 7):  # Celery 5.7 does this when it finds that setting.
+        os.environ["FORKED_BY_MULTIPROCESSING"] = "1"
+        billiard.set_start_method("spawn", force=True)
 
 
 class Shop:
@@ -72,15 +79,21 @@ def read_lines(path: Path) -> list[str]:
 
 @contextmanager
 def run_worker(
-    url: str, log: Path, *options: str, lease_s: float = 60, source: Path = ROOT, backend: str = ""
+    url: str,
+    log: Path,
+    *options: str,
+    lease_s: float = 60,
+    source: Path = ROOT,
+    backend: str = "",
+    spawns: bool = False,
 ) -> Iterator[subprocess.Popen[bytes]]:
     """Start a worker with the command line `options`, wait until it is ready, and kill it afterwards.
 
-    The worker imports z4 from the directory `source`.
+    The worker imports z4 from the directory `source`. If `spawns` is True, its prefork pool does not fork.
     """
     command = [sys.executable, "-m", "celery", "-A", __name__, "worker", "--loglevel=info", *options]
     environment = os.environ | {"BROKER_URL": url, "LEASE_SECONDS": str(lease_s), "C_FORCE_ROOT": "1"}
-    environment["BACKEND_URL"] = backend
+    environment |= {"BACKEND_URL": backend, "SPAWNS": "1" if spawns else ""}
     environment["PYTHONPATH"] = os.pathsep.join([*filter(None, [os.environ.get("PYTHONPATH")]), str(ROOT)])
     with log.open("w") as output:
         worker = subprocess.Popen(
@@ -105,6 +118,12 @@ def add(x: int, y: int) -> int:
 @shared_task(name="total")
 def total(numbers: list[int]) -> int:
     return sum(numbers)
+
+
+@shared_task(name="fail_after_warning")
+def fail_after_warning() -> None:
+    logging.getLogger(__name__).warning("started by %s", billiard.get_start_method())
+    raise ValueError
 
 
 @shared_task(name="fail")

@@ -21,6 +21,7 @@ from z4sql.testing import TestCluster
         (("SUCCESS", 0), ("FAILURE", 0), "SUCCESS"),
         (("FAILURE", 1), ("RETRY", 0), "FAILURE"),
         (("REVOKED", 3), ("RETRY", 1), "REVOKED"),
+        (("REVOKED", 0), ("RETRY", 1), "REVOKED"),
         (("STARTED", 2), ("RETRY", 1), "STARTED"),
         pytest.param(("FAILURE", 1), ("RETRY", 1), "RETRY", id="redrive"),
         pytest.param(("FAILURE", 3), ("STARTED", 0), "STARTED", id="reused ID"),

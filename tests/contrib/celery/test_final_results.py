@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import time
 from collections.abc import Iterator
 from contextlib import nullcontext
 from datetime import timedelta
@@ -251,6 +252,84 @@ def test_expected_error_leaves_no_dead_or_failing_task(shop: Shop, tmp_path: Pat
     assert errors == ["SoldOut: no seats", "LastSeatSold: no seats", "SoldOut: no seats"]
     assert [task.last_error for task in shop.find_tasks(retried)] == [""] * 3
     assert [result.state for result in (listed, subclass, retried, other)] == ["FAILURE"] * 4
+
+
+@pytest.mark.parametrize(
+    ("method", "backend"),
+    [
+        ("spawn", "z4"),
+        pytest.param("spawn", "redis", marks=pytest.mark.scenario),
+        pytest.param("fork", "z4", marks=pytest.mark.scenario),
+    ],
+    indirect=["backend"],
+)
+def test_spawned_processes_behave_like_forked_ones(shop: Shop, tmp_path: Path, method: str) -> None:
+    """With Redis, nothing but the worker makes a spawned process import z4."""
+    failed, expected = tasks.fail_after_warning.delay(), tasks.buy.delay("listed")
+    link = (tasks.block.s(str(path := tmp_path / "records")) | echo.s()).delay()
+    log, spawns = tmp_path / "log", method == "spawn"
+    with start_worker(shop, log, "--concurrency=1", spawns=spawns, lease_s=LEASE_S) as worker:
+        (failure,) = shop.client.get(shop.namespace, shop.wait_for_states(failed, "dead").id).failures
+        assert f"started by {method}" in failure.log
+        shop.wait_for_states(expected, "done")
+        wait_for(lambda: read_lines(path))
+        # The paused main process cannot terminate its child.
+        worker.send_signal(signal.SIGSTOP)
+        shop.client.cancel(shop.namespace, shop.find_tasks(link.parent)[0].id)
+        time.sleep(LEASE_S)  # The child checks its task only after the first lease has ended.
+        path.with_name("continue").touch()
+        wait_for(lambda: "Discarding the outcome" in log.read_text() or shop.find_tasks(link))
+        assert not shop.find_tasks(link)
+
+
+@on_each_backend
+def test_end_of_an_old_run_does_not_replace_the_state_of_a_later_one(shop: Shop, tmp_path: Path) -> None:
+    path, errors = tmp_path / "records", tmp_path / "errors"
+    # This run and its chain are sent twice, and the first one loses its worker.
+    shared = tasks.block.s(str(path)) | echo.s()
+    shared_link = shared.freeze()
+    shared.delay()
+    with start_worker(shop, tmp_path / "log1", "--pool=solo", lease_s=LEASE_S):
+        wait_for(lambda: shop.find_tasks(shared_link.parent)[0].progress)
+    shared.delay()
+    # These old runs are canceled. Their chains and errbacks are their own.
+    later_runs = {
+        "PENDING NoneType": echo.s(1).set(countdown=3600),
+        "FAILURE ValueError": tasks.fail.s("ana"),
+        "FAILURE SoldOut": tasks.buy.s("listed"),
+    }
+    links = {}
+    for outcome, later in later_runs.items():
+        old = echo.s(0).set(countdown=3600).on_error(tasks.record_error.s(str(errors)))
+        links[outcome] = (old | echo.s()).delay()
+        later.apply_async(task_id=links[outcome].parent.id)
+    with start_worker(shop, tmp_path / "log2", "--pool=threads", "--concurrency=2"):
+        for outcome, link in links.items():
+            wait_until(link.parent, outcome)
+            old, later = sorted(shop.find_tasks(link.parent), key=lambda task: task.created_at)
+            wait_for(lambda: shop.client.get(shop.namespace, later.id).state != "leased")  # noqa: B023
+            shop.client.cancel(shop.namespace, old.id)
+        shop.wait_for_states(shared_link.parent, "dead", "leased")
+        wait_for_monitor(shop)
+        assert {describe(shared_link.parent), describe(shared_link)} == {"PENDING NoneType"}
+        assert [describe(link.parent) for link in links.values()] == list(links)
+        assert {describe(link) for link in links.values()} == {"REVOKED TaskRevokedError"}
+        assert read_lines(errors) == ["TaskRevokedError"] * len(links)
+        path.with_name("continue").touch()
+        wait_until(shared_link, "SUCCESS NoneType")
+
+
+@on_each_backend
+def test_late_retry_does_not_replace_revoked(shop: Shop, tmp_path: Path) -> None:
+    """A worker that does not have the task stores ``REVOKED`` without a request, and z4 sees no change."""
+    path = tmp_path / "records"
+    result = tasks.flaky.delay(1, {"countdown": 3600}, str(path))
+    with start_worker(shop, log := tmp_path / "log", "--pool=solo"):
+        wait_for(lambda: read_lines(path))
+        shop.app.backend.mark_as_revoked(result.id, "revoked")
+        path.with_name("continue").touch()
+        wait_for(lambda: f"[{result.id}] retry:" in log.read_text())
+        assert describe(result) == "REVOKED TaskRevokedError"
 
 
 def test_task_that_outlives_its_timeout_does_not_succeed(shop: Shop, tmp_path: Path) -> None:

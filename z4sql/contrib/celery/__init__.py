@@ -16,7 +16,7 @@ also connects signal handlers, which load `z4sql.contrib.celery.worker` only in 
 from typing import Any
 
 from celery.app.backends import BACKEND_ALIASES
-from celery.signals import beat_init, worker_init, worker_ready
+from celery.signals import beat_init, worker_init, worker_process_init, worker_ready
 
 import z4sql.contrib.kombu_scheme  # noqa: F401
 from z4sql.contrib.celery.backend import Backend
@@ -39,6 +39,15 @@ def _on_worker_init(sender: Any, **_: Any) -> None:
     extend_worker(sender.app)
 
 
+def _on_worker_process_init(sender: str, **_: Any) -> None:
+    # A forked process has inherited the effects of `_on_worker_init`, but a spawned one has not.
+    if not Cluster.is_in_daemon:
+        from z4sql.contrib.celery.worker import extend_spawned_process
+
+        Cluster.is_in_daemon = True
+        extend_spawned_process(hostname=sender)
+
+
 def _on_worker_ready(sender: Any, **_: Any) -> None:
     from z4sql.contrib.celery.worker import Monitors
 
@@ -47,4 +56,5 @@ def _on_worker_ready(sender: Any, **_: Any) -> None:
 
 beat_init.connect(_on_beat_init)
 worker_init.connect(_on_worker_init)
+worker_process_init.connect(_on_worker_process_init)
 worker_ready.connect(_on_worker_ready)

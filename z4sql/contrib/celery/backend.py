@@ -271,6 +271,8 @@ class Backend(KeyValueStoreBackend):
 
 
 def _is_outdated(meta: dict[str, Any], stored: dict[str, Any]) -> bool:
-    """Return True if the task has succeeded, or if `meta` announces a retry that has already started."""
-    is_earlier = meta.get(_RETRIES, 0) < stored.get(_RETRIES, 0)
-    return bool(stored["status"] == states.SUCCESS or (meta["status"] == states.RETRY and is_earlier))
+    """Return True if the task has succeeded, or if `meta` announces a retry that is started or revoked."""
+    is_late_retry = meta["status"] == states.RETRY and (
+        stored["status"] == states.REVOKED or meta.get(_RETRIES, 0) < stored.get(_RETRIES, 0)
+    )
+    return bool(stored["status"] == states.SUCCESS or is_late_retry)

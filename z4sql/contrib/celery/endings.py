@@ -19,6 +19,7 @@ from kombu.exceptions import OperationalError
 from z4sql.client.errors import NotFound, PreconditionFailed, QuotaExceeded
 from z4sql.contrib.celery.cluster import TRANSIENT_ERRORS, Cluster
 from z4sql.contrib.celery.final_results import FinalResult
+from z4sql.contrib.celery.later_runs import LaterRuns
 from z4sql.contrib.celery.leases import Leases
 from z4sql.contrib.celery.message import REVOKED, needs_result
 from z4sql.proto import z4_pb2 as pb
@@ -52,7 +53,8 @@ class EndingMonitor:
     def report_deleted(self, cluster: Cluster, leases: Leases) -> None:
         """Report the tasks that were deleted while this worker held them. z4 has no copy of them."""
         while leases.deleted:
-            self._report(cluster, leases.deleted[0], calls_errbacks=True)
+            task = leases.deleted[0]
+            self._report(cluster, task, LaterRuns(cluster, [task]), calls_errbacks=True)
             leases.deleted.popleft()
 
     def check(self, cluster: Cluster, namespace: str) -> None:
@@ -85,7 +87,9 @@ class EndingMonitor:
             if not start:
                 # Reserve the position's space. Without a position, the next worker would repeat the errbacks.
                 cluster.set_key(_POSITION + namespace, bytes(len(page.after)))
-            for task in filter(needs_result, page.tasks):
+            ended = list(filter(needs_result, page.tasks))
+            later_runs = LaterRuns(cluster, ended)
+            for task in ended:
                 finished_at = task.finished_at.ToDatetime(UTC)
                 if task.state == "canceled":
                     position = f"{finished_at.isoformat(timespec='microseconds')} {task.id}"
@@ -95,7 +99,7 @@ class EndingMonitor:
                 self._renew_lock(cluster, namespace)
                 calls_errbacks = errbacks_since is None or finished_at > errbacks_since
                 try:
-                    self._report_unless_redriven(cluster, task, calls_errbacks=calls_errbacks)
+                    self._report_unless_redriven(cluster, task, later_runs, calls_errbacks=calls_errbacks)
                 except QuotaExceeded:
                     if calls_errbacks:
                         self._advance(cluster, namespace, start, page.tasks[: list(page.tasks).index(task)])
@@ -128,21 +132,25 @@ class EndingMonitor:
             cluster.set_key(_LOCK + namespace, b"", _LOCK_MS)
             self._renewed_s = time.monotonic()
 
-    def _report_unless_redriven(self, cluster: Cluster, task: pb.Task, *, calls_errbacks: bool) -> None:
+    def _report_unless_redriven(
+        self, cluster: Cluster, task: pb.Task, later_runs: LaterRuns, *, calls_errbacks: bool
+    ) -> None:
         with suppress(NotFound):
             task = cluster.get_task(task.namespace, task.id)
         if (
             needs_result(task)
             and (ending := (task.id, task.finished_at.ToMicroseconds())) not in self._reported
         ):
-            self._report(cluster, task, calls_errbacks=calls_errbacks)
+            self._report(cluster, task, later_runs, calls_errbacks=calls_errbacks)
             self._reported.add(ending)
 
-    def _report(self, cluster: Cluster, task: pb.Task, *, calls_errbacks: bool) -> None:
+    def _report(
+        self, cluster: Cluster, task: pb.Task, later_runs: LaterRuns, *, calls_errbacks: bool
+    ) -> None:
         result = None
         try:
             if (result := FinalResult.read(self._app, cluster, task)) is not None:
-                result.store(calls_errbacks=calls_errbacks)
+                result.store(later_runs, calls_errbacks=calls_errbacks)
         except (OperationalError, *TRANSIENT_ERRORS):
             raise
         except Exception as error:

@@ -146,6 +146,8 @@ def fence_backend(backend_type: Any, *, checks_writes: bool) -> None:
 
     @wraps(store)
     def store_result(self: Any, task_id: str, result: Any, state: str, *args: Any, **kwargs: Any) -> Any:
+        if state == states.RETRY and is_readable(self) and self.get_state(task_id) == states.REVOKED:
+            return result
         task = get_current_worker_task()
         is_own, is_final = task is not None and task.request.id == task_id, state in states.READY_STATES
         if is_own and is_late(task, partial(_has_failed, self, task_id), is_final=is_final):

@@ -20,6 +20,7 @@ from z4sql.contrib.celery import envelopes, revocations
 from z4sql.contrib.celery.backend import DROPPED, SUCCESS_DROPPED, Backend
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.contrib.celery.fencing import is_readable
+from z4sql.contrib.celery.later_runs import LaterRuns
 from z4sql.contrib.celery.message import DISCARDED, UNREGISTERED, read_worker_revocation
 from z4sql.proto import z4_pb2 as pb
 
@@ -36,7 +37,7 @@ class FinalResult:
     """The result that Celery owes the z4 task `task`, whose message has the Celery request `request`."""
 
     def __init__(self, app: Any, task: pb.Task, request: Any) -> None:
-        self._task, self._request = task, request
+        self._app, self._task, self._request = app, task, request
         self._type = app.tasks.get(request.task)
         self._backend = app.backend if self._type is None else self._type.backend
         self._state = states.FAILURE if task.state in ("dead", "done") else states.REVOKED
@@ -62,8 +63,11 @@ class FinalResult:
             request.is_undecodable = True
         return cls(app, task, request) if request.id else None
 
-    def store(self, *, calls_errbacks: bool) -> None:
-        """Store the result unless the task has succeeded. This may be repeated after an error."""
+    def store(self, later_runs: LaterRuns, *, calls_errbacks: bool) -> None:
+        """Store the result unless the task has succeeded. This may be repeated after an error.
+
+        If the task has a later run, that run decides the result, and the parts of the canvas that both share.
+        """
         request, backend, error = self._request, self._backend, self._build_error()
         stored: Any = backend.get_task_meta(request.id, cache=False) if is_readable(backend) else {}
         if self._reason == SUCCESS_DROPPED and request.chord and stored.get("status") == states.SUCCESS:
@@ -79,17 +83,20 @@ class FinalResult:
             and any(str(item).startswith(_TIMED_OUT) for item in stored["result"].args)
         ):
             return
-        if not (self._revocation and stored.get("status") == states.REVOKED):
+        later = self._find_later_run(later_runs, stored.get("status"))
+        if later is None and not (self._revocation and stored.get("status") == states.REVOKED):
             is_ignored = request.ignore_result or getattr(self._type, "ignore_result", False)
             if not is_ignored or getattr(self._type, "store_errors_even_if_ignored", True):
                 backend.store_result(request.id, error, self._state, request=request)
         # Only z4's backend can have dropped a worker's revocation, and only it never counts a member twice.
-        if not self._revocation or isinstance(backend, Backend):
+        is_same_member = later is not None and later.group == request.group
+        if not is_same_member and (not self._revocation or isinstance(backend, Backend)):
             self._count_in_chord(request, error)
         if self._reason == SUCCESS_DROPPED:
             return  # The chain has continued.
-        for link in [*(request.chain or ()), *(request.callbacks or ())]:
-            for options in _list_tasks(link, {}):
+        shared = set() if later is None else {options.get("task_id") for options in _list_links(later)}
+        for options in _list_links(request):
+            if options.get("task_id") not in shared:
                 self._fail_link(options, error)
         if self._state == states.FAILURE and self._reason.endswith(DROPPED):
             return  # Celery has logged the failure, and called the errbacks.
@@ -106,6 +113,15 @@ class FinalResult:
         """Return True if `error` means that the result backend is unavailable or full."""
         known = (OSError, QuotaExceeded, *getattr(self._backend, "connection_errors", ()))
         return isinstance(error, known) or bool(self._backend.exception_safe_to_retry(error))
+
+    def _find_later_run(self, later_runs: LaterRuns, stored_state: str | None) -> Any:
+        """Return the Celery request of a later run with the same ID, or None."""
+        if self._revocation or self._is_revoked_by_application():
+            return None  # Celery has stored the state itself, or the revocation applies to every run.
+        # A run that is done has stored a success, or a failure that its task lists in `throws`.
+        task = later_runs.find(self._task, includes_done=stored_state == states.FAILURE)
+        later = None if task is None else self.read(self._app, later_runs.cluster, task)
+        return None if later is None else later._request
 
     def _build_error(self) -> Any:
         reason = self._reason.removesuffix(DISCARDED)
@@ -164,6 +180,12 @@ def _decode_body(app: Any, envelope: envelopes.Envelope) -> dict[str, Any]:
         return {"group": decoded.get("taskset")} | decoded
     args, kwargs, canvas = decoded
     return {"args": args, "kwargs": kwargs, **(canvas or {})}
+
+
+def _list_links(request: Any) -> Iterator[dict[str, Any]]:
+    """Yield the options of each task that would have run after the task of `request`."""
+    for link in [*(request.chain or ()), *(request.callbacks or ())]:
+        yield from _list_tasks(link, {})
 
 
 def _list_tasks(link: Any, inherited: Mapping[str, Any]) -> Iterator[dict[str, Any]]:

@@ -11,6 +11,8 @@ from functools import lru_cache
 from typing import Any, Final
 
 from celery import bootsteps
+from celery._state import get_current_app
+from celery.app.trace import build_tracer
 from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError
 from celery.signals import task_failure, task_received, task_retry, worker_shutdown
 from celery.worker import state
@@ -52,15 +54,35 @@ def extend_worker(app: Any) -> None:
     """Prepare a worker of `app` before it starts its pool. This changes nothing for another broker."""
     app.steps["consumer"].add(LoadRevocations)
     task_received.connect(_on_task_received)
+    if _has_z4_broker(app):
+        # A spawned pool process imports these modules. With another result backend, nothing else would.
+        app.conf.include = (*app.conf.include, __package__)
+        _extend_tasks(app)
+
+
+def extend_spawned_process(hostname: str) -> None:
+    """Prepare a process of the prefork pool that has imported the application itself."""
+    app = get_current_app()
+    if _has_z4_broker(app):
+        _extend_tasks(app)
+        # Celery has already built the tracers, which refer to the original functions.
+        for name, task in app.tasks.items():
+            task.__trace__ = build_tracer(name, task, app.loader, hostname, app=app)
+
+
+def _has_z4_broker(app: Any) -> bool:
     with app.connection_for_read() as connection:
-        if isinstance(connection.transport, Transport):
-            observe_failures(capture_log=app.conf.get("z4_capture_log", True))
-            for task in app.tasks.values():
-                observe_retries(task)
-                fence_task(task)
-                fence_backend(type(task.backend), checks_writes=isinstance(task.backend, Backend))
-            task_failure.connect(_on_task_failure)
-            task_retry.connect(_on_task_retry)
+        return isinstance(connection.transport, Transport)
+
+
+def _extend_tasks(app: Any) -> None:
+    observe_failures(capture_log=app.conf.get("z4_capture_log", True))
+    for task in app.tasks.values():
+        observe_retries(task)
+        fence_task(task)
+        fence_backend(type(task.backend), checks_writes=isinstance(task.backend, Backend))
+    task_failure.connect(_on_task_failure)
+    task_retry.connect(_on_task_retry)
 
 
 def _on_task_failure(sender: Any, einfo: Any, **_: Any) -> None:

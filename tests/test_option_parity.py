@@ -133,7 +133,14 @@ def test_exported_and_delivered_tasks_show_every_option() -> None:
 
 
 def test_other_workers_offer_every_option() -> None:
-    child_options = ("lifespan", "startup_s", "max_tasks_per_process", "max_memory_per_process", "program")
+    child_options = (
+        "lifespan",
+        "startup_s",
+        "max_tasks_per_process",
+        "max_memory_per_process",
+        "import_path",
+        "program",
+    )
     check(
         WORKER,
         list_flags("consume"),

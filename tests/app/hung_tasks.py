@@ -81,4 +81,6 @@ async def quick_async() -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(app.run_worker(signals=True, grace_s=0.5, stall_s=float(sys.argv[1])))
+    asyncio.run(
+        app.run_worker(import_path="hung_tasks:app", signals=True, grace_s=0.5, stall_s=float(sys.argv[1]))
+    )

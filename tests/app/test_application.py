@@ -88,6 +88,16 @@ def test_client_warns_if_it_replaces_its_unnamed_schedule(client: Client) -> Non
     client.schedule("reports", name="reports", every=7200)
 
 
+app_in_child = App("kinds")
+
+
+def get_pid() -> int:
+    return os.getpid()
+
+
+app_in_child.task(process=True)(get_pid)
+
+
 async def test_worker_runs_every_kind_of_function_under_its_declared_policy(cluster: TestCluster) -> None:
     app = App("kinds", cluster.address)
 
@@ -95,9 +105,7 @@ async def test_worker_runs_every_kind_of_function_under_its_declared_policy(clus
     def add(*prices: int) -> Receipt:
         return Receipt(total=sum(prices))
 
-    @app.task(process=True)
-    def find_pid() -> int:
-        return os.getpid()
+    find_pid = app.task(process=True)(get_pid)
 
     @app.task(max_attempts=2, min_backoff=timedelta(0), timeout=timedelta(milliseconds=200))
     async def hang() -> None:
@@ -107,7 +115,7 @@ async def test_worker_runs_every_kind_of_function_under_its_declared_policy(clus
     def start_sleeping() -> int:
         return asyncio.sleep(0, 7)  # A synchronous decorator around an async function does the same.
 
-    working = asyncio.create_task(app.run_worker())
+    working = asyncio.create_task(app.run_worker(import_path=f"{__name__}:app_in_child"))
     try:
         assert await start_sleeping.enqueue().wait_async(PATIENCE) == 7
         assert await (await add.enqueue_async(1, 2)).wait_async(PATIENCE) == Receipt(total=3)

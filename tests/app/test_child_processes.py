@@ -5,15 +5,14 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-import socket
 import socketserver
-import sqlite3
 import subprocess
+import sys
 import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -21,14 +20,12 @@ import pytest
 from tests.app.hosting import COMMAND, HOSTED, Host
 from tests.servers import run_postgresql
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from z4sql.client import TaskFailed
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
 
 TYPED, DJANGO = (*COMMAND, "connected"), (str(HOSTED / "manage.py"), "z4_worker", "--processes")
 STAGED = (*COMMAND, "staged", "--concurrency=1")
-OPENED = (*COMMAND, "opened", "--preload", "--concurrency=1", "--max-tasks-per-process=1")
 
 
 class Echo(socketserver.BaseRequestHandler):
@@ -44,7 +41,6 @@ def servers() -> Iterator[dict[str, str]]:
         yield {
             "DATABASE_URL": f"postgresql+psycopg://z4@/postgres?host={directory}",
             "ECHO_PORT": str(echo.server_address[1]),
-            "METRICS_PORT": "9",
         }
         echo.shutdown()
 
@@ -80,78 +76,80 @@ def test_each_child_has_its_own_connections(
     assert len({user[:2] for user in users}) == len(users)
 
 
-def test_preloaded_child_fails_on_an_inherited_connection_that_still_works_in_the_worker(
-    host: Host, servers: dict[str, str]
+BUFFERING = """
+import os, time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from z4sql.app import App
+
+app, ledger, uploads = App(os.environ["APP_NAME"]), open("ledger", "a"), ThreadPoolExecutor(1)
+
+def upload(number):
+    time.sleep(0.2)
+    Path(f"upload.{number}").touch()
+
+@app.task(process=True)
+def record(number: int) -> None:
+    print(number, file=ledger)
+    uploads.submit(upload, number)
+"""
+
+
+def test_child_flushes_its_files_and_finishes_its_threads_when_it_exits(host: Host) -> None:
+    """The first child exits because it is replaced, and the second because the worker stops."""
+    (host.directory / "jobs.py").write_text(BUFFERING)
+    with host.run(*COMMAND, "jobs", "--concurrency=1", "--max-tasks-per-process=3"):
+        for number in range(5):
+            host.call("record", number=number)
+        assert host.stop() == 0
+    assert (host.directory / "ledger").read_text().split() == list("01234")
+    assert len(list(host.directory.glob("upload.*"))) == 5
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_children_share_no_descriptor_and_survive_the_end_of_each_other(host: Host) -> None:
+    def list_channels(process: int) -> set[str]:
+        links = set()
+        for path in Path(f"/proc/{process}/fd").iterdir():
+            with suppress(FileNotFoundError):
+                links.add(os.readlink(path) if int(path.name) > 2 else "")
+        return {link for link in links if link.startswith(("pipe:", "socket:"))}
+
+    (host.directory / "task.child").write_text("wait")
+    tasks = [host.enqueue("child_function") for _ in range(2)]
+    # The worker has inheritable descriptors, as it would under socket activation.
+    launch = (
+        "import os, sys; [os.set_inheritable(end, True) for end in os.pipe()]; "
+        f"os.execv(sys.executable, [sys.executable, *{STAGED}, '--concurrency=2', '--only=child_function'])"
+    )
+    with host.run("-c", launch) as worker:
+        wait_for(lambda: host.count_stage("task") == 2)
+        children = host.read_stages().keys() - {worker.pid}
+        assert not set.intersection(*map(list_channels, children))
+        host.client.cancel(*tasks[0])
+        wait_for(lambda: not all(map(is_running, children)))
+        (host.directory / "task.child").unlink()
+        assert host.wait(tasks[1]) in children
+
+
+@pytest.mark.parametrize(
+    ("path", "ending", "message"),
+    [
+        ("", "if __name__ == '__main__': worker.run()", "import_path: is required"),
+        ("__main__:worker", "", "import_path: must be MODULE:VARIABLE"),
+        ("jobs:worker", "worker.run()", "cannot run a worker during the import"),
+        ("jobs:Worker", "if __name__ == '__main__': worker.run()", "must be of type Worker"),
+    ],
+)
+def test_worker_that_children_cannot_import_does_not_start(
+    host: Host, path: str, ending: str, message: str
 ) -> None:
-    journal, output = socket.socketpair()
-    with journal, output, socket.socket(type=socket.SOCK_DGRAM) as metrics:
-        metrics.bind(("127.0.0.1", 0))
-        for receiver in (journal, metrics):
-            receiver.settimeout(HANG_TIMEOUT_S)
-        host.environment |= servers | {"METRICS_PORT": str(metrics.getsockname()[1])}
-        with host.run(*TYPED, "--preload", "--concurrency=1", stdout=output.fileno()):
-            for kind, error in (
-                ("read", "Reset"),
-                ("socket", "BrokenPipe"),
-                ("database", "OperationalError"),
-            ):
-                with pytest.raises(TaskFailed, match=error):
-                    host.call("child", kind=kind, text="inherited")
-            assert journal.recv(100).startswith(b"performing inherited")
-            assert host.call("child", kind="database", text="reconnected")[0] == "reconnected"
-            child_port = host.call("child", kind="datagram", text="counter")[1]
-            assert metrics.recv(100) == b"counter"
-            assert host.call("parent", kind="datagram", text="counter")[1] != child_port
-            for kind in ("socket", "database"):
-                assert host.call("parent", kind=kind, text="intact")[0] == "intact"
-            assert host.stop() == 0
-
-
-def test_preloaded_child_has_its_own_read_position(host: Host) -> None:
-    with host.run(*OPENED):
-        assert [host.call(name) for name in ("read_in_child", "read_in_child", "read")] == ["1"] * 3
-
-
-def test_preloaded_child_shares_only_files_that_are_meant_for_several_processes(host: Host) -> None:
-    with host.run(*OPENED):
-        with pytest.raises(TaskFailed, match="closed file"):
-            host.call("use_in_child", kind="write buffer")
-        host.wait_for_log("without --preload")
-        for kind in ("write pipe", "read pipe", "read file", "write file", "lock"):
-            with pytest.raises(TaskFailed, match="BlockingIOError" if kind == "lock" else "Bad file"):
-                host.call("use_in_child", kind=kind)
-            host.call("use", kind=kind)
-        host.wait_for_log("without --preload")
-        for kind in ("append", "log", "put") * 2:
-            host.call("use_in_child", kind=kind)
-        host.call("use", kind="get")
-    assert [(host.directory / name).read_text() for name in ("journal", "records")] == ["xx", "x\nx\n"]
-
-
-def test_preloaded_child_can_use_a_thread_pool_whose_threads_it_lacks(host: Host) -> None:
-    with host.run(*OPENED):
-        assert host.call("submit") == 7
-
-
-def test_sqlite_commit_of_a_preloaded_child_survives_when_the_worker_has_closed_the_file(host: Host) -> None:
-    with host.run(*OPENED):
-        # The last user of a write-ahead log deletes it.
-        host.call("close")
-        host.call("insert")
-        with closing(sqlite3.connect(host.directory / "rows")) as database:
-            assert database.execute("SELECT * FROM rows").fetchall() == [(1,)]
-
-
-def test_preloaded_child_can_use_sqlite_databases_that_were_empty(host: Host) -> None:
-    with host.run(*OPENED):
-        host.call("use_in_child", kind="create tables")
-        # The journal of the worker's own transaction must not be shared.
-        with pytest.raises(TaskFailed, match="disk I/O error"):
-            host.call("use_in_child", kind="commit")
-        host.wait_for_log("uncommitted-journal")
-    for name, table in (("empty", "a"), ("attached", "b")):
-        with closing(sqlite3.connect(host.directory / name)) as database:
-            assert database.execute("SELECT name FROM sqlite_master").fetchall() == [(table,)]
+    (host.directory / "jobs.py").write_text(
+        f"from z4sql.client import Worker\nworker = Worker(import_path={path!r})\n"
+        f"worker.handler('n', process=True)(print)\n{ending}"
+    )
+    with host.run("jobs.py"):
+        assert message in host.wait_for_error().splitlines()[-1]
 
 
 def test_task_is_not_leased_until_a_child_has_started(host: Host) -> None:
@@ -251,22 +249,18 @@ def test_failed_replacement_is_retried_and_uses_no_attempt(host: Host, recovers:
             assert (host.get(task).state, host.get(task).attempts) == ("scheduled", 0)
 
 
-def test_replacement_runs_the_workers_code_after_the_files_have_changed(host: Host) -> None:
-    package = host.directory / "shop"
-    package.mkdir()
-    (package / "__init__.py").touch()
-    (package / "version.py").write_text("NAME = 'first'")
-    (host.directory / "jobs.py").write_text(
-        "import os\nfrom shop import version\nfrom z4sql.app import App\napp = App(os.environ['APP_NAME'])\n"
-        "app.task(name='version', process=True)(lambda: version.NAME)"
-    )
-    with host.run(*COMMAND, "jobs", "--concurrency=1", "--max-tasks-per-process=1"):
-        assert host.call("version") == "first"
-        (package / "version.py").write_text("NAME = 'the second'")
-        assert [host.call("version") for _ in range(2)] == ["first"] * 2
-        shutil.rmtree(package)
-        (host.directory / "jobs.py").write_text("def (")
-        assert [host.call("version") for _ in range(2)] == ["first"] * 2
+def test_replacement_runs_the_code_on_disk_even_if_it_has_more_functions(host: Host) -> None:
+    jobs = host.directory / "jobs.py"
+    header = "import os\nfrom z4sql.app import App\napp = App(os.environ['APP_NAME'])\n"
+    jobs.write_text(f"{header}app.task(name='version', process=True)(lambda: 1)")
+    with host.run(*COMMAND, "jobs", "--concurrency=1", "--max-tasks-per-process=2"):
+        assert host.call("version") == 1
+        (deployed := host.directory / "deployed").write_text(
+            f"{header}app.task(name='added')(lambda: 0)\n"
+            "for name in ('other', 'version'): app.task(name=name, process=True)(lambda: 2)"
+        )
+        deployed.replace(jobs)
+        assert [host.call("version") for _ in range(2)] == [1, 2]
     assert "handler_process_failed" not in host.read_log()
 
 
@@ -300,20 +294,19 @@ def test_pool_grows_to_the_concurrency(host: Host) -> None:
         assert len(set(map(host.wait, tasks))) == 3
 
 
-@pytest.mark.parametrize("flags", [(), ("--preload", "--prefetch=2")], ids=["imported", "preloaded"])
-def test_child_is_replaced_between_tasks_at_either_limit(host: Host, flags: tuple[str, ...]) -> None:
+def test_child_is_replaced_between_tasks_at_either_limit(host: Host) -> None:
     limits = ("--max-tasks-per-process=3", "--max-memory-per-process=200MB")
     tasks = [host.enqueue("child_function", leak_mb=size) for size in (0, 0, 0, 0, 200, 0)]
-    with host.run(*STAGED, "--only", "child_function", *limits, *flags):
+    with host.run(*STAGED, "--only", "child_function", *limits, "--prefetch=2"):
         counts = Counter(map(host.wait, tasks))
         assert host.stop() == 0
     assert list(counts.values()) == [3, 2, 1]
     for child, count in counts.items():
         stages = ["entering", "enter", *["task"] * count, "exit"]
-        assert host.read_stages()[child] == (stages if flags else ["import", *stages, "atexit"])
+        assert host.read_stages()[child] == ["import", *stages, "atexit"]
 
 
-@pytest.mark.parametrize("flag", ["--preload", "--max-tasks-per-process=5", "--max-memory-per-process=1GB"])
+@pytest.mark.parametrize("flag", ["--max-tasks-per-process=5", "--max-memory-per-process=1GB"])
 def test_option_for_child_processes_is_an_error_without_them(host: Host, flag: str) -> None:
     with host.run(*STAGED, flag, "--only", "function"):
         assert "has no effect" in host.wait_for_error()

@@ -124,8 +124,8 @@ def test_older_value_that_loses_nothing_is_accepted(annotation: Any, value: Any,
 
 
 @asynccontextmanager
-async def working(app: App) -> AsyncIterator[None]:
-    worker = asyncio.create_task(app.run_worker())
+async def working(app: App, import_path: str = "") -> AsyncIterator[None]:
+    worker = asyncio.create_task(app.run_worker(import_path=import_path))
     try:
         yield
     finally:
@@ -134,22 +134,28 @@ async def working(app: App) -> AsyncIterator[None]:
             await worker
 
 
+def greet_old(user: Data) -> str:
+    return "old"
+
+
+old_in_child = App("shopTrue")
+old_in_child.task(name="greet", process=True)(greet_old)
+
+
 @pytest.mark.parametrize("process", [False, True])
 async def test_old_worker_leaves_tasks_for_a_new_one_until_the_limit(
     cluster: TestCluster, caplog: pytest.LogCaptureFixture, process: bool
 ) -> None:
     old, new = App(f"shop{process}", cluster.address), App(f"shop{process}", cluster.address)
 
-    @old.task(name="greet", max_attempts=1, process=process)
-    def greet_old(user: Data) -> str:
-        return "old"
+    old.task(name="greet", max_attempts=1, process=process)(greet_old)
 
     @new.task(max_attempts=1)
     def greet(user: dict[str, int] | None = None, language: str = "en") -> str:
         return "new"
 
     handles = [greet.enqueue({"x": 1}, language="de"), greet.enqueue(NEWER), greet.enqueue()]
-    async with working(old):
+    async with working(old, f"{__name__}:old_in_child" * process):
         for handle, cause in zip(handles, ("'language'", "'new'", "'user'"), strict=True):
             events = await until(lambda: [item for item in handle.get().events if item.kind == "snoozed"])  # noqa: B023
             assert cause in events[0].detail

@@ -16,7 +16,7 @@ from opentelemetry import baggage, context, propagate
 
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.app import App
-from z4sql.client import Attempt, InvalidArgument, TaskFailed, Worker, without_origin
+from z4sql.client import Attempt, InvalidArgument, TaskFailed, Worker, current_attempt, without_origin
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -113,14 +113,15 @@ class Staged:
             raise ConnectionError(stage)
 
     @asynccontextmanager
-    async def lifespan(self, _: App) -> AsyncIterator[None]:
+    async def lifespan(self, _: App) -> AsyncIterator[Staged]:
         self.loop = asyncio.get_running_loop()
         self.record("enter")
-        yield
+        yield self
         self.record("exit")
 
     async def coroutine(self) -> None:
         assert asyncio.get_running_loop() is self.loop
+        assert current_attempt().lifespan_value is self
         self.record("task")
 
     def function(self) -> None:
@@ -175,10 +176,7 @@ def wrap_without_await(function: Callable[..., Any]) -> Callable[..., Any]:
     return wrapper
 
 
-@pytest.mark.parametrize("host", ["worker", "child", "capture"])
-async def test_every_kind_of_middleware_works_around_every_kind_of_function(
-    cluster: TestCluster, host: str
-) -> None:
+def build_layered_app(host: str, address: str | None = None) -> App:
     loops = set()
 
     @contextmanager
@@ -214,17 +212,23 @@ async def test_every_kind_of_middleware_works_around_every_kind_of_function(
     async def coroutine(action: str) -> str | None:
         return function(action)
 
-    app = App(
-        uuid.uuid4().hex, cluster.address, middleware=[synchronous, lambda a: asynchronous(a), synchronous]
-    )  # noqa: PLW0108
-    kinds = (function, coroutine, wrap(coroutine), wrap_without_await(coroutine))
-    tasks = [
+    app = App(f"layered_{host}", address, middleware=[synchronous, lambda a: asynchronous(a), synchronous])
+    for index, kind in enumerate((function, coroutine, wrap(coroutine), wrap_without_await(coroutine))):
         app.task(name=str(index), process=host == "child", max_attempts=1)(kind)
-        for index, kind in enumerate(kinds)
-    ]
+    return app
+
+
+layered_in_child = build_layered_app("child")
+
+
+@pytest.mark.parametrize("host", ["worker", "child", "capture"])
+async def test_every_kind_of_middleware_works_around_every_kind_of_function(
+    cluster: TestCluster, host: str
+) -> None:
+    app, path = build_layered_app(host, cluster.address), f"{__name__}:layered_in_child" * (host == "child")
     with app.client, app.capture() if host == "capture" else nullcontext():
-        async with nullcontext() if host == "capture" else serving(app, concurrency=1):
-            for task in tasks:
+        async with nullcontext() if host == "capture" else serving(app, concurrency=1, import_path=path):
+            for task in app.functions.values():
                 result = await task.enqueue("return").wait_async(HANG_TIMEOUT_S)
                 assert result == "none synchronous asynchronous synchronous"
                 assert await task.enqueue("suppress").wait_async(HANG_TIMEOUT_S) is None

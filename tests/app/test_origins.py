@@ -69,11 +69,17 @@ class Shop:
             }
 
 
-def test_children_name_their_parent_and_attempts_name_their_host_and_release(cluster: TestCluster) -> None:
+shop_in_child = Shop()
+
+
+def test_children_name_their_parent_and_attempts_name_their_host_and_release(
+    cluster: TestCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("Z4_ENDPOINT", cluster.address)
     shop = Shop(cluster.address)
 
     async def run() -> None:
-        worker = asyncio.create_task(shop.app.run_worker())
+        worker = asyncio.create_task(shop.app.run_worker(import_path=f"{__name__}:shop_in_child.app"))
         try:
             await asyncio.to_thread(shop.check_family)
         finally:

@@ -51,6 +51,9 @@ class Shop:
         return self.summarize.using(after_batch=name).enqueue()
 
 
+shop_in_child = Shop()
+
+
 @pytest.fixture
 def peers(tmp_path: Path) -> Iterator[LocalCluster]:
     with LocalCluster(tmp_path, free_ports(3)) as cluster:
@@ -109,7 +112,7 @@ def test_groups_and_batches_span_functions_through_a_leader_change(
     survivor = addresses[leader - 1]
 
     async def run() -> None:
-        working = asyncio.create_task(shop.app.run_worker())
+        working = asyncio.create_task(shop.app.run_worker(import_path=f"{__name__}:shop_in_child.app"))
         try:
             assert await summary.wait_async(HANG_TIMEOUT_S) == [6, 1, 0, 0]
             assert canceled.get().state == "scheduled"

@@ -222,7 +222,7 @@ sentry_sdk.init(
     integrations=integrations,
     auto_enabling_integrations=False
 )
-worker = Worker(sys.argv[1])
+worker = Worker(sys.argv[1], import_path="jobs:worker")
 
 def fail(task):
     sentry_sdk.set_tag(task.namespace, "set")
@@ -235,7 +235,8 @@ worker.handler("sentry.thread")(fail)
 worker.handler("sentry.async")(fail_async)
 worker.handler("sentry.process", process=True)(fail)
 worker.handler("sentry.hung", process=True, timeout=timedelta(seconds=1))(lambda _: time.sleep(600))
-worker.run()
+if __name__ == "__main__":
+    worker.run()
 """
 
 
@@ -247,7 +248,8 @@ def test_sentry_reports_each_failure_with_the_tags_of_its_handler(
     ids = {name: client.create(name) for name in ("sentry.async", "sentry.process", "sentry.thread")}
     hung = client.create("sentry.hung")
     events.touch()
-    with subprocess.Popen([sys.executable, "-c", SENTRY_WORKER, cluster.address], cwd=tmp_path) as process:
+    (tmp_path / "jobs.py").write_text(SENTRY_WORKER)
+    with subprocess.Popen([sys.executable, "jobs.py", cluster.address], cwd=tmp_path) as process:
         try:
             wait_for(lambda: events.read_text().count("\n") >= 3)
             wait_for(lambda: "timed out" in client.get("sentry.hung", hung).last_error)

@@ -154,13 +154,14 @@ PROCESS_WORKER = """
 import os, sys, time
 from datetime import timedelta
 from z4sql.client import Worker
-worker = Worker(sys.argv[1])
+worker = Worker(sys.argv[1], import_path="jobs:worker")
 @worker.handler(sys.argv[2], lease=timedelta(seconds=5), process=True)
 def run(task):
     with open("pid", "w") as file:
         print(os.getpid(), file=file)
     time.sleep(600)
-worker.run()
+if __name__ == "__main__":
+    worker.run()
 """
 HIDE = """
 from z4sql.client.discovery import Discovery
@@ -180,7 +181,8 @@ async def test_process_is_stopped_before_a_rival_receives_its_task(
 ) -> None:
     namespace, file = tmp_path.name, tmp_path / "pid"
     await rival.create(namespace)
-    argv = [sys.executable, "-c", HIDE + program, proxy.address, namespace]
+    (tmp_path / "jobs.py").write_text(HIDE + program)
+    argv = [sys.executable, "jobs.py", proxy.address, namespace]
     holder = await asyncio.create_subprocess_exec(*argv, cwd=tmp_path)
     try:
         await until(lambda: file.exists() and file.read_text())

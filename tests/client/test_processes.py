@@ -6,17 +6,22 @@ import os
 import signal
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
+from pkgutil import resolve_name
 
 import pytest
 
 from tests.waiting import wait_for
-from z4sql.client import Task
+from z4sql.client import Task, Worker
 from z4sql.client.workers.processes import ProcessCall, Template
-from z4sql.client.workers.programs import ChildHandler
+from z4sql.client.workers.programs import HandlerKey, Program
 from z4sql.proto import z4_pb2 as pb
 
+worker = Worker()
 
+
+@worker.handler("orphan", process=True)
 def leave_an_orphan(_: Task) -> str:
     """Start a process and abandon it. Return its ID and the ID of the process that forks the handlers."""
     argv = ["sh", "-c", "sleep 1000 >&2 & echo $!"]
@@ -30,9 +35,9 @@ def test_orphan_processes_of_handlers_are_reaped() -> None:
 
     A worker may run as PID 1 in a container, where no other process would reap them.
     """
-    with Template({"orphan": ChildHandler(leave_an_orphan)}) as processes:
+    with Template(Program(partial(resolve_name, f"{__name__}:worker"))) as processes:
         process = processes.fork()
-        process.send(("orphan", False))
+        process.send((HandlerKey(0, ["orphan"]), False))
         assert process.receive_report() == process.receive_report() == (b"", None)
         call = ProcessCall(processes, process)
         orphan, template = call(Task.from_message(pb.Task())).decode().split()

@@ -186,18 +186,22 @@ def handle(task):
 async def handle_async(task):
     return handle(task)
 
-worker = Worker(sys.argv[1])
+worker = Worker(sys.argv[1], import_path="jobs:worker")
 worker.handler("thread")(handle)
 worker.handler("async")(handle_async)
 worker.handler("process", process=True)(handle)
-worker.run()
+if __name__ == "__main__":
+    worker.run()
 """
 
 
-def test_every_kind_of_handler_reports_progress_and_never_loses_a_result(cluster: TestCluster) -> None:
+def test_every_kind_of_handler_reports_progress_and_never_loses_a_result(
+    cluster: TestCluster, tmp_path: Path
+) -> None:
     client = cluster.client
     stored = {b"None": b"", b"0": b"0", b"[False]": b"[false]", b"bytearray(2)": b"\0\0", b"": b"999"}
-    with subprocess.Popen([sys.executable, "-c", WORKER, cluster.address]) as worker:
+    (script := tmp_path / "jobs.py").write_text(WORKER)
+    with subprocess.Popen([sys.executable, script, cluster.address]) as worker:
         try:
             for kind in ("thread", "async", "process"):
                 for source, result in stored.items():

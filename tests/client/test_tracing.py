@@ -43,6 +43,15 @@ class _Exits(Exception):
         raise SystemExit("no words")
 
 
+worker_in_child = Worker()
+
+
+@worker_in_child.handler("process", process=True)
+def describe_context(_: Task) -> str:
+    context = trace.get_current_span().get_span_context()
+    return f"{current_traceparent.get()} {context.trace_id} {context.span_id}"
+
+
 @pytest.fixture(scope="module")
 def exporter() -> Iterator[InMemorySpanExporter]:
     exporter, provider = InMemorySpanExporter(), TracerProvider()
@@ -92,7 +101,7 @@ def test_handler_continues_the_producer_trace(exporter: InMemorySpanExporter) ->
             all_seen.set()
 
     with TestCluster(sql=False) as cluster:
-        worker = Worker(cluster.address)
+        worker = Worker(cluster.address, import_path=f"{__name__}:worker_in_child")
 
         @worker.handler("async")
         async def handle(task: Task) -> None:
@@ -109,11 +118,7 @@ def test_handler_continues_the_producer_trace(exporter: InMemorySpanExporter) ->
             record_context(task)
             raise _Exits
 
-        @worker.handler("process", process=True)
-        def handle_in_process(_: Task) -> str:
-            context = trace.get_current_span().get_span_context()
-            return f"{current_traceparent.get()} {context.trace_id} {context.span_id}"
-
+        worker.handler("process", process=True)(describe_context)
         worker.handler("untraced")(record_context)
         with tracer.start_as_current_span("order") as order:
             metadata: dict[str, str] = {"customer": "7"}

@@ -584,8 +584,7 @@ from datetime import timedelta
 from z4sql.client import Client, Worker
 
 client = Client(sys.argv[1])
-client.create("processes", payload=b"first")
-worker = Worker(sys.argv[1], grace_s=60)
+worker = Worker(sys.argv[1], import_path="jobs:worker", grace_s=60)
 
 @worker.handler("processes", concurrency=1, lease=timedelta(minutes=10), process=True)
 def handle(task):
@@ -601,14 +600,19 @@ def sleep(task):
     print("began", task.id, os.getpid(), flush=True)
     time.sleep(10_000)
 
-worker.run()
+if __name__ == "__main__":
+    client.create("processes", payload=b"first")
+    worker.run()
 """
 
 
 @contextmanager
-def worker_with_processes(cluster: TestCluster) -> Iterator[tuple[subprocess.Popen[str], Callable[[], str]]]:
+def worker_with_processes(
+    cluster: TestCluster, directory: Path
+) -> Iterator[tuple[subprocess.Popen[str], Callable[[], str]]]:
     """Start the worker, and yield it with a function that waits for the next started task's label."""
-    argv = [sys.executable, "-c", IN_PROCESSES, cluster.address]
+    (script := directory / "jobs.py").write_text(IN_PROCESSES)
+    argv = [sys.executable, str(script), cluster.address]
     with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         output = process.stdout
         assert output is not None
@@ -619,10 +623,10 @@ def worker_with_processes(cluster: TestCluster) -> Iterator[tuple[subprocess.Pop
 
 
 def test_handler_process_is_reused_and_stops_with_its_lease_or_worker(
-    cluster: TestCluster,
+    cluster: TestCluster, tmp_path: Path
 ) -> None:
     client = cluster.client
-    with worker_with_processes(cluster) as (process, read_started):
+    with worker_with_processes(cluster, tmp_path) as (process, read_started):
         assert process.stdout is not None
         first = process.stdout.readline().split()
         client.create("processes", payload=b"second")
@@ -647,9 +651,11 @@ def test_handler_process_is_reused_and_stops_with_its_lease_or_worker(
     client.change_tasks("extended", "purge")
 
 
-def test_worker_exits_with_an_error_when_it_can_no_longer_start_processes(cluster: TestCluster) -> None:
+def test_worker_exits_with_an_error_when_it_can_no_longer_start_processes(
+    cluster: TestCluster, tmp_path: Path
+) -> None:
     client = cluster.client
-    with worker_with_processes(cluster) as (process, read_started):
+    with worker_with_processes(cluster, tmp_path) as (process, read_started):
         assert read_started() == "first"
         orphan = client.create("processes", payload=b"orphan")
         _, problems = process.communicate(timeout=HANG_TIMEOUT_S)

@@ -204,8 +204,15 @@ def _register(worker: Worker) -> None:
         time.sleep(10_000)
 
 
+def _build_worker(address: str | None) -> Worker:
+    _register(
+        worker := Worker(address, grace_s=0.5, import_path="tests.client.unruly_handlers:worker_in_child")
+    )
+    return worker
+
+
+worker_in_child = _build_worker(None)
 if __name__ == "__main__":
-    unruly_worker = Worker(sys.argv[1], grace_s=0.5)
-    _register(unruly_worker)
+    unruly_worker = _build_worker(sys.argv[1])
     unruly_worker.run()
     print("ended well", flush=True)

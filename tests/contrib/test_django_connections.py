@@ -88,8 +88,8 @@ def project(cluster: TestCluster, environment: dict[str, str], tmp_path: Path) -
 @pytest.mark.parametrize(
     ("command", "namespace"),
     [
-        ((*DJANGO, "--processes", "--preload"), "django.default"),
-        ((*TYPED, "--preload"), "connections.process"),
+        ((*DJANGO, "--processes"), "django.default"),
+        (TYPED, "connections.process"),
     ],
     ids=["django", "typed"],
 )
@@ -100,12 +100,9 @@ def test_child_processes_share_no_connections(
     with project.run_worker(*command, "--concurrency=4", "--log-level=debug"):
         wait_for(lambda: "worker_started" in project.read_log())
         results = project.run(namespace, *customers[:12], "crash", *customers[12:])
-        (project.directory / "check").touch()
-        wait_for((project.directory / "checked").exists, description="the parent's connections still work")
     del results[12]
     assert [values for values, *_ in results] == [[customer] * 3 for customer in customers]
-    assert not any(inherited for _, inherited, *_ in results)
-    users = {(session, process) for _, _, process, sessions in results for session in sessions}
+    users = {(session, process) for _, process, sessions in results for session in sessions}
     assert len(users) == len(dict(users))
     log = project.read_log()
     assert log.count("outcome=done") == 25
@@ -125,7 +122,7 @@ def test_task_inherits_no_transaction_or_broken_connection(
             project.client.namespaces.set(namespace, max_attempts=1)
             for action in ("leave_atomic", "leave_failed"):
                 assert project.run(namespace, action, "check")[1] == [True, True]
-            session = project.run(namespace, "identify")[0][3][1]
+            session = project.run(namespace, "identify")[0][2][1]
             with psycopg.connect(
                 host=project.environment["POSTGRESQL_HOST"], user="z4", dbname="postgres"
             ) as db:

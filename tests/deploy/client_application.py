@@ -105,22 +105,25 @@ def check_fork(client: Client) -> None:
     client.create(NAMESPACE)
 
 
+worker = Worker(ADDRESS, timeout_s=HANG_TIMEOUT_S, import_path="client_application:worker")
+
+
+@worker.handler(f"{NAMESPACE}.thread")
+@worker.handler(f"{NAMESPACE}.process", process=True)
+def handle(task: Task) -> str:
+    if task.payload == b"dead":
+        raise Dead("rejected")
+    if task.payload == b"crash" and task.attempts == 1:
+        os._exit(3)
+    return "parent" if __name__ == "__main__" else "child"
+
+
+@worker.handler(f"{NAMESPACE}.async")
+async def handle_async(task: Task) -> str:
+    return handle(task)
+
+
 def check_worker(client: Client) -> None:
-    worker, parent = Worker(ADDRESS, timeout_s=HANG_TIMEOUT_S), os.getpid()
-
-    def handle(task: Task) -> str:
-        if task.payload == b"dead":
-            raise Dead("rejected")
-        if task.payload == b"crash" and task.attempts == 1:
-            os._exit(3)
-        return "parent" if os.getpid() == parent else "child"
-
-    async def handle_async(task: Task) -> str:
-        return handle(task)
-
-    worker.handler(f"{NAMESPACE}.async")(handle_async)
-    worker.handler(f"{NAMESPACE}.thread")(handle)
-    worker.handler(f"{NAMESPACE}.process", process=True)(handle)
     client.namespaces.set(f"{NAMESPACE}.process", min_backoff=timedelta(milliseconds=10))
     running = threading.Thread(target=worker.run)
     running.start()
@@ -159,7 +162,9 @@ async def check_consumer() -> None:
                 await anext(deliveries)
 
 
-with Client(ADDRESS, timeout_s=HANG_TIMEOUT_S) as shared:
-    for check in (check_calls, check_invalid_arguments, check_fork, check_worker):
-        check(shared)
-asyncio.run(check_consumer())
+if __name__ == "__main__":
+    sys.path.append(os.path.dirname(__file__))  # The interpreter runs in isolated mode.
+    with Client(ADDRESS, timeout_s=HANG_TIMEOUT_S) as shared:
+        for check in (check_calls, check_invalid_arguments, check_fork, check_worker):
+            check(shared)
+    asyncio.run(check_consumer())

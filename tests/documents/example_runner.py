@@ -81,6 +81,8 @@ class Workers:
                 only = [namespace.removeprefix(f"{name}.") for namespace in namespaces]
                 # Otherwise an example could enqueue a task before its function's policy applies.
                 app._apply_policies()
+                for function in app.functions.values():
+                    function.runs_in_process = False  # A child process could not import the guide.
                 running = app.run_worker(only=only, apply_policies=False)
                 worker = asyncio.run_coroutine_threadsafe(running, self._loop)
                 worker.add_done_callback(self._on_exit)

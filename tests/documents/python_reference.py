@@ -37,7 +37,6 @@ _INTERNAL = {
     "TaskFunction": "authenticate decode_arguments decode_result handle handle_async has_default_scope "
     "reencrypt serializer",
     "Tls": "credentials fingerprint read_files ssl_context",
-    "Worker": "list_child_handlers",
 }
 """The members that only z4's own modules use, by class, in addition to every ``from_message``."""
 _SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Yields):\n((?:\n* {4}.*\n?)+)", re.MULTILINE)

@@ -50,8 +50,10 @@ def test_testing_cluster_and_handler_processes_ignore_the_working_directory(
     application.mkdir()
     (application / "greeting.py").write_text("import argparse\nTEXT = b'hello'\n")
     (application / "main.py").write_text(
-        "import sys\nfrom z4sql.client import Worker\nworker = Worker([sys.argv[1]])\n"
-        "worker.handler('n', process=True)(lambda task: __import__('greeting').TEXT)\nworker.run()\n"
+        "import sys\nfrom z4sql.client import Worker\n"
+        "worker = Worker([sys.argv[1]], import_path='main:worker')\n"
+        "worker.handler('n', process=True)(lambda task: __import__('greeting').TEXT)\n"
+        "if __name__ == '__main__': worker.run()\n"
     )
     with (
         TestCluster(sql=False) as cluster,

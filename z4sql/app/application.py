@@ -110,7 +110,8 @@ class App:
             middleware: The middleware around every attempt (default: none). See `Worker`.
             lifespan: A function that takes the application and returns an async context manager, as in
                 FastAPI (default: none). Each process that runs functions enters it on the loop of the async
-                functions before its first task, and exits it after the last.
+                functions before its first task, and exits it after the last. Functions get its value as
+                `Attempt.lifespan_value`.
             on_enqueue: Functions that add strings to the metadata of each new task, which they receive as a
                 dictionary (default: none). They run in order, in the context of the code that enqueues.
             release: The version of the application, which SQL and the console show after the name of each
@@ -285,6 +286,7 @@ class App:
         dedicated_loop: bool = False,
         timeout: timedelta | float | None = None,  # noqa: ASYNC109
         lease: timedelta | float | None = None,
+        import_path: str = "",
         **options: Unpack[WorkerOptions],
     ) -> None:
         """Apply the declared policies and schedules, and then run tasks until this coroutine is canceled.
@@ -304,6 +306,8 @@ class App:
                 cannot block the caller's loop or delay its exit (default: False).
             timeout: The time limit of each attempt, unless its function has a shorter one (default: none).
             lease: The lease duration (default: the namespace's ack deadline).
+            import_path: The module and the variable from which child processes import this application, such
+                as ``shop.tasks:app`` (default: none). Functions with ``process=True`` require it.
             **options: The arguments of `Worker` that `WorkerOptions` lists. ``grace_s`` is how many seconds
                 running tasks may continue after the worker is stopped (default: 30), and ``health_port`` is
                 the port of the liveness check (default: none).
@@ -314,8 +318,18 @@ class App:
             RuntimeError: The worker must be restarted, for example because of hung functions.
             Z4Error: The cluster is unreachable at startup, or rejects the worker or a policy.
         """
+        if import_path:
+            from z4sql.client.workers.programs import Program
+
+            options["program"] = Program(partial(_load_worker, import_path, only, options.copy(), timeout))
         worker = self._build_worker(
-            only, options, concurrency=concurrency, prefetch=prefetch, timeout=timeout, lease=lease
+            only,
+            options,
+            import_path,
+            concurrency=concurrency,
+            prefetch=prefetch,
+            timeout=timeout,
+            lease=lease,
         )
         await self._serve(
             worker, only, apply_policies=apply_policies, signals=signals, dedicated_loop=dedicated_loop
@@ -346,7 +360,13 @@ class App:
                 await call_in_thread(reconciler.stop)
 
     def _build_worker(
-        self, only: Sequence[str], options: WorkerOptions, *, processes: bool = True, **handler_options: Any
+        self,
+        only: Sequence[str],
+        options: WorkerOptions,
+        import_path: str = "",
+        *,
+        processes: bool = True,
+        **handler_options: Any,
     ) -> Worker:
         selected = {f"{self.name}.{name}" for name in only} or self.functions.keys()
         if unknown := selected - self.functions.keys():
@@ -372,7 +392,11 @@ class App:
 
         options = {"release": self._release, **options}
         worker = Worker(
-            **self._cluster.connection, middleware=self._middleware, lifespan=self._lifespan, **options
+            **self._cluster.connection,
+            middleware=self._middleware,
+            lifespan=self._lifespan,
+            import_path=import_path,
+            **options,
         )
         for (is_async, process), namespaces in pools.items():
             for start in range(0, len(namespaces), _MAX_NAMESPACES_PER_STREAM):
@@ -426,6 +450,15 @@ class App:
             )
             raise
         return reconciler
+
+
+def _load_worker(
+    import_path: str, only: Sequence[str], options: WorkerOptions, timeout: timedelta | float | None
+) -> Worker:
+    """Return the worker of a child process."""
+    from z4sql.client.workers.programs import import_object
+
+    return import_object(import_path, App)._build_worker(only, options, timeout=timeout)
 
 
 async def _keep_reconciling(reconciler: PolicyReconciler) -> None:

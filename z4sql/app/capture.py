@@ -204,7 +204,7 @@ class CapturedTask:
     @contextmanager
     def _attempt(self, loop: asyncio.AbstractEventLoop | None) -> Iterator[tuple[Task, Context]]:
         from z4sql.client.workers.async_middleware import async_handler_loop
-        from z4sql.client.workers.attempts import Attempt, running_attempt
+        from z4sql.client.workers.attempts import Attempt, lifespan_value, running_attempt
         from z4sql.client.workers.failures import describe_error
         from z4sql.client.workers.steps import Sleep
 
@@ -216,6 +216,7 @@ class CapturedTask:
         )
         context.run(running_attempt.set, attempt)
         context.run(async_handler_loop.set, loop)
+        context.run(lifespan_value.set, self._lifespan.value)
         try:
             yield task, context
         except Sleep as sleep:

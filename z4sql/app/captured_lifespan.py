@@ -29,6 +29,11 @@ class CapturedLifespan:
         self._user_count = 0
         self._lock = threading.Lock()
 
+    @property
+    def value(self) -> object:
+        """The value that the lifespan has yielded, or None if it is not active."""
+        return None if self._run is None else self._run.value
+
     @contextmanager
     def enter(self) -> Iterator[asyncio.AbstractEventLoop | None]:
         """Enter the lifespan unless it is active, and yield its loop, or None if there is no lifespan."""

@@ -8,6 +8,7 @@ import logging
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from typing import NoReturn
@@ -18,7 +19,6 @@ from z4sql.client.workers.attempt_logs import FallbackHandler
 from z4sql.client.workers.options import (
     LOG_FORMAT,
     add_worker_arguments,
-    check_preload,
     check_reload,
     ensure_exit,
     read_handler_options,
@@ -68,16 +68,22 @@ def main(arguments: Sequence[str] | None = None) -> None:
         sys.exit(
             "z4-worker: --reload requires the watchfiles package; install it with: pip install watchfiles"
         )
-    watchfiles.run_process(".", target=_run, args=(options,), watch_filter=watchfiles.PythonFilter())
+    watchfiles.run_process(".", target=_run_reloaded, args=(options,), watch_filter=watchfiles.PythonFilter())
+
+
+def _run_reloaded(options: argparse.Namespace) -> None:
+    # multiprocessing has replaced the standard input, which a debugger needs, with an empty file.
+    with suppress(OSError):  # The command has no standard input.
+        sys.stdin = os.fdopen(0, closefd=False)
+    _run(options)
 
 
 def _run(options: argparse.Namespace) -> None:
-    program = None if options.preload else Program(partial(_load_worker, options, os.getcwd()))
+    program = Program(partial(_load_worker, options, os.getcwd()))
     app = _load_app(options, os.getcwd())
     _log.info("worker_starting app=%s tasks=%s", app.name, ",".join(options.only or app.functions))
     try:
         worker = _build_worker(app, options, program)
-        check_preload(vars(options), worker)
     except (TypeError, ValueError, RuntimeError) as error:
         _exit_with(error)
     running = app._serve(

@@ -17,27 +17,18 @@ engine = sqlalchemy.create_engine(os.environ["DATABASE_URL"])
 with engine.connect() as first:
     first.execute(sqlalchemy.text("SELECT 1"))
 echo = socket.create_connection(("127.0.0.1", int(os.environ["ECHO_PORT"])))
-metrics = socket.socket(type=socket.SOCK_DGRAM)
-metrics.connect(("127.0.0.1", int(os.environ["METRICS_PORT"])))
 
 
 def perform(kind: str, text: str) -> list[str | int]:
     """Return `text` as a server has echoed it, an identifier of the connection, and the process ID."""
-    print(f"performing {text}", flush=True)
     if kind == "socket":
         echo.sendall(text.encode())
         return [echo.recv(100).decode(), echo.getsockname()[1], os.getpid()]
-    if kind == "read":
-        return [echo.recv(100).decode()]
-    if kind == "datagram":
-        metrics.send(text.encode())
-        return [text, metrics.getsockname()[1], os.getpid()]
     with engine.connect() as connection:
         statement = sqlalchemy.text("SELECT CAST(:text AS text), pg_backend_pid(), pg_sleep(0.05)")
         return [*connection.execute(statement, {"text": text}).one()[:2], os.getpid()]
 
 
 app.task(name="child", process=True, max_attempts=1)(perform)
-app.task(name="parent", max_attempts=1)(perform)
 if "DJANGO_SETTINGS_MODULE" in os.environ:
     django_task = task(perform)

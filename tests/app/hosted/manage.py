@@ -10,7 +10,7 @@ if __name__ == "__main__":
     os.environ["DJANGO_SETTINGS_MODULE"] = "unused"
     options = {"NAMESPACE_PREFIX": f"{os.environ['APP_NAME']}."}
     settings.configure(
-        INSTALLED_APPS=["z4sql.contrib.django"],
+        INSTALLED_APPS=["z4sql.contrib.django", "decorated"],
         TASKS={"default": {"BACKEND": "z4sql.contrib.django.backend.Z4Backend", "OPTIONS": options}},
     )
     if "ECHO_PORT" in os.environ:

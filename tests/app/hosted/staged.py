@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from z4sql.app import App
+from z4sql.client import current_attempt
 
 TASK_TIMEOUT_S = 2
 loops: list[asyncio.AbstractEventLoop] = []
@@ -43,7 +44,7 @@ async def run_in_background() -> None:
 
 
 @asynccontextmanager
-async def lifespan(entered: App) -> AsyncIterator[None]:
+async def lifespan(entered: App) -> AsyncIterator[int]:
     assert entered is app
     record("entering")
     try:
@@ -55,7 +56,7 @@ async def lifespan(entered: App) -> AsyncIterator[None]:
     async with asyncio.TaskGroup() as group:
         background = group.create_task(run_in_background())
         record("enter")
-        yield
+        yield os.getpid()
         background.cancel()
     await disturb("exit")
     record("exit")
@@ -69,6 +70,7 @@ app = App(os.environ["APP_NAME"], lifespan=lifespan)
 
 async def coroutine(leak_mb: int = 0) -> int:
     assert loops == [asyncio.get_running_loop()]
+    assert current_attempt().lifespan_value == os.getpid()
     leaked.append(b"x" * (leak_mb << 20))
     record("task")
     await disturb("task")

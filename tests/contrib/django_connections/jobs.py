@@ -6,13 +6,13 @@ import threading
 import django
 from django.apps import apps
 
-if not apps.ready:
+if not apps.apps_ready:
     django.setup()
 
 from asgiref.sync import sync_to_async
 from django.core.cache import cache
 from django.db import connections, transaction
-from startup import SOCKETS, list_sockets, query
+from startup import query
 
 from z4sql.app import App
 
@@ -50,11 +50,10 @@ def perform(action: str) -> list[object]:
         with transaction.atomic("file"):
             return [query(alias, "SELECT now() = statement_timestamp()")[0] for alias in ALIASES]
     else:
-        inherited = sorted(list_sockets() & SOCKETS)
         cache.set(action, action)
         rows = [query(alias, "SELECT %s, pg_backend_pid(), pg_sleep(0.05)", action) for alias in ALIASES]
         values = [row[0] for row in rows] + [cache.get(action)]
-        return [values, inherited, os.getpid(), [row[1] for row in rows]]
+        return [values, os.getpid(), [row[1] for row in rows]]
     return []
 
 

@@ -3,7 +3,7 @@
 from collections import defaultdict
 from functools import wraps
 
-from django.contrib.contenttypes.models import ContentType
+from django.apps import apps
 from django.db.models import TextChoices
 
 from z4sql.contrib.django.framework import signals
@@ -37,7 +37,7 @@ def fail(context, times):
 
 @task
 def count_rows(label):
-    return ContentType.objects.filter(app_label=label).count()
+    return apps.get_model("contenttypes.ContentType").objects.filter(app_label=label).count()
 
 
 @task
@@ -74,3 +74,8 @@ def record(signal, task_result, **_):
 
 for each in (signals.task_enqueued, signals.task_started, signals.task_finished):
     each.connect(record)
+
+
+@task
+def fail_with_foreign_class():
+    raise type("Forged", (Exception,), {"__module__": "this"})

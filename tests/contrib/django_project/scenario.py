@@ -5,7 +5,6 @@ import json
 import socket
 import subprocess
 import sys
-import threading
 import time
 import unittest
 from collections import OrderedDict, defaultdict
@@ -31,8 +30,8 @@ from django.test import TestCase  # noqa: E402
 from django.utils import timezone  # noqa: E402
 from django.utils.html import escape  # noqa: E402
 
-from z4sql.client import Client, Z4Error  # noqa: E402
-from z4sql.contrib.django.framework import TaskResultDoesNotExist, signals, task_backends  # noqa: E402
+from z4sql.client import Client, TaskFailed, Z4Error  # noqa: E402
+from z4sql.contrib.django.framework import TaskResultDoesNotExist, task_backends  # noqa: E402
 
 
 def finish(result):
@@ -159,24 +158,19 @@ def check_async_calls():
         assert not exists(committed.id)
     assert exists(committed.id) and not exists(rolled_back.id)
 
-    async def call_beside_queries(context):
+    async def call_with_transaction(context):
         async with context:
-            released, block = threading.Event(), transaction.atomic()
-            query = asyncio.create_task(sync_to_async(released.wait)(HANG_TIMEOUT_S))
-            await asyncio.sleep(0)
-            with patch.object(signals.task_enqueued, "receivers", []):
-                assert exists((await jobs.add.aenqueue(1)).id)
-            released.set()
-            assert await query
+            block = transaction.atomic()
+            assert exists((await jobs.add.aenqueue(1)).id)
             await sync_to_async(block.__enter__)()
             assert not exists((deferred := await jobs.add.aenqueue(1)).id)
             await sync_to_async(block.__exit__)(None, None, None)
             assert exists(deferred.id)
 
-    async_to_sync(call_beside_queries)(nullcontext())
+    async_to_sync(call_with_transaction)(nullcontext())
     with transaction.atomic():  # The transaction of another thread is irrelevant.
         for context in (nullcontext(), ThreadSensitiveContext()):
-            asyncio.run(call_beside_queries(context))
+            asyncio.run(call_with_transaction(context))
 
     async def call(silent):
         loop, backend = asyncio.get_running_loop(), task_backends["default"]
@@ -216,7 +210,7 @@ def check_other_versions():
 
     for cause, task_id in {
         "added": create("jobs.added"),
-        "No module named": create("moved.add"),
+        "INSTALLED_APPS": create("unittest.__main__.main"),
         "third": create("jobs.add", args=[1], kwargs={"third": 3}),
         "first": create("jobs.add"),
         "payload format": create("jobs.add", args=[1], encrypted="..."),
@@ -231,6 +225,19 @@ def check_other_versions():
     assert client.wait("django.default", create("former.plus", args=[1, 2]), timeout_s=HANG_TIMEOUT_S) == b"3"
     assert finish(jobs.decorated.enqueue("!")).return_value == "session!"
     assert finish(jobs.decorated.enqueue(1)).status == "FAILED"
+
+
+def check_stored_names():
+    backend, expect = task_backends["default"], TestCase()
+    module = "django.contrib.contenttypes.views"
+    for path in ("this.x", "unittest.__main__.x", "z4sql.contrib.django.__init__.x", f"{module}.x", ""):
+        task_id = backend.client.create("django.unserved", metadata={"task": path})
+        before = set(sys.modules)
+        expect.assertRaises(ImportError, backend.get_result, f"{task_id}:unserved")
+        assert (path.removesuffix(".x") in sys.modules.keys() - before) == path.startswith(module), path
+    error = finish(jobs.fail_with_foreign_class.enqueue()).errors[-1]
+    assert (error.exception_class_path, error.exception_class) == ("this.Forged", TaskFailed)
+    assert "this" not in sys.modules
 
 
 def check_outage():
@@ -262,6 +269,7 @@ with subprocess.Popen(
         check_commit_callbacks()
         check_async_calls()
         check_other_versions()
+        check_stored_names()
         check_outage()
     finally:
         worker.terminate()

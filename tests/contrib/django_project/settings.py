@@ -1,7 +1,7 @@
 """The settings of the Django project that `tests/contrib/test_django.py` runs."""
 
 SECRET_KEY = "test"
-INSTALLED_APPS = ["z4sql.contrib.django", "django.contrib.contenttypes"]
+INSTALLED_APPS = ["z4sql.contrib.django", "django.contrib.contenttypes", "jobs"]
 DATABASES = {
     name: {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{name}.sqlite3"} for name in ("default", "other")
 }

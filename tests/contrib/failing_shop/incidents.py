@@ -10,12 +10,14 @@ from pathlib import Path
 
 import django
 from celery import Celery, chord
+from django.apps import apps
 
 from z4sql.app import App
 from z4sql.client import current_attempt
 
 os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
-django.setup()
+if not apps.loading:
+    django.setup()
 from django_jobs import task  # noqa: E402 - it needs the settings
 
 app = App("typed", encryption_keys={"k": "A" * 43 + "="})

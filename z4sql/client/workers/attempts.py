@@ -33,7 +33,6 @@ from z4sql.client.workers.async_middleware import AsyncMiddleware
 from z4sql.client.workers.attempt_logs import AttemptLog, capture_logs
 from z4sql.client.workers.concealment import conceal_error
 from z4sql.client.workers.failures import FailedAttempt, FailedTask, is_failure
-from z4sql.client.workers.inherited_files import explain_disabled_files
 from z4sql.client.workers.steps import StepCipher, StepRunner, StepSink
 
 P = ParamSpec("P")
@@ -50,6 +49,7 @@ class Attempt:
         timeout: The handler's timeout, or None if it has none. The namespace may have a shorter one.
         delivery: The task's lease, which belongs to the worker's event loop. It is None in a child process.
         cancel_reason: Why the handler must stop, or an empty string.
+        lifespan_value: The value that the lifespan of this process has yielded, or None if there is none.
         stores_traceback: Whether a failure stores its Python traceback and log (default: True). A
             handler that only reports the failure of another program sets this to False.
     """
@@ -74,6 +74,7 @@ class Attempt:
         """The cipher of the task's steps, or None if the task has no encrypted values."""
         self._is_confidential = False
         self.cancel_reason = ""
+        self.lifespan_value: Any = None
         self.stores_traceback = True
         self.log: AttemptLog | None = None
         """The end of the handler's log, or None if it is not captured in this process."""
@@ -249,6 +250,7 @@ Middleware = Callable[[Attempt], AbstractContextManager[object] | AbstractAsyncC
 """A function that returns the context manager to enter around an attempt."""
 
 running_attempt: ContextVar[Attempt | None] = ContextVar("running_attempt", default=None)
+lifespan_value: ContextVar[object] = ContextVar("lifespan_value", default=None)
 
 
 def current_attempt() -> Attempt:
@@ -334,6 +336,7 @@ class WrappedHandler:
         attempt = running_attempt.get()
         if attempt is None or attempt.task is not task:
             running_attempt.set(attempt := Attempt(task, self.timeout))
+        attempt.lifespan_value = lifespan_value.get()
         running_parent.set(Parent(task.namespace, task.id, task.metadata))
         if self._capture_log:
             attempt.log = AttemptLog()
@@ -436,7 +439,6 @@ class _FailureLog:
 
     def _log(self, error: BaseException) -> None:
         cause = error.__cause__ if isinstance(error, FailedAttempt | FailedTask) else None
-        explain_disabled_files(cause or error)
         task, shown = self._attempt.task, self._attempt.conceal(cause or error)
         fields = {"task_id": task.id, "namespace": task.namespace, "attempt": task.attempts}
         if isinstance(error, FailedTask) and cause is None:

@@ -6,7 +6,6 @@ This module never imports Django first. In a program that does not use Django, i
 from __future__ import annotations
 
 import asyncio
-import gc
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import (
@@ -17,13 +16,10 @@ from contextlib import (
     nullcontext,
     suppress,
 )
-from typing import Any, Final
+from typing import Any
 
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Attempt
-
-_inherited: Final[list[object]] = []
-"""The objects that a child process must neither use nor finalize."""
 
 
 def manage_connections(attempt: Attempt) -> AbstractContextManager[None] | AbstractAsyncContextManager[None]:
@@ -121,6 +117,7 @@ def _list_pool_tables() -> list[dict[object, Any]]:
     while classes:
         backend = classes.pop()
         classes += backend.__subclasses__()
+        # Django has no public way to reach a pool without creating it.
         if table := vars(backend).get("_connection_pools"):
             tables.append(table)
     return tables
@@ -138,60 +135,3 @@ def enlarge_pools() -> Iterator[None]:
     finally:
         for pool in pools:
             pool.resize(pool.min_size, max(pool.max_size - 1, pool.min_size))
-
-
-def close_pools() -> None:
-    """Close the connection pools and stop their threads before a fork. Django creates new ones on demand."""
-    for table in _list_pool_tables():
-        while table:
-            pool = table.popitem()[1]
-            with suppress(Exception):  # Oracle's pool cannot be closed while a connection is in use.
-                pool.close()
-            _inherited.append(pool)
-
-
-def drop_inherited_connections() -> None:
-    """Discard the connections of all of the parent's threads in a forked child. They stay open in the parent.
-
-    The caller must be the only thread of its process, and must have disconnected its sockets. A driver that
-    closes a connection first sends a message, which would end the parent's session too.
-    """
-    if not _is_configured():
-        return
-    for table in _list_pool_tables():
-        _inherited.extend(table.values())
-        table.clear()
-    # Django lists only the connections of the current thread or asyncio task.
-    gc.unfreeze()
-    for database in _find_instances("django.db.backends.base.base", "BaseDatabaseWrapper"):
-        _drop_database(database)
-    for cache in _find_instances("django.core.cache.backends.base", "BaseCache"):
-        with suppress(Exception):
-            cache.close()
-        if hasattr(type(cache), "_cache"):
-            # This is a cached property, which creates a new client on demand.
-            vars(cache).pop("_cache", None)
-    # django-redis stores its pools outside of the cache objects.
-    for connection in _find_instances("redis.connection", "AbstractConnection"):
-        with suppress(Exception):
-            connection.disconnect()
-    gc.collect()
-
-
-def _drop_database(database: Any) -> None:
-    driver, is_sqlite = database.connection, database.vendor == "sqlite"
-    if driver is not None and is_sqlite and database.is_in_memory_db():
-        return  # The child has its own copy, which closing would destroy.
-    _inherited.append(driver)
-    with suppress(Exception):
-        # SQLite would roll back the parent's transaction in the database file.
-        if not (is_sqlite and driver.in_transaction):
-            driver.close()
-    database.connection = None
-    _forget_transaction(database)
-
-
-def _find_instances(module: str, name: str) -> list[Any]:
-    kind = getattr(sys.modules.get(module), name, None)
-    # `isinstance` would evaluate lazy objects.
-    return [] if kind is None else [item for item in gc.get_objects() if issubclass(type(item), kind)]

@@ -6,10 +6,12 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, suppress
+from contextvars import Context
 from typing import Final
 
 from z4sql.client.errors import format_error
 from z4sql.client.worker_log import log
+from z4sql.client.workers.attempts import lifespan_value
 from z4sql.client.workers.health import HealthMonitor
 
 Lifespan = Callable[[], AbstractAsyncContextManager[object] | AbstractContextManager[object]]
@@ -27,11 +29,13 @@ class LifespanRun:
     Attributes:
         entered: A future that resolves when tasks can run, or when the lifespan has ended before that.
         ended: A future that resolves to the lifespan's exception, or to None if it has exited normally.
+        value: The value that the lifespan has yielded, which is valid once `entered` is done.
     """
 
     def __init__(self, lifespan: Lifespan, loop: asyncio.AbstractEventLoop) -> None:
         """Start entering `lifespan` on `loop`."""
         self.loop = loop
+        self.value: object = None
         self.entered: Future[None] = Future()
         self.ended: Future[BaseException | None] = Future()
         for future in (self.entered, self.ended):
@@ -49,9 +53,9 @@ class LifespanRun:
         try:
             async with AsyncExitStack() as stack:
                 if isinstance(manager := lifespan(), AbstractAsyncContextManager):
-                    await stack.enter_async_context(manager)
+                    self.value = await stack.enter_async_context(manager)
                 else:
-                    stack.enter_context(manager)
+                    self.value = stack.enter_context(manager)
                 self.entered.set_result(None)
                 await self._stopped.wait()
             if not self._stopped.is_set():
@@ -94,7 +98,9 @@ class LifespanRun:
 class WorkerLifespan:
     """The lifespan of the worker's own process, whose failure at any time is a failure of the worker."""
 
-    def __init__(self, lifespan: Lifespan, startup_s: float, health: HealthMonitor) -> None:
+    def __init__(self, lifespan: Lifespan, startup_s: float, health: HealthMonitor, context: Context) -> None:
+        """Start entering `lifespan`. `open` stores its value in `context`, which the handlers inherit."""
+        self._context = context
         self._run = LifespanRun(lifespan, health.probe.loop)
         self._startup_s = startup_s
         self._health = health
@@ -110,6 +116,7 @@ class WorkerLifespan:
                 f"cannot start the worker: the lifespan was not entered within {self._startup_s:g} s; if it "
                 "needs longer, raise --startup-timeout"
             )
+        self._context.run(lifespan_value.set, self._run.value)
         self._ended.add_done_callback(lambda _: self._report_end())
 
     async def close(self) -> None:

@@ -23,6 +23,8 @@ from z4sql.client.workers.worker import Worker
 
 LOG_FORMAT: Final = "%(asctime)s %(levelname)s %(name)s %(message)s"
 _EXIT_TIMEOUT_S: Final = 10.0
+_RELOAD_STALL_S: Final = 86_400.0
+"""The default of ``--stall`` in development, when a debugger may block the event loop."""
 _UNITS_S: Final = {"s": 1, "m": 60, "h": 3_600}
 
 
@@ -87,18 +89,13 @@ def add_worker_arguments(parser: ArgumentParser) -> None:
     add("--lease", "lease", "duration of each lease, which the worker renews", "the namespace's ack deadline")
     add("--cleanup", "cleanup_s", "time that a canceled task gets to exit before it is abandoned")
     add("--max-abandoned", "max_abandoned", "number of abandoned tasks whose slots are replaced")
-    add("--stall", "stall_s", "time for which hung tasks may impair the worker before it exits")
+    stall = f"{defaults['stall_s'].default:g}, or a day with --reload"
+    add("--stall", "stall_s", "time for which hung tasks may impair the worker before it exits", stall)
     add("--rpc-timeout", "timeout_s", "time limit of the worker's calls to the cluster")
     add("--startup-timeout", "startup_s", "time limit for entering the lifespan and for a child's import")
     replaced = "after which a child process is replaced"
     add("--max-tasks-per-process", "max_tasks_per_process", f"number of tasks {replaced}", "no limit")
     add("--max-memory-per-process", "max_memory_per_process", f"memory use {replaced}, as in 2GB", "no limit")
-    parser.add_argument(
-        "--preload",
-        action="store_true",
-        help="fork child processes after the application is imported, which saves memory and time; they "
-        "cannot use the connections that it has opened (default: each process imports it)",
-    )
     parser.add_argument(
         "--no-capture-log",
         dest="capture_log",
@@ -113,7 +110,8 @@ def add_worker_arguments(parser: ArgumentParser) -> None:
 def read_worker_options(arguments: Mapping[str, Any]) -> WorkerOptions:
     """Return the arguments of `Worker` that were given on the command line."""
     names = WorkerOptions.__optional_keys__
-    return cast(WorkerOptions, {name: arguments[name] for name in names if arguments.get(name) is not None})
+    given = {name: arguments[name] for name in names if arguments.get(name) is not None}
+    return cast(WorkerOptions, {"stall_s": _RELOAD_STALL_S, **given} if arguments["reload"] else given)
 
 
 def read_handler_options(arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -127,15 +125,6 @@ def check_reload(arguments: Mapping[str, Any]) -> None:
     """Raise `ValueError` if a grace period is combined with a reloader, which would ignore it."""
     if arguments["reload"] and arguments["grace_s"]:
         raise ValueError("cannot use --grace with --reload, which interrupts running tasks; omit one of them")
-
-
-def check_preload(arguments: Mapping[str, Any], worker: Worker) -> None:
-    """Raise `ValueError` if ``--preload`` is given for a worker that has no child processes."""
-    if arguments["preload"] and not worker.list_child_handlers():
-        raise ValueError(
-            "--preload has no effect, because no task of this worker runs in a child process; omit it, or "
-            "use process=True (in Django, --processes)"
-        )
 
 
 def show_worker_log(level: str | None) -> None:
@@ -178,7 +167,8 @@ def ensure_exit() -> Iterator[None]:
 
 def _force_exit(status: int) -> None:
     time.sleep(_EXIT_TIMEOUT_S)
-    # A program that called the command as a function must continue.
+    # A program that called the command as a function must continue. Python has no public way to tell that
+    # the main thread is waiting for thread pools, during which it still counts as alive.
     if threading.main_thread().is_alive() and not getattr(threading, "_SHUTTING_DOWN", False):
         return
     try:

@@ -17,11 +17,12 @@ from z4sql.client.worker_log import log
 from z4sql.client.workers.health import HealthMonitor
 from z4sql.client.workers.lifespans import EXIT_TIMEOUT_S
 from z4sql.client.workers.processes import Process, ProcessCall, ProcessExited, ProcessStartFailed, Template
+from z4sql.client.workers.programs import HandlerKey
 
 _POLL_S: Final = 0.005
 _FIRST_RETRY_S: Final = 0.5
 _FLUSH_TIMEOUT_S: Final = 3.0
-"""The time that a process gets to send its logs and reports, in addition to the exit of its lifespan."""
+"""The time that a process gets for its threads and exit handlers, in addition to that for its lifespan."""
 
 
 class ProcessLimits(NamedTuple):
@@ -41,7 +42,7 @@ class ProcessPool:
     """
 
     def __init__(
-        self, template: Template, key: str, size: int, limits: ProcessLimits, health: HealthMonitor
+        self, template: Template, key: HandlerKey, size: int, limits: ProcessLimits, health: HealthMonitor
     ) -> None:
         """Create an empty pool of at most `size` processes for the handler that `key` identifies."""
         self.on_resize: Callable[[int], None] = lambda _: None
@@ -144,6 +145,7 @@ class ProcessPool:
             async with asyncio.timeout(self._limits.startup_s):
                 await _wait_for_success(process)
                 has_imported = True
+                process.close_sent_ends()
                 process.send((self._key, self._limits.max_memory_bytes is not None))
                 await _wait_for_success(process)
         except BaseException as error:
@@ -162,7 +164,7 @@ class ProcessPool:
         return process
 
     def _stop(self, process: Process, *, may_exit: bool = True) -> asyncio.Task[None]:
-        """Let `process` exit its lifespan if `may_exit` is True, and then kill it if it is still running."""
+        """Let `process` exit normally if `may_exit` is True, and then kill it if it is still running."""
         stopping = asyncio.create_task(self._wait_and_kill(process, may_exit))
         self._stops.add(stopping)
         stopping.add_done_callback(self._stops.discard)
@@ -171,11 +173,16 @@ class ProcessPool:
     async def _wait_and_kill(self, process: Process, may_exit: bool) -> None:
         try:
             process.send(None)
-            with suppress(ProcessExited, TimeoutError):
+            with suppress(ProcessExited):
                 async with asyncio.timeout(EXIT_TIMEOUT_S + _FLUSH_TIMEOUT_S):
                     while may_exit:
                         with suppress(ProcessStartFailed):
                             await _wait_for_success(process)
+        except TimeoutError:
+            log.warning(
+                "handler_process_killed: its lifespan, threads or exit handlers did not finish within %g s",
+                EXIT_TIMEOUT_S + _FLUSH_TIMEOUT_S,
+            )
         finally:
             self._template.kill(process)
             process.connection.close()

@@ -4,14 +4,13 @@ Before a worker connects, it starts the *template*, a single-threaded process. T
 whenever a handler needs one, reports how each one exited, and kills them all when the worker exits. Tasks and
 results pass directly between the worker and a handler's process.
 
-If the worker has a `Program`, the template is a new interpreter, and each handler process imports the
-application. Otherwise, the template is a fork of the worker whose sockets are disconnected.
+The template is a new interpreter that never imports the application. Each handler process imports it, and
+finally returns from the template's main program, so that it exits like any other interpreter.
 """
 
 from __future__ import annotations
 
 import asyncio
-import atexit
 import gc
 import inspect
 import os
@@ -21,25 +20,22 @@ import socket
 import sys
 import threading
 import traceback
-from collections.abc import Awaitable, Callable, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import Future, wait
 from contextlib import nullcontext, suppress
 from contextvars import Context, copy_context
 from dataclasses import dataclass
-from io import FileIO
 from itertools import count
 from pathlib import Path
-from queue import SimpleQueue
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Self
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 from weakref import WeakSet
 
 from z4sql.client.errors import HandlerVerdict, Snooze, format_error
 from z4sql.client.model import Task
 from z4sql.client.worker_log import log
 from z4sql.client.workers.async_middleware import async_handler_loop
-from z4sql.client.workers.attempts import Attempt, current_attempt, running_attempt
-from z4sql.client.workers.django_connections import close_pools, drop_inherited_connections
+from z4sql.client.workers.attempts import Attempt, current_attempt, lifespan_value, running_attempt
 from z4sql.client.workers.failures import FailedAttempt, copy_error, release_frames, report_failure
 from z4sql.client.workers.handlers import (
     REPORT,
@@ -50,12 +46,10 @@ from z4sql.client.workers.handlers import (
     to_task_result,
     unwrap_outcome,
 )
-from z4sql.client.workers.inherited_files import disable_shared_files, list_sqlite_paths, separate_files
-from z4sql.client.workers.inherited_sockets import disconnect_sockets
 from z4sql.client.workers.lifespans import EXIT_TIMEOUT_S, LifespanRun
-from z4sql.client.workers.programs import ChildHandler, Program
+from z4sql.client.workers.programs import Program
 from z4sql.client.workers.steps import NewStep, resolve_with
-from z4sql.client.workers.tracing import continue_trace, export_trace_context, flush_spans
+from z4sql.client.workers.tracing import continue_trace, export_trace_context
 
 if TYPE_CHECKING:
     from multiprocessing.connection import Connection
@@ -65,8 +59,6 @@ _EXIT_TIMEOUT_S: Final = 1.0
 _POLL_S: Final = 0.05
 _NUMBER_BYTES: Final = 8
 _PR_SET_CHILD_SUBREAPER: Final = 36
-
-_Loader = Callable[[], Mapping[str, ChildHandler]]
 
 
 def check_fork_support() -> None:
@@ -101,10 +93,14 @@ class ProcessStartFailed(RuntimeError):
 
 @dataclass(slots=True)
 class Process:
-    """A handler process's number, its connection to the worker, and what it has reported."""
+    """The worker's side of a handler process: its number, its descriptors, and what it has reported."""
 
     number: int
     connection: Connection
+    lifeline: Connection
+    """The write end of a pipe that only this process reads. See `_die_with_worker`."""
+    sent_ends: Sequence[Connection]
+    """The worker's copies of the process's descriptors. macOS can lose one that is closed in transit."""
     task_count: int = 0
     memory_bytes: int = 0
     """The resident memory after the last task, or 0 if it is not measured."""
@@ -113,6 +109,11 @@ class Process:
         """Send a message to the process, unless it has exited."""
         with suppress(OSError):  # The exit report can still be read.
             self.connection.send(message)
+
+    def close_sent_ends(self) -> None:
+        """Close `sent_ends`, once the process has received them or is being killed."""
+        for end in self.sent_ends:
+            end.close()
 
     def receive_report(self) -> tuple[bytes, BaseException | None]:
         """Forward progress and steps until the process reports a result or an error, and return both."""
@@ -127,41 +128,29 @@ class Process:
 
 
 class Template:
-    """The worker's side of the template. Create it before the worker has threads or connections."""
+    """The worker's side of the template."""
 
-    def __init__(self, handlers: Mapping[str, ChildHandler], program: Program | None = None) -> None:
-        """Start a template whose children load `program`, or inherit `handlers` if there is none."""
+    def __init__(self, program: Program) -> None:
+        """Start a template whose children load `program`."""
         self.is_lost = False
         """True if the template process, which forks the handler processes, has died.
 
         No more can be started then.
         """
         self._numbers = count(1)
-        if program is None:
-            close_pools()
-        sqlite_paths = list_sqlite_paths() if program is None else None
         self._control, child_end = socket.socketpair()
         self._control.setblocking(True)
         child_end.setblocking(True)
-        self._lifeline = [FileIO(end, mode) for end, mode in zip(os.pipe(), "rw", strict=True)]
-        """The ends of a pipe that is never written to. See `_die_with_worker`."""
-        _controls.update([self._control, *self._lifeline])
-        # Otherwise every child would write the buffered output again.
-        _flush_output()
+        _controls.add(self._control)
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
-            self._pid = os.fork() if program is None else program.spawn_template(child_end.fileno())
-            if self._pid == 0:
-                # The exit handlers of the worker must not run in its children.
-                atexit._clear()
-                _exit_after(lambda: _Template(child_end, lambda: handlers, mask).run(sqlite_paths))
+            self._pid = program.spawn_template(child_end.fileno())
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             child_end.close()
-        if program is not None:
-            # `watch` reports it if the template has died.
-            with suppress(OSError), _open_connection(os.dup(self._control.fileno())) as connection:
-                connection.send((program.with_sources(), mask))
+        # `watch` reports it if the template has died.
+        with suppress(OSError), _open_connection(os.dup(self._control.fileno())) as connection:
+            connection.send((program, mask))
 
     def __enter__(self) -> Self:
         return self
@@ -174,8 +163,6 @@ class Template:
         with self._control, suppress(OSError):
             self._control.shutdown(socket.SHUT_WR)
             self._control.recv(1)
-        for end in self._lifeline:
-            end.close()
         with suppress(ProcessLookupError, ChildProcessError):
             os.kill(self._pid, signal.SIGKILL)
             os.waitpid(self._pid, 0)
@@ -205,19 +192,23 @@ class Template:
         """
         number = next(self._numbers)
         try:
-            parent_end, child_end = socket.socketpair()
-            with parent_end, child_end:
-                for end in (parent_end, child_end):
-                    # gevent creates non-blocking sockets.
-                    os.set_blocking(end.fileno(), True)
-                descriptors = [child_end.fileno(), self._lifeline[0].fileno()]
-                socket.send_fds(self._control, [number.to_bytes(_NUMBER_BYTES)], descriptors)
-                return Process(number, _open_connection(parent_end.detach()))
+            parent_end, child_end = (_open_connection(end.detach()) for end in socket.socketpair())
+            for end in (parent_end, child_end):
+                # gevent creates non-blocking sockets.
+                os.set_blocking(end.fileno(), True)
+            reader, lifeline = map(_open_connection, os.pipe())
+            _controls.add(lifeline)
+            socket.send_fds(
+                self._control, [number.to_bytes(_NUMBER_BYTES)], [child_end.fileno(), reader.fileno()]
+            )
+            return Process(number, parent_end, lifeline, (child_end, reader))
         except OSError as error:
             raise _build_start_error(error) from error
 
     def kill(self, process: Process) -> None:
         """Kill the handler process `process` and its process group, by sending a request to its parent."""
+        process.close_sent_ends()
+        process.lifeline.close()
         with suppress(OSError):  # The template process has died.
             self._control.sendall(process.number.to_bytes(_NUMBER_BYTES))
 
@@ -290,10 +281,10 @@ def _forward(message: str | NewStep | None, connection: Connection) -> None:
         connection.send(verdict)
 
 
-_controls: WeakSet[socket.socket | FileIO] = WeakSet()
-"""The worker's sockets and pipes to its template processes, which fork the handler processes.
+_controls: WeakSet[socket.socket | Connection] = WeakSet()
+"""The worker's sockets to its templates, and the lifelines of its handler processes.
 
-A template detects that the worker has exited only when every inherited copy of its socket is closed.
+Those processes detect that the worker has exited only when every inherited copy is closed.
 """
 
 
@@ -307,29 +298,41 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_close_controls)
 
 
-def _exit_after(work: Callable[[], object]) -> NoReturn:
-    """Run `work` in a forked child, then exit without running the parent's code or cleanup."""
-    try:
-        work()
-    except BaseException:
-        traceback.print_exc()
-        os._exit(1)
-    finally:
-        os._exit(0)
-
-
 def _flush_output() -> None:
     for stream in (sys.stdout, sys.stderr):
         with suppress(Exception):
             stream.flush()
 
 
-def run_template(descriptor: int) -> NoReturn:
-    """Serve the worker at the socket `descriptor`, in the interpreter that `Program` has started."""
+def run_template(descriptor: int) -> None:
+    """Serve the worker at the socket `descriptor`, in the interpreter that `Program` has started.
+
+    This function returns both in the template and in each handler process, when that process must exit.
+    """
     os.set_inheritable(descriptor, False)
+    _close_inherited_descriptors()
     with _open_connection(os.dup(descriptor)) as connection:
         program, mask = connection.recv()
-    _exit_after(_Template(socket.socket(fileno=descriptor), program.load, mask).run)
+    with socket.socket(fileno=descriptor) as control:
+        to_worker = _Template(control).run()
+    if to_worker is None:
+        return
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    _ignore_stop_signals()
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    try:
+        with suppress(EOFError, ConnectionError):  # The worker has exited.
+            _serve(to_worker, program)
+    finally:
+        log.flush()
+
+
+def _close_inherited_descriptors() -> None:
+    """Close the descriptors that the worker has left inheritable, except for the standard streams."""
+    for descriptor in map(int, os.listdir("/dev/fd")):
+        with suppress(OSError):  # The listing's own descriptor is already closed.
+            if descriptor > 2 and os.get_inheritable(descriptor):
+                os.close(descriptor)
 
 
 def _open_connection(descriptor: int) -> Connection:
@@ -339,39 +342,35 @@ def _open_connection(descriptor: int) -> Connection:
     return Connection(descriptor)
 
 
+class _Child(NamedTuple):
+    """A handler process's number, and a copy of its socket on which the template reports its exit."""
+
+    number: int
+    connection: Connection
+
+
 class _Template:
     """The process that forks handler processes. It blocks all signals except SIGCHLD."""
 
-    def __init__(self, control: socket.socket, load: _Loader, mask: set[int | signal.Signals]) -> None:
-        """Store the worker's socket, the source of the handlers, and the signal mask of each child."""
+    def __init__(self, control: socket.socket) -> None:
         self._control = control
-        self._load = load
-        self._mask = mask
-        self._children: dict[int, Process] = {}
-        """The handler processes by process ID. Each entry holds a copy of the child's socket, so that the
-        child's exit can be reported to the worker.
-        """
+        self._children: dict[int, _Child] = {}
+        """The handler processes by process ID."""
 
-    def run(self, sqlite_paths: set[str] | None = None) -> None:
+    def run(self) -> Connection | None:
         """Fork and kill handler processes as the worker requests, until the worker disconnects.
 
-        Args:
-            sqlite_paths: The worker's SQLite databases, or None if this process is not a fork of the worker.
+        Returns:
+            In each new handler process, its connection to the worker. In the template, None.
         """
         os.setsid()
-        disconnect_sockets([self._control.fileno()])
-        if sqlite_paths is not None:
-            disable_shared_files(sqlite_paths)
-        separate_files()
-        drop_inherited_connections()
-        _reset_executors()
         # A garbage collection would write to every object, and so copy the memory that the children share.
         gc.freeze()
         _adopt_orphans()
         wakeup_reader, wakeup_writer = os.pipe()
         os.set_blocking(wakeup_writer, False)
         signal.set_wakeup_fd(wakeup_writer)
-        self._previous_sigchld_handler = signal.signal(signal.SIGCHLD, lambda *_: None)
+        signal.signal(signal.SIGCHLD, lambda *_: None)
         signal.pthread_sigmask(signal.SIG_SETMASK, signal.valid_signals() - {signal.SIGCHLD})
         poll = select.poll()
         poll.register(wakeup_reader, select.POLLIN)
@@ -384,58 +383,45 @@ class _Template:
             if self._control.fileno() not in ready:
                 continue
             message, descriptors, *_ = socket.recv_fds(self._control, _NUMBER_BYTES, 2)
-            number = int.from_bytes(message)
-            if descriptors:
-                os.set_inheritable(descriptors[0], False)
-                self._start(Process(number, _open_connection(descriptors[0])), descriptors[1])
-                os.close(descriptors[1])
-            elif number:
-                self._kill(number)
-            else:
+            if not (number := int.from_bytes(message)):
                 break
+            if not descriptors:
+                self._kill(number)
+            elif (connection := self._fork(number, *descriptors)) is not None:
+                signal.set_wakeup_fd(-1)
+                os.close(wakeup_reader)
+                os.close(wakeup_writer)
+                return connection
         for child in self._children.values():
             self._kill(child.number)
+        return None
 
-    def _start(self, process: Process, lifeline: int) -> None:
+    def _fork(self, number: int, descriptor: int, lifeline: int) -> Connection | None:
+        """Start a handler process. Return its connection in that process, and None in the template."""
+        for received in (descriptor, lifeline):
+            os.set_inheritable(received, False)
+        connection = _open_connection(descriptor)
         try:
-            child = os.fork()
+            pid = os.fork()
         except OSError as error:
-            _send_final_error(process.connection, _build_start_error(error))
-            return
-        if child == 0:
-            _exit_after(lambda: self._run_child(process.connection, lifeline))
-        self._children[child] = process
-
-    def _run_child(self, connection: Connection, lifeline: int) -> None:
-        """Reset the inherited signal handlers and sockets in a forked child, and then handle tasks."""
-        os.setpgid(0, 0)
-        _die_with_worker(lifeline)
-        self._control.close()
-        for other in self._children.values():
-            other.connection.close()
-        signal.set_wakeup_fd(-1)
-        signal.signal(signal.SIGCHLD, self._previous_sigchld_handler or signal.SIG_DFL)
-        _ignore_stop_signals()
-        signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
-        # The children must not share the template's replacements either.
-        disconnect_sockets([connection.fileno()])
-        separate_files()
-        try:
-            with suppress(EOFError, ConnectionError):  # The worker has exited.
-                _serve(connection, self._load)
-        finally:
-            flush_spans()
-            log.flush()
-            getattr(sys.modules.get("sentry_sdk"), "flush", bool)()
-            atexit._run_exitfuncs()
-            _flush_output()
+            _send_final_error(connection, _build_start_error(error))
+        else:
+            if pid == 0:
+                os.setpgid(0, 0)
+                _die_with_worker(lifeline)
+                for other in self._children.values():
+                    other.connection.close()
+                return connection
+            self._children[pid] = _Child(number, connection)
+        os.close(lifeline)
+        return None
 
     def _kill(self, number: int) -> None:
-        for child, process in self._children.items():
-            if process.number == number:
-                _kill_group(child)
+        for pid, child in self._children.items():
+            if child.number == number:
+                _kill_group(pid)
                 with suppress(PermissionError):  # The child now runs as another user.
-                    os.kill(child, signal.SIGKILL)
+                    os.kill(pid, signal.SIGKILL)
 
     def _reap(self) -> None:
         with suppress(ChildProcessError):
@@ -459,26 +445,16 @@ def _ignore_stop_signals() -> None:
 def _die_with_worker(lifeline: int) -> None:
     """Make Linux kill this process group when the worker's end of the pipe `lifeline` is closed.
 
-    The template normally does that, but it may have been killed too.
+    The template normally does that, but it may have been killed too. Processes must not share the pipe,
+    because before Linux 5.6, closing one of its readers signals the others.
     """
-    import fcntl  # Windows lacks this module.
+    if sys.platform == "linux":
+        import fcntl
 
-    with suppress(OSError):
-        # The recipient of the signal belongs to the open file, which all children would share.
-        reopened = os.open(f"/proc/self/fd/{lifeline}", os.O_RDONLY | os.O_NONBLOCK)
-        fcntl.fcntl(reopened, fcntl.F_SETOWN, -os.getpid())
-        fcntl.fcntl(reopened, fcntl.F_SETSIG, signal.SIGKILL)
-        fcntl.fcntl(reopened, fcntl.F_SETFL, os.O_ASYNC)
-    os.close(lifeline)
-
-
-def _reset_executors() -> None:
-    """Make each inherited `ThreadPoolExecutor` start new threads, instead of waiting for its parent's."""
-    for item in gc.get_referrers(ThreadPoolExecutor, *ThreadPoolExecutor.__subclasses__()):
-        if issubclass(type(item), ThreadPoolExecutor):  # `isinstance` would evaluate a lazy proxy.
-            vars(item).update(
-                _threads=set(), _idle_semaphore=threading.Semaphore(0), _work_queue=SimpleQueue()
-            )
+        with suppress(OSError):  # Some sandboxes lack these operations.
+            fcntl.fcntl(lifeline, fcntl.F_SETOWN, -os.getpid())
+            fcntl.fcntl(lifeline, fcntl.F_SETSIG, signal.SIGKILL)
+            fcntl.fcntl(lifeline, fcntl.F_SETFL, os.O_ASYNC)
 
 
 def _adopt_orphans() -> None:
@@ -545,20 +521,17 @@ class _AttemptPipe:
             self._connection = None
 
 
-def _serve(connection: Connection, load: _Loader) -> None:
+def _serve(connection: Connection, program: Program) -> None:
     """Load the application, enter its lifespan and handle tasks, and report each stage to the worker."""
 
     def report(problem: str = "") -> None:
         connection.send((b"", ProcessStartFailed(problem) if problem else None, 0))
 
     try:
-        handlers = load()
+        worker = program.load()
     except BaseException as error:
         traceback.print_exc()
-        report(
-            f"importing the application raised {type(error).__name__}: {format_error(error)}; if it cannot "
-            "be imported once for each process, use --preload"
-        )
+        report(f"importing the application raised {type(error).__name__}: {format_error(error)}")
         return
     # The application may have installed its own signal handlers.
     _ignore_stop_signals()
@@ -566,10 +539,13 @@ def _serve(connection: Connection, load: _Loader) -> None:
     if (request := connection.recv()) is None:
         return
     key, measures_memory = request
-    if key not in handlers:
-        report(f"the application has no handler {key} when it is imported again; use --preload")
+    if (handler := worker._find_child_handler(key)) is None:
+        report(
+            f"the imported application has no handler with process=True for {', '.join(key.namespaces)}; "
+            "register it at import, and restart the worker if the code has changed"
+        )
         return
-    function, lifespan, may_need_loop = handlers[key]
+    function, lifespan, may_need_loop = handler
     if lifespan is None and not may_need_loop:
         report()
         _handle_tasks(connection, function, asyncio.new_event_loop(), measures_memory)
@@ -585,6 +561,7 @@ def _serve(connection: Connection, load: _Loader) -> None:
             return
         if run.entered.done():
             report()
+            lifespan_value.set(run.value)
             run.ended.add_done_callback(lambda _: _exit_without_lifespan(run))
             _handle_tasks(connection, function, loop, measures_memory)
         run.stop()

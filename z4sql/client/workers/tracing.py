@@ -129,11 +129,3 @@ def continue_trace(task: Task, carrier: dict[str, str]) -> None:
     if _IS_INSTALLED:
         with _IGNORING_ERRORS:
             telemetry.attach(propagate.extract(carrier))
-
-
-def flush_spans() -> None:
-    """Export the buffered spans. Call this before a process exits without running its exit hooks."""
-    if _IS_INSTALLED:
-        with _IGNORING_ERRORS:
-            # Only the SDK's tracer provider has `force_flush`.
-            getattr(trace.get_tracer_provider(), "force_flush", bool)()

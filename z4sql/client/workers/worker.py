@@ -18,6 +18,7 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, contextmanager, nullcontext
 from contextvars import Context, copy_context
 from datetime import timedelta
+from functools import partial
 from typing import Final, Literal, TypeVar
 
 from z4sql.client.access import Tls, TokenFile
@@ -40,7 +41,7 @@ from z4sql.client.workers.health import HealthMonitor, LoopProbe
 from z4sql.client.workers.lifespans import STARTUP_TIMEOUT_S, Lifespan, WorkerLifespan
 from z4sql.client.workers.process_pool import ProcessLimits, ProcessPool
 from z4sql.client.workers.processes import Template, check_fork_support
-from z4sql.client.workers.programs import ChildHandler, Program
+from z4sql.client.workers.programs import ChildHandler, HandlerKey, Program, check_import_path, import_object
 from z4sql.client.workers.runner import HandlerRunner, Registration
 
 Handler = TypeVar("Handler", bound=Callable[[Task], object])
@@ -84,6 +85,7 @@ class Worker:
         startup_s: float = STARTUP_TIMEOUT_S,
         max_tasks_per_process: int | None = None,
         max_memory_per_process: int | None = None,
+        import_path: str = "",
         program: Program | None = None,
     ) -> None:
         """Create a worker. It validates the connection settings and connects when it is run.
@@ -116,18 +118,21 @@ class Worker:
             capture_log: Whether a failure stores the end of the handler's log with the task (default: True).
             lifespan: A function without arguments that returns a context manager (default: none). Each
                 process that runs handlers enters it on the loop of the async handlers before its first task,
-                and exits it after the last.
+                and exits it after the last. Handlers get its value as `Attempt.lifespan_value`.
             startup_s: How long a process may take to enter `lifespan`, including a handler process's import
                 of the application, in seconds (default: 60).
             max_tasks_per_process: The number of tasks after which a handler process is replaced (default: no
                 limit).
             max_memory_per_process: The resident memory in bytes above which a handler process is replaced
                 after its task (default: no limit).
-            program: How handler processes import the application, which the worker commands specify (default:
-                they are forks of this process).
+            import_path: The module and the variable from which handler processes import this worker, such as
+                ``shop.jobs:worker`` (default: none). Handlers with ``process=True`` require it.
+            program: How handler processes build this worker, which the worker commands and `App.run_worker`
+                specify in place of `import_path` (default: none).
 
         Raises:
-            ValueError: A duration, a limit or `health_port` is not a number or is out of range.
+            ValueError: A duration, a limit or `health_port` is not a number or is out of range, or
+                `import_path` is invalid.
             TypeError: A function in `middleware`, or `lifespan`, cannot return a context manager.
         """
         for field, value in (
@@ -156,6 +161,8 @@ class Worker:
             check_manager_factory("lifespan", lifespan)
         self._lifespan = lifespan
         self._limits = ProcessLimits(startup_s, max_tasks_per_process, max_memory_per_process)
+        check_import_path(import_path)
+        self._import_path = import_path
         self._program = program
         self._endpoints = endpoints
         self._name = name
@@ -203,8 +210,8 @@ class Worker:
             lease: The lease duration, which the worker renews while the handler runs (default: the
                 namespace's ack deadline).
             process: Whether to run the handler in child processes, which can crash or be killed without
-                affecting the worker (default: False). They are forked with the program's state at the time
-                the worker starts running, but cannot use its sockets.
+                affecting the worker (default: False). Each of them imports the application from the worker's
+                ``import_path``.
             limit: The number of tasks to receive (default: no limit). The worker stops when the handler has
                 finished all of them.
             middleware: Middleware for this handler only, which runs inside the worker-wide middleware
@@ -273,8 +280,8 @@ class Worker:
 
         Raises:
             Z4Error: The cluster is unreachable at startup, or rejects the worker permanently.
-            ValueError: No handler is registered, an option has no effect, or the connection settings are
-                invalid.
+            ValueError: No handler is registered, an option is missing or has no effect, or the connection
+                settings are invalid.
             RuntimeError: The worker is already running, this thread has a running event loop (use
                 `run_async`), threads are monkey-patched, hung handlers have disabled the worker, the
                 lifespan has failed, or handler processes cannot be started.
@@ -319,8 +326,8 @@ class Worker:
 
         Raises:
             Z4Error: The cluster is unreachable at startup, or rejects the worker permanently.
-            ValueError: No handler is registered, an option has no effect, or the connection settings are
-                invalid.
+            ValueError: No handler is registered, an option is missing or has no effect, or the connection
+                settings are invalid.
             RuntimeError: The worker is already running, threads are monkey-patched, hung handlers have
                 disabled the worker, the lifespan has failed, or handler processes cannot be started.
         """
@@ -373,21 +380,31 @@ class Worker:
         else:
             running.interrupt()
 
-    def list_child_handlers(self) -> dict[str, ChildHandler]:
-        """Return the handlers that run in child processes, by a key that is the same in every process."""
-        return {
-            _build_key(index, item): ChildHandler(item.function, self._lifespan, item.may_need_loop)
-            for index, item in enumerate(self._registrations)
-            if item.process
-        }
+    def _find_child_handler(self, key: HandlerKey) -> ChildHandler | None:
+        """Return the handler for `key`, even if a deploy has added other handlers or namespaces."""
+        for item in (*self._registrations[key.position :], *self._registrations):
+            if item.process and set(key.namespaces) <= set(item.namespaces):
+                return ChildHandler(item.function, self._lifespan, item.may_need_loop)
+        return None
 
     def _start_template(self) -> AbstractContextManager[Template | None]:
         """Check the options, and return a new template, or a null context if no handler needs one."""
         if not self._registrations:
             raise ValueError("the worker has no handlers; register one with @worker.handler(NAMESPACE)")
-        if handlers := self.list_child_handlers():
-            return Template(handlers, self._program)
+        if Program.is_loading:
+            raise RuntimeError(
+                "cannot run a worker during the import in a handler process; run it under "
+                'if __name__ == "__main__"'
+            )
+        if any(item.process for item in self._registrations):
+            if not (self._program or self._import_path):
+                raise ValueError(
+                    "import_path: is required for process=True, because each child process imports the "
+                    "application; pass MODULE:VARIABLE of the App or Worker, or use the command z4-worker"
+                )
+            return Template(self._program or Program(partial(import_object, self._import_path, Worker)))
         for field, is_set in (
+            ("import_path", self._import_path),
             ("max_tasks_per_process", self._limits.max_tasks),
             ("max_memory_per_process", self._limits.max_memory_bytes),
             ("startup_s", self._limits.startup_s != STARTUP_TIMEOUT_S and self._lifespan is None),
@@ -421,7 +438,7 @@ class Worker:
                             self._endpoints, timeout_s=self._timeout_s, token=self._token, tls=self._tls
                         )
                     )
-                    pools = await self._start_up(stack, template, shutdown, health)
+                    pools = await self._start_up(stack, template, shutdown, health, context)
                     await self._work(
                         client, stack, context=context, pools=pools, shutdown=shutdown, health=health
                     )
@@ -436,7 +453,12 @@ class Worker:
                 self._is_stop_pending = False
 
     async def _start_up(
-        self, stack: AsyncExitStack, template: Template | None, shutdown: _Shutdown, health: HealthMonitor
+        self,
+        stack: AsyncExitStack,
+        template: Template | None,
+        shutdown: _Shutdown,
+        health: HealthMonitor,
+        context: Context,
     ) -> dict[int, ProcessPool]:
         """Enter the lifespan and start one process for each handler that needs it, unless the worker stops.
 
@@ -448,11 +470,11 @@ class Worker:
             template.watch(shutdown.stop)
             for index, item in enumerate(self._registrations):
                 if item.process:
-                    key = _build_key(index, item)
+                    key = HandlerKey(index, item.namespaces)
                     pools[index] = ProcessPool(template, key, item.concurrency, self._limits, health)
         parts: list[ProcessPool | WorkerLifespan] = list(pools.values())
         if self._lifespan is not None and len(pools) < len(self._registrations):
-            parts.append(WorkerLifespan(self._lifespan, self._limits.startup_s, health))
+            parts.append(WorkerLifespan(self._lifespan, self._limits.startup_s, health, context))
         stack.push_async_callback(lambda: asyncio.gather(*(part.close() for part in parts)))
         waiting = {asyncio.create_task(part.open()) for part in parts}
         stopped = asyncio.create_task(shutdown.requested.wait())
@@ -526,10 +548,6 @@ class Worker:
         for result in results:
             if isinstance(result, BaseException):
                 raise result
-
-
-def _build_key(index: int, registration: Registration) -> str:
-    return f"{index} for {','.join(registration.namespaces)}"
 
 
 def _run_loop(serving: Coroutine[None, None, None]) -> None:

@@ -54,7 +54,8 @@ from z4sql.contrib.django.framework import (
     normalize_json,
     signals,
 )
-from z4sql.contrib.django.transactions import defer_until_commit, may_have_transaction
+from z4sql.contrib.django.stored_names import StoredError, import_stored_name
+from z4sql.contrib.django.transactions import defer_until_commit
 
 if TYPE_CHECKING:
     from z4sql.client import Attempt
@@ -84,16 +85,6 @@ def convert_priority(priority: int) -> int:
     """Convert a Django priority (-100 to 100) to a z4 priority (0 to 9), with finer steps near zero."""
     steps = sum(abs(priority) >= bound for bound in (1, 3, 10, 30, 100))
     return 4 + steps if priority > 0 else max(4 - steps, 0)
-
-
-def _has_project_receivers(sender: type) -> bool:
-    """Return True if ``task_enqueued`` has a receiver other than Django's own, which only logs."""
-    try:
-        receivers = [one for group in signals.task_enqueued._live_receivers(sender) for one in group]
-    except (AttributeError, TypeError):  # The method is private, so another release of Django may differ.
-        return True
-    modules = (str(getattr(receiver, "__module__", "")) for receiver in receivers)
-    return any(not module.startswith(("django.tasks.", "django_tasks.")) for module in modules)
 
 
 class Z4Backend(BaseTaskBackend):
@@ -160,14 +151,10 @@ class Z4Backend(BaseTaskBackend):
         """Create a task like `enqueue`, but occupy no thread while waiting for the cluster."""
         result, new_task = self._prepare(task, args, kwargs)
         # Only Django's thread for synchronous code can use the caller's transactions and run receivers.
-        may_defer = self._waits_for_commit and may_have_transaction()
-        if not (may_defer and await sync_to_async(self._defer)(result, new_task)):
+        if not (self._waits_for_commit and await sync_to_async(self._defer)(result, new_task)):
             client = await _get_client(**self.connection).get(is_blocking=False)
             await client.create(**to_arguments(new_task))
-            if _has_project_receivers(type(self)):
-                await sync_to_async(self._on_created)(result)
-            else:
-                self._on_created(result)
+            await sync_to_async(self._on_created)(result)
         return result
 
     def _prepare(
@@ -335,7 +322,7 @@ class Z4Backend(BaseTaskBackend):
 
     def _load_result(self, stored: StoredTask) -> TaskResult:
         path = stored.metadata.get("task", "")
-        task = import_string(self._aliases.get(path, path))
+        task = import_string(self._aliases[path]) if path in self._aliases else import_stored_name(path)
         if not isinstance(task, Task):
             raise ImportError(f"{path} is not a task; decorate the function with @task")
         queue = stored.namespace.removeprefix(self.prefix)
@@ -443,7 +430,7 @@ def _list_errors(stored: StoredTask) -> list[TaskError]:
     if stored.state in ("canceled", "expired"):
         errors.append((f"the task is {stored.state}",) * 2)
     return [
-        TaskError(
+        StoredError(
             exception_class_path=path[1]
             if (path := _EXCEPTION_PATH.match(text))
             else "z4sql.client.TaskFailed",

@@ -2,68 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
-import gc
 import logging
 import warnings
-import weakref
 from collections.abc import Callable
 from typing import Any
 
-from asgiref.sync import AsyncToSync, SyncToAsync
 from django.db import connections
-from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.backends.signals import connection_created
 
 from z4sql.client import OutcomeUnknown, Unavailable
 
 _log = logging.getLogger("z4.django")
-_databases: set[weakref.ref[Any]] = set()
-"""The connections of all threads. Unlike a `WeakSet`, this can be copied while other threads change it."""
-
-
-def _track(connection: Any, **_: object) -> None:
-    _databases.add(weakref.ref(connection, _databases.discard))
-
-
-def _track_existing(kind: type[object]) -> None:
-    """Find the connections that were opened before Django imported the backend."""
-    for subclass in kind.__subclasses__():
-        _track_existing(subclass)
-        for item in gc.get_referrers(subclass):
-            if type(item) is subclass:
-                _track(item)
-
-
-connection_created.connect(_track)
-_track_existing(BaseDatabaseWrapper)
-
-
-def may_have_transaction() -> bool:
-    """Return False if the thread that `sync_to_async` would use has no transaction, without visiting it."""
-    try:
-        return any(
-            database.allow_thread_sharing or database._thread_ident in _list_sync_threads()
-            for reference in _databases.copy()
-            if (database := reference()) is not None
-            and (database.in_atomic_block or (database.connection is not None and not database.autocommit))
-        )
-    except AttributeError:  # Some attributes are private, so another release may differ.
-        return True
-
-
-def _list_sync_threads() -> list[int]:
-    """Return the IDs of the threads of the executor that `sync_to_async` would select."""
-    executor: Any = getattr(AsyncToSync.executors, "current", None)
-    if executor is None and (request := SyncToAsync.thread_sensitive_context.get(None)):
-        if (executor := SyncToAsync.context_to_thread_executor.get(request)) is None:
-            return []
-    elif executor is None:
-        executor = AsyncToSync.loop_thread_executors.get(
-            asyncio.get_running_loop(), SyncToAsync.single_thread_executor
-        )
-    threads = [executor._work_thread] if hasattr(executor, "_work_thread") else executor._threads.copy()
-    return [thread.ident for thread in threads]
 
 
 def defer_until_commit(create: Callable[[], None], description: str) -> bool:
@@ -98,6 +46,7 @@ def _list_open_transactions() -> list[Any]:
                 stacklevel=1,
             )
     # TestCase opens a transaction on every database, but captureOnCommitCallbacks covers only one.
+    # Only a private attribute marks those transactions.
     real = [item for item in databases if not all(block._from_testcase for block in item.atomic_blocks)]
     return real or databases[:1]
 

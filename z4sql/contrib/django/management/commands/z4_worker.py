@@ -9,7 +9,7 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any
 
 from django.apps import apps
 from django.core.management import BaseCommand, CommandError
@@ -20,7 +20,6 @@ from z4sql.client import Worker, Z4Error
 from z4sql.client.workers.deploys import watch_unserved
 from z4sql.client.workers.options import (
     add_worker_arguments,
-    check_preload,
     check_reload,
     ensure_exit,
     read_handler_options,
@@ -41,7 +40,6 @@ class _WorkerBuilt(BaseException):
 
 def _load_worker(module: str, path: str) -> Worker:
     """Return the worker of a child process. The script is run again, because it may configure anything."""
-    Command.is_in_child = True
     try:
         if module:
             runpy.run_module(module, run_name="__main__", alter_sys=True)
@@ -72,7 +70,6 @@ class Command(BaseCommand):
     """Runs a `Worker` for the queues of one backend."""
 
     help = "Run the tasks of a z4 backend until SIGTERM or Ctrl-C."
-    is_in_child: ClassVar[bool] = False
     _program: Program | None = None
 
     def add_arguments(self, parser: ArgumentParser) -> None:
@@ -88,7 +85,7 @@ class Command(BaseCommand):
     def run_from_argv(self, argv: list[str]) -> None:
         """Run the command, and make sure that the process then exits."""
         self._program = _find_program(argv)
-        with nullcontext() if self.is_in_child else ensure_exit():
+        with nullcontext() if Program.is_loading else ensure_exit():
             super().run_from_argv(argv)
 
     def execute(self, *args: Any, **options: Any) -> None:
@@ -98,7 +95,7 @@ class Command(BaseCommand):
         except ValueError as error:
             raise CommandError(error) from error
         # The checks import the project. Outside the reloader, a syntax error would end the command.
-        if options["reload"] and not self.is_in_child:
+        if options["reload"] and not Program.is_loading:
             run_with_reloader(super().execute, *args, **options)
         else:
             super().execute(*args, **options)
@@ -113,13 +110,17 @@ class Command(BaseCommand):
             raise CommandError(f"unknown queue {min(unknown)!r}; the queues are {', '.join(backend.queues)}")
         namespaces = [backend.prefix + queue for queue in sorted(options["queues"] or backend.queues or "*")]
         show_worker_log(options["log_level"] or ("warning" if options["verbosity"] == 0 else None))
-        program = self._program if options["processes"] and not options["preload"] else None
-        if program is not None:
+        if options["processes"]:
+            if self._program is None:
+                raise CommandError(
+                    "--processes requires a command line that each child process can repeat; run manage.py "
+                    "z4_worker instead of call_command"
+                )
             _import_task_modules()
         # This thread no longer needs the connections that were opened at startup.
         connections.close_all()
         try:
-            worker = Worker(**backend.connection, **read_worker_options(options | {"program": program}))
+            worker = Worker(**backend.connection, **read_worker_options(options | {"program": self._program}))
             worker.handler(
                 namespaces,
                 concurrency=options["concurrency"],
@@ -127,8 +128,7 @@ class Command(BaseCommand):
                 declared=[backend.prefix + queue for queue in backend.queues or ["default"]],
                 **read_handler_options(options),
             )(backend.run_attempt)
-            check_preload(options, worker)
-            if self.is_in_child:
+            if Program.is_loading:
                 raise _WorkerBuilt(worker)
             self.stdout.write(f"Running the tasks of {', '.join(namespaces)}. Press Ctrl-C to stop.")
             with watch_unserved(backend.client, backend.prefix, namespaces):

@@ -84,6 +84,38 @@ CELERY_INTERNALS = {
 CELERY_5_7_INTERNALS = {"celery.worker.request:Request": ("_retry_worker_lost", "_success_was_stored")}
 CELERY_REQUIREMENTS = ["celery>=5.6,<5.8", "kombu>=5.6,<5.8"]
 """The tested versions. CI has Celery 5.6, `make test-apps` has kombu 5.6, and `make test-celery` has 5.7."""
+DJANGO_INTERNALS = {
+    # `django_connections.py` resets the transaction state, and `transactions.py` wraps the commit hooks.
+    "django.db.backends.base.base:BaseDatabaseWrapper": (
+        "atomic_blocks",
+        "close_if_unusable_or_obsolete",
+        "closed_in_transaction",
+        "in_atomic_block",
+        "needs_rollback",
+        "queries_log",
+        "run_and_clear_commit_hooks",
+        "run_on_commit",
+        "savepoint_ids",
+    ),
+    "django.db.backends.postgresql.base:DatabaseWrapper": ("_connection_pools",),
+    "django.db.transaction:Atomic": ("_from_testcase",),
+}
+"""The undocumented names of Django that z4 uses, by the object that defines them."""
+DJANGO_REQUIREMENTS = ["django>=5.2,<6.2", "django-tasks>=0.12,<0.13; python_version < '3.12'"]
+"""The tested versions. CI has Django 5.2 and the backport on Python 3.11, and otherwise Django 6.1."""
+STANDARD_INTERNALS = {
+    "asyncio:Handle": ("_context", "_run"),
+    # `attempt_logs.py` wraps these two methods.
+    "logging:Logger": ("callHandlers",),
+    "logging:StreamHandler": ("emit",),
+    "subprocess": ("_args_from_interpreter_flags",),
+    "sys": ("_current_frames",),
+    "threading": ("_SHUTTING_DOWN",),
+    "typing:Protocol": ("_is_protocol",),
+}
+"""The undocumented names of the standard library that the client uses, by the object that defines them."""
+DOCUMENTED_NAMES = {"_asdict", "_exit", "_field_defaults", "_fields", "_make", "_replace"}
+"""The public names of the standard library that start with an underscore."""
 
 
 def describe_change(library: str, missing: object, user: str) -> str:
@@ -103,9 +135,10 @@ def test_library_with_used_internals_is_limited_to_one_minor_version(library: st
 
 
 @pytest.mark.parametrize("project", [".", "clients/python"])
-def test_celery_and_kombu_are_limited_to_the_tested_minor_versions(project: str) -> None:
+def test_celery_and_django_are_limited_to_the_tested_minor_versions(project: str) -> None:
     declared = tomllib.loads((ROOT / project / "pyproject.toml").read_text())["project"]
     assert declared["optional-dependencies"]["celery"] == CELERY_REQUIREMENTS
+    assert declared["optional-dependencies"]["django"] == DJANGO_REQUIREMENTS
 
 
 @pytest.mark.parametrize("owner", CELERY_INTERNALS)
@@ -113,11 +146,53 @@ def test_celery_and_kombu_have_the_internals_that_the_adapter_uses(owner: str) -
     names = CELERY_INTERNALS[owner]
     if not version("celery").startswith("5.6."):
         names += CELERY_5_7_INTERNALS.get(owner, ())
-    found = resolve_name(owner)
-    # Instance attributes and nested functions are visible only in the source.
-    source = "".join(map(inspect.getsource, found.__mro__[:-1] if inspect.isclass(found) else [found]))
-    missing = set(names) - {*dir(found), *re.findall(r"(?:def |self\.)(\w+)", source)}
+    missing = find_missing(owner, names)
     assert not missing, describe_change(owner.partition(".")[0], missing, "z4sql.contrib.celery")
+
+
+@pytest.mark.parametrize("owner", DJANGO_INTERNALS | STANDARD_INTERNALS)
+def test_django_and_python_have_the_internals_that_the_client_uses(owner: str) -> None:
+    assert not find_missing(owner, (DJANGO_INTERNALS | STANDARD_INTERNALS)[owner])
+
+
+def find_missing(owner: str, names: Iterable[str]) -> set[str]:
+    """Return the items of `names` that the object at the path `owner` does not define."""
+    found = resolve_name(owner)
+    if missing := set(names).difference(dir(found)):
+        # Instance attributes and nested functions are visible only in the source.
+        source = "".join(map(inspect.getsource, found.__mro__[:-1] if inspect.isclass(found) else [found]))
+        missing -= set(re.findall(r"(?:def |self\.)(\w+)", source))
+    return missing
+
+
+def test_client_uses_only_the_listed_private_attributes_of_other_packages() -> None:
+    """Ruff's rule SLF001 cannot replace this test, because it also rejects z4's own private attributes."""
+    tables = (CELERY_INTERNALS, CELERY_5_7_INTERNALS, DJANGO_INTERNALS, STANDARD_INTERNALS)
+    known = DOCUMENTED_NAMES.union(*(names for table in tables for names in table.values()))
+    used: dict[str, str] = {}
+    for package in ("app", "client", "contrib"):
+        for path in (ROOT / "z4sql" / package).rglob("*.py"):
+            for node in ast.walk(ast.parse(path.read_bytes())):
+                match node:
+                    case (
+                        ast.FunctionDef(name)
+                        | ast.AsyncFunctionDef(name)
+                        | ast.ClassDef(name)
+                        | ast.Name(name, ast.Store())
+                        | ast.Attribute(ast.Name("self" | "cls"), name, ast.Store())
+                    ):
+                        known.add(name)
+                    case (
+                        ast.Attribute(attr=name)
+                        | ast.Call(
+                            ast.Name("getattr" | "hasattr" | "setattr"), [_, ast.Constant(str(name)), *_]
+                        )
+                        | ast.Call(ast.Attribute(attr="get" | "pop"), [ast.Constant(str(name)), *_])
+                        | ast.Subscript(slice=ast.Constant(str(name)))
+                    ) if re.fullmatch(r"_[^_]\w*", name):
+                        used[name] = f"{path.relative_to(ROOT)}:{node.lineno}"
+    unlisted = {name: place for name, place in used.items() if name not in known}
+    assert not unlisted, "use a public interface, or give the reason in a comment and list the name above"
 
 
 def test_pydantic_schema_shows_what_the_serializer_searches_for() -> None:

@@ -32,7 +32,7 @@ from z4sql.client import (
     WaitTimeout,
 )
 from z4sql.client.errors import invalid
-from z4sql.client.loops import call_in_thread
+from z4sql.client.loops import call_in_thread, find_running_loop
 from z4sql.client.model import to_timedelta
 from z4sql.client.origins import add_origin
 from z4sql.proto import z4_pb2 as pb
@@ -133,7 +133,7 @@ class CapturedTask:
         from z4sql.client.workers.handlers import start_awaiting, unwrap_outcome
 
         with self._lifespan.enter() as loop:
-            is_remote = loop not in (None, asyncio._get_running_loop())
+            is_remote = loop not in (None, find_running_loop())
             if self.function.is_async and not is_remote:
                 return asyncio.run(self.run_async())
             with self._attempt(loop) as (task, context):

@@ -6,7 +6,7 @@ Clients then make their unary calls over HTTP, and streams fail immediately.
 
 from __future__ import annotations
 
-import _thread
+import _thread  # noqa: PLC2701 - This is a documented module.
 import gc
 import os
 import select

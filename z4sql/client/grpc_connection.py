@@ -17,6 +17,7 @@ from z4sql.client.discovery import ProbeResult, Search
 from z4sql.client.errors import Closed, ClusterMismatch, InvalidArgument, Unavailable
 from z4sql.client.forks import can_use_grpc, claim_grpc
 from z4sql.client.http_connection import AsyncHttpConnection
+from z4sql.client.loops import find_running_loop
 from z4sql.client.transports.base import AttemptFailed
 from z4sql.client.transports.grpc import GrpcTransport
 from z4sql.proto.rpcs import Rpc
@@ -49,7 +50,7 @@ class GrpcConnection(ClusterConnection):
         """The event loop to which the channels belong."""
         self._pid = os.getpid()
         self._has_credentials = access.tls is None and not isinstance(access.token, TokenFile)
-        if asyncio._get_running_loop() is None:
+        if find_running_loop() is None:
             self._read_credentials()
 
     def _read_credentials(self) -> None:

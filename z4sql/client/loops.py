@@ -31,6 +31,14 @@ class LoopLocal(Generic[T]):
         return value
 
 
+def find_running_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the event loop that is running in this thread, or None."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
 async def call_in_thread(function: Callable[..., T], *args: object) -> T:
     """Return the result of a blocking call, which runs in a new daemon thread.
 

@@ -9,6 +9,8 @@ from contextlib import AbstractAsyncContextManager, ExitStack
 from contextvars import Context, ContextVar, copy_context
 from typing import Any
 
+from z4sql.client.loops import find_running_loop
+
 async_handler_loop: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar(
     "async_handler_loop", default=None
 )
@@ -33,7 +35,7 @@ class AsyncMiddleware:
 
     def __enter__(self) -> None:
         loop = async_handler_loop.get()
-        if loop is None or loop is asyncio._get_running_loop():
+        if loop is None or loop is find_running_loop():
             # In `App.capture`, no other thread may have a loop.
             threading.Thread(target=copy_context().run, args=(asyncio.run, self._run()), daemon=True).start()
         else:

@@ -5,7 +5,6 @@ This module never imports Django first. In a program that does not use Django, i
 
 from __future__ import annotations
 
-import asyncio
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import (
@@ -18,6 +17,7 @@ from contextlib import (
 )
 from typing import Any
 
+from z4sql.client.loops import find_running_loop
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Attempt
 
@@ -26,11 +26,7 @@ def manage_connections(attempt: Attempt) -> AbstractContextManager[None] | Abstr
     """Return the middleware that gives each attempt usable connections, as Django does for a request."""
     if not _is_configured():
         return nullcontext()
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return _manage_in_thread(attempt)
-    return _manage_on_loop(attempt)
+    return _manage_in_thread(attempt) if find_running_loop() is None else _manage_on_loop(attempt)
 
 
 def _is_configured() -> bool:

@@ -61,7 +61,7 @@ class LoopProbe:
         if task is not None and hasattr(task, "get_context"):
             return cast(Context, task.get_context()).get(running_attempt)
         # A plain callback has no task, and Python 3.11 does not expose the context of a task.
-        frame = sys._current_frames().get(self._thread_id)
+        frame = sys._current_frames().get(self._thread_id)  # noqa: TID251
         while frame is not None:
             if frame.f_code is asyncio.Handle._run.__code__:
                 return cast(Context, frame.f_locals["self"]._context).get(running_attempt)

@@ -27,6 +27,7 @@ from z4sql.client.consumer.credit import MAX_PREFETCH
 from z4sql.client.errors import NotFound, Z4Error
 from z4sql.client.forks import check_threads
 from z4sql.client.hook_checks import check_call, check_manager_factory, check_middleware, is_generator
+from z4sql.client.loops import find_running_loop
 from z4sql.client.model import MAX_UINT32, Task, to_ms, to_timedelta
 from z4sql.client.origins import build_worker_name
 from z4sql.client.worker_log import log
@@ -287,7 +288,7 @@ class Worker:
                 lifespan has failed, or handler processes cannot be started.
         """
         check_threads()
-        if _has_loop():
+        if find_running_loop() is not None:
             raise RuntimeError(
                 "cannot call run() from a running event loop, such as a notebook's; "
                 "use await worker.run_async()"
@@ -559,15 +560,6 @@ def _run_loop(serving: Coroutine[None, None, None]) -> None:
         return
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         runner.run(serving)
-
-
-def _has_loop() -> bool:
-    """Return True if an event loop is running in this thread."""
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
 
 
 async def _wait_unless_canceled(finished: asyncio.Future[None]) -> bool:

@@ -14,7 +14,7 @@ from operator import contains
 from typing import Any, Final
 
 from celery import exceptions, states
-from celery._state import get_current_worker_task
+from celery._state import get_current_worker_task  # noqa: PLC2701 - It has no public equivalent.
 from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
 from kombu.utils.encoding import bytes_to_str, str_to_bytes

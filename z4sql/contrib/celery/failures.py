@@ -12,7 +12,7 @@ import traceback
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from celery._state import get_current_worker_task
+from celery._state import get_current_worker_task  # noqa: PLC2701 - It has no public equivalent.
 from celery.signals import task_failure, task_retry
 
 from z4sql.client.errors import format_error

@@ -16,7 +16,7 @@ from inspect import iscoroutinefunction
 from typing import Any, Final
 
 from celery import states
-from celery._state import get_current_worker_task
+from celery._state import get_current_worker_task  # noqa: PLC2701 - It has no public equivalent.
 from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
 from celery.exceptions import Ignore, TaskPredicate

@@ -18,7 +18,7 @@ from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
 from celery import Task
-from celery._state import get_current_worker_task
+from celery._state import get_current_worker_task  # noqa: PLC2701 - It has no public equivalent.
 from celery.exceptions import Retry
 from kombu.utils.functional import maybe_list
 
@@ -103,7 +103,9 @@ def observe_retries(task: Any) -> None:
         error = given.get("exc") or sys.exception()
         if not isinstance(error, BaseException):
             error = Retry(error or "the task requested a retry")
-        stack = takewhile(lambda frame: frame.name != "trace_task", reversed(traceback.extract_stack()[:-1]))
+        # The stored traceback must show where the task has called `retry`, which no exception records.
+        callers = traceback.extract_stack()[:-1]  # noqa: TID251
+        stack = takewhile(lambda frame: frame.name != "trace_task", reversed(callers))
         failure = Failure.capture(error, task.request, list(stack)[::-1])
         setattr(task.request, FAILURE, failure)
         setattr(task.request, IS_EXPECTED, is_expected(task, error))

@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from celery import bootsteps
-from celery._state import get_current_app
+from celery._state import get_current_app  # noqa: PLC2701 - It has no public equivalent.
 from celery.app.trace import build_tracer
 from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError
 from celery.signals import task_failure, task_received, task_retry, worker_shutdown

@@ -28,7 +28,7 @@ from z4sql.tasks.due import Due
 from z4sql.tasks.lanes import BatchProgress, Lane, LaneTable, Limits
 from z4sql.tasks.lifecycle import SettleKind, Settlement, SettleOutcome
 from z4sql.tasks.namespaces import NamespaceSettings
-from z4sql.tasks.record import Order
+from z4sql.tasks.record import Order, Record
 from z4sql.tasks.requests import KnownRequest, RequestTable
 from z4sql.tasks.schedules import ScheduleTable, load_schedule
 from z4sql.tasks.unique_keys import KeyHolder, UniqueKeys
@@ -229,7 +229,11 @@ def progress_is_not_stored() -> None:
 def steps_are_not_stored() -> None:
     """Inject a bug that confirms steps without storing them. Sleeps are stored, so that tasks finish."""
     add = lifecycle.add_step
-    lifecycle.add_step = lambda record, step, at_us, wake_us: not wake_us or add(record, step, at_us, wake_us)
+
+    def add_only_sleeps(record: Record, step: Any, at_us: int, wake_at_us: int | None, version: int) -> bool:
+        return not wake_at_us or add(record, step, at_us, wake_at_us, version)
+
+    lifecycle.add_step = add_only_sleeps
 
 
 def steps_are_not_fenced() -> None:

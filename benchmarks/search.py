@@ -96,7 +96,7 @@ def list_user_tasks(count: int) -> list[tuple[str, datetime]]:
 def measure_warm(server: Server, name: str, queries: dict[str, str]) -> None:
     """Run each query `WARM_RUNS` times and print its median duration, then print the server's memory usage.
 
-    The SQL text differs slightly in each run, so that the server cannot return a cached result.
+    The SQL text differs slightly in each run, as that of a dashboard does.
     """
     with server.connect() as connection:
         for title, query in queries.items():

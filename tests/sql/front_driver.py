@@ -19,7 +19,7 @@ from z4sql.sql.executor.executor import LiveRows, QueryService, SystemRows
 from z4sql.sql.executor.result import Ok, Result, ResultSet
 from z4sql.sql.executor.statement_cache import CachedShape
 from z4sql.sql.scan.builder import QueryActivity
-from z4sql.sql.scan.column_cache import Dependencies, ReplicaView
+from z4sql.sql.scan.column_cache import ReplicaView
 from z4sql.sql.statements.prepared import Parameter
 from z4sql.sql.statements.process_list import ConnectionInfo
 from z4sql.sql.statements.server import Front
@@ -109,9 +109,6 @@ class RecordingRunner:
 
     async def run_cached(self, known: CachedShape, context: StatementContext) -> ResultSet | None:
         return None
-
-    async def is_current(self, dependencies: Dependencies, context: StatementContext) -> bool:
-        return False
 
     async def describe(
         self, query: exp.Expression, text: str, context: StatementContext

@@ -68,7 +68,7 @@ def test_only_queries_on_z4_tables_wake_a_replica_and_they_see_every_write(tmp_p
             for count, first_query in enumerate(first_queries, 1):
                 wait_for(is_idle_despite_probes)
                 client.create("n")
-                # The repetitions put the result into the result cache for the next round.
+                # The repetitions put the query into the statement cache for the next round.
                 assert [int(first_query()) for _ in range(3)] == [count] * 3
                 wait_for(lambda: not is_idle(peer))
             wait_for(is_idle_despite_probes)

@@ -41,7 +41,6 @@ class CacheSizes:
     log_tail_bytes: int
     column_cache_bytes: int
     search_index_bytes: int
-    result_cache_bytes: int
     statements: int
 
     @classmethod
@@ -57,14 +56,13 @@ class CacheSizes:
             log_tail_bytes=7 * percent,
             column_cache_bytes=30 * percent,
             search_index_bytes=30 * percent,
-            result_cache_bytes=4 * percent,
             statements=max(32, 4 * percent // STATEMENT_BYTES),
         )
 
     @property
     def sql_bytes(self) -> int:
         """The total size of the caches of the SQL process."""
-        own_bytes = self.column_cache_bytes + self.search_index_bytes + self.result_cache_bytes
+        own_bytes = self.column_cache_bytes + self.search_index_bytes
         return own_bytes + self.block_cache_bytes + self.statements * STATEMENT_BYTES
 
 

@@ -40,7 +40,6 @@ from z4sql.sql.options import ProcessOptions
 from z4sql.sql.scan.column_cache import SegmentSettings
 from z4sql.sql.scan.follower import SqlReplica
 from z4sql.sql.statements.metering import Meter
-from z4sql.sql.statements.result_cache import ResultCache
 from z4sql.sql.statements.server import Front
 from z4sql.sql.statements.session import NO_ACCOUNTS
 from z4sql.sql.wire.connections import ConnectionRegistry
@@ -100,7 +99,6 @@ async def _serve(options: ProcessOptions) -> int:
         idle_after_s=options.idle_s,
         cache_settings=SegmentSettings(caches.column_cache_bytes, max_index_bytes=caches.search_index_bytes),
     )
-    results = ResultCache(caches.result_cache_bytes)
     engine = Engine(options.memory_limit_mb)
     archive = None
     if options.archive_location:
@@ -126,7 +124,6 @@ async def _serve(options: ProcessOptions) -> int:
         users=book or NO_ACCOUNTS,
         position=replica,
         facts=facts,
-        result_cache=results,
     )
     tls = server_context(options.tls) if options.tls else None
     settings = WireSettings(
@@ -150,8 +147,8 @@ async def _serve(options: ProcessOptions) -> int:
     following.add_done_callback(lambda _: stopping.set())
     parent = asyncio.create_task(_watch_parent(stopping), name="parent watch")
     _notify_parent({"event": "sql_ready", "port": port})
-    reporting = asyncio.create_task(_report(front.meter, connections, replica, results, queries, port=port))
-    releasing = asyncio.create_task(_release_memory(results))
+    reporting = asyncio.create_task(_report(front.meter, connections, replica, queries, port=port))
+    releasing = asyncio.create_task(_release_memory())
     _log.info("sql_started", port=port)
     await stopping.wait()
     await json_queries.stop()
@@ -177,7 +174,6 @@ async def _report(
     meter: Meter,
     connections: ConnectionRegistry,
     replica: SqlReplica,
-    results: ResultCache,
     queries: QueryService,
     *,
     port: int,
@@ -186,10 +182,7 @@ async def _report(
     while True:
         await asyncio.sleep(_REPORT_INTERVAL_S)
         started_at_s = time.time()
-        caches = {
-            "result_cache": results.size_bytes,
-            "statement_cache": queries.cached_statement_count * STATEMENT_BYTES,
-        }
+        caches = {"statement_cache": queries.cached_statement_count * STATEMENT_BYTES}
         gauges = {
             "sampled_at_s": started_at_s,
             "connections": sum(connection.user is not None for connection in connections),
@@ -199,10 +192,9 @@ async def _report(
         _notify_parent({"event": "sql_counts", "port": port, **gauges, **(meter.take() or {})})
 
 
-async def _release_memory(results: ResultCache) -> None:
+async def _release_memory() -> None:
     while True:
         await asyncio.sleep(RELEASE_INTERVAL_S)
-        results.evict_outdated()
         await release_unused_memory(may_pause=True)
 
 

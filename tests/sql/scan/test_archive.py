@@ -241,7 +241,6 @@ async def test_repeated_query_sees_new_files(
     text = f"SELECT COUNT(*) FROM archived_tasks WHERE namespace = 'shop.a' AND {ALWAYS}"
     first = await service.run(parse(text), text, StatementContext(NOW_US), keep=True)
     (count,) = [batch[0][0].as_py() async for batch in first.batches]
-    assert first.dependencies is None, "the result must not be cached"
     write_archive(tmp_path, kind, rows)
     assert await run_query(service, text) == [(2 * count,)]
 

@@ -198,16 +198,17 @@ async def test_replica_keeps_following_when_the_idle_time_is_zero(tmp_path: Path
         assert not world.copy.is_idle
 
 
-async def test_cached_statements_and_results_are_not_stale_after_waking(world: World) -> None:
+async def test_cached_statements_are_not_stale_after_waking(world: World) -> None:
     world.add(1)
     sql, context = f"SELECT id FROM {TASKS} LIMIT 5", StatementContext(NOW_US, sql_mode=frozenset())
     result = await world.service.run(parse(sql), sql, context, keep=True)
     assert sum([batch.num_rows async for batch in result.batches]) == 1
     known = world.service.known(sql, context.sql_mode)
-    assert known is not None and result.dependencies is not None
+    assert known is not None
     await world.wait_idle()
     world.add(1)
-    assert not await world.service.is_current(result.dependencies, context)
+    again = await world.service.run_cached(known, context)
+    assert again is not None and sum([batch.num_rows async for batch in again.batches]) == 2
 
 
 @pytest.mark.parametrize("event", ["write", "reconnect", "snapshot", "clock", "many buckets"])

@@ -46,7 +46,7 @@ from z4sql.sql.planner.requests import AccessPath, ScanRequest, TableSource
 from z4sql.sql.scan.archive_scan import ArchiveSource
 from z4sql.sql.scan.builder import QueryActivity, ReplicaSource, SegmentBuilder
 from z4sql.sql.scan.cached_scan import CachedSource
-from z4sql.sql.scan.column_cache import Dependencies, ReplicaView
+from z4sql.sql.scan.column_cache import ReplicaView
 from z4sql.sql.scan.event_scan import EventSource
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.list_scan import FailureSource, StepSource
@@ -70,7 +70,6 @@ if TYPE_CHECKING:
 _STALE_TIMEOUT_S: Final = 10.0
 _ESTIMATE_TIMEOUT_S: Final = 2.0
 _LIVE_TABLE_TIMEOUT_S: Final = 10.0
-_MAX_DEPENDENCIES: Final = 16
 _UNCONDITIONAL_PATHS: Final = frozenset(
     {
         *(AccessPath.ARCHIVE_SCAN, AccessPath.STATE_INDEX, AccessPath.KEY_AGGREGATE),
@@ -248,17 +247,6 @@ class QueryService:
         request = _Request(compiled, planned, context, QueryLimits(context.limits), live_rows=live_rows)
         run = await self._admit(request)
         return None if run is None else _to_result_set(run)
-
-    async def is_current(self, dependencies: Dependencies, context: StatementContext) -> bool:
-        """Return whether a cached result with these dependencies is still valid for the session's user.
-
-        Raises:
-            SqlError: If the user lacks permission to read it, or its freshness cannot be determined.
-        """
-        require_granted(dependencies.ranges, context)
-        with self._replica.activity.query():
-            await self._catch_up(context, QueryLimits(context.limits))
-        return dependencies.unchanged
 
     async def _begin(
         self,
@@ -526,8 +514,6 @@ class QueryService:
         for table in planned.references.values():
             if table.exceeded_view is not None:
                 run.warnings.add_once(TRUNCATED, _EXCEEDED_MESSAGE.format(view=table.exceeded_view))
-        if request.planned.keyed and request.compiled.keeps:
-            run.dependencies = _dependencies(planned, lowered, view)
         return run
 
     def _engine_run(
@@ -597,26 +583,8 @@ def _format_paths(paths: Set[AccessPath]) -> str:
     return ", ".join(path for path in AccessPath if path in paths) or "none"
 
 
-def _dependencies(planned: Plan, lowered: Lowered, view: ReplicaView) -> Dependencies | None:
-    """Return the ranges of tasks that a query reads, so that its cached result can be validated later.
-
-    Return None if the result cannot be cached. Call this only if the result depends on nothing but the stored
-    tasks, the query's text and the session settings in the statement cache key.
-    """
-    tables = [use.table for use in lowered.sources.values()]
-    # The archive changes without any write to the store.
-    if not lowered.steady or not all(table.bounded and table is not ARCHIVED_TASKS for table in tables):
-        return None
-    ranges = planned.ranges
-    return (
-        Dependencies(ranges, view.segments, view.segments.changes)
-        if 0 < len(ranges) <= _MAX_DEPENDENCIES
-        else None
-    )
-
-
 def _to_result_set(run: QueryRun) -> ResultSet:
-    return ResultSet(run.columns, run, run.warnings, lambda: run.scanned_rows, run.dependencies)
+    return ResultSet(run.columns, run, run.warnings, lambda: run.scanned_rows)
 
 
 async def _run_in_thread(

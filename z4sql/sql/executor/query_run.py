@@ -27,7 +27,6 @@ from z4sql.sql.errors import Interrupted, LimitExceeded, SqlError, TimedOut, mys
 from z4sql.sql.executor.result import size_bytes
 from z4sql.sql.memory import cancellation_scope, reserve
 from z4sql.sql.planner.requests import AccessPath, ScanRequest, TableSource
-from z4sql.sql.scan.column_cache import Dependencies
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.values.types import Kind, ResultColumn
 from z4sql.sql.values.warnings import Warnings, collect_warnings
@@ -69,8 +68,6 @@ class QueryRun:
         self.used_paths: set[AccessPath] = limits.used_paths
         self.held = ExitStack()
         """The resources to release when the query's thread finishes: the query slot and the store view."""
-        self.dependencies: Dependencies | None = None
-        """The data that the result depends on, for result caching, or None if it is not fully known."""
         self._limits = limits
         self._max_result_bytes = context.limits.max_result_bytes
         self._batches = batches

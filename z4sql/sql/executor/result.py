@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Hashable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
 import pyarrow as pa
 
-from z4sql.sql.scan.column_cache import Dependencies
 from z4sql.sql.values.types import Kind, ResultColumn, arrow_type
 from z4sql.sql.values.warnings import Warnings
 
 _SMALL_BYTES: Final = 64 << 10
-
-Packets = dict[Hashable, tuple[bytes, int]]
-"""Encoded responses, each stored as its bytes and its packet count, and keyed by encoding options."""
 
 
 def size_bytes(batch: pa.RecordBatch) -> int:
@@ -56,10 +52,6 @@ class ResultSet:
     """The statement's warnings, which are complete once ``batches`` is exhausted."""
     scanned_rows: Callable[[], int] = lambda: 0
     """A function that returns the number of rows scanned so far."""
-    dependencies: Dependencies | None = None
-    """The data that the result depends on, for result caching, or None if it is not fully known."""
-    packets: Packets | None = None
-    """A cache of this result's encoded MySQL packets, or None if the result is sent only once."""
 
 
 Result = Ok | ResultSet

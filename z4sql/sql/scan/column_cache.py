@@ -10,8 +10,8 @@ In this module, `space` is a namespace name as it is encoded in keys. A *key suf
 task's key: its `deliver_at` and its sequence number. A *bucket* is a 71-minute interval of `deliver_at` in
 one namespace, and is the unit in which recent writes are tracked.
 
-`AccessStatistics` records which columns are worth caching, and `Dependencies` reports whether a cached result
-is still valid. `z4sql.sql.scan.cached_scan` reads and fills the cache.
+`AccessStatistics` records which columns are worth caching. `z4sql.sql.scan.cached_scan` reads and fills the
+cache.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ from typing import Final, NamedTuple
 import pyarrow as pa
 
 from raftcore import Store, require
-from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, TimeRange, is_member
+from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, is_member
 from z4sql.sql.scan.counted_rows import GroupCounts, Grouping
 from z4sql.sql.scan.first_rows import MinMax
 from z4sql.sql.scan.record_columns import decode_timestamps, stored_column
 from z4sql.sql.scan.saved_columns import SavedColumns, SavedSegment
 from z4sql.sql.scan.search_index import IndexSegment, SearchIndex
 from z4sql.sql.scan.state_index import Gap, StateIndex
-from z4sql.tasks.keys import BIAS, BUCKET_BYTES, SUFFIX_BYTES, TIME_BYTES, get_buckets, namespace_prefix
+from z4sql.tasks.keys import BIAS, BUCKET_BYTES, SUFFIX_BYTES, TIME_BYTES, get_buckets
 
 _MAX_RECORDED_NAMESPACES: Final = 1_024
 _MAX_RECORDED_COLUMNS: Final = 32
@@ -102,11 +102,6 @@ _MAX_TALLIES: Final = 4
 _MAX_CHANGED_BUCKETS: Final = 4_096
 _SHARED_NULLS: Final = 16_384
 _PAUSE_S: Final = 0.0001
-_MAX_CHECKED_BUCKETS: Final = 64
-"""The maximum number of recently written time ranges to examine when validating a cached query result.
-
-A longer search would cost more than the cached result saves.
-"""
 
 
 @dataclass(slots=True, frozen=True)
@@ -393,29 +388,6 @@ class SegmentCache:
             recent = takewhile(lambda item: item[1].at_s >= since_s, reversed(self._changed.items()))
             found = [(bucket, change.at_s) for bucket, change in recent if bucket[:-BUCKET_BYTES] == space]
         return {_bucket_times(bucket): changed_s for bucket, changed_s in sorted(found)}
-
-    def unchanged(self, ranges: Collection[tuple[bytes, int, int]], since: int) -> bool:
-        """Return True if no task in `ranges` was written since the write counter `changes` was `since`.
-
-        The check is conservative. It also returns False if the write history is incomplete or too long to
-        search.
-
-        Args:
-            ranges: Tuples of a key-encoded namespace and a `deliver_at` range ``[from, to)`` in microseconds.
-        """
-        with self._lock:
-            if self.retired or since < self._history_start:
-                return False
-            for checked, (bucket, change) in enumerate(reversed(self._changed.items())):
-                if change.number <= since:
-                    return True
-                if checked == _MAX_CHECKED_BUCKETS:
-                    return False
-                from_us, to_us = _bucket_times(bucket)
-                space = bucket[:-BUCKET_BYTES]
-                if any(space == entry and lo < to_us and from_us < hi for entry, lo, hi in ranges):
-                    return False
-            return True
 
     def cache_gaps(self, found: Mapping[bytes, Gap], since: int, farthest_us: int) -> None:
         """Remember the time ranges in which a query found no waiting tasks, so that later queries skip them.
@@ -774,29 +746,6 @@ def _merge(first: Segment, second: Segment) -> Segment:
 
 def _size_bytes(column: pa.Array) -> int:
     return 0 if _is_shared(column) else int(column.get_total_buffer_size())
-
-
-@dataclass(slots=True, frozen=True, eq=False)
-class Dependencies:
-    """The task ranges from which a query result was computed, used to check that it is still valid.
-
-    Attributes:
-        ranges: The ranges that the query read.
-        segments: The column cache, which tracks writes.
-        changes: The value of `SegmentCache.changes` before the query started to read.
-    """
-
-    ranges: tuple[TimeRange, ...]
-    segments: SegmentCache
-    changes: int
-
-    @property
-    def unchanged(self) -> bool:
-        """Whether it is certain that no task in `ranges` has changed since the result was computed."""
-        spaces = [
-            (namespace_prefix(entry.namespace.encode()), entry.from_us, entry.to_us) for entry in self.ranges
-        ]
-        return self.segments.unchanged(spaces, self.changes)
 
 
 _NARROW: Final = frozenset(

@@ -45,7 +45,6 @@ from z4sql.sql.statements.prepared import (
     read_prepare,
 )
 from z4sql.sql.statements.process_list import ProcessList
-from z4sql.sql.statements.result_cache import ResultCache
 from z4sql.sql.statements.session import (
     NO_ACCOUNTS,
     NO_DIAGNOSTICS,
@@ -97,7 +96,6 @@ class Front:
         users: UserDirectory = NO_ACCOUNTS,
         position: ReplicaPosition = NO_REPLICA,
         facts: Mapping[str, Value] | None = None,
-        result_cache: ResultCache | None = None,
     ) -> None:
         self._runner = runner
         self._catalog = catalog
@@ -107,7 +105,6 @@ class Front:
         self._users = users
         self._position = position
         self._facts = facts
-        self._result_cache = ResultCache() if result_cache is None else result_cache
         self.meter = Meter()
         self._started_us = now_us()
         self._statements = 0
@@ -240,8 +237,6 @@ class Front:
         result = await self._execute_text(session, text) if text else Ok()
         if isinstance(result, ResultSet) and statement.names:
             result.columns = as_prepared(result.columns, statement.names)
-            # The cached packets have the column names of the unprepared query, so they cannot be reused.
-            result.packets = None
         return result
 
     async def _prepare_named(self, session: Session, source: Statement) -> None:
@@ -307,29 +302,17 @@ class Front:
         return Ok(session.diagnostics.count)
 
     async def _serve_cached(self, session: Session, text: str) -> ResultSet | None:
-        """Serve a repeated query from the result cache or the statement cache, without parsing it.
+        """Run a repeated query from the statement cache, without parsing it.
 
-        The statement cache also matches a query that differs only in its values. Return None if `text` must
-        be parsed.
+        The cache also matches a query that differs only in its values. Return None if `text` must be parsed.
         """
-        has_result = self._result_cache.knows(text)
-        known = None if has_result else self._runner.known(text, session.reading_modes)
-        if not has_result and known is None:
+        if (known := self._runner.known(text, session.reading_modes)) is None:
             return None
         context = self._context(session)
-        if has_result:
-            cached_result = await self._result_cache.find(text, context, self._runner.is_current)
-            if cached_result is not None:
-                session.diagnostics, session.found_rows = NO_DIAGNOSTICS, cached_result.rows
-                return cached_result.result()
-            known = self._runner.known(text, session.reading_modes)
-        if known is None:
-            return None
         session.diagnostics = NO_DIAGNOSTICS
         result = await self._runner.run_cached(known, context)
         if result is not None:
             result.batches = self._track_result(session, result)
-            self._result_cache.watch(text, context, result)
         return result
 
     async def _query(
@@ -356,8 +339,6 @@ class Front:
                 session.user_variables[name] = cell_value(batch.column(at), result.columns[at])
 
         result.batches = self._track_result(session, result, window, on_last_batch if set_by else None)
-        if verbatim:
-            self._result_cache.watch(source.text, context, result)
         return result
 
     async def _run_listing(self, session: Session, source: Statement, listing: str | ResultSet) -> ResultSet:

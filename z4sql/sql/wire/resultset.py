@@ -18,7 +18,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from z4sql.sql.errors import SqlError, mysql_error
-from z4sql.sql.executor.result import Ok, Packets, Result, ResultSet, size_bytes
+from z4sql.sql.executor.result import Ok, Result, ResultSet, size_bytes
 from z4sql.sql.statements.session import SessionView
 from z4sql.sql.values.text_encoding import encode_short_column, render_text
 from z4sql.sql.values.types import Collation, Kind, ResultColumn, SqlType
@@ -556,8 +556,6 @@ def _datetime(whole: bytes, microsecond: int) -> bytes:
 
 CURSOR_EXISTS: Final = int(ServerStatus.SERVER_STATUS_CURSOR_EXISTS)
 LAST_ROW_SENT: Final = int(ServerStatus.SERVER_STATUS_LAST_ROW_SENT)
-_MAX_CACHED_ENCODINGS: Final = 4
-"""The maximum number of encodings (by protocol and client capabilities) cached for one result."""
 _AUTOCOMMIT: Final = int(ServerStatus.SERVER_STATUS_AUTOCOMMIT)
 
 _MAX_SLICE_ROWS: Final = 16_384
@@ -640,35 +638,14 @@ class ResponseWriter:
             self.ok(warnings=result.warnings)
             return
         async with closing_batches(result):
-            if result.packets is not None and self._stream.sequence == 1:
-                await self._write_cached(result, result.packets, encode)
-            else:
-                await self._write_batches(result, encode)
-
-    async def _write_cached(self, result: ResultSet, packets: Packets, encode: RowEncoder) -> None:
-        """Write a cached result, reusing its encoded bytes from `packets` or saving them there."""
-        encoding_key = (encode, self._capabilities, self._json_as_text, self._status())
-        known = packets.get(encoding_key)
-        if known is not None:
-            # Consume the batches anyway, so that the wrappers that count rows still see them.
-            async for _ in result.batches:
-                continue
-            self._stream.put_frames(Frames(*known))
-            return
-        await self._write_batches(result, encode)
-        written = self._stream.reply
-        if written is not None and len(packets) < _MAX_CACHED_ENCODINGS:
-            packets[encoding_key] = written, self._stream.sequence - 1 & 0xFF
-
-    async def _write_batches(self, result: ResultSet, encode: RowEncoder) -> None:
-        batch = await anext(result.batches, None)
-        self._stream.put_frames(self._framed_definitions(result.columns))
-        types = [column.type for column in result.columns]
-        while batch is not None:
-            await self.rows(batch, types, encode)
             batch = await anext(result.batches, None)
-        # Do not await after this point, or a KILL could append its error after the end of the result.
-        self.end(warnings=result.warnings.count)
+            self._stream.put_frames(self._framed_definitions(result.columns))
+            types = [column.type for column in result.columns]
+            while batch is not None:
+                await self.rows(batch, types, encode)
+                batch = await anext(result.batches, None)
+            # Do not await after this point, or a KILL could append its error after the end of the result.
+            self.end(warnings=result.warnings.count)
 
     async def rows(self, batch: pa.RecordBatch, types: Sequence[SqlType], encode: RowEncoder) -> None:
         """Encode and write the rows of `batch` in bounded slices, waiting while the client is not reading."""

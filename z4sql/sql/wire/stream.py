@@ -101,7 +101,6 @@ class PacketStream:
         self._write_timeout_s = write_timeout_s
         self._buffer = bytearray()
         self._release_timer: asyncio.TimerHandle | None = None
-        self._sent = False
         self.sequence = 0
         writer.transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
 
@@ -116,7 +115,6 @@ class PacketStream:
         """
         async with asyncio.timeout(idle_timeout_s):
             header = await self._exactly(4)
-        self._sent = False
         parts: list[bytes] = []
         total = 0
         while True:
@@ -144,14 +142,6 @@ class PacketStream:
             return await self._reader.readexactly(length)
         except (asyncio.IncompleteReadError, OSError) as error:
             raise ClientLost from error
-
-    @property
-    def reply(self) -> bytes | None:
-        """The encoded packets of the response to the client's latest request.
-
-        The value is None if part of the response has already been sent to the client.
-        """
-        return None if self._sent else bytes(self._buffer)
 
     def put(self, payload: bytes) -> None:
         """Frame `payload` as one or more packets, and append them to the write buffer."""
@@ -199,7 +189,6 @@ class PacketStream:
     def _release(self) -> None:
         self._stop_timer()
         if self._buffer:
-            self._sent = True
             self._writer.write(bytes(self._buffer))
             self._buffer.clear()
 

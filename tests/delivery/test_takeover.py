@@ -180,38 +180,26 @@ def test_no_valid_settlement_is_rejected_and_no_timeout_is_missed(
     assert not [event for event in events if event["log_level"] == "error"]
 
 
-def test_lease_without_a_grant_is_found_behind_other_tasks(tmp_path: Path) -> None:
-    """The settlements arrive before the scan has reached their leases, so they must wait for it."""
+def test_leases_without_a_grant_expire_at_their_deadline(tmp_path: Path) -> None:
+    """Cluster version 4 stored no grants, so a new leader does not load such leases."""
 
     async def play() -> None:
         world = World(tmp_path / "state", 1, 4)
-        _, deliveries = await lease(world, 3, lease_ms=MAX_LEASE_MS, is_unary=True)
-        await world.create([NewTask("n", tts_seconds=60)] * 2 * takeover.LEASES_PER_STEP)
+        _, (canceled, running) = await lease(world, 2, lease_ms=100_000, session=SESSION, stream=1)
+        await world.change("n", canceled.task_id, ChangeKind.CANCEL)
         await world.execute_command(world.builder.raise_cluster_version(NEWEST))
         world.depose(from_snapshot=True)
-        tokens = [1 << SEQUENCE_BITS, *(delivery.token for delivery in deliveries)]
-        kinds = [SettleKind.ACK, SettleKind.ACK, SettleKind.NACK, SettleKind.EXTEND]
-        outcomes = await asyncio.gather(*map(settle, [world] * 4, tokens, kinds))
-        assert outcomes == [SettleOutcome.STALE] + [SettleOutcome.DONE] * 3
-        assert (read(world, deliveries[2]).lease_until_us or 0) > world.clock_us() + MAX_LEASE_MS * 999
-        world.depose(from_snapshot=True)
-        assert await settle(world, tokens[1], SettleKind.ACK) is SettleOutcome.REPEATED
-
-    run(play())
-
-
-def test_session_resumes_held_leases_that_have_no_grant(tmp_path: Path) -> None:
-    async def play() -> None:
-        world = World(tmp_path / "state", 1, 4)
-        _, deliveries = await lease(world, 2, session=SESSION, stream=1)
-        await world.execute_command(world.builder.raise_cluster_version(NEWEST))
-        world.depose(from_snapshot=True)
-        held = frozenset(delivery.token for delivery in deliveries)
-        assert not (await connect(world, "other", session=b"o" * 16, stream=1, held=held)).held
-        consumer = await connect(world, session=SESSION, stream=2, held=held)
-        consumer.leave(broken=True)
-        await asyncio.sleep(RECONNECT_TIMEOUT_S + 1)
-        assert not any(map(world.is_valid, deliveries))
+        consumer = await connect(world, session=b"o" * 16, stream=1)
+        consumer.add_credit(2)
+        await asyncio.sleep(99)
+        assert world.is_valid(running) and world.machine.revoked.leases and not world.machine.grants.by_token
+        await asyncio.sleep(1 + SLACK_S)
+        assert not world.is_valid(running) and not world.machine.revoked.leases
+        (again,) = consumer.take(2, 1 << 30)
+        assert again.task_id == running.task_id
+        assert await settle(world, running.token, SettleKind.ACK) is SettleOutcome.STALE
+        assert await settle(world, again.token, SettleKind.ACK) is SettleOutcome.DONE
+        assert not audit(world.machine.store)
 
     run(play())
 

@@ -47,6 +47,8 @@ NEWEST: Final = RELEASES[-1].cluster_version
 """The cluster version of a new cluster."""
 OLDEST: Final = RELEASES[-2].cluster_version
 """The oldest cluster version that this release can open or write."""
+OLDEST_RESTORED: Final = 5
+"""The oldest cluster version whose backups this release can restore. A restore raises it to `OLDEST`."""
 OLDEST_REPLAYED: Final = RELEASES[0].cluster_version
 """The oldest command format version that this release can apply.
 

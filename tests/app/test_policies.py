@@ -211,6 +211,8 @@ def load_previous(release: str, monkeypatch: pytest.MonkeyPatch) -> type[PolicyR
     source = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True)
     if source.returncode:
         pytest.skip(f"release {release} is not in the repository")
+    # Release 0.5.0 imports this function from the client.
+    monkeypatch.setattr("z4sql.client.compatibility.read_latest", lambda read: read(True), raising=False)
     monkeypatch.setitem(sys.modules, "previous", previous := ModuleType("previous"))
     exec(source.stdout, previous.__dict__)  # noqa: S102
     return previous.PolicyReconciler
@@ -234,17 +236,6 @@ def test_workers_of_the_previous_release_neither_lose_nor_undo_options(
     expire(client, new)
     old.reconcile()
     assert client.namespaces.get("a.job").max_attempts == 1 and "gone" in list_crons(client)
-
-
-def test_options_that_release_0_3_applied_are_removed_when_no_worker_declares_them(
-    client: Client, start: Start, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    previous = load_previous("0.3.0", monkeypatch)
-    old = previous(client, "a", {"a.job": {"max_attempts": 1}, "a.gone": {"cron": CRON}})
-    old.reconcile(force=True)
-    expire(client, old)
-    start(job={})
-    assert not list_crons(client) and client.namespaces.get("a.job").max_attempts == 20
 
 
 def test_defaults_that_removed_options_return_to_are_those_of_the_server(client: Client) -> None:

@@ -17,14 +17,14 @@ from tests.tasks.audit import audit
 from z4sql.delivery import attempts, revocations, takeover
 from z4sql.delivery.consumer import MAX_LEASE_MS, Consumer, Delivery, SessionClaim
 from z4sql.delivery.leases import SettleRequest, TaskLease
-from z4sql.delivery.sessions import FAILOVER_RECONNECT_TIMEOUT_S, RECONNECT_TIMEOUT_S
+from z4sql.delivery.sessions import FAILOVER_RECONNECT_TIMEOUT_S
 from z4sql.tasks.keys import ENDED_GRANT, SEQUENCE_BITS
 from z4sql.tasks.lifecycle import ChangeKind, RangeChange, RangeKind, SettleKind, SettleOutcome
 from z4sql.tasks.model import MAX_DELIVER_AT_US, NewTask, Task, task_key_range
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.record import State
 from z4sql.tasks.requests import WINDOW_US
-from z4sql.versions import NEWEST
+from z4sql.versions import NEWEST, OLDEST
 
 pytestmark = [pytest.mark.fast, pytest.mark.system]
 
@@ -99,7 +99,7 @@ class Simulation:
             case 0 | 1:
                 await self.lease(f"n{number}")
             case 2:
-                world.depose(from_snapshot=random.random() < 0.5 and world.cluster_version() == NEWEST)
+                world.depose(from_snapshot=random.random() < 0.5)
                 self.elected_s = world.loop.time()
             case 3 if world.cluster_version() < NEWEST and random.random() < 0.3:
                 await world.execute_command(world.builder.raise_cluster_version(NEWEST))
@@ -115,9 +115,8 @@ class Simulation:
 
     async def lease(self, namespace: str) -> None:
         world, random = self.world, self.world.random
-        is_current = world.cluster_version() == NEWEST
-        namespace_s, consumer_s = random.choice([0, 5, 20]), random.choice([0, 3, 30]) * is_current
-        report_start = is_current and random.random() < 0.5
+        namespace_s, consumer_s = random.choice([0, 5, 20]), random.choice([0, 3, 30])
+        report_start = random.random() < 0.5
         await world.configure(namespace, SettingsChange(attempt_timeout_ms=namespace_s * 1000))
         _, deliveries = await lease(
             *(world, random.choice([1, 9]), namespace),
@@ -131,7 +130,7 @@ class Simulation:
         timeout_s = min(namespace_s or float("inf"), consumer_s or float("inf"))
         started_s = None if report_start else world.loop.time()
         self.attempts += [Attempt(delivery, timeout_s, started_s) for delivery in deliveries]
-        if is_current and random.random() < 0.3:
+        if random.random() < 0.3:
             await world.configure(namespace, SettingsChange(attempt_timeout_ms=0))
 
     async def settle(self, attempt: Attempt) -> None:
@@ -145,7 +144,7 @@ class Simulation:
             assert read(world, delivery).last_error.startswith("the attempt timed out")
         elif kind is not SettleKind.EXTEND:
             self.attempts.remove(attempt)
-            self.acked += [delivery] * (kind is SettleKind.ACK and world.cluster_version() == NEWEST)
+            self.acked += [delivery] * (kind is SettleKind.ACK)
 
     def check_timeouts(self) -> None:
         now_s = self.world.loop.time()
@@ -161,10 +160,10 @@ class Simulation:
 def test_no_valid_settlement_is_rejected_and_no_timeout_is_missed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    """The cluster starts at version 4 for even seeds. To replay a seed, run pytest with ``-k '[SEED]'``."""
+    """The cluster is upgraded for even seeds. To replay a seed, run pytest with ``-k '[SEED]'``."""
 
     async def play() -> None:
-        simulation = Simulation(world := World(tmp_path / "state", seed, NEWEST if seed % 2 else 4))
+        simulation = Simulation(world := World(tmp_path / "state", seed, NEWEST if seed % 2 else OLDEST))
         for number in range(100):
             await simulation.step(number)
         for attempt in simulation.attempts:

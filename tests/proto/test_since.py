@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import partial
 
 import pytest
 from google.protobuf.message import Message
 from grpc import StatusCode
 
-from z4sql.client.compatibility import find_upgrade_error, read_latest
+from z4sql.client.compatibility import find_upgrade_error
 from z4sql.proto import since
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.message_types import get_request_type
@@ -101,9 +100,5 @@ async def test_new_part_of_a_request_reaches_neither_an_old_peer_nor_the_leader(
     + [Rpc.GET_NAMESPACE, Rpc.GET_SCHEDULE],
 )
 def test_linearizable_read_is_not_sent_to_a_peer_that_would_ignore_it(rpc: Rpc) -> None:
-    def send(linearizable: bool, version: int) -> bool:
-        if error := find_upgrade_error(rpc, get_request_type(rpc)(linearizable=linearizable), version):
-            raise error
-        return linearizable
-
-    assert [read_latest(partial(send, version=version)) for version in (5, 6)] == [False, True]
+    request = get_request_type(rpc)(linearizable=True)
+    assert [find_upgrade_error(rpc, request, version) is None for version in (5, 6)] == [False, True]

@@ -8,7 +8,7 @@ running generation declares it. After a rollback, the older generation therefore
 
 These keys exist under ``APP.declarations/``:
 
-- ``state`` holds the order of the generations. Release 0.3.0 also stored the applied options there.
+- ``state`` holds the order of the generations.
 - ``applied`` holds the options that workers have applied, and the resulting values. ``z4t`` and the console
   read it to warn an operator who changes one of them.
 - ``running/GENERATION`` lists the options of a generation, until a minute after its last worker has stopped.
@@ -39,7 +39,6 @@ from z4sql.client import (
     Z4Error,
     change_reason,
 )
-from z4sql.client.compatibility import read_latest
 from z4sql.client.origins import build_worker_name
 
 CHECK_INTERVAL_S = 15.0
@@ -59,8 +58,6 @@ _OTHER_BOUND: Final = {"min_backoff": "max_backoff", "max_backoff": "min_backoff
 """The options that one generation must control together, because those of two generations could conflict."""
 _NO_SPACE: Final = ("STORE_FULL", "QUOTA_EXCEEDED", "DISK_LOW")
 """The reasons of the errors that must not prevent a worker from starting."""
-_RELEASE_0_3: Final = "0.3.0"
-"""The generation under which the options that workers of release 0.3.0 applied are recorded."""
 
 _log = logging.getLogger("z4.worker")
 
@@ -337,21 +334,13 @@ class PolicyReconciler:
         return {name: options for name, options in running.items() if name in alive}
 
     def _join(self) -> list[str]:
-        """Return the generations, oldest first, after adding this worker's to the stored order.
-
-        Options that release 0.3.0 has left in ``state`` are moved to the record, so that they can be removed.
-        """
+        """Return the generations, oldest first, after adding this worker's to the stored order."""
         state, version = self._read("state")
-        if adopted := state.get("options"):
-            record = self._read_record()
-            record.mark_uncertain({name: _list_options(item) for name, item in adopted.items()}, _RELEASE_0_3)
-            record.functions[_RELEASE_0_3] = sorted({*record.functions.get(_RELEASE_0_3, ()), *adopted})
-            self._store(record)
         generations = list(dict.fromkeys([*state.get("generations", ()), self._generation]))
         generations = generations[-_MAX_GENERATIONS:]
-        joined = {"generations": generations, "applied": "", "options": {}}
-        if joined != state:
-            self._client.keys.set(self._prefix + "state", json.dumps(joined), expected_version=version)
+        if generations != state.get("generations"):
+            joined = json.dumps({"generations": generations})
+            self._client.keys.set(self._prefix + "state", joined, expected_version=version)
         return generations
 
     def _find_owned(self, generations: list[str], running: Mapping[str, _Options]) -> _Options:
@@ -448,7 +437,7 @@ class PolicyReconciler:
         if not names:
             return {}
         try:
-            before = read_latest(lambda on: self._client.namespaces.get(namespace, linearizable=on))
+            before = self._client.namespaces.get(namespace, linearizable=True)
         except NotFound:
             before = None
         policy, settings = self._policies[namespace], {}
@@ -505,7 +494,7 @@ class PolicyReconciler:
 
     def _find_schedule(self, namespace: str) -> Schedule | None:
         try:
-            return read_latest(lambda on: self._client.schedules.get(namespace, linearizable=on))
+            return self._client.schedules.get(namespace, linearizable=True)
         except NotFound:
             return None
 

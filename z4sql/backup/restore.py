@@ -60,7 +60,7 @@ from z4sql.tasks.errors import UnsupportedCommand
 from z4sql.tasks.lifecycle import SettleKind, Settlement
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.namespaces import SettingsChange, namespaces_in
-from z4sql.versions import NEWEST, describe_required_release
+from z4sql.versions import NEWEST, OLDEST, OLDEST_RESTORED, describe_required_release
 
 _MAX_EXAMINED: Final = 10_000
 _NEVER_US: Final = (1 << 63) - 1
@@ -375,7 +375,7 @@ def _prepare_state(state: Path, info: BackupInfo, now_us: int, *, paused: bool) 
     Returns:
         A `Seed` with the log index and term at which the new cluster starts, and the number of due tasks.
     """
-    machine = TaskMachine(state)
+    machine = TaskMachine(state, oldest_version=OLDEST_RESTORED)
     machine.open()
     try:
         if machine.applied_index != info.applied_index:
@@ -384,7 +384,12 @@ def _prepare_state(state: Path, info: BackupInfo, now_us: int, *, paused: bool) 
                 f"{info.applied_index}"
             )
         monotonic_us = now_us - machine.clock.offset_us
-        _release_all_leases(machine, monotonic_us, paused=paused)
+        builder = CommandBuilder(
+            lambda: monotonic_us, lambda: machine.clock_us, lambda: machine.cluster_version
+        )
+        if 0 < machine.command_version < OLDEST:
+            _apply(machine, [builder.raise_cluster_version(OLDEST)])
+        _release_all_leases(machine, builder, paused=paused)
         machine.prepare_bootstrap(FIRST_NODE, Index(machine.applied_index + _MAX_LATER_ENTRIES))
         due = sum(DueReader(machine.store).count_due(name, monotonic_us) for name in _namespaces(machine))
         machine.sync()
@@ -394,12 +399,11 @@ def _prepare_state(state: Path, info: BackupInfo, now_us: int, *, paused: bool) 
         machine.close()
 
 
-def _release_all_leases(machine: TaskMachine, monotonic_us: int, *, paused: bool) -> None:
+def _release_all_leases(machine: TaskMachine, builder: CommandBuilder, *, paused: bool) -> None:
     """Release every lease in a restored task store, so that the tasks can be delivered again.
 
     If `paused` is set, also pause every namespace.
     """
-    builder = CommandBuilder(lambda: monotonic_us, lambda: machine.clock_us, lambda: machine.cluster_version)
     lifecycle = LifecycleCommands(builder)
     if paused:
         # This also makes timed pauses indefinite.

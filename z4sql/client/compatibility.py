@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf.message import Message
 
@@ -12,8 +11,6 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.proto.since import find_unsupported
 from z4sql.versions import OLDEST, RELEASE, RELEASES
-
-T = TypeVar("T")
 
 UPGRADE_INCOMPLETE: Final = "UPGRADE_INCOMPLETE"
 """The reason of the error for a feature that requires every peer to be upgraded."""
@@ -49,16 +46,3 @@ def check_cluster_version(cluster_version: int) -> None:
     if cluster_version < OLDEST:
         problem = f"a consumer of z4 {RELEASE} requires every member to run z4 {RELEASES[-2].name} or newer"
         raise PreconditionFailed(f"{problem}. Upgrade the cluster first", reason=UPGRADE_INCOMPLETE)
-
-
-def read_latest(read: Callable[[bool], T]) -> T:
-    """Return the result of a linearizable read, or of a local read if the cluster does not support that yet.
-
-    `read` receives the value for the ``linearizable`` argument of its call.
-    """
-    try:
-        return read(True)
-    except PreconditionFailed as error:
-        if error.reason != UPGRADE_INCOMPLETE:
-            raise
-    return read(False)

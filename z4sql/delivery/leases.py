@@ -29,7 +29,6 @@ from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.costs import BULK_STEP_ITEMS
 from z4sql.tasks.due import Due
-from z4sql.tasks.events import EventKind, decode_events
 from z4sql.tasks.keys import SEQUENCE_BITS
 from z4sql.tasks.lifecycle import (
     SettleKind,
@@ -254,11 +253,6 @@ class LeaseTable:
         self._leases: dict[int, TaskLease] = {}
         self._settlements = SettlementBatcher(context)
         self._revocations = Revocations(context)
-        self._undecided: dict[int, list[Callable[[], None]]] | None = {}
-        """The settlements that wait until the takeover has found their leases, by token.
-
-        The value is None once the takeover is complete.
-        """
         self._started: list[int] = []
         """The tokens of the leases that `take_started` has not returned yet."""
         self._released: dict[int, TaskLease] = {}
@@ -304,26 +298,26 @@ class LeaseTable:
         """Track leases that have been committed to the Raft log."""
         self._leases.update((lease.token, lease) for lease in leases)
 
-    def inherit(self, token: int, task_key: bytes) -> TaskLease | None:
+    def inherit(self, token: int) -> TaskLease | None:
         """Load a lease of an earlier leader from the replicated state, and return it if it is still open."""
-        lease = self._leases.get(token) or self._read_lease(token, task_key)
+        lease = self._leases.get(token) or self._read_lease(token)
         if lease is not None:
             self._leases[token] = lease
             self._started.append(token)
-        for retry in self._undecided.pop(token, ()) if self._undecided else ():
-            self._loop.call_soon(retry)
         return lease
 
-    def _read_lease(self, token: int, task_key: bytes) -> TaskLease | None:
+    def _read_lease(self, token: int) -> TaskLease | None:
         """Build a lease from the replicated state, or return None if it has ended."""
         context = self._context
+        if (grant := context.state.grants().by_token.get(token)) is None:
+            return None
+        task_key, terms = grant.get_task_key(token), grant.terms
         if (revoked := context.state.revoked().leases.get(token)) is not None:
             return TaskLease(task_key, token, 0, revoked.until_us, 1, None, sent=True)
         (data,) = context.reader.records_at([task_key])
         if data is None or data[STATE_AT] != State.LEASED or decode_token(data) != token:
             return None
-        record, grant = Record(data), context.state.grants().by_token.get(token)
-        terms = self._infer_terms(task_key, record) if grant is None else grant.terms
+        record = Record(data)
         lease = TaskLease(
             task_key,
             token,
@@ -347,24 +341,6 @@ class LeaseTable:
             # report it again.
             self.record_start(lease, context.builder.stamp_us())
         return lease
-
-    def _infer_terms(self, task_key: bytes, record: Record) -> pb.LeaseTerms:
-        """Return the most likely terms of a lease of cluster version 4 that has no grant."""
-        settings = self._context.settings(decode_namespace(task_key))
-        event = decode_events(record.events)[-1]
-        length_us = record.lease_until_us - event.at_us
-        if event.kind is EventKind.EXTENDED:
-            # The extension may have been shorter than the original lease, which the consumer relies on.
-            length_us = max(length_us, settings.ack_deadline_seconds * 1_000_000)
-        return pb.LeaseTerms(length_us=length_us, timeout_ms=settings.attempt_timeout_ms)
-
-    async def on_takeover_complete(self) -> None:
-        """Record that the table has every open lease, and reject the settlements that still wait for one."""
-        undecided, self._undecided = self._undecided or {}, None
-        for position, retry in enumerate(retry for retries in undecided.values() for retry in retries):
-            if position % BULK_STEP_ITEMS == 0:
-                await asyncio.sleep(0)
-            retry()
 
     def watch(self, leases: Iterable[TaskLease]) -> None:
         """Have the attempt monitor examine leases whose attempts may have started."""
@@ -481,7 +457,7 @@ class LeaseTable:
         if token in self._released:
             # Otherwise, the release could end a lease whose extension has been confirmed.
             self._release_task(token)
-        lease = self._leases.get(token) or self._find(token)
+        lease = self._leases.get(token) or self.inherit(token)
         if lease is None or decode_namespace(lease.task_key) not in namespaces:
             self._settle_unknown(namespaces, request, done)
             return
@@ -515,24 +491,12 @@ class LeaseTable:
             lease.settling = True
         self._submit(lease, item, ended)
 
-    def _find(self, token: int) -> TaskLease | None:
-        """Load a lease that is not in the table, if it has a grant or has been revoked."""
-        state = self._context.state
-        if (grant := state.grants().by_token.get(token)) is not None:
-            task_key = grant.get_task_key(token)
-        elif (revoked := state.revoked().leases.get(token)) is not None:
-            task_key = revoked.task_key
-        else:
-            return None
-        return self.inherit(token, task_key)
-
     def _settle_unknown(
         self, namespaces: Container[str], request: SettleRequest, done: Callable[[SettleResult], None]
     ) -> None:
         """Respond to a settlement whose token is not that of a known, open lease in ``namespaces``.
 
-        A rejection is final for the consumer, so it is delayed until the lease is certain to have ended. If
-        the takeover may still find the lease, the request is retried later instead.
+        A rejection is final for the consumer, so it is delayed until the lease is certain to have ended.
         """
         context, token, kind = self._context, request.token, request.kind
 
@@ -545,9 +509,6 @@ class LeaseTable:
             self._settlements.add(NO_TASK, lambda _, outcome: respond(outcome))
             return
         task_key = context.state.grants().find_task_key(token)
-        if task_key is None and self._undecided is not None and token not in self._leases:
-            self._undecided.setdefault(token, []).append(partial(self.settle, namespaces, request, done))
-            return
         outcome = SettleOutcome.STALE
         if kind is SettleKind.ACK and task_key is not None and decode_namespace(task_key) in namespaces:
             (record,) = context.reader.records_at([task_key])

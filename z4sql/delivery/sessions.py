@@ -25,7 +25,7 @@ from typing import Final
 from raftcore import require
 from z4sql.delivery.consumer import Consumer
 from z4sql.delivery.context import DeliveryContext, decode_namespace
-from z4sql.delivery.jobs import CHANGE, VISIT, Job
+from z4sql.delivery.jobs import CHANGE, Job
 from z4sql.delivery.leases import LeaseTable, TaskLease
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.namespaces import ANY
@@ -79,41 +79,27 @@ class Sessions:
         """
         self._scopes: dict[bytes, list[tuple[str, ...]]] = {}
         """The scopes of the sessions with each ID, in order. The names in each scope are in order too."""
-        self._unclaimed: dict[int, TaskLease] = {}
-        """The leases of cluster version 4 whose sessions are unknown, by token.
-
-        Each joins the first session that lists it as held.
-        """
-        self._claims: dict[int, Consumer] | None = {}
-        """The consumers that have listed each token as held, or None once all inherited leases are known."""
         self._inherited: deque[tuple[bytes, frozenset[str], _Session]] = deque()
         """The ID and scope of each unary session of an earlier leader, and the session."""
         self._sweeping: asyncio.Task[None] | None = None
 
-    def inherit(self, lease: TaskLease, terms: pb.LeaseTerms | None) -> None:
-        """Add a lease of an earlier leader to its session. ``terms`` is None if the lease has no grant."""
-        namespace = decode_namespace(lease.task_key)
-        if terms is None:
-            consumer = (self._claims or {}).get(lease.token)
-            if consumer is not None and not consumer.closed and namespace in consumer.namespaces:
-                consumer.adopt(lease)
+    def inherit(self, lease: TaskLease, terms: pb.LeaseTerms) -> None:
+        """Add a lease of an earlier leader to its session, if it has one."""
+        if not terms.session:
+            return
+        scope = frozenset([decode_namespace(lease.task_key)])
+        if (session := self._sessions.get(terms.session, {}).get(scope)) is None:
+            self._add(terms.session, scope, session := _Session(0, is_unary=terms.is_unary))
+            if session.is_unary:
+                self._inherited.append((terms.session, scope, session))
             else:
-                self._unclaimed[lease.token] = lease
-        elif terms.session:
-            scope = frozenset([namespace])
-            if (session := self._sessions.get(terms.session, {}).get(scope)) is None:
-                self._add(terms.session, scope, session := _Session(0, is_unary=terms.is_unary))
-                if session.is_unary:
-                    self._inherited.append((terms.session, scope, session))
-                else:
-                    session.timer = self._loop.call_later(
-                        FAILOVER_RECONNECT_TIMEOUT_S, self._expire, terms.session, scope, session
-                    )
-            session.stream = max(session.stream, terms.session_stream)
-            session.leases.append(lease)
+                session.timer = self._loop.call_later(
+                    FAILOVER_RECONNECT_TIMEOUT_S, self._expire, terms.session, scope, session
+                )
+        session.stream = max(session.stream, terms.session_stream)
+        session.leases.append(lease)
 
     def on_takeover_complete(self) -> None:
-        self._claims = None
         self._sweeping = asyncio.create_task(self._sweep(), name="session sweep")
 
     def stop(self) -> None:
@@ -157,15 +143,6 @@ class Sessions:
             self._delete(claim.session, previous_scope)
             yield CHANGE
         self._add(claim.session, scope, _Session(claim.stream, consumer, is_unary=claim.is_unary))
-        for token in claim.held if self._unclaimed or self._claims is not None else ():
-            if self._claims is not None:
-                self._claims[token] = consumer
-            if (
-                token in self._unclaimed
-                and decode_namespace(self._unclaimed[token].task_key) in consumer.namespaces
-            ):
-                leases.append(self._unclaimed.pop(token))
-            yield VISIT
         for lease in leases:
             yield CHANGE
             if not self._is_active(lease):

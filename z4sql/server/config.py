@@ -639,16 +639,6 @@ class Settings:
 
 
 _FIELDS: Final = {setting.name: setting for setting in fields(Settings)}
-RENAMED_SETTINGS: Final = {
-    "faults": "fault_injection",
-    "keys_max": "kv_max_bytes",
-    "tls_clients": "tls_client_auth",
-}
-"""Maps the names that settings had in release 0.2.0 to their current names.
-
-Using an old name is an error. If old names were ignored, an upgrade could silently turn off the verification
-of client certificates.
-"""
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
@@ -725,8 +715,6 @@ def _redact(message: str, value: object) -> str:
 
 
 def _describe_unknown(name: str) -> str:
-    if name in RENAMED_SETTINGS:
-        return f"the setting {name!r} has been renamed to {RENAMED_SETTINGS[name]!r}"
     near = get_close_matches(name, _FIELDS, n=1)
     hint = f"did you mean {near[0]!r}?" if near else f"known: {', '.join(_FIELDS)}"
     return f"unknown setting {name!r}; {hint}"
@@ -740,12 +728,9 @@ def load(flags: Mapping[str, object], environment: Mapping[str, str]) -> Setting
         environment: The environment variables.
 
     Raises:
-        ConfigError: If a setting is missing, invalid, renamed or in conflict with another one. The message
-            names its variable or file key.
+        ConfigError: If a setting is missing, invalid or in conflict with another one. The message names its
+            variable or file key.
     """
-    for old, new in RENAMED_SETTINGS.items():
-        if environment.get(PREFIX + old.upper()):
-            raise ConfigError(f"{PREFIX}{old.upper()} has been renamed to {PREFIX}{new.upper()}")
     values = _collect_values(_FIELDS, flags, environment)
     if "peer_id" not in values:
         raise ConfigError(

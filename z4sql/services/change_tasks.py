@@ -43,7 +43,6 @@ from z4sql.services.read_tasks import (
 from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.costs import BULK_STEP_ITEMS
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, TaskHeld
-from z4sql.tasks.holds import HOLDS_SINCE
 from z4sql.tasks.keys import SUFFIX_BYTES, decode_suffix, format_id, parse_id
 from z4sql.tasks.lanes import batch_lane
 from z4sql.tasks.lifecycle import (
@@ -401,7 +400,7 @@ class TaskChanges:
 
         async def delete_in_steps() -> AsyncIterator[_Step]:
             nonlocal checked_to
-            if not request.force and self._builder.cluster_version() >= HOLDS_SINCE:
+            if not request.force:
                 await self._forwarding.catch_up(context)
                 while (checked_to := self._open_reader().check_holds(checked_to, hi, _IDS_PER_STEP)) != hi:
                     yield _Step(0, _FROM_START)

@@ -156,24 +156,6 @@ class DueReader:
         first = _get_cursor(items[0])[:-1] if items else None
         return found, first, _get_cursor(items[-1]) if len(items) == max_examined else None
 
-    def find_leases(
-        self, namespace: bytes, after: bytes, until_us: int, max_examined: int
-    ) -> tuple[dict[int, bytes], int, bytes]:
-        """Examine up to ``max_examined`` index entries after ``after``, and select the leases among them.
-
-        Only leases that expire by ``until_us`` are found.
-
-        Returns:
-            The task key of each lease by token, the number of examined entries, and the position at which to
-            continue.
-        """
-        items = self._items(
-            _between(DUE, namespace_prefix(namespace), after, until_us, 0), max_examined, None
-        )
-        dues = (_due(*item) for item in items if item[1])
-        cursor = items[-1][0][1:] if len(items) == max_examined else cursor_before(namespace, until_us + 1)
-        return {due.lease_token: due.task_key for due in dues if due.lease_token}, len(items), cursor
-
     def next_due_us(self, namespace: bytes, after: bytes | None = None) -> int | None:
         """Return the due time of a namespace's first task after the index position ``after``.
 

@@ -177,6 +177,7 @@ class TaskMachine:
         with_due_index: False for a copy that only serves queries. It never delivers tasks, so it has neither
             a due-time index nor a finish index.
         observer: Is notified of every task that is created, changed, moved or removed.
+        oldest_version: The oldest cluster version at which the state can be opened.
     """
 
     syncs_while_applying = True
@@ -184,9 +185,15 @@ class TaskMachine:
     estimate_cost_us = staticmethod(estimate_cost_us)
 
     def __init__(
-        self, path: Path, *, with_due_index: bool = True, observer: ChangeObserver | None = None
+        self,
+        path: Path,
+        *,
+        with_due_index: bool = True,
+        observer: ChangeObserver | None = None,
+        oldest_version: int = OLDEST,
     ) -> None:
         self.directory = path
+        self._oldest_version = oldest_version
         self._store: Store | None = None
         self.with_due_index = with_due_index
         self.observer = observer
@@ -376,7 +383,7 @@ class TaskMachine:
         """
         stored = self.store.get(FORMAT_KEY) or b"1"
         version = int(stored) if stored.isdigit() else NEWEST + 1
-        oldest = OLDEST if self.store.get(REPLAYING_KEY) is None else OLDEST_REPLAYED
+        oldest = self._oldest_version if self.store.get(REPLAYING_KEY) is None else OLDEST_REPLAYED
         if version and not oldest <= version <= NEWEST:
             raise UnsupportedFormat(
                 f"{self.directory} has cluster version {version}; {describe_required_release(version)}"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 import time
 from collections.abc import Iterator
@@ -20,7 +19,6 @@ from celery.result import AsyncResult
 from tests.contrib.celery import application as tasks
 from tests.contrib.celery.application import Shop, add, echo, read_lines, run_worker
 from tests.servers import run_redis
-from tests.system.releases import source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Conflict, PreconditionFailed
 from z4sql.contrib.celery.cluster import Cluster
@@ -344,23 +342,3 @@ def test_task_that_outlives_its_timeout_does_not_succeed(shop: Shop, tmp_path: P
         wait_for(lambda: f"[{canvas.first.id}] ignored" in log.read_text())
         shop.client.namespaces.resume(shop.namespace)
         canvas.wait_for_end("dead", "FAILURE TimeLimitExceeded")
-
-
-def test_endings_on_a_worker_of_the_previous_release_are_reported_once(shop: Shop, tmp_path: Path) -> None:
-    source = source_of("0.4.0", tmp_path)
-    shutil.rmtree(source / "tests")
-    failed, rejected = (
-        Canvas(shop, tmp_path, first) for first in (tasks.fail.s("ana"), tasks.reject.s(False))
-    )
-    expired = Canvas(shop, tmp_path, echo.s(1).set(expires=-1))
-    killed = Canvas(shop, tmp_path, tasks.block.s(str(tmp_path / "records")))
-    with start_worker(shop, old := tmp_path / "old", "--pool=threads", source=source, lease_s=LEASE_S):
-        wait_for(lambda: shop.find_tasks(killed.first)[0].progress)
-        wait_for_monitor(shop)
-        wait_for(lambda: Cluster(shop.url).read_key(f"kombu/cancellations/lock/{shop.namespace}") is None)
-    with start_worker(shop, new := tmp_path / "new", "--pool=solo"):
-        killed.wait_for_end("dead", "FAILURE WorkerLostError")
-        failed.wait_for_end("dead", "FAILURE ValueError")
-        rejected.wait_for_end("dead", "FAILURE TaskError")
-        expired.wait_for_end("canceled", "REVOKED TaskRevokedError")
-    assert [log.read_text().count("Task add[") for log in (old, new)] == [1, 0]

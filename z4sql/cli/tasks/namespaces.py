@@ -370,11 +370,9 @@ def _purge(options: argparse.Namespace) -> int:
 
 
 def _delete(options: argparse.Namespace) -> None:
-    from z4sql.client.compatibility import read_latest
-
     name = read_namespace(options, options.name)
     with connect(options, needs_leader=True) as client:
-        tasks = sum(read_latest(lambda on: client.namespaces.get(name, linearizable=on)).tasks.values())
+        tasks = sum(client.namespaces.get(name, linearizable=True).tasks.values())
         confirm(f"delete {name!r} with {format_count(tasks, 'task')}?", yes=options.yes)
         count = client.namespaces.delete(name, force=options.force, timeout_s=options.timeout_s or _DAY_S)
         if not name.endswith("*"):

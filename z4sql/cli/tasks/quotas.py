@@ -119,11 +119,9 @@ def _set(options: argparse.Namespace) -> None:
 
 
 def _delete(options: argparse.Namespace) -> None:
-    from z4sql.client.compatibility import read_latest
-
     name = read_namespace(options, options.name)
     with connect(options, needs_leader=True) as client:
-        quotas = read_latest(lambda on: list(client.quotas.list(name, linearizable=on)))
+        quotas = list(client.quotas.list(name, linearizable=True))
         if not any(quota.namespace == name for quota in quotas):
             raise CommandError(f"quota not found: {name!r}", NOT_FOUND)
         client.quotas.delete(name)

@@ -21,14 +21,12 @@ from z4sql.contrib.celery.cluster import TRANSIENT_ERRORS, Cluster
 from z4sql.contrib.celery.final_results import FinalResult
 from z4sql.contrib.celery.later_runs import LaterRuns
 from z4sql.contrib.celery.leases import Leases
-from z4sql.contrib.celery.message import REVOKED, needs_result
+from z4sql.contrib.celery.message import needs_result
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
 _POSITION: Final = "kombu/endings/"
-# Release 0.4.0 reports only cancellations. These two keys keep both releases from reporting the same one.
 _LOCK: Final = "kombu/cancellations/lock/"
-_NEWEST_CANCELLATION: Final = "kombu/cancellations/reported/"
 _LOCK_MS: Final = 60_000
 _LOCK_RENEWAL_S: Final = 10.0
 _PAUSE_MS: Final = 1_000
@@ -80,7 +78,6 @@ class EndingMonitor:
     def _catch_up(self, cluster: Cluster, namespace: str) -> None:
         page = pb.ReadFinishedResponse(after=_read_position(cluster, namespace))
         errbacks_since = None if page.after else datetime.now(UTC) - _MAX_INITIAL_ERRBACK_AGE
-        newest = reported = _read_value(cluster, _NEWEST_CANCELLATION + namespace).decode()
         while not page.is_end:
             start = page.after
             page = _read_page(cluster, namespace, start, 1_000)
@@ -91,11 +88,6 @@ class EndingMonitor:
             later_runs = LaterRuns(cluster, ended)
             for task in ended:
                 finished_at = task.finished_at.ToDatetime(UTC)
-                if task.state == "canceled":
-                    position = f"{finished_at.isoformat(timespec='microseconds')} {task.id}"
-                    if position <= reported and not task.last_error.startswith(REVOKED):
-                        continue
-                    newest = max(newest, position)
                 self._renew_lock(cluster, namespace)
                 calls_errbacks = errbacks_since is None or finished_at > errbacks_since
                 try:
@@ -109,8 +101,6 @@ class EndingMonitor:
                 self._confirm(cluster, namespace, page.after)
             cluster.set_key(_POSITION + namespace, page.after)
             self._reported.clear()
-        if newest != reported:
-            cluster.set_key(_NEWEST_CANCELLATION + namespace, newest.encode())
 
     def _advance(self, cluster: Cluster, namespace: str, start: bytes, reported: list[pb.Task]) -> None:
         """Store the position after a part of a page, because any worker may continue once there is space."""
@@ -121,11 +111,9 @@ class EndingMonitor:
                 cluster.set_key(_POSITION + namespace, page.after)
 
     def _confirm(self, cluster: Cluster, namespace: str, position: bytes) -> None:
-        with suppress(PreconditionFailed):  # Cluster version 5 holds no tasks.
-            cluster.call(
-                Rpc.CONFIRM_FINISHED, pb.ConfirmFinishedRequest(namespace=namespace, after=position), Empty
-            )
-            self._confirmed.add(namespace)
+        request = pb.ConfirmFinishedRequest(namespace=namespace, after=position)
+        cluster.call(Rpc.CONFIRM_FINISHED, request, Empty)
+        self._confirmed.add(namespace)
 
     def _renew_lock(self, cluster: Cluster, namespace: str) -> None:
         if time.monotonic() - self._renewed_s > _LOCK_RENEWAL_S:
@@ -160,12 +148,9 @@ class EndingMonitor:
             _log.exception("cannot store the result of the %s task %s", task.state, task.id)
 
 
-def _read_value(cluster: Cluster, key: str) -> bytes:
-    return (cluster.read_key(key) or pb.Key()).value
-
-
 def _read_position(cluster: Cluster, namespace: str) -> bytes:
-    return position if any(position := _read_value(cluster, _POSITION + namespace)) else b""
+    position = (cluster.read_key(_POSITION + namespace) or pb.Key()).value
+    return position if any(position) else b""
 
 
 def _read_page(cluster: Cluster, namespace: str, after: bytes, size: int) -> pb.ReadFinishedResponse:

@@ -76,12 +76,8 @@ class FinalResult:
             except QuotaExceeded:
                 # The chord's copy of a large result may never fit, which would block all later reports.
                 self._count_in_chord(request, error)
-        # Clients may have seen a success, and its chain has continued. Release 0.4.0 reports timeouts itself.
-        if stored.get("status") == states.SUCCESS or (
-            isinstance(stored.get("result"), exceptions.TimeLimitExceeded)
-            and stored["result"].args != error.args
-            and any(str(item).startswith(_TIMED_OUT) for item in stored["result"].args)
-        ):
+        # Clients may have seen a success, and its chain has continued.
+        if stored.get("status") == states.SUCCESS:
             return
         later = self._find_later_run(later_runs, stored.get("status"))
         if later is None and not (self._revocation and stored.get("status") == states.REVOKED):

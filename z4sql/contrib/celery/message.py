@@ -36,9 +36,7 @@ def needs_result(task: pb.Task) -> bool:
     if task.state == "done":
         return task.result.endswith(DROPPED.encode())
     if task.state == "dead":
-        # Release 0.4.0 does not append `DISCARDED`.
-        is_undecodable = error.startswith(("DecodeError", "ContentDisallowed")) and not task.traceback
-        return is_undecodable or error.endswith((DISCARDED, DROPPED)) or not _EXCEPTION.match(error)
+        return error.endswith((DISCARDED, DROPPED)) or not _EXCEPTION.match(error)
     is_retried = error.endswith(CELERY_RETRIED) and kinds == ["nacked", "canceled"]
     return task.state in ("canceled", "expired") and not is_retried
 

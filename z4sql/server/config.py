@@ -453,10 +453,10 @@ class Settings:
         "600",
         "number of seconds without a SQL query after which the peer stops updating its SQL replica, "
         "or 0 to always keep it updated",
-        details="The SQL replica is the copy of the tasks that SQL queries read. After this time, the "
-        "peer deletes the replica to release its disk space. The next query must wait while the peer creates "
-        "a new replica. The query's results are as up to date as those of any other "
-        "query.",
+        details="The SQL replica is the copy of the tasks that SQL queries read. After this time, or "
+        "earlier if many tasks change, the peer deletes the replica to save CPU time and disk space. "
+        "The next query must wait while the peer creates a new replica. The query's results are as up to "
+        "date as those of any other query.",
     )
     sql_recent_hours: int = _setting(
         _parse_recent_hours,

@@ -191,11 +191,47 @@ async def test_unfinished_query_keeps_the_replica_awake(world: World) -> None:
     await world.wait_idle()
 
 
-async def test_replica_keeps_following_when_the_idle_time_is_zero(tmp_path: Path) -> None:
+async def test_replica_keeps_following_when_the_idle_time_is_zero(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(follower, "_MIN_UNREAD_CHANGES", 1)
     async with running(tmp_path, idle_after_s=0) as world:
-        world.peer.no_contact_ms = 8_000
-        await until(lambda: world.copy.lag_ms >= 8_000)
-        assert not world.copy.is_idle
+        world.add(5)
+        await assert_awake(world)
+
+
+async def assert_awake(world: World) -> None:
+    """Assert that the replica is not idle after it has applied all entries and received a heartbeat."""
+    await world.copy.wait_for(world.peer.applied(), HANG_TIMEOUT_S)
+    for world.peer.no_contact_ms in (8_000, 0):
+        await until(lambda: (world.copy.lag_ms >= 8_000) == bool(world.peer.no_contact_ms))
+    assert not world.copy.is_idle
+
+
+async def test_changes_without_a_query_pause_the_replica_and_the_next_query_is_exact(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(follower, "_MIN_UNREAD_CHANGES", 100)
+    search = f"{COUNT} AND 'user7' MEMBER OF (argument_values)"
+    async with running(tmp_path, idle_after_s=86_400) as world:
+        for count in (99, 198):
+            world.add(99)
+            await assert_awake(world)
+            assert await world.query(COUNT) == [(count,)]
+        with world.copy.activity.query():
+            await index(world, 3_000)
+            await assert_awake(world)
+            assert await world.query(ATTEMPTS) == [(3_198, 0)]
+            assert await world.query(search) == [(1,)]
+        # A large store needs one change per ten tasks.
+        world.add(300)
+        await assert_awake(world)
+        world.add(60)
+        await world.wait_idle()
+        world.peer.add([NewTask("n", {}, b'"user7"', NOW_US + day * DAY_US) for day in (0, 50, 9_000)])
+        assert await world.query(search) == [(4,)]
+        assert await world.query(ATTEMPTS) == [(3_561, 0)]
+        await assert_awake(world)
 
 
 async def test_cached_statements_are_not_stale_after_waking(world: World) -> None:
@@ -245,13 +281,17 @@ async def test_cached_columns_are_reused_only_if_all_changes_are_known(
         assert await world.query(ATTEMPTS) == [(2_001, 0)]
 
 
-async def index_and_pause(world: World) -> None:
-    world.peer.add([NewTask("n", {}, b'"user%d"' % n, NOW_US + n * DAY_US) for n in range(800)])
+async def index(world: World, count: int) -> None:
+    world.peer.add([NewTask("n", {}, b'"user%d"' % n, NOW_US + n * DAY_US) for n in range(count)])
     with world.copy.activity.query():
         await world.query(COUNT, Consistency.LINEARIZABLE)
         builder = SegmentBuilder(world.copy, engine(), EAGER)
         while builder.visit():
             continue
+
+
+async def index_and_pause(world: World) -> None:
+    await index(world, 800)
     await world.wait_idle()
 
 

@@ -8,9 +8,11 @@ from __future__ import annotations
 import json
 import math
 import random
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pyarrow as pa
 import pytest
@@ -315,7 +317,9 @@ def test_search_misses_no_task_after_writes_restarts_and_crashes(
 
     for step in range(60):
         write()
-        if (bounds := cache.search_index.start_build()) is not None:
+        changed = list(cache.find_changed_buckets(-math.inf))
+        postponed = choose.sample(changed, choose.randint(0, len(changed)))
+        if (bounds := cache.search_index.start_build(skipped=postponed)) is not None:
             built = search_index.IndexSegment.build(
                 *bounds, machine.store.scan(*bounds), engine, machine.store
             )
@@ -378,6 +382,34 @@ def test_index_is_reused_after_a_restart_and_after_idling(
     monkeypatch.setattr(search_index, "_ENGINE_VERSION", "another")
     machine, cache = start_process(tmp_path, NO_COLUMNS)
     assert count_read() == 1_601 + 1_600
+    machine.close()
+
+
+def test_changing_range_is_indexed_only_after_a_search(tmp_path: Path, engine: Engine) -> None:
+    machine, cache = start_process(tmp_path, NO_COLUMNS)
+    day_us = 86_400 * SECOND_US
+
+    def add(day: int, count: int) -> None:
+        add_tasks(
+            machine, [NewTask("a", {"u": f"u{n}"}, b"", FIRST_US + day * day_us + n) for n in range(count)]
+        )
+
+    def count_read(since_s: float) -> int:
+        """Build the index while the writes since `since_s` count as recent, and then search it."""
+        builder = SegmentBuilder(DirectCopy(machine), engine, EAGER)
+        with patch.object(cache, "find_changed_buckets", lambda _: find_changed(since_s)):
+            while builder.visit():
+                continue
+        ranges = (TimeRange("a", MIN_TIMESTAMP_US, MAX_TIMESTAMP_US),)
+        request = ScanRequest(ranges, ("payload",), search=(SearchClause({SearchTerm("u7")}),))
+        return len(to_rows(search(machine, cache, engine, request)[0]))
+
+    add(0, 160)
+    add(2, 160)
+    since_s, find_changed = time.monotonic(), cache.find_changed_buckets
+    add(1, 320)
+    assert count_read(since_s) == 16 + 320 + 16
+    assert count_read(since_s) == 16 + 16 + 16
     machine.close()
 
 

@@ -60,7 +60,8 @@ class BuilderSettings:
     """Tuning parameters of `SegmentBuilder`. All durations are in seconds.
 
     Attributes:
-        settled_s: How long a `deliver_at` range must go without writes before the builder caches it.
+        settled_s: How long a `deliver_at` range must go without writes before the builder caches it. The
+            same applies to indexing, unless a query has recently searched the index.
         quiet_s: How long to wait after the last query before resuming work.
         max_rows: The number of rows after which one call of `SegmentBuilder.visit` stops.
         busy_writes_per_s: The write rate, in tasks per second, above which only recently queried namespaces
@@ -269,13 +270,18 @@ class SegmentBuilder:
     def _index(self, store: Store, cache: SegmentCache) -> bool:
         """Build missing or outdated segments of the search index, and return True if there were any."""
         index = cache.search_index
-        is_busy = self._rate > self.settings.busy_writes_per_s
-        if is_busy and time.monotonic() - index.searched_s > _RECENT_SEARCH_S:
+        is_searched = time.monotonic() - index.searched_s <= _RECENT_SEARCH_S
+        if self._rate > self.settings.busy_writes_per_s and not is_searched:
             return False
         needs_arguments = time.monotonic() - index.arguments_searched_s <= _RECENT_SEARCH_S
         for count in range(_MAX_INDEX_SEGMENTS):
             with cache.reading():
-                bounds = None if cache.retired else index.start_build(needs_arguments=needs_arguments)
+                if cache.retired:
+                    return False
+                # A segment of tasks that are still changing would soon be dropped and built again.
+                settled_s = time.monotonic() - self.settings.settled_s
+                skipped = {} if is_searched else cache.find_changed_buckets(settled_s)
+                bounds = index.start_build(needs_arguments=needs_arguments, skipped=skipped)
                 if bounds is None:
                     return count > 0
                 items = store.scan(*bounds)

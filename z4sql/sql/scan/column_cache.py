@@ -384,10 +384,16 @@ class SegmentCache:
             A sorted mapping from each `deliver_at` range ``[from, to)``, in microseconds, to the
             `time.monotonic` time of the latest write to that range.
         """
+        found = [
+            item for item in self.find_changed_buckets(since_s).items() if item[0][:-BUCKET_BYTES] == space
+        ]
+        return {_bucket_times(bucket): changed_s for bucket, changed_s in sorted(found)}
+
+    def find_changed_buckets(self, since_s: float) -> dict[bytes, float]:
+        """Return the time of the latest write to each bucket that was written at or after `since_s`."""
         with self._lock:
             recent = takewhile(lambda item: item[1].at_s >= since_s, reversed(self._changed.items()))
-            found = [(bucket, change.at_s) for bucket, change in recent if bucket[:-BUCKET_BYTES] == space]
-        return {_bucket_times(bucket): changed_s for bucket, changed_s in sorted(found)}
+            return {bucket: change.at_s for bucket, change in recent}
 
     def cache_gaps(self, found: Mapping[bytes, Gap], since: int, farthest_us: int) -> None:
         """Remember the time ranges in which a query found no waiting tasks, so that later queries skip them.

@@ -14,8 +14,8 @@ A new checkpoint replaces the SQL replica in the following cases. Running querie
 When the SQL process restarts, it reuses the existing SQL replica and the cached columns that were saved in it
 (see `z4sql.sql.scan.saved_columns`).
 
-If no query reads the replica for a configured time, `SqlReplica` becomes *idle*: it pauses the change feed
-and deletes the replica. The next query resumes replication from a new checkpoint.
+If no query reads the replica for a configured time, or while many tasks change, `SqlReplica` becomes *idle*:
+it pauses the change feed and deletes the replica. The next query resumes replication from a new checkpoint.
 
 The column cache and the search index stay in memory while replication is paused, and the index is also
 written to a file. When replication resumes, the peer reports the ranges in which tasks have changed.
@@ -70,6 +70,7 @@ from z4sql.sql.scan.index_file import read_index, write_index
 from z4sql.sql.scan.state_index import StateIndex
 from z4sql.tasks.errors import TaskError
 from z4sql.tasks.machine import TaskMachine
+from z4sql.tasks.reader import TaskReader
 from z4sql.versions import RELEASE
 
 _INITIAL_BACKOFF_S: Final = 0.05
@@ -81,6 +82,14 @@ _CATCH_UP_S: Final = 2.0
 """The time, in seconds, that a replica left by the previous SQL process may take to catch up.
 
 If it takes longer, it is discarded, because starting from a new checkpoint is faster.
+"""
+_MIN_UNREAD_CHANGES: Final = 50_000
+"""The number of task changes without a query after which replication is paused, unless the store is large."""
+_TASKS_PER_UNREAD_CHANGE: Final = 10
+"""The number of stored tasks for which a large store applies one change before replication is paused.
+
+After a pause, the caches may have to read all tasks again. Reading ten costs about as much as applying one
+change, so periodic queries cost at most about twice as much as they would without pauses.
 """
 _CONTACT_REPORT_TIMEOUT_S: Final = 5 * CONTACT_INTERVAL_S
 """How long to wait, in seconds, for the peer's periodic report on its contact with the cluster.
@@ -122,11 +131,23 @@ class _Generation:
     """
     keep_files: bool = False
     """Whether to leave the replica's files on disk for the next SQL process."""
+    read_changes: int = 0
+    """The value of `SegmentCache.changes` when the latest query started."""
+    max_unread_changes: int = 0
 
     @property
     def is_ready(self) -> bool:
         """Whether the replica has caught up far enough for queries to read it."""
         return self.machine.applied_index >= self.ready_from
+
+    def has_many_unread_changes(self) -> bool:
+        """Return True if the changes since the latest query have cost more than a pause would."""
+        changes = self.segments.changes - self.read_changes
+        if changes < max(self.max_unread_changes, _MIN_UNREAD_CHANGES):
+            return False
+        counts = TaskReader(self.machine.store).counts_of_namespaces().values()
+        self.max_unread_changes = sum(sum(states.values()) for states in counts) // _TASKS_PER_UNREAD_CHANGE
+        return changes >= self.max_unread_changes
 
 
 @dataclass(slots=True, frozen=True)
@@ -175,7 +196,7 @@ class SqlReplica:
             handover_file: The file in which to record the replica's location, so that the SQL process can
                 reuse the replica after a restart. If it is None, the replica is deleted when `run` exits.
             idle_after_s: The time without queries after which replication is paused and the replica is
-                deleted, or 0 to never pause.
+                deleted, or 0 to never pause. Many changes without a query pause it earlier.
             cache_settings: The size limits of the column cache and the search index.
         """
         self._cache_settings = cache_settings or SegmentSettings()
@@ -362,6 +383,8 @@ class SqlReplica:
         if self.is_idle:
             self.is_idle, self._is_waking = False, True
             self._request_resume()
+        if self._generation is not None:
+            self._generation.read_changes = self._generation.segments.changes
         if self._is_ready and not self._is_waking:
             return
         try:
@@ -387,10 +410,12 @@ class SqlReplica:
             self._writer.write(frame(FrameType.RESUME, self._hello().encode()))
 
     def _pause_if_unused(self, writer: asyncio.StreamWriter) -> None:
-        """Pause replication from the peer if no query has read the replica for the configured time."""
+        """Pause replication from the peer if no query has read the replica for long, or for many changes."""
         generation = self._generation
         unused_s = min(self.activity.idle_s, time.monotonic() - self._started_s)
-        if generation is None or not generation.is_ready or unused_s < self._idle_after_s:
+        if generation is None or not generation.is_ready or not unused_s or self._idle_after_s == math.inf:
+            return
+        if unused_s < self._idle_after_s and not generation.has_many_unread_changes():
             return
         # Entries in flight are still applied, so that the cache is current when the pause is confirmed.
         generation.ready_from, generation.ready_by_s = _NEVER, math.inf

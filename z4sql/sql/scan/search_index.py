@@ -369,7 +369,9 @@ class SearchIndex:
         # any task write that survives is also recorded in the saved index.
         self._write_pending()
 
-    def start_build(self, *, needs_arguments: bool = False) -> _KeyRange | None:
+    def start_build(
+        self, *, needs_arguments: bool = False, skipped: Collection[bytes] = ()
+    ) -> _KeyRange | None:
         """Choose the next key range to index and return it, or return None if there is no work.
 
         Ranges that are not indexed yet are chosen first. If there are none, or if the index has exceeded
@@ -381,21 +383,23 @@ class SearchIndex:
 
         Args:
             needs_arguments: Whether to index the arguments of tasks that are still changing.
+            skipped: The key prefixes that must not be indexed yet, without the first byte of the keys.
         """
-        starts = [TASK, *(segment.hi for segment in self.segments)]
-        ends = [*map(_LO, self.segments), TASK + _AFTER_KEYS]
-        ranges = [(lo, hi) for lo, hi in zip(starts, ends, strict=True) if lo < hi]
+        excluded = [(TASK + prefix, TASK + prefix + _AFTER_KEYS) for prefix in skipped]
+        unsettled = {segment for bounds in excluded for segment in self.find(*bounds)}
+        candidates = [segment for segment in self.segments if segment not in unsettled]
+        ranges = _find_gaps([*((segment.lo, segment.hi) for segment in self.segments), *excluded])
         has_capacity, self.builds_arguments = self.size_bytes <= self._max_bytes, True
         if not ranges or not has_capacity:
             # Everything is indexed, or the index is at its size limit. Rebuild the segment with the most
             # modified tasks, but only after enough writes have accumulated.
-            writes = [len(segment.written) for segment in self.segments]
+            writes = [len(segment.written) for segment in candidates]
             settled_s = time.monotonic() - (0 if needs_arguments else _SETTLED_S)
-            omitted = [one for one in self.segments if not one.has_arguments and one.written_s <= settled_s]
+            omitted = [one for one in candidates if not one.has_arguments and one.written_s <= settled_s]
             if sum(writes) > _TOLERATED_WRITES and max(writes) >= _MIN_REBUILD_WRITES:
-                stale = self.segments[writes.index(max(writes))]
+                stale = candidates[writes.index(max(writes))]
                 self.builds_arguments = needs_arguments and (has_capacity or stale.has_arguments)
-            elif changed := [one for one in self.segments if one.has_changed_blocks]:
+            elif changed := [one for one in candidates if one.has_changed_blocks]:
                 stale = changed[0]
             elif omitted and has_capacity:
                 stale = omitted[0]
@@ -405,7 +409,8 @@ class SearchIndex:
         lo, hi = ranges[0]
         self._written_during_build = []
         # Merge with the next segment if it has free capacity, so that small segments do not accumulate.
-        return lo, next((after.hi for after in self.find(hi, hi + b"\0") if not after.is_full), hi)
+        following = (one for one in self.find(hi, hi + b"\0") if not one.is_full and one not in unsettled)
+        return lo, next((one.hi for one in following), hi)
 
     def finish_build(self, built: IndexSegment | None) -> None:
         """Finish the build that `start_build` began, and add the segment `built` to the index.
@@ -493,6 +498,16 @@ class SearchIndex:
                 batch.put(key, value)
         self._store.write(batch)
         self._pending.clear()
+
+
+def _find_gaps(ranges: Iterable[_KeyRange]) -> list[_KeyRange]:
+    """Return the ranges of task keys that are outside all `ranges`, which may overlap."""
+    gaps, at, end = [], TASK, TASK + _AFTER_KEYS
+    for lo, hi in (*sorted(ranges), (end, end)):
+        if at < lo:
+            gaps.append((at, lo))
+        at = max(at, hi)
+    return gaps
 
 
 class Candidates(NamedTuple):

@@ -1,8 +1,11 @@
-"""Counts the Python bytecodes that three peers execute for one task.
+"""Counts the Python bytecodes that three peers execute for one task or key write.
 
 The peers share the main thread, and the real client runs in other threads. The clock is virtual and
 advances by a fixed time per task, so the counts do not depend on the speed or the load of the machine. SQL is
 disabled. This benchmark needs Linux and a C compiler.
+
+Each count is compared with the one in ``bytecodes.json`` for the same version of Python, with or without the
+C accelerator. After a change that is meant to alter the counts, record them with ``--update``.
 """
 
 from __future__ import annotations
@@ -10,7 +13,9 @@ from __future__ import annotations
 import argparse
 import asyncio
 import ctypes
+import json
 import os
+import random
 import subprocess
 import sys
 import tempfile
@@ -19,6 +24,7 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from types import CodeType, FrameType
+from typing import NamedTuple
 from unittest.mock import patch
 
 import prometheus_client
@@ -29,11 +35,16 @@ from benchmarks.workload import CONTENT
 from raftcore import HostClocks, Role
 from z4sql.cli.dev.local_cluster import free_ports
 from z4sql.client import AsyncClient, Client, NewTask, Worker
-from z4sql.server.config import load
+from z4sql.server import config
 from z4sql.server.peer import Peer
+from z4sql.tasks import accelerator
 
 _CLOCK_SOURCE = Path(__file__).with_name("virtual_clock.c")
-_WARM_UP_TASKS = 20
+_RECORDED = Path(__file__).with_suffix(".json")
+_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}{'' if accelerator.loops else ' without C'}"
+_BATCH_TASKS = 200
+_BACKLOG_TASKS = 500
+_KEY_WRITERS = 200
 
 
 class Profile:
@@ -54,67 +65,69 @@ class Profile:
             frame.f_trace_opcodes, frame.f_trace_lines = True, False
         return self.trace
 
-    def print_per_task(self, title: str, tasks: int, top: int) -> None:
-        """Print the totals, and the `top` functions with the most bytecodes."""
-        print(f"{self.bytecodes.total() / tasks:9,.0f} {self.calls.total() / tasks:8,.1f}  {title}")
+    def print_per_task(self, title: str, tasks: int, top: int, recorded: int | None) -> None:
+        """Print the totals, their change from `recorded`, and the `top` functions with the most bytecodes."""
+        total = self.bytecodes.total() / tasks
+        change = f"{total / recorded - 1:+.1%}" if recorded else ""
+        print(f"{total:9,.0f} {change:>7} {self.calls.total() / tasks:8,.1f}  {title}")
         for code, count in self.bytecodes.most_common(top):
             name = "/".join(Path(code.co_filename).parts[-2:])
-            print(f"{count / tasks:9,.0f} {self.calls[code] / tasks:8,.2f}      {name}:{code.co_qualname}")
+            print(f"{count / tasks:9,.0f} {self.calls[code] / tasks:16,.2f}      {name}:{code.co_qualname}")
 
 
 class Meter:
-    """Profiles `tasks` tasks after a warm-up, and advances the virtual clock for each task.
+    """Profiles the steps of a load after a warm-up, and advances the virtual clock for each step.
 
     Attributes:
-        total_tasks: The number of tasks that a load must run, including the warm-up.
+        total_steps: The number of steps that the load must run, including the warm-up.
     """
 
-    def __init__(self, tasks: int) -> None:
+    def __init__(self) -> None:
         self.peers, self.other_threads = Profile(), Profile()
-        self.total_tasks = _WARM_UP_TASKS + tasks
+        self.total_steps = self._warm_up_steps = self._finished = 0
         self._clock_ns = ctypes.c_longlong.in_dll(ctypes.CDLL(None), "virtual_ns")
-        self._finished = 0
 
-    def reset(self) -> None:
-        self._finished = 0
+    def reset(self, steps: int) -> None:
+        self._finished, self._warm_up_steps = 0, steps // 3
+        self.total_steps = self._warm_up_steps + steps
         for profile in (self.peers, self.other_threads):
             profile.calls.clear()
             profile.bytecodes.clear()
 
-    def finish_task(self, duration_us: int) -> bool:
-        """Record the end of a task, and return True if it was the last one to be profiled."""
+    def finish_step(self, duration_us: int) -> bool:
+        """Record the end of a step, and return True if it was the last one to be profiled."""
         self._clock_ns.value += duration_us * 1000
         self._finished += 1
-        is_measured = _WARM_UP_TASKS <= self._finished < self.total_tasks
+        is_measured = self._warm_up_steps <= self._finished < self.total_steps
         self.peers.is_enabled = self.other_threads.is_enabled = is_measured
-        return self._finished == self.total_tasks
+        return self._finished == self.total_steps
 
 
 def _create_over_http(address: str, meter: Meter) -> None:
     with Client(address) as client:
-        for _ in range(meter.total_tasks):
+        for _ in range(meter.total_steps):
             client.create("http", **CONTENT)
-            meter.finish_task(1500)
+            meter.finish_step(1500)
 
 
 def _create_over_grpc(address: str, meter: Meter) -> None:
     async def create() -> None:
         async with AsyncClient(address) as client:
-            for _ in range(meter.total_tasks):
+            for _ in range(meter.total_steps):
                 await client.create("grpc", **CONTENT)
-                meter.finish_task(1500)
+                meter.finish_step(1500)
 
     uvloop.run(create())
 
 
-def _drain_backlog(address: str, meter: Meter) -> None:
+def _run_worker(address: str, meter: Meter) -> None:
     with Client(address) as client:
-        client.create_many([NewTask("backlog", **CONTENT)] * (meter.total_tasks + 100))
+        client.create_many([NewTask("worker", **CONTENT)] * (meter.total_steps + 100))
     worker = Worker(address)
 
-    @worker.handler("backlog", concurrency=10)
+    @worker.handler("worker", concurrency=10)
     async def handle(_task: object) -> None:
-        if meter.finish_task(700):
+        if meter.finish_step(700):
             worker.stop()
 
     worker.run()
@@ -130,19 +143,61 @@ def _create_and_run(address: str, meter: Meter) -> None:
     thread = threading.Thread(target=worker.run)
     thread.start()
     with Client(address) as client:
-        for _ in range(meter.total_tasks):
+        for _ in range(meter.total_steps):
             client.create("waiting", **CONTENT)
             started.acquire()
-            meter.finish_task(6000)
+            meter.finish_step(6000)
     worker.stop()
     thread.join()
 
 
+def _create_batches(address: str, meter: Meter) -> None:
+    with Client(address) as client:
+        for _ in range(meter.total_steps):
+            client.create_many([NewTask("batch", **CONTENT)] * _BATCH_TASKS)
+            meter.finish_step(3_000)
+
+
+def _drain_backlog(address: str, meter: Meter) -> None:
+    async def drain() -> None:
+        async with AsyncClient(address) as client:
+            for _ in range(meter.total_steps):
+                await client.create_many([NewTask("backlog", **CONTENT)] * _BACKLOG_TASKS)
+            for _ in range(meter.total_steps):
+                async with client.consume("backlog", prefetch=_BACKLOG_TASKS, limit=_BACKLOG_TASKS) as tasks:
+                    await asyncio.gather(*[asyncio.create_task(one.ack()) async for one in tasks])
+                meter.finish_step(100_000)
+
+    uvloop.run(drain())
+
+
+def _write_keys(address: str, meter: Meter) -> None:
+    async def write() -> None:
+        async with AsyncClient(address) as client:
+            for _ in range(meter.total_steps):
+                await asyncio.gather(*(client.keys.set(f"key{n}", b"value") for n in range(_KEY_WRITERS)))
+                meter.finish_step(50_000)
+
+    uvloop.run(write())
+
+
+class Load(NamedTuple):
+    """A function that runs a load, and the number of tasks or key writes that are profiled."""
+
+    run: Callable[[str, Meter], None]
+    description: str
+    steps: int = 60
+    tasks_per_step: int = 1
+
+
 LOADS = {
-    "http": _create_over_http,
-    "grpc": _create_over_grpc,
-    "worker": _drain_backlog,
-    "task": _create_and_run,
+    "http": Load(_create_over_http, "Client.create"),
+    "grpc": Load(_create_over_grpc, "AsyncClient.create"),
+    "worker": Load(_run_worker, "a worker with a concurrency of 10 and a backlog"),
+    "task": Load(_create_and_run, "Client.create with a waiting worker"),
+    "batch": Load(_create_batches, f"Client.create_many with {_BATCH_TASKS} tasks", 9, _BATCH_TASKS),
+    "backlog": Load(_drain_backlog, f"a consumer that prefetches {_BACKLOG_TASKS} tasks", 6, _BACKLOG_TASKS),
+    "keys": Load(_write_keys, f"{_KEY_WRITERS} concurrent key writes", 3, _KEY_WRITERS),
 }
 
 
@@ -162,7 +217,7 @@ async def _start_peers(directory: Path) -> str:
         } | {f"{name}_port": getattr(own, name) for name in ("service", "peer", "sql", "metrics")}
         # The registry rejects a second peer's metrics, because they have the same names.
         with patch.object(prometheus_client.REGISTRY, "register"):
-            peers[f"127.0.0.1:{own.service}"] = Peer(load(flags, {}), HostClocks(), formation_wait_s=0)
+            peers[f"127.0.0.1:{own.service}"] = Peer(config.load(flags, {}), HostClocks(), formation_wait_s=0)
     await asyncio.gather(*(peer.start() for peer in peers.values()))
     while True:
         await asyncio.sleep(1)
@@ -175,16 +230,25 @@ async def _start_peers(directory: Path) -> str:
 
 
 async def _count(options: argparse.Namespace, directory: Path) -> None:
-    meter = Meter(options.tasks)
+    random.seed(0)
+    meter, by_python = Meter(), json.loads(_RECORDED.read_text())
+    recorded = by_python.setdefault(_PYTHON, {})
     threading.settrace(meter.other_threads.trace)
     address = await _start_peers(directory)
     sys.settrace(meter.peers.trace)
-    print("bytecodes    calls  per task")
+    print("bytecodes  change    calls  per task")
     for name in options.loads:
-        meter.reset()
-        await asyncio.to_thread(LOADS[name], address, meter)
-        meter.peers.print_per_task(f"{name}: event loops of all peers", options.tasks, options.top)
-        meter.other_threads.print_per_task(f"{name}: client and other threads", options.tasks, options.top)
+        load = LOADS[name]
+        await asyncio.sleep(1)  # The followers apply the entries of the previous load late.
+        meter.reset(load.steps)
+        await asyncio.to_thread(load.run, address, meter)
+        tasks = load.steps * load.tasks_per_step
+        for part, profile in (("peers", meter.peers), ("client and other threads", meter.other_threads)):
+            title = f"{name}: {part}"
+            profile.print_per_task(title, tasks, options.top, recorded.get(title))
+            recorded[title] = round(profile.bytecodes.total() / tasks)
+    if options.update:
+        _RECORDED.write_text(json.dumps(by_python, indent=2) + "\n")
     sys.stdout.flush()
     # The parent process deletes the data, so the peers need no shutdown.
     os._exit(0)
@@ -197,10 +261,9 @@ def main() -> None:
         nargs="+",
         choices=LOADS,
         default=list(LOADS),
-        help="http: Client.create; grpc: AsyncClient.create; worker: a worker with a concurrency of 10 and a "
-        "backlog; task: Client.create with a waiting worker (default: all)",
+        help="; ".join(f"{name}: {load.description}" for name, load in LOADS.items()) + " (default: all)",
     )
-    parser.add_argument("--tasks", type=int, default=60, help="number of tasks per load (default: 60)")
+    parser.add_argument("--update", action="store_true", help="record the counts in bytecodes.json")
     parser.add_argument("--top", type=int, default=0, help="number of functions to list (default: 0)")
     parser.add_argument("--directory", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()

@@ -17,6 +17,11 @@ long long virtual_ns;
 
 int clock_gettime(clockid_t clock, struct timespec *now) {
     int is_monotonic = clock == CLOCK_MONOTONIC || clock == CLOCK_MONOTONIC_COARSE || clock == CLOCK_BOOTTIME;
+    if (clock == CLOCK_THREAD_CPUTIME_ID) {
+        /* The peers order the work of connections by its CPU time, which differs between runs. */
+        *now = (struct timespec){0};
+        return 0;
+    }
     if (!is_monotonic && clock != CLOCK_REALTIME) return syscall(SYS_clock_gettime, clock, now);
     /* Both clocks are far ahead of the kernel's, so a wait with an absolute deadline does not time out. */
     now->tv_sec = virtual_ns / 1000000000 + (is_monotonic ? 100000000 : 4000000000);

@@ -135,6 +135,7 @@ class ServerCall:
 
     def __init__(self, scope: Scope, receive: Receive, send: Send) -> None:
         self._headers: Iterable[tuple[bytes, bytes]] = scope["headers"]
+        self._metadata: Metadata | None = None
         self._client = scope.get("client")
         self._receive = receive
         self._send = send
@@ -158,7 +159,9 @@ class ServerCall:
         return address_text(self._client)
 
     def invocation_metadata(self) -> Metadata:
-        return decode_metadata(self._headers)
+        if self._metadata is None:
+            self._metadata = decode_metadata(self._headers)
+        return self._metadata
 
     def time_remaining(self) -> float | None:
         """Return the seconds until the call's deadline, or None if it has no deadline."""

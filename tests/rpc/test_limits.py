@@ -103,9 +103,10 @@ def test_every_request_field_has_a_limit() -> None:
         )
 
 
-def test_parsing_a_batch_does_not_visit_its_tasks() -> None:
-    """A limit that is not per item would slow down every batch, and let one task fail the others."""
-    assert all(get_limit(path[-1]).per_item for path in walk(pb.CreateTaskRequest.DESCRIPTOR))
+@pytest.mark.parametrize("item", [pb.CreateTaskRequest, pb.Ack, pb.Nack, pb.Extension])
+def test_parsing_a_batch_does_not_visit_its_items(item: type[Message]) -> None:
+    """A limit that is not per item would slow down every batch, and let one item fail the others."""
+    assert all(get_limit(path[-1]).per_item for path in walk(item.DESCRIPTOR))
 
 
 def test_values_at_the_limit_are_accepted() -> None:

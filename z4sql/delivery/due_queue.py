@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -38,6 +39,8 @@ from z4sql.tasks.record import State
 
 MAX_TASKS_PER_ROUND: Final = 256
 """The size of a batch of leases. A heavy task counts as several (see `z4sql.tasks.weights`)."""
+_SAMPLED_TASKS: Final = 16
+"""The size of the sample of a round. If a quarter of the tasks are heavy, 99% of the samples contain one."""
 MAX_ROUNDS_IN_FLIGHT: Final = 3
 MAX_COST_IN_FLIGHT: Final = 1_024
 """The number of tasks that are being leased at which all queues wait, so that the log stays short."""
@@ -598,7 +601,7 @@ class DueQueue:
         levels, before = self._levels, self.cursor
         selected, cursor, has_more = self._select_tasks(levels, limit, now, settings)
         self.cursor = cursor
-        if counts := self._context.reader.fill_step([due.task_key for due in selected], MAX_TASKS_PER_ROUND):
+        if counts := self._count_items(selected):
             self._items_per_task = sum(counts) / len(counts)
         if selected and not self._propose(shares, selected[: len(counts)]):
             self.cursor = before
@@ -615,6 +618,19 @@ class DueQueue:
             self._asleep_before = cursor_before(self._name, next_us)
             if next_us != NEVER_US:
                 self._sleep_until(next_us)
+
+    def _count_items(self, selected: list[Due]) -> list[int]:
+        """Return the number of items that each task counts as, for the tasks that fit into a round.
+
+        While the tasks have been light, only a sample of a large round is read. The sample is random, so that
+        no arrangement of heavy tasks can evade it.
+        """
+        reader = self._context.reader
+        if self._items_per_task == 1 and len(selected) > _SAMPLED_TASKS:
+            sample = random.choices(selected, k=_SAMPLED_TASKS)  # noqa: S311 - hides nothing
+            if max(reader.fill_step([due.task_key for due in sample], MAX_TASKS_PER_ROUND)) == 1:
+                return [1] * len(selected)
+        return reader.fill_step([due.task_key for due in selected], MAX_TASKS_PER_ROUND)
 
     def _select_tasks(
         self, levels: Levels, limit: int, now: ClusterMoment, settings: NamespaceSettings

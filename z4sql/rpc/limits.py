@@ -135,7 +135,7 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
     "CreateTasksRequest": {**_per_item(request_id=_REQUEST_ID), "tasks": Limit(max_items=MAX_BATCH_TASKS)},
     "ChangeTasksRequest": {"task_ids": Limit(64, 10_000)},
     # Delivery
-    "Ack": _per_item(result=Limit(MAX_RESULT_BYTES)),
+    "Ack": _per_item(result=Limit(MAX_RESULT_BYTES), error=Limit(MAX_LAST_ERROR_BYTES)),
     "Extension": _per_item(progress=Limit(MAX_PROGRESS_BYTES), step=_NAME, step_value=Limit(MAX_STEP_BYTES)),
     # A longer error is truncated: rejecting it would lose the nack.
     "Nack": _per_item(

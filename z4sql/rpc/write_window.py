@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.clients import get_tenant
-from z4sql.rpc.errors import buffer_full
+from z4sql.rpc.errors import CallError, buffer_full
 
 T = TypeVar("T")
 
@@ -83,17 +83,19 @@ class WriteWindow:
         return writer.items < max(MIN_CLIENT_ITEMS, WINDOW_ITEMS // len(self._writers))
 
     async def _wait(self, client: Hashable, items: int, wait_s: float) -> None:
-        waiting, turn = self._writers[client].waiting, asyncio.get_running_loop().create_future()
+        loop = asyncio.get_running_loop()
+        waiting, turn = self._writers[client].waiting, loop.create_future()
         waiting[turn] = items
+        # Most writes of a busy client wait, and `asyncio.timeout` would cost more than all the rest.
+        timer = loop.call_later(wait_s, _reject, turn)
         try:
-            async with asyncio.timeout(wait_s):
-                await turn
-        except (asyncio.CancelledError, TimeoutError) as error:
+            await turn
+        except (asyncio.CancelledError, CallError):
             if waiting.pop(turn, None) is None:
                 self._release(client, items)
-            if isinstance(error, TimeoutError):
-                raise buffer_full() from None
             raise
+        finally:
+            timer.cancel()
 
     def _release(self, client: Hashable, items: int) -> None:
         writer = self._writers[client]
@@ -101,10 +103,15 @@ class WriteWindow:
         while writer.waiting and self._has_capacity(writer):
             turn, next_items = writer.waiting.popitem(last=False)
             writer.items += next_items
-            if not turn.cancelled():
+            if not turn.done():
                 turn.set_result(None)
         if not writer.items:
             del self._writers[client]
+
+
+def _reject(turn: asyncio.Future[None]) -> None:
+    if not turn.done():
+        turn.set_exception(buffer_full())
 
 
 class LargeWrites:

@@ -157,7 +157,7 @@ class Settler:
                 SettleRequest(
                     ack.lease_token,
                     SettleKind.ACK,
-                    error=ack.error,
+                    error=ack.error[:MAX_LAST_ERROR_BYTES],
                     result=ack.result,
                     running_ms=ack.running_ms,
                 )

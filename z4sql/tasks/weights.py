@@ -22,7 +22,7 @@ MESSAGE_BYTES: Final = 1_024
 """The surcharge for a step or a failure, in bytes."""
 ITEM_BYTES: Final = 4_096
 """The weight for which a task counts as one more item, in bytes."""
-_SMALL_RECORD_BYTES: Final = 1_024
+SMALL_RECORD_BYTES: Final = 1_024
 """The size below which a record is one item, which saves weighing most tasks."""
 _RECORDS_PER_READ: Final = 32
 
@@ -50,7 +50,7 @@ def fill_step(records: Iterable[bytes | None], max_items: int) -> list[int]:
     counts = []
     for data in records:
         items = 1
-        if data is not None and len(data) >= _SMALL_RECORD_BYTES:
+        if data is not None and len(data) >= SMALL_RECORD_BYTES:
             items += weigh_record(data, with_failures=False) // ITEM_BYTES
         counts.append(items)
         if (max_items := max_items - items) <= 0:

@@ -7,7 +7,12 @@ from typing import Final
 
 from z4sql.access.users import PEER, User
 
-HELD_PER_FREE: Final = 3
+_HELD_PER_FREE: Final = 3
+
+
+def is_exempt(user: User | None) -> bool:
+    """Return True for a peer of the cluster, for its only user, and if authentication is disabled."""
+    return user is None or user is PEER or user.is_only_user
 
 
 def is_within_share(user: User | None, held: int, free: int) -> bool:
@@ -22,27 +27,29 @@ def is_within_share(user: User | None, held: int, free: int) -> bool:
         held: The number of slots that the user holds.
         free: The number of slots that no user holds.
     """
-    return user is None or user is PEER or user.is_only_user or held < HELD_PER_FREE * free
+    return is_exempt(user) or held < _HELD_PER_FREE * free
 
 
 class Shares:
-    """Counts how many slots of a limited resource each user holds, so that no user can take all of them."""
+    """Counts slots or bytes by tenant. A tenant gets at most three quarters of what the others leave."""
 
     def __init__(self) -> None:
         self._held: Counter[str] = Counter()
         self._total = 0
 
-    def acquire(self, user: User, limit: int) -> bool:
-        """Take one of `limit` slots for `user`. Return False if the user already holds its fair share."""
-        if not is_within_share(user, self._held[user.name], limit - self._total):
+    def acquire(self, tenant: str, limit: int, amount: int = 1, *, is_exempt: bool = False) -> bool:
+        """Take `amount` of the `limit` units for `tenant`. Return False if that would exceed its share."""
+        before_last = amount - 1
+        free = limit - self._total - before_last
+        if not is_exempt and self._held[tenant] + before_last >= _HELD_PER_FREE * free:
             return False
-        self._held[user.name] += 1
-        self._total += 1
+        self._held[tenant] += amount
+        self._total += amount
         return True
 
-    def release(self, user: User) -> None:
-        """Free a slot that `acquire` granted to `user`."""
-        self._total -= 1
-        self._held[user.name] -= 1
-        if not self._held[user.name]:
-            del self._held[user.name]
+    def release(self, tenant: str, amount: int = 1) -> None:
+        """Free units that `acquire` granted to `tenant`."""
+        self._total -= amount
+        self._held[tenant] -= amount
+        if not self._held[tenant]:
+            del self._held[tenant]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
@@ -14,41 +14,45 @@ def get_application(namespace: str) -> str:
 
 
 class FairQueue(Generic[T]):
-    """A queue in which applications take turns, as do the namespaces of each application.
+    """A queue in which tenants take turns, as do the keys of each tenant. The items of a key stay in order.
 
-    An application consists of the namespaces whose names are equal up to the first dot. It therefore gains no
-    turns by using many namespaces. The items of one namespace stay in order.
+    A tenant gains no turns by using many keys. By default, a key is a namespace and its tenant is an
+    application, which consists of the namespaces whose names are equal up to the first dot.
     """
 
-    def __init__(self) -> None:
-        self._applications: OrderedDict[str, OrderedDict[str, deque[T]]] = OrderedDict()
+    def __init__(self, get_tenant: Callable[[str], str] = get_application) -> None:
+        self._get_tenant = get_tenant
+        self._tenants: OrderedDict[str, OrderedDict[str, deque[T]]] = OrderedDict()
         self._count = 0
 
     def __len__(self) -> int:
         return self._count
 
     def __iter__(self) -> Iterator[T]:
-        for namespaces in self._applications.values():
-            for items in namespaces.values():
+        for keys in self._tenants.values():
+            for items in keys.values():
                 yield from items
 
-    def push(self, namespace: str, item: T) -> None:
-        application = get_application(namespace)
-        if (namespaces := self._applications.get(application)) is None:
-            namespaces = self._applications[application] = OrderedDict()
-        if (items := namespaces.get(namespace)) is None:
-            items = namespaces[namespace] = deque()
+    def has_items(self, key: str) -> bool:
+        return self._count > 0 and key in self._tenants.get(self._get_tenant(key), ())
+
+    def push(self, key: str, item: T) -> None:
+        tenant = self._get_tenant(key)
+        if (keys := self._tenants.get(tenant)) is None:
+            keys = self._tenants[tenant] = OrderedDict()
+        if (items := keys.get(key)) is None:
+            items = keys[key] = deque()
         items.append(item)
         self._count += 1
 
     def pop(self) -> T:
         """Remove and return the item whose turn it is. The queue must not be empty."""
-        application, namespaces = self._applications.popitem(last=False)
-        namespace, items = namespaces.popitem(last=False)
+        tenant, keys = self._tenants.popitem(last=False)
+        key, items = keys.popitem(last=False)
         item = items.popleft()
         if items:
-            namespaces[namespace] = items
-        if namespaces:
-            self._applications[application] = namespaces
+            keys[key] = items
+        if keys:
+            self._tenants[tenant] = keys
         self._count -= 1
         return item

@@ -6,14 +6,11 @@ has several users.
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import Final
 from urllib.parse import quote, unquote
 
-from z4sql.access.shares import HELD_PER_FREE
 from z4sql.access.users import PEER, User
 from z4sql.rpc.auth import FORWARDED, Metadata
-from z4sql.rpc.errors import buffer_full
 
 CLIENT_HEADER: Final = "z4-forwarded-client"
 """The header in which a follower names the client of a call. `Guard` lets only peers forward calls."""
@@ -33,37 +30,7 @@ def encode_client(client: str) -> Metadata:
     return ((CLIENT_HEADER, quote(client, safe="@:")),)
 
 
-class SharedBuffer:
-    """A limit on buffered bytes, of which a tenant gets at most three quarters of what the others leave.
-
-    A tenant is a user with all its connections, or one connection if its client has no user.
-    """
-
-    def __init__(self, max_bytes: int) -> None:
-        self._free_bytes = max_bytes
-        self._held_bytes: Counter[str] = Counter()
-
-    def acquire(self, client: str, size_bytes: int) -> None:
-        """Reserve memory for a request of `client`.
-
-        Raises:
-            CallError: RESOURCE_EXHAUSTED if the client's tenant would exceed its share.
-        """
-        tenant = get_tenant(client)
-        if self._held_bytes[tenant] + size_bytes > HELD_PER_FREE * (self._free_bytes - size_bytes):
-            raise buffer_full()
-        self._held_bytes[tenant] += size_bytes
-        self._free_bytes -= size_bytes
-
-    def release(self, client: str, size_bytes: int) -> None:
-        tenant = get_tenant(client)
-        self._free_bytes += size_bytes
-        self._held_bytes[tenant] -= size_bytes
-        if not self._held_bytes[tenant]:
-            del self._held_bytes[tenant]
-
-
 def get_tenant(client: str) -> str:
-    """Return the user of `client`, or the client itself if it has no user."""
+    """Return the name under which `client` shares a limit: its user, or itself if it has no user."""
     user = client.rpartition("@")[0]
     return f"{user}@" if user else client

@@ -16,7 +16,7 @@ from h2rpc.grpc_app import MAX_MESSAGE_BYTES, GrpcApp
 from h2rpc.grpc_direct import UnaryCall
 from h2rpc.grpc_messages import CONTENT_TYPE, CallEnded, status_fields
 from h2rpc.listener import ListenerConfig
-from z4sql.access.shares import Shares
+from z4sql.access.shares import Shares, is_exempt
 from z4sql.access.users import PEER, User
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.auth import Guard, Metadata, token_required
@@ -133,7 +133,7 @@ class UserConnections:
             connections.
         """
         user = self._guard.identify(headers)
-        if user is None or not self._shares.acquire(user, limit):
+        if user is None or not self._shares.acquire(user.name, limit, is_exempt=is_exempt(user)):
             return False
         self._owners[connection] = user
         return True
@@ -141,7 +141,7 @@ class UserConnections:
     def release(self, connection: object) -> None:
         """Remove `connection` from its user's connection count. Do nothing if it was never counted."""
         if (user := self._owners.pop(connection, None)) is not None:
-            self._shares.release(user)
+            self._shares.release(user.name)
 
 
 def build_listener_config(guard: Guard | None) -> ListenerConfig:

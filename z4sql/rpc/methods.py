@@ -22,7 +22,7 @@ from google.protobuf.message import Message
 from grpc import StatusCode
 
 from raftcore import RaftError, Stalled, StorageError, StoreClosed, require
-from z4sql.access.shares import Shares
+from z4sql.access.shares import Shares, is_exempt
 from z4sql.access.users import PEER, User
 from z4sql.proto.message_types import get_request_type
 from z4sql.proto.rpcs import DECLARATIONS, Idempotency, Rpc
@@ -318,7 +318,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
             def ended(result: bytes | CallError) -> None:
                 respond(result)
                 if counted is not None:
-                    self._shares.release(counted)
+                    self._shares.release(counted.name)
                 self._on_ended(path, "OK" if isinstance(result, bytes) else result.code.name)
                 self._on_duration(path, time.perf_counter() - started_s)
 
@@ -418,7 +418,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
             yield
         finally:
             if counted is not None:
-                self._shares.release(counted)
+                self._shares.release(counted.name)
 
     def _acquire_share(self, user: User) -> User | None:
         """Count a call or stream against its user's concurrency limit.
@@ -431,7 +431,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         """
         if user is PEER:  # The peer that forwarded the call has counted it.
             return None
-        if not self._shares.acquire(user, MAX_OPEN_CALLS):
+        if not self._shares.acquire(user.name, MAX_OPEN_CALLS, is_exempt=is_exempt(user)):
             raise CallError(
                 StatusCode.RESOURCE_EXHAUSTED,
                 f"user {user.name!r} has exhausted its share of the {MAX_OPEN_CALLS} concurrent calls and "

@@ -11,10 +11,11 @@ from typing import Final, NamedTuple
 import grpc
 from grpc import StatusCode
 
+from z4sql.access.shares import Shares
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import MAX_REQUEST_ID_BYTES
 from z4sql.proto.rpcs import Rpc
-from z4sql.rpc.clients import SharedBuffer
+from z4sql.rpc.clients import get_tenant
 from z4sql.rpc.errors import (
     MALFORMED,
     OUTCOME_UNKNOWN,
@@ -88,7 +89,7 @@ class TaskCreates:
         self._on_created = on_created
         self._streamed = Window(STREAMS_WINDOW)
         self._memory = RequestMemory(MAX_CREATE_BUFFER_BYTES)
-        self._unary_buffer = SharedBuffer(MAX_CREATE_BUFFER_BYTES)
+        self._unary_buffer = Shares()
         """The tenants' shares of `_memory` for unary batches, which cannot be aborted to free memory."""
 
     def register(self, methods: Methods) -> None:
@@ -246,14 +247,16 @@ class TaskCreates:
         if size_bytes <= FREE_BYTES:
             self._start_batch(data, headers, "CreateTasks", time_left_s(headers), respond)
             return
-        self._unary_buffer.acquire(client := identify_client(headers), size_bytes)
+        tenant = get_tenant(identify_client(headers))
+        if not self._unary_buffer.acquire(tenant, MAX_CREATE_BUFFER_BYTES, size_bytes):
+            raise buffer_full()
         if not self._memory.reserve(size_bytes):
-            self._unary_buffer.release(client, size_bytes)
+            self._unary_buffer.release(tenant, size_bytes)
             raise buffer_full()
 
         def release(result: bytes | CallError) -> None:
             self._memory.count(-size_bytes)
-            self._unary_buffer.release(client, size_bytes)
+            self._unary_buffer.release(tenant, size_bytes)
             respond(result)
 
         self._start_batch(data, headers, "CreateTasks", time_left_s(headers), release)

@@ -283,12 +283,14 @@ def build_follower(sent: list[Sequence[Task]]) -> Creator:
         (forwarder, "_MAX_QUEUED_BYTES"),
     ],
 )
-async def test_tenant_cannot_fill_a_buffer(tmp_path: Path, module: object, limit: str, flooder: str) -> None:
+async def test_tenant_cannot_fill_a_buffer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, module: object, limit: str, flooder: str
+) -> None:
     task, results = Task(namespace="a", payload=bytes(500_000)), list[object]()
-    with patch.object(module, limit, 4 << 20):
-        leader = Leader(tmp_path)
-        creator = build_follower([]) if module is forwarder else leader.creator
-        service = TaskCreates(creator, print, print, on_stream=lambda _: print, clock_us=int)
+    monkeypatch.setattr(module, limit, 4 << 20)
+    leader = Leader(tmp_path)
+    creator = build_follower([]) if module is forwarder else leader.creator
+    service = TaskCreates(creator, print, print, on_stream=lambda _: print, clock_us=int)
 
     def is_accepted(client: str) -> bool:
         call = LocalCall(((FORWARDED, "1"), *encode_client(client)), None, "peer")

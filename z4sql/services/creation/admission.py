@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import Counter, OrderedDict, deque
+from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
-from z4sql.rpc.clients import SharedBuffer, get_tenant
+from z4sql.access.shares import Shares
+from z4sql.delivery.fair_queue import FairQueue
+from z4sql.rpc.clients import get_tenant
+from z4sql.rpc.errors import buffer_full
 
 MAX_COST_US: Final = 50_000
 """The estimated time to apply the batches in flight at which further batches wait, in microseconds."""
@@ -34,12 +37,10 @@ class Admission:
     def __init__(self) -> None:
         self._costs_us: Counter[str] = Counter()
         self._total_us = 0
-        self._buffer = SharedBuffer(_MAX_WAITING_BYTES)
+        self._buffer = Shares()
         self._ahead_us = 0
         """The cost after which the next waiting batch starts, even if small batches keep the log busy."""
-        self._waiting: dict[str, deque[tuple[Callable[[], None], int, int]]] = {}
-        self._turns: OrderedDict[str, deque[str]] = OrderedDict()
-        """The connections in `_waiting` by tenant, both in the order of their turns."""
+        self._waiting: FairQueue[tuple[str, Callable[[], None], int, int]] = FairQueue(get_tenant)
         self._is_scheduled = False
         self._last_small = "", -math.inf
         """The connection and the event loop time of the latest small batch."""
@@ -53,21 +54,21 @@ class Admission:
         if task_count <= _SMALL_TASKS and size_bytes <= _SMALL_BYTES:
             self._last_small = client, asyncio.get_running_loop().time()
             limit_us = 1 if size_bytes > FREE_BYTES and self._total_us >= _OVERLOAD_US else MAX_COST_US
-            must_wait = client in self._waiting or self._costs_us.get(client, 0) >= limit_us
+            must_wait = self._waiting.has_items(client) or self._costs_us.get(client, 0) >= limit_us
         else:
             must_wait = bool(self._waiting) or self._total_us >= MAX_COST_US
         if not must_wait:
             start()
         else:
-            self._buffer.acquire(client, size_bytes := max(size_bytes, FREE_BYTES))
+            size_bytes = max(size_bytes, FREE_BYTES)
+            if not self._buffer.acquire(get_tenant(client), _MAX_WAITING_BYTES, size_bytes):
+                raise buffer_full()
             if not self._waiting:
                 self._ahead_us = self._total_us
-            if client not in self._waiting:
-                self._turns.setdefault(get_tenant(client), deque()).append(client)
-            self._waiting.setdefault(client, deque()).append((start, task_count, size_bytes))
+            self._waiting.push(client, (client, start, task_count, size_bytes))
 
     def is_waiting(self, client: str) -> bool:
-        return client in self._waiting
+        return self._waiting.has_items(client)
 
     def on_proposed(self, client: str, cost_us: int) -> None:
         self._costs_us[client] += cost_us
@@ -99,16 +100,9 @@ class Admission:
         self._is_scheduled = False
         left_tasks = _SMALL_TASKS
         while left_tasks > 0 and self._waiting and (self._total_us < MAX_COST_US or self._ahead_us <= 0):
-            tenant, clients = self._turns.popitem(last=False)
-            batches = self._waiting.pop(client := clients.popleft())
-            start, task_count, size_bytes = batches.popleft()
-            self._buffer.release(client, size_bytes)
+            client, start, task_count, size_bytes = self._waiting.pop()
+            self._buffer.release(get_tenant(client), size_bytes)
             left_tasks -= max(task_count, size_bytes // FREE_BYTES)
-            if batches:
-                self._waiting[client] = batches
-                clients.append(client)
-            if clients:
-                self._turns[tenant] = clients
             self._schedule()
             start()
             self._ahead_us = self._total_us

@@ -11,13 +11,15 @@ from typing import Final
 
 from grpc import StatusCode
 
+from z4sql.access.shares import Shares
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
-from z4sql.rpc.clients import SharedBuffer, encode_client
+from z4sql.rpc.clients import encode_client, get_tenant
 from z4sql.rpc.errors import (
     OUTCOME_UNKNOWN,
     TOO_LARGE,
     CallError,
+    buffer_full,
     no_leader,
     outcome_unknown,
 )
@@ -96,7 +98,7 @@ class Forwarder:
         self._lead = lead
         self._queues: dict[str, deque[QueuedCreate]] = {}
         """The queued requests by client, in the order of the clients' turns."""
-        self._buffer = SharedBuffer(_MAX_QUEUED_BYTES)
+        self._buffer = Shares()
         self._in_flight: dict[asyncio.Task[None], set[str]] = {}
         """The clients of each batch in flight."""
 
@@ -106,7 +108,8 @@ class Forwarder:
         Raises:
             CallError: RESOURCE_EXHAUSTED if the tenant of `client` has filled its share of the queue.
         """
-        self._buffer.acquire(client, len(request) + _OVERHEAD_BYTES)
+        if not self._buffer.acquire(get_tenant(client), _MAX_QUEUED_BYTES, len(request) + _OVERHEAD_BYTES):
+            raise buffer_full()
         waiting = QueuedCreate(request, done)
         self._queues.setdefault(client, deque()).append(waiting)
         self._pump()
@@ -192,7 +195,7 @@ class Forwarder:
             if queue:
                 self._queues[client] = queue
                 turns.append(client)
-            self._buffer.release(client, len(item.data) + _OVERHEAD_BYTES)
+            self._buffer.release(get_tenant(client), len(item.data) + _OVERHEAD_BYTES)
             batch.append(item)
             clients.add(client)
             size += len(item.data)

@@ -2,7 +2,8 @@
 
 The loop must also run timers on time. Parsing input and running requests therefore get a bounded part of each
 loop iteration, regardless of the number of clients. Unauthenticated clients have a small separate budget.
-Clients that have recently used the least time run first.
+Clients that have recently used the least time run first. An authenticated client's usage is forgiven while it
+has no work waiting, so that a steady, light client does not rank below new connections.
 
 An authenticated client that overruns a budget pauses for one iteration per budget that it has used, and the
 others continue. Unauthenticated clients cannot be told apart, so they repay their overruns together.
@@ -36,6 +37,8 @@ HTTP1_REQUEST_S: Final = 0.001
 """Estimated event loop time for an HTTP/1.1 request to the application, in seconds."""
 _HALF_LIFE_S: Final = 5.0
 """Half-life of a client's recorded time usage, in seconds."""
+_FORGIVEN_SHARE: Final = 0.02
+"""The usage that is forgiven for each second in which an authenticated client has no work waiting."""
 _FIRST_STEP_S: Final = 0.004
 """The assumed processing time of an authenticated client's first request, in seconds.
 
@@ -87,6 +90,10 @@ class Share:
         self.step_s = _FIRST_STEP_S
         """The longest time that one of this client's handlers recently ran without suspending, in seconds."""
         self._since_s = perf_counter()
+
+    def forgive(self) -> None:
+        """Reduce the usage for the time since the client's work last left the queue."""
+        self.used_s = max(0.0, self.used_s - _FORGIVEN_SHARE * (perf_counter() - self._since_s))
 
     def rank(self) -> int:
         """Return the client's priority class. A client with a lower number runs first.
@@ -241,6 +248,7 @@ class ReadScheduler:
             queue.backlogs[share].append((self._iteration, number, reader))
         else:
             queue.backlogs[share] = deque()
+            share.forgive()
             queue.push(self._iteration, number, reader)
         if isinstance(reader, Metered) and share.is_authenticated:
             self._steps[reader] = number

@@ -7,7 +7,7 @@ import json
 import urllib.request
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from itertools import product
+from itertools import product, starmap
 from typing import Any, Final
 from urllib.error import HTTPError
 
@@ -415,6 +415,21 @@ async def many_connections(caller: Caller) -> None:
     await asyncio.gather(*(send(Caller(member.service_address)) for member in [*info.members] * 14))
 
 
+async def large_values(caller: Caller) -> None:
+    """Write a key with a value of 1 MB on each of 14 connections to each peer."""
+    info = pb.ClusterInfo.FromString(await caller.call("Admin/GetClusterInfo", b""))
+
+    async def send(number: int, address: str) -> None:
+        connection = Caller(address)
+        async with connection.channel:
+            await connection.call(
+                "KeyValue/SetKey", pb.SetKeyRequest(key=f"large/{number}", value=bytes(10**6))
+            )
+
+    addresses = [member.service_address for member in info.members] * 14
+    await asyncio.gather(*starmap(send, enumerate(addresses)))
+
+
 async def new_namespaces(caller: Caller) -> None:
     await caller.create([pb.CreateTaskRequest(namespace=f"many.{n:x>245}") for n in range(20_000)])
 
@@ -442,7 +457,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         *(settlements, departing_consumers, many_consumers, key_batches, watchers, disconnect),
         *(tiny_tasks, suspects, polling_process, automatic_renewals, throttled_namespaces, pattern_credit),
         *(expiring_leases, many_steps, heavy_records, single_changes, takeover),
-        *(write_flood, payload_flood, forwarded_batches, many_connections),
+        *(write_flood, payload_flood, forwarded_batches, many_connections, large_values),
         # new_namespaces creates the namespaces that the three scenarios after it use.
         *(new_namespaces, list_namespaces, pattern_settings, pattern_lease),
     )

@@ -188,6 +188,26 @@ async def test_overrun_delays_only_the_client_that_caused_it(clock: Clock, is_ha
         assert (own.parts, other.parts) == expected
 
 
+@pytest.mark.parametrize(("pause_s", "is_light"), [(0.02, True), (0.002, False)])
+async def test_steady_light_client_does_not_wait_behind_new_connections(
+    clock: Clock, pause_s: float, is_light: bool
+) -> None:
+    shared, share = ReadScheduler(), Share(is_authenticated=True)
+    for _ in range(500):
+        assert shared.read(Caller(clock, 1, is_authenticated=True, part_s=0.0003, share=share))
+        clock.now_s += pause_s
+        await asyncio.sleep(0)
+    crowd = [Caller(clock, 20, is_authenticated=True) for _ in range(42)]
+    for caller in crowd:
+        shared.read(caller)
+    steady = Caller(clock, 1, is_authenticated=True, share=share)
+    assert not shared.read(steady)
+    while steady.parts:
+        await asyncio.sleep(0)
+    parts_before = sum(20 - caller.parts for caller in crowd)
+    assert (parts_before < 2 * len(crowd)) == is_light
+
+
 async def test_heavy_client_waits_behind_new_clients_but_does_not_starve(clock: Clock) -> None:
     shared = ReadScheduler()
     busy = Caller(clock, 1, is_authenticated=True)

@@ -33,8 +33,8 @@ _SMALL_WRITES = (
         (Rpc.SET_KEY, pb.SetKeyRequest(value=bytes(100_000)), 1, WINDOW_ITEMS // 4),
         (Rpc.WRITE_KEYS, pb.WriteKeysRequest(operations=[{}] * 64), 1, 2),
         (Rpc.END_LEASE, pb.EndLeaseRequest(), 1, 1),
-        (Rpc.WRITE_KEYS, pb.WriteKeysRequest(operations=[{}] * 1_000), 40, 2),
-        (Rpc.SET_KEY, pb.SetKeyRequest(value=bytes(1 << 20)), 100, 32),
+        (Rpc.WRITE_KEYS, pb.WriteKeysRequest(operations=[{}] * 1_000), 40, 1),
+        (Rpc.SET_KEY, pb.SetKeyRequest(value=bytes(1 << 20)), 100, 4),
     ],
 )
 def test_write_overtakes_the_flood_of_another_client(
@@ -69,7 +69,7 @@ def test_user_gains_no_turns_for_large_writes_by_opening_connections() -> None:
         await asyncio.gather(*(writes.run(name, None, 1_000, partial(commit, name)) for name in clients))
 
     run(play())
-    assert (len(log), log.index("other@1")) == (41, 2)
+    assert (len(log), log.index("other@1")) == (41, 1)
 
 
 def test_canceled_write_still_counts_and_a_rejected_write_does_not_start() -> None:

@@ -22,8 +22,6 @@ WINDOW_ITEMS: Final = 128
 MIN_CLIENT_ITEMS: Final = 4
 LARGE_ITEMS: Final = 16
 """The weight from which a write also waits for the large writes of other clients."""
-_LARGE_WINDOWS: Final = 8
-"""The weight of all large writes in flight, in multiples of `WINDOW_ITEMS`."""
 _ITEM_BYTES: Final = 32 << 10
 _MAX_WAIT_S: Final = 10.0
 _ABANDONED_S: Final = 0.25
@@ -118,6 +116,7 @@ class LargeWrites:
     """Limits the large writes that all clients together have in flight, and lets tenants take turns.
 
     A `WriteWindow` admits one write of any size per client, so it does not bound those of many connections.
+    The large writes of one kind together get one window.
     """
 
     def __init__(self) -> None:
@@ -129,6 +128,5 @@ class LargeWrites:
         Raises:
             CallError: RESOURCE_EXHAUSTED if the write could not start in time.
         """
-        items //= _LARGE_WINDOWS
         admit = partial(self._total.run, kind, items, write)
         return await self._by_tenant.run((get_tenant(client), kind), items, admit)

@@ -5,6 +5,8 @@ settings, and their files are in the page cache. Each query is measured in these
 
 - cold: The first query on a server that has no index. z4 has just started, and has cached nothing.
 - warm: The median of three runs with moving time bounds, after both servers have built their indexes.
+- during writes: The median of five runs one second apart, while each server creates and finishes 200 tasks
+  per second in the ten largest namespaces.
 - idle restart: The first query after z4 was restarted while its SQL replica was idle. To reach that state
   sooner, the process before the restart runs with a short ``Z4_SQL_IDLE_SECONDS``.
 """
@@ -17,11 +19,14 @@ import shutil
 import statistics
 import struct
 import tempfile
+import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 from datetime import UTC, datetime
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -31,7 +36,7 @@ from benchmarks.apps.servers import start_postgresql
 from benchmarks.reads import wait_until_idle, wait_until_indexed, z4_server
 from raftcore import Batch, Store
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
-from z4sql.client import Client
+from z4sql.client import Client, NewTask
 from z4sql.cluster.shards import TASKS
 from z4sql.proto.fields import Extra
 from z4sql.tasks._pb import command_pb2 as pb
@@ -154,10 +159,49 @@ def load(store: Store, cursor: psycopg.Cursor[Any], count: int) -> None:
     cursor.execute("VACUUM ANALYZE")
 
 
+@contextmanager
+def write_tasks(address: str, postgresql_url: str) -> Iterator[None]:
+    """Create and finish the same tasks on both servers, ten times per second, within the context."""
+    stopped, names, payload = threading.Event(), NAMESPACES[:10] * 2, '{"email":"live@example.com"}'
+    insert = "INSERT INTO tasks SELECT unnest(%s::text[]), NOW(), 'scheduled', '{}', %s RETURNING ctid"
+    finish = "UPDATE tasks SET state = 'done', duration_ms = 1 WHERE ctid = ANY(%s::tid[])"
+
+    def write() -> None:
+        with (
+            Client(address) as client,
+            client.consume(NAMESPACES[:10], prefetch=len(names)) as deliveries,
+            psycopg.connect(postgresql_url, autocommit=True) as connection,
+        ):
+            next_s = time.monotonic()
+            while not stopped.wait((next_s := next_s + 0.1) - time.monotonic()):
+                client.create_many([NewTask(name, payload=payload.encode()) for name in names])
+                for delivery in islice(deliveries, len(names)):
+                    delivery.ack()
+                rows = connection.execute(insert, (names, payload)).fetchall()
+                connection.execute(finish, ([ctid for (ctid,) in rows],))
+
+    with ThreadPoolExecutor(1) as pool:
+        writing = pool.submit(write)
+        try:
+            yield
+        finally:
+            stopped.set()
+        writing.result()
+
+
 def compare(
-    cluster: LocalCluster, postgresql: psycopg.Cursor[Any], title: str, situation: str, runs: int = 1
+    cluster: LocalCluster,
+    postgresql: psycopg.Cursor[Any],
+    title: str,
+    situation: str,
+    runs: int = 1,
+    *,
+    has_writes: bool = False,
 ) -> None:
-    """Print the median time of a query on both servers, and check that their results agree."""
+    """Print the median time of a query on both servers, and check that their results agree.
+
+    If `has_writes` is True, the results may differ, and each run waits for a second of writes.
+    """
     medians_s, results = [], []
     with z4_server(cluster).connect() as connection:
         connection.query("SELECT COUNT(*) FROM namespaces")
@@ -165,18 +209,21 @@ def compare(
         for cursor, sql in zip(cursors, QUERIES[title], strict=True):
             times_s = []
             for _ in range(runs):
+                time.sleep(1 if has_writes else 0)
                 started_s = time.perf_counter()
                 cursor.execute(sql)
                 results.append(sorted(row[:2] for row in cursor.fetchall()))
                 times_s.append(time.perf_counter() - started_s)
             medians_s.append(statistics.median(times_s))
-    assert all(rows and rows == results[0] for rows in results), f"the results differ: {title}"
+    assert all(rows and (has_writes or rows == results[0]) for rows in results), (
+        f"the results differ: {title}"
+    )
     print(
-        f"{title:<20}{situation:<14}z4 {medians_s[0]:7.3f} s   PostgreSQL {medians_s[1]:7.3f} s", flush=True
+        f"{title:<20}{situation:<15}z4 {medians_s[0]:7.3f} s   PostgreSQL {medians_s[1]:7.3f} s", flush=True
     )
 
 
-def measure(cluster: LocalCluster, postgresql: psycopg.Cursor[Any], count: int) -> None:
+def measure(cluster: LocalCluster, postgresql: psycopg.Cursor[Any], postgresql_url: str, count: int) -> None:
     (peer,) = cluster.peers
     cluster.form()
     with Client(peer.service_address) as client:
@@ -194,6 +241,9 @@ def measure(cluster: LocalCluster, postgresql: psycopg.Cursor[Any], count: int) 
     wait_until_indexed(z4_server(cluster))
     for title in QUERIES:
         compare(cluster, postgresql, title, "warm", runs=3)
+    with write_tasks(peer.service_address, postgresql_url):
+        for title in QUERIES:
+            compare(cluster, postgresql, title, "during writes", runs=5, has_writes=True)
     cluster.stop()
     peer.environment["Z4_SQL_IDLE_SECONDS"] = "1"
     cluster.form()
@@ -216,7 +266,7 @@ def main() -> None:
         start_postgresql(1) as servers,
         psycopg.connect(servers.url, autocommit=True) as connection,
     ):
-        measure(cluster, connection.cursor(), count)
+        measure(cluster, connection.cursor(), servers.url, count)
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, nullcontext
 from functools import partial
 from pathlib import Path
 from uuid import uuid4
@@ -162,7 +162,8 @@ def _measure_lateness_s(address: str, per_second: int, seconds: int) -> list[flo
 
 def _measure_configuration(report: Report, system: Configuration, options: argparse.Namespace) -> None:
     with start_cluster(system.queried, system.release) as cluster:
-        _measure_z4(report, system.name, cluster, options.tasks)
+        with cluster.run_dashboards() if system.has_dashboard else nullcontext():
+            _measure_z4(report, system.name, cluster, options.tasks)
         if system.queried == 1:
             cluster.cpu.wait_until_idle()
             lateness_s = _measure_lateness_s(cluster.address, options.rate, options.seconds)

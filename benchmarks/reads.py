@@ -34,6 +34,7 @@ import os
 import re
 import shutil
 import signal
+import statistics
 import tempfile
 import threading
 import time
@@ -249,15 +250,16 @@ def measure_query(server: Server, connection: Connection, query: str) -> Timing:
 
 
 def run_repeatedly(server: Server, connection: Connection, queries: Iterator[str], rows: int) -> Run:
-    """Run several queries, and return the shortest wall time and the mean CPU time."""
-    fastest_ms, spent_ms, runs = float("inf"), 0.0, 0
+    """Run several queries, and return the median wall time and the mean CPU time."""
+    times_ms: list[float] = []
     cpu_before_ms = server.cpu_ms()
-    while runs < MIN_REPEATS or (runs < MAX_REPEATS and spent_ms < REPEAT_BUDGET_MS):
+    while len(times_ms) < MIN_REPEATS or (len(times_ms) < MAX_REPEATS and sum(times_ms) < REPEAT_BUDGET_MS):
         query = next(queries)
         run, found = run_once(server, connection, query)
         assert found == rows, f"expected {rows} rows, got {found}: {query}"
-        fastest_ms, spent_ms, runs = min(fastest_ms, run.wall_ms), spent_ms + run.wall_ms, runs + 1
-    return Run(fastest_ms, max(server.cpu_ms() - cpu_before_ms, CPU_RESOLUTION_MS) / runs)
+        times_ms.append(run.wall_ms)
+    cpu_ms = max(server.cpu_ms() - cpu_before_ms, CPU_RESOLUTION_MS)
+    return Run(statistics.median(times_ms), cpu_ms / len(times_ms))
 
 
 def shift_range_end(query: str, microseconds: int) -> str:

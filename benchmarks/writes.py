@@ -11,6 +11,7 @@ import argparse
 import asyncio
 import tempfile
 from collections.abc import Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -158,19 +159,20 @@ def _record(report: Report, load: Load, system: str, result: Measurement, cpu_us
 def _measure_z4(report: Report, system: Configuration, loads: list[Load], seconds: float) -> None:
     with start_cluster(system.queried, system.release) as cluster:
         for load in loads:
-            if load is REAL_CLIENT:
-                cluster.cpu.take_us()
-                result, client_s = run_one_client(
-                    system.release, cluster.address, _name_namespace(load), seconds
-                )
-                cpu_us = cluster.cpu.take_us(result.total_units) | {
-                    "client": client_s / result.total_units * 1e6
-                }
-            else:
-                requests = _build_creates(load)
-                cluster.cpu.take_us()
-                result = uvloop.run(_run_load(load, cluster.address, load.rpc, requests, seconds))
-                cpu_us = cluster.cpu.take_us(result.total_units)
+            with cluster.run_dashboards() if system.has_dashboard else nullcontext():
+                if load is REAL_CLIENT:
+                    cluster.cpu.take_us()
+                    result, client_s = run_one_client(
+                        system.release, cluster.address, _name_namespace(load), seconds
+                    )
+                    cpu_us = cluster.cpu.take_us(result.total_units) | {
+                        "client": client_s / result.total_units * 1e6
+                    }
+                else:
+                    requests = _build_creates(load)
+                    cluster.cpu.take_us()
+                    result = uvloop.run(_run_load(load, cluster.address, load.rpc, requests, seconds))
+                    cpu_us = cluster.cpu.take_us(result.total_units)
             _record(report, load, system.name, result, cpu_us)
             assert cluster.count_tasks(_name_namespace(load)) == result.total_units
             cluster.cpu.wait_until_idle()

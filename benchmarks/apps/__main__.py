@@ -116,7 +116,7 @@ def main() -> None:
     )
     add("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), help="systems to run (default: all)")
     add("--loads", nargs="+", choices=LOADS, default=list(LOADS), help="loads to run (default: all)")
-    add("--seconds", type=float, default=2, help="duration of one system's pass (default: 2)")
+    add("--seconds", type=float, default=10, help="duration of one system's pass (default: 10)")
     add("--passes", type=int, default=3, help="number of passes (default: 3)")
     add("--json", type=Path, metavar="FILE", help="file to which all samples are written")
     add_release_argument(parser)

@@ -13,6 +13,7 @@ from benchmarks.blocking_load import GrpcCaller, HttpCaller, run_blocking_load
 from benchmarks.cluster import BenchmarkCluster, start_cluster
 from benchmarks.http2 import CallFailed
 from benchmarks.workload import UNIQUE_ID, build_tasks, repeat_with_fresh_ids
+from z4sql.client import Client
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
@@ -23,6 +24,13 @@ pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay]
 def cluster() -> Iterator[BenchmarkCluster]:
     with start_cluster(size=1) as running:
         yield running
+
+
+def test_dashboard_queries_are_accepted(cluster: BenchmarkCluster) -> None:
+    with Client(cluster.address) as client:
+        client.create("dashboard")
+    with cluster.run_dashboards():
+        assert cluster.count_tasks("dashboard") == 1
 
 
 @pytest.mark.parametrize("arrivals_per_second", [0, 200])

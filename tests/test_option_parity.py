@@ -162,6 +162,7 @@ def test_other_workers_offer_every_option() -> None:
             "cleanup_s": "a canceled program is killed after a fixed time",
             **dict.fromkeys(("health_port", "max_abandoned", "stall_s"), "a hung program is killed"),
             **dict.fromkeys(child_options, "each task starts a new program"),
+            "burst": "--count limits the number of tasks",
             "declared": "the namespaces come from the command line",
         },
     )
@@ -174,7 +175,7 @@ def test_other_workers_offer_every_option() -> None:
             "tls": "https:// endpoints and NODE_EXTRA_CA_CERTS configure it",
             **dict.fromkeys(("limit", "cleanup_s"), "exists for z4t consume --exec"),
             "release": "the application includes it in the name",
-            "prefetch": "only Python workers offer it",
+            **dict.fromkeys(("prefetch", "burst"), "only Python workers offer it"),
             "capture_log": "JavaScript has no standard logging module",
             "process": "JavaScript cannot fork a running program",
             "timeout_s": "the worker makes no calls for the application",

@@ -9,6 +9,7 @@ This package is distributed with `z4sql.client`, and also uses that package's in
 
 from z4sql.app.application import App
 from z4sql.app.capture import CapturedTask, CapturedTasks
+from z4sql.app.dead_hooks import DeadTask
 from z4sql.app.functions import EnqueueOptions, PreparedTask, TaskFunction, TaskHandle
 from z4sql.app.policies import TaskPolicy
 
@@ -16,6 +17,7 @@ __all__ = [
     "App",
     "CapturedTask",
     "CapturedTasks",
+    "DeadTask",
     "EnqueueOptions",
     "PreparedTask",
     "TaskFunction",

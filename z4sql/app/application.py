@@ -7,7 +7,7 @@ import inspect
 import logging
 import re
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, Type
 from z4sql.app import policies
 from z4sql.app.capture import CapturedTasks, MemoryStore
 from z4sql.app.cluster_store import ClusterStore
+from z4sql.app.dead_hooks import HOOK_SUFFIX, DeadHook, DeadTask, DeadTaskMonitor
 from z4sql.app.encryption import Keyring
 from z4sql.app.enqueue_hooks import EnqueueHook, check_enqueue_hooks
 from z4sql.app.functions import TaskFunction, TaskStore
@@ -139,6 +140,8 @@ class App:
         self.scope = f"{name}.*"
         self.functions: dict[str, TaskFunction[..., Any, Any]] = {}
         self._aliases: dict[str, str] = {}
+        self._dead_hooks: dict[str, DeadHook] = {}
+        """The ``on_dead`` hooks, by the namespace of their function."""
         self.keyring = Keyring(encryption_keys or {})
         self._release = release
         self._lifespan = None if lifespan is None else partial(lifespan, self)
@@ -170,6 +173,7 @@ class App:
         process: bool = False,
         encrypt: Sequence[str] = (),
         injected: Sequence[str] = (),
+        on_dead: Callable[[DeadTask], object] | None = None,
         **policy: Unpack[TaskPolicy],
     ) -> _Decorator: ...
 
@@ -183,6 +187,7 @@ class App:
         process: bool = False,
         encrypt: Sequence[str] = (),
         injected: Sequence[str] = (),
+        on_dead: Callable[[DeadTask], object] | None = None,
         **options: Any,
     ) -> Any:
         """Register a function as a task. Use this as ``@app.task`` or ``@app.task(OPTIONS)``.
@@ -197,6 +202,8 @@ class App:
                 ``encryption_keys``. The name ``return`` selects the result (default: none).
             injected: The parameters that a decorator supplies, and that callers omit (default: none). A
                 parameter with a default need not be listed.
+            on_dead: A function, which may be async, that receives a `DeadTask` after a task has become dead
+                (default: none). It runs at least once, as a task in the namespace ``APP.NAME.on_dead``.
             **options: The retry policy, limits and schedule. See `TaskPolicy`.
 
         Returns:
@@ -213,9 +220,8 @@ class App:
                 options[option] = to_timedelta(options[option], option)
         policy = cast(TaskPolicy, options)
         if unknown := policy.keys() - TaskPolicy.__optional_keys__:
-            known = ", ".join(
-                sorted({"name", "aliases", "process", "encrypt", "injected", *TaskPolicy.__optional_keys__})
-            )
+            others = "name", "aliases", "process", "encrypt", "injected", "on_dead"
+            known = ", ".join(sorted({*others, *TaskPolicy.__optional_keys__}))
             raise TypeError(f"unknown option {min(unknown)!r} for @app.task; the options are {known}")
 
         def register(function: Callable[..., Any]) -> TaskFunction[..., Any, Any]:
@@ -225,7 +231,8 @@ class App:
             if isinstance(aliases, str):
                 raise TypeError(f"aliases of {namespace}: must be a list of names, such as [{aliases!r}]")
             former = tuple(f"{self.name}.{alias}" for alias in aliases if f"{self.name}.{alias}" != namespace)
-            if taken := {namespace, *former} & {*self.functions, *self._aliases}:
+            hook_names = [] if on_dead is None else [one + HOOK_SUFFIX for one in (namespace, *former)]
+            if taken := {namespace, *former, *hook_names} & {*self.functions, *self._aliases}:
                 raise ValueError(
                     f"two functions are named {min(taken)}; pass name= to @app.task for one of them"
                 )
@@ -234,9 +241,14 @@ class App:
             call = QueuedCall(function, injected)
             _check_schedule(call, namespace, policy)
             _check_names(f"encrypt of {namespace}", encrypt, call.stand_in, "return")
-            registered = self.functions[namespace] = TaskFunction(self, call, namespace, policy, process)
+            registered: TaskFunction[..., Any, Any] = TaskFunction(self, call, namespace, policy, process)
             registered.aliases, registered.encrypted = former, frozenset(encrypt)
-            self._aliases.update(dict.fromkeys(former, namespace))
+            if on_dead is not None:
+                self._dead_hooks[namespace] = DeadHook(self, registered, on_dead)
+                registered._has_dead_hook = True
+            for one in filter(None, (registered, self._dead_hooks.get(namespace))):
+                self.functions[one.namespace] = one
+                self._aliases.update(dict.fromkeys(one.aliases, one.namespace))
             return registered
 
         return register if function is None else register(function)
@@ -272,7 +284,9 @@ class App:
 
         with ExitStack() as stack:
             stack.callback(setattr, self, "store", self.store)
-            self.store = memory = MemoryStore(self._middleware, CapturedLifespan(self._lifespan, stack))
+            self.store = memory = MemoryStore(
+                self._middleware, CapturedLifespan(self._lifespan, stack), self._dead_hooks
+            )
             yield memory.tasks
 
     async def run_worker(
@@ -348,16 +362,31 @@ class App:
 
         reconciler = await call_in_thread(self._apply_policies) if apply_policies else None
         reconciling = None if reconciler is None else asyncio.create_task(_keep_reconciling(reconciler))
-        served = {f"{self.name}.{name}" for name in only} or {*self.functions}
+        served = self._select(only)
         served |= {alias for alias, namespace in self._aliases.items() if namespace in served}
+        monitoring = None
         try:
+            if hooks := self._list_hooks(served):
+                monitor = DeadTaskMonitor(await self._cluster.connect(), self.name, hooks)
+                await monitor.check()
+                monitoring = asyncio.create_task(monitor.run())
             with watch_unserved(self.client, f"{self.name}.", served):
                 await worker.run_async(signals=signals, dedicated_loop=dedicated_loop)
         finally:
-            if reconciling is not None:
-                reconciling.cancel()
+            for background in filter(None, (reconciling, monitoring)):
+                background.cancel()
             if reconciler is not None:
                 await call_in_thread(reconciler.stop)
+
+    def _select(self, only: Sequence[str]) -> set[str]:
+        """Return the namespaces of the functions that `only` names, and of their hooks."""
+        selected = {f"{self.name}.{name}" for name in only} or {*self.functions}
+        return selected | {hook.namespace for hook in self._list_hooks(selected).values()}
+
+    def _list_hooks(self, namespaces: Collection[str]) -> dict[str, DeadHook]:
+        """Return the ``on_dead`` hook of each of the namespaces that has one."""
+        hooks = {name: self._dead_hooks.get(self._aliases.get(name, name)) for name in namespaces}
+        return {name: hook for name, hook in hooks.items() if hook is not None}
 
     def _build_worker(
         self,
@@ -368,7 +397,7 @@ class App:
         processes: bool = True,
         **handler_options: Any,
     ) -> Worker:
-        selected = {f"{self.name}.{name}" for name in only} or self.functions.keys()
+        selected = self._select(only)
         if unknown := selected - self.functions.keys():
             raise ValueError(f"unknown task {min(unknown)}; the tasks are {', '.join(self.functions)}")
         if not selected:
@@ -438,7 +467,8 @@ class App:
             for namespace, function in self.functions.items()
             if function.encrypted and SCHEDULE_OPTIONS.intersection(function.policy)
         }
-        reconciler = PolicyReconciler(self.client, self.name, declared, self._aliases, payloads)
+        held = self._dead_hooks.keys()
+        reconciler = PolicyReconciler(self.client, self.name, declared, self._aliases, payloads, held=held)
         try:
             reconciler.reconcile(force=True)
         except AccessDenied as error:

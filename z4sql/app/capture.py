@@ -7,7 +7,7 @@ import inspect
 import threading
 import uuid
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import Context, copy_context
 from dataclasses import replace
@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
 
     from z4sql.app.captured_lifespan import CapturedLifespan
+    from z4sql.app.dead_hooks import DeadHook
     from z4sql.client.errors import HandlerVerdict
     from z4sql.client.workers.attempts import Middleware, WrappedHandler
     from z4sql.client.workers.steps import NewStep
@@ -91,7 +92,10 @@ class CapturedTask:
         options: NewTask,
         handler: WrappedHandler,
         lifespan: CapturedLifespan,
+        *,
+        on_dead: Callable[[CapturedTask], None],
     ) -> None:
+        self._on_dead = on_dead
         self.id = task_id
         self.function = function
         self._handler = handler
@@ -234,6 +238,8 @@ class CapturedTask:
             self.state = "dead" if is_last or isinstance(error, Dead) else "scheduled"
             prefix = "" if isinstance(error, Dead | Retry) else f"{type(error).__name__}: "
             self.last_error = prefix + describe_error(attempt.conceal(error))
+            if self.state == "dead":
+                self._on_dead(self)
             raise
 
     def _finish(self, result: object) -> Any:
@@ -326,7 +332,10 @@ class CapturedTasks(list[CapturedTask]):
 class MemoryStore:
     """A `TaskStore` for tests, which records tasks in memory instead of sending them to a cluster."""
 
-    def __init__(self, middleware: Sequence[Middleware], lifespan: CapturedLifespan) -> None:
+    def __init__(
+        self, middleware: Sequence[Middleware], lifespan: CapturedLifespan, dead_hooks: Mapping[str, DeadHook]
+    ) -> None:
+        self._dead_hooks = dead_hooks
         self.tasks = CapturedTasks(lifespan)
         self._by_id: dict[str, CapturedTask] = {}
         self._by_unique_key: dict[tuple[str, str], CapturedTask] = {}
@@ -365,13 +374,20 @@ class MemoryStore:
         handler = WrappedHandler(
             function.handle_async if function.is_async else function.handle, self._middleware, None
         )
-        captured = CapturedTask(uuid.uuid4().hex, function, task, handler, self.tasks._lifespan)
+        captured = CapturedTask(
+            uuid.uuid4().hex, function, task, handler, self.tasks._lifespan, on_dead=self._add_hook
+        )
         self._by_id[captured.id] = captured
         if task.unique_key:
             self._by_unique_key[task.namespace, task.unique_key] = captured
         self.tasks.append(captured)
         self.tasks._write_count += 1
         return captured
+
+    def _add_hook(self, dead: CapturedTask) -> None:
+        if (hook := self._dead_hooks.get(dead.function.namespace)) is not None:
+            with self._lock:
+                self._add(hook, hook.build_task(dead.to_task()))
 
     async def get(self, namespace: str, task_id: str, *, is_blocking: bool) -> Task:
         """Return the current state of a task."""

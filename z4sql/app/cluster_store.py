@@ -38,6 +38,10 @@ class ClusterStore:
         """The client of the application."""
         return self._clients.blocking
 
+    async def connect(self) -> AsyncClient:
+        """Return the application's client for the running event loop."""
+        return await self._clients.get(is_blocking=False)
+
     async def create(self, function: TaskFunction[..., Any, Any], task: NewTask, *, is_blocking: bool) -> str:
         """Create a task.
 

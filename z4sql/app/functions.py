@@ -14,7 +14,7 @@ from typing import Any, Generic, ParamSpec, Protocol, Self, TypedDict, TypeVar, 
 from z4sql.app.encryption import LEGACY_PREFIX, Keyring, TaskCipher, identify_call, is_encrypted
 from z4sql.app.enqueue_hooks import EnqueueHook, apply_enqueue_hooks
 from z4sql.app.injection import QueuedCall
-from z4sql.app.policies import TaskPolicy
+from z4sql.app.policies import HOOK_HOLD, TaskPolicy
 from z4sql.client import Conflict, Dead, NewTask, NotFound, Snooze, Task
 from z4sql.client.errors import PublicText
 from z4sql.client.hook_checks import is_async
@@ -238,6 +238,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         self._function = function
         self._call = call
         self._options: EnqueueOptions = {}
+        self._has_dead_hook = False
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> CallT:
         """Return the result of calling the function, without creating a task."""
@@ -332,6 +333,8 @@ class TaskFunction(Generic[P, CallT, ResultT]):
             task = replace(task, scope=self._app.scope)
         if "metadata" in self._options and isinstance(task.metadata, Mapping):
             task = replace(task, metadata=dict(task.metadata))
+        if self._has_dead_hook:
+            task = replace(task, metadata={**task.metadata, **HOOK_HOLD})
         if self._app.on_enqueue:
             task = apply_enqueue_hooks(self._app.on_enqueue, task)
         return PreparedTask(self, task, self._app.store)
@@ -430,7 +433,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
             Snooze: The payload or a step of `task` cannot be decrypted.
         """
         try:
-            payload, selected = self._app.keyring.unseal(task)
+            payload, selected = self._unseal(task)
             # During a deploy, the producer or an earlier attempt may encrypt more than this code does.
             has_encrypted_step = task.steps and any(is_encrypted(step.value.encode()) for step in task.steps)
             if self.encrypted or selected or has_encrypted_step:
@@ -444,6 +447,9 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         except Exception as error:
             raise _postpone(task, error) from error
         return payload, selected
+
+    def _unseal(self, task: Task) -> tuple[bytes, Collection[str]]:
+        return self._app.keyring.unseal(task)
 
     def _decode(self, task: Task) -> tuple[inspect.BoundArguments, frozenset[str]]:
         """Authenticate `task`, and return its arguments and the names of its encrypted values."""

@@ -22,7 +22,7 @@ import json
 import logging
 import time
 import uuid
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, fields
@@ -40,9 +40,12 @@ from z4sql.client import (
     change_reason,
 )
 from z4sql.client.origins import build_worker_name
+from z4sql.proto.fields import HOLD_KEY
 
 CHECK_INTERVAL_S = 15.0
 """How often a worker reports which policies its code declares, and checks whether it must apply them."""
+HOOK_HOLD: Final = {HOLD_KEY: "on_dead"}
+"""The metadata that protects a task from deletion until a worker has checked whether its hook must run."""
 _MISSED_CHECKS: Final = 4
 """The number of check intervals without a report after which a worker is assumed to have stopped."""
 _MAX_GENERATIONS: Final = 100
@@ -200,6 +203,8 @@ class PolicyReconciler:
         policies: Mapping[str, TaskPolicy],
         aliases: Mapping[str, str] | None = None,
         payloads: Mapping[str, bytes] | None = None,
+        *,
+        held: Collection[str] = (),
     ) -> None:
         """Prepare to apply the policies.
 
@@ -210,11 +215,13 @@ class PolicyReconciler:
             aliases: The current namespace of each former namespace (default: none). A former namespace has
                 the settings of the current one, but no schedule.
             payloads: The payload of each schedule that needs one, by namespace (default: none).
+            held: The namespaces whose scheduled tasks need `HOOK_HOLD` (default: none).
         """
         self._client = client
         self._app_name = app_name
         self._aliases = aliases or {}
         self._payloads = payloads or {}
+        self._held = held
         self._policies: dict[str, Mapping[str, Any]] = dict(policies)
         self._declared = {namespace: _list_options(policy) for namespace, policy in policies.items()}
         for alias, namespace in self._aliases.items():
@@ -223,7 +230,9 @@ class PolicyReconciler:
             # Declaring an empty schedule moves it, so that it does not run under both names during a deploy.
             self._declared[alias] = self._declared[namespace]
         text = json.dumps(
-            [self._policies, self._aliases, *sorted(self._payloads.items())], sort_keys=True, default=str
+            [self._policies, self._aliases, *sorted(self._payloads.items()), *sorted(held)],
+            sort_keys=True,
+            default=str,
         )
         self._generation = hashlib.sha256(text.encode()).hexdigest()[:16]
         self._prefix = _PREFIX.format(app_name)
@@ -479,9 +488,8 @@ class PolicyReconciler:
                     _log.warning("schedule_deleted namespace=%s old=%s", namespace, old)
             return
         options["payload"] = self._payloads.get(namespace, b"")
-        after = self._client.schedule(
-            namespace, name=namespace, metadata={_OWNER_KEY: self._app_name}, **options
-        )
+        metadata = {_OWNER_KEY: self._app_name} | (HOOK_HOLD if namespace in self._held else {})
+        after = self._client.schedule(namespace, name=namespace, metadata=metadata, **options)
         new = _describe_schedule(after)
         if before is None:
             _log.info("schedule_created namespace=%s new=%s", namespace, new)

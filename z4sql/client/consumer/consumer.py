@@ -52,6 +52,10 @@ class Consumer:
         """Return the consumer's name, which is recorded as the owner of its leases."""
         return self._stream.start.consumer
 
+    @property
+    def _is_connected(self) -> bool:
+        return self._stream.is_connected
+
     async def __aenter__(self) -> Self:
         """Open the stream.
 

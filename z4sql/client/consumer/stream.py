@@ -91,6 +91,11 @@ class ConsumeStream:
         """
         self._is_outage_logged = False
 
+    @property
+    def is_connected(self) -> bool:
+        """True if the leader has accepted the current call."""
+        return self._current is not None and self._has_response
+
     async def run(self, timeout_s: float) -> None:
         """Open one call after another until the consumer closes.
 

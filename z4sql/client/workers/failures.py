@@ -163,7 +163,7 @@ def describe_error(error: BaseException) -> str:
     """Return the message of a handler's exception, followed by the notes that steps have added to it."""
     text, notes = format_error(error), {}
     with suppress(Exception):  # The notes may be anything.
-        for link in (error.__cause__, error):
+        for link in (error.__cause__, flatten_errors(error)[0]):
             for note in getattr(link, "__notes__", ()):
                 for prefix in filter(note.startswith, _STEP_NOTE_PREFIXES):
                     notes[prefix] = f" ({note})"

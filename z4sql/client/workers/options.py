@@ -19,6 +19,7 @@ from typing import Any, Final, TypedDict, cast
 
 from z4sql.client.worker_log import log
 from z4sql.client.workers.programs import Program
+from z4sql.client.workers.runner import BURST_IDLE_S
 from z4sql.client.workers.worker import Worker
 
 LOG_FORMAT: Final = "%(asctime)s %(levelname)s %(name)s %(message)s"
@@ -34,6 +35,7 @@ class WorkerOptions(TypedDict, total=False):
     name: str
     release: str
     capture_log: bool
+    burst: bool
     grace_s: float
     cleanup_s: float
     timeout_s: float
@@ -97,6 +99,12 @@ def add_worker_arguments(parser: ArgumentParser) -> None:
     add("--max-tasks-per-process", "max_tasks_per_process", f"number of tasks {replaced}", "no limit")
     add("--max-memory-per-process", "max_memory_per_process", f"memory use {replaced}, as in 2GB", "no limit")
     parser.add_argument(
+        "--burst",
+        action="store_true",
+        default=None,
+        help=f"exit after {BURST_IDLE_S:g} seconds without a task, for cron jobs and tests",
+    )
+    parser.add_argument(
         "--no-capture-log",
         dest="capture_log",
         action="store_false",
@@ -122,7 +130,9 @@ def read_handler_options(arguments: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def check_reload(arguments: Mapping[str, Any]) -> None:
-    """Raise `ValueError` if a grace period is combined with a reloader, which would ignore it."""
+    """Raise `ValueError` if an option is combined with a reloader, which would ignore it."""
+    if arguments["reload"] and arguments["burst"]:
+        raise ValueError("cannot use --burst with --reload, which never exits; omit one of them")
     if arguments["reload"] and arguments["grace_s"]:
         raise ValueError("cannot use --grace with --reload, which interrupts running tasks; omit one of them")
 

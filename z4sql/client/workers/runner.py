@@ -10,6 +10,7 @@ import asyncio
 import logging
 import threading
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass
@@ -43,6 +44,8 @@ from z4sql.client.workers.process_pool import ProcessPool
 from z4sql.client.workers.processes import ProcessCall
 from z4sql.client.workers.steps import Sleep, StepWriter
 
+BURST_IDLE_S: Final = 2.0
+"""How long a worker with ``burst`` waits for another task, in seconds."""
 _DRAIN_POLL_S: Final = 0.1
 _STOPPED: Final = "the worker stopped before the handler finished"
 _CANCELLED: Final = "the handler was canceled"
@@ -84,6 +87,7 @@ class HandlerRunner:
         """The deliveries whose handlers are starting or running, unless abandoned, and their processes."""
         self._prefetched = PrefetchBuffer()
         self._stopping = threading.Event()
+        self._received_count = 0
         self._function = function = registration.function
         self._registration = registration
         self._health = health
@@ -111,6 +115,13 @@ class HandlerRunner:
         """True if a run has started on the event loop and has not ended."""
         return any(run.is_on_loop for run in (*self._runs, *self._abandoned))
 
+    @property
+    def is_idle(self) -> bool:
+        """True if the runner holds no task, although the leader could deliver one to it."""
+        return (
+            not (self._running or self._prefetched) and self._has_free_slot() and self._consumer._is_connected
+        )
+
     async def serve(self) -> None:
         """Handle tasks until the consumer delivers no more and all handlers have ended."""
         await self.consume()
@@ -124,6 +135,7 @@ class HandlerRunner:
         During a shutdown, this method returns as soon as no task is buffered. It may then be called again.
         """
         async for delivery in self._consumer:
+            self._received_count += 1
             if self._has_free_slot():
                 self._start(delivery)
             elif self._stopping.is_set():
@@ -297,6 +309,16 @@ class HandlerRunner:
         self._free_slot(delivery)
         with suppress(Z4Error):
             await _fail_interrupted(delivery, run, run.attempt.cancel_reason)
+
+
+async def wait_until_idle(runners: Sequence[HandlerRunner]) -> None:
+    """Return when all runners have been idle for `BURST_IDLE_S`. A stall of the process does not count."""
+    idle_s, last_count = 0.0, 0
+    while idle_s < BURST_IDLE_S:
+        await asyncio.sleep(_DRAIN_POLL_S)
+        count = sum(runner._received_count for runner in runners)
+        is_idle = count == last_count and all(runner.is_idle for runner in runners)
+        idle_s, last_count = idle_s + _DRAIN_POLL_S if is_idle else 0.0, count
 
 
 async def _fail_interrupted(delivery: Delivery, run: HandlerRun, reason: str) -> None:

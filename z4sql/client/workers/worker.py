@@ -43,7 +43,7 @@ from z4sql.client.workers.lifespans import STARTUP_TIMEOUT_S, Lifespan, WorkerLi
 from z4sql.client.workers.process_pool import ProcessLimits, ProcessPool
 from z4sql.client.workers.processes import Template, check_fork_support
 from z4sql.client.workers.programs import ChildHandler, HandlerKey, Program, check_import_path, import_object
-from z4sql.client.workers.runner import HandlerRunner, Registration
+from z4sql.client.workers.runner import HandlerRunner, Registration, wait_until_idle
 
 Handler = TypeVar("Handler", bound=Callable[[Task], object])
 
@@ -82,6 +82,7 @@ class Worker:
         max_abandoned: int = 32,
         stall_s: float = 30.0,
         capture_log: bool = True,
+        burst: bool = False,
         lifespan: Lifespan | None = None,
         startup_s: float = STARTUP_TIMEOUT_S,
         max_tasks_per_process: int | None = None,
@@ -117,6 +118,8 @@ class Worker:
             stall_s: How long a handler may have more than `max_abandoned` abandoned runs, block the event
                 loop, or fail to start any process, before the worker fails, in seconds (default: 30).
             capture_log: Whether a failure stores the end of the handler's log with the task (default: True).
+            burst: Whether the worker stops once it has been connected and has held no task for two seconds
+                (default: False).
             lifespan: A function without arguments that returns a context manager (default: none). Each
                 process that runs handlers enters it on the loop of the async handlers before its first task,
                 and exits it after the last. Handlers get its value as `Attempt.lifespan_value`.
@@ -158,6 +161,7 @@ class Worker:
         self._max_abandoned = max_abandoned
         self._stall_s = stall_s
         self._capture_log = capture_log
+        self._burst = burst
         if lifespan is not None:
             check_manager_factory("lifespan", lifespan)
         self._lifespan = lifespan
@@ -504,7 +508,7 @@ class Worker:
         runners: list[HandlerRunner] = []
         consume_tasks = []
         watching = asyncio.create_task(health.watch(runners, shutdown.stop))
-        stopped = asyncio.create_task(shutdown.requested.wait())
+        endings: list[asyncio.Task[object]] = [asyncio.create_task(shutdown.requested.wait())]
         try:
             for index, registration in enumerate(self._registrations):
                 if shutdown.requested.is_set():
@@ -540,9 +544,12 @@ class Worker:
                 if name not in item.declared
             ]
             await asyncio.gather(*(_warn_if_unknown(client, name) for name in names))
-            await asyncio.wait([*consume_tasks, stopped], return_when=asyncio.FIRST_COMPLETED)
+            if self._burst:
+                endings.append(asyncio.create_task(wait_until_idle(runners)))
+            await asyncio.wait([*consume_tasks, *endings], return_when=asyncio.FIRST_COMPLETED)
         finally:
-            stopped.cancel()
+            for ending in endings:
+                ending.cancel()
             await asyncio.gather(*(runner.finish(self._grace_s, shutdown.forced) for runner in runners))
             results = await asyncio.gather(*consume_tasks, return_exceptions=True)
             watching.cancel()

@@ -227,6 +227,7 @@ class Replica:
         self._next_batch_at = Instant(0)
         """The time from which the delayed entries are applied as soon as no log write is in flight."""
         self._stopped = False
+        self._is_holding = False
 
     # Time and messages
 
@@ -289,6 +290,16 @@ class Replica:
                 f"{self._limits.max_command_bytes}"
             )
         self._queue.push(command, done, cost_us)
+
+    def hold_commands(self) -> None:
+        """Keep queued and new commands in the queue until `release_commands` is called."""
+        self._is_holding = True
+
+    def release_commands(self, *, discard: bool) -> None:
+        """End `hold_commands`. If ``discard`` is true, the queued commands fail with `NotLeader`."""
+        self._is_holding = False
+        if discard:
+            self._queue.fail_all(self._not_leader)
 
     def change_membership(self, change: ConfigChange, based_on: Index, done: ChangeDone) -> None:
         """Propose a membership change. If this method raises, the membership is unchanged.
@@ -431,7 +442,7 @@ class Replica:
         state, applier = self.state, self._applier
         if self._pending.own or self._queue.commands:
             self._check_leadership()
-            if self._queue.commands:
+            if self._queue.commands and not self._is_holding:
                 self._propose_queued()
         if self._reads.arriving:
             self._reads.start_request(self.core.read, self._now)

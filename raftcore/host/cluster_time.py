@@ -1,19 +1,28 @@
-"""Maintains cluster time, a monotonic clock that all hosts share regardless of their wall clocks.
-
-Each host advances its cluster time with a local monotonic clock. The leader sends its value to the other
-hosts, so that the next leader continues from there. Every host's value is a lower bound of the elapsed time,
-so the largest value is the most accurate. Identifiers in this module call this value ``count``.
+"""Maintains cluster time, a measure of elapsed time that all hosts share regardless of their wall clocks.
 
 An application timestamps its commands with cluster time, and measures delays and leases in it. Wall-clock
-time is cluster time plus an offset, which the application replicates. `agree` computes the change of that
-offset when a majority of the wall clocks have been stepped.
+time is cluster time plus an offset, which the application replicates.
+
+Each host advances its cluster time with its uptime clock, which may jump or run at the wrong rate. The leader
+therefore compares the voters' clocks periodically, and `ClusterTime.correct` applies these rules:
+
+1. A new leader starts from the latest time that a majority of the voters has reached. It accepts no writes
+   until then.
+2. From then on, the leader follows the elapsed time that a majority of the uptime clocks has measured. It
+   never makes up for a lag that it started with, because that would shorten the delays that it has started.
+3. A voter that has no measurement, because it is unreachable or has restarted, votes for the time that a
+   majority of the wall clocks has reached. This is how time passes while all hosts are stopped.
+4. The offset follows the median wall clock.
+
+A clock is corrected only by an error that the network delay cannot explain. Most values in this module are
+*bases*: a time minus an uptime. Unlike a time, a base is constant for as long as the clocks are correct.
 """
 
 from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -22,16 +31,24 @@ STEP_US: Final = 50_000
 
 A larger difference means that a clock was stepped (set to a different time).
 """
+MAX_GAP_US: Final = 250_000
+"""The longest interval between two readings of cluster time that is trusted, in microseconds.
+
+After a longer gap, either the process was paused or its uptime clock jumped. Only other hosts can determine
+which of the two happened.
+"""
+_MAX_DRIFT_US: Final = 10_000
+"""How far a voter's measurement may drift from the majority's before it is restarted, in microseconds."""
 _MAX_SAMPLE_US: Final = 1_000
 """The maximum time that reading both local clocks may take, in microseconds.
 
 A slower reading means that the process was descheduled, so the reading is repeated.
 """
 _MAX_ATTEMPTS: Final = 5
-_SLEW_DIVISOR: Final = 10_000
-"""The divisor that limits the speed of gradual corrections to cluster time.
+_MAX_SLEW_US: Final = 50
+"""How far one comparison moves cluster time toward a median wall clock that is slightly ahead.
 
-A correction adds at most the elapsed time divided by this value, which is within normal clock drift.
+The value is in microseconds. With two comparisons per second, this is within the normal drift of a clock.
 """
 
 
@@ -50,7 +67,7 @@ class HostClocks:
     """The two local clocks from which a host derives cluster time. Tests can replace them.
 
     Attributes:
-        uptime_us: Returns a monotonic time in microseconds. This clock is never stepped.
+        uptime_us: Returns a time in microseconds that does not change when the wall clock is set.
         wall_us: Returns the wall-clock time, in microseconds since the Unix epoch.
     """
 
@@ -58,10 +75,7 @@ class HostClocks:
     wall_us: Callable[[], int] = wall_clock_us
 
     def wall_ahead_us(self) -> int:
-        """Return the wall clock minus the monotonic clock, in microseconds.
-
-        The result changes when the wall clock is stepped.
-        """
+        """Return the wall clock minus the uptime clock, in microseconds."""
         readings = []
         for _ in range(_MAX_ATTEMPTS):
             before_us, wall_us, after_us = self.uptime_us(), self.wall_us(), self.uptime_us()
@@ -71,75 +85,54 @@ class HostClocks:
         return min(readings)[1]
 
 
+class Bounds(NamedTuple):
+    """The lowest and the highest possible value of a measurement, in microseconds."""
+
+    low_us: int
+    high_us: int
+
+    def shift(self, by_us: int) -> Bounds:
+        """Return these bounds plus ``by_us``."""
+        return Bounds(self.low_us + by_us, self.high_us + by_us)
+
+    def clamp(self, value_us: int) -> int:
+        """Return the possible value that is closest to ``value_us``."""
+        return min(max(value_us, self.low_us), self.high_us)
+
+
 class ClockReading(NamedTuple):
-    """Another host's clock readings, expressed relative to this host's cluster time."""
+    """A voter's clocks, read at an unknown moment between a request and its response, in microseconds."""
 
-    count_ahead_us: int
-    """A lower bound on the responder's cluster time minus the requester's, in microseconds."""
-    clock_ahead_us: int
-    """The responder's wall-clock time minus the requester's cluster time, in microseconds."""
-    uncertainty_us: int = 0
-    """The maximum error of ``clock_ahead_us``, in microseconds. It is half of the round-trip time."""
-    is_synchronized: bool = True
-    """Whether the responder's cluster time has been synchronized since it started."""
+    sent_us: int
+    """The requester's uptime when it sent the request."""
+    received_us: int
+    """The requester's uptime when it received the response."""
+    uptime_us: int
+    """The voter's uptime."""
+    wall_us: int
+    """The voter's wall-clock time."""
+    cluster_us: int | None
+    """The voter's cluster time, or None if it has not been synchronized since the voter started."""
 
-    def differs_us(self, clock_us: int) -> int:
-        """Return how far the responder's wall clock is ahead of a reference clock.
-
-        Args:
-            clock_us: The reference clock minus the requester's cluster time, in microseconds.
-
-        Returns:
-            The difference in microseconds, moved toward zero by the measurement error ``uncertainty_us``.
-            It is negative if the responder's clock is behind.
-        """
-        ahead_us = self.clock_ahead_us - clock_us
-        if ahead_us > 0:
-            return max(ahead_us - self.uncertainty_us, 0)
-        return min(ahead_us + self.uncertainty_us, 0)
+    def to_base(self, time_us: int) -> Bounds:
+        """Return ``time_us`` minus the requester's uptime at the moment of this reading."""
+        return Bounds(time_us - self.received_us, time_us - self.sent_us)
 
 
 class ClockCorrection(NamedTuple):
-    """The corrections to the cluster's clocks that `agree` computes, in microseconds.
+    """The result of a comparison of the voters' clocks, in microseconds.
 
     Attributes:
-        monotonic_us: The amount to add to cluster time.
-        offset_us: The amount to add to the offset between cluster time and wall-clock time.
+        behind_us: How far this host's cluster time was behind the majority's. It is negative if it was ahead.
+        offset_us: The amount that the application must add to the offset of wall-clock time.
     """
 
-    monotonic_us: int
+    behind_us: int
     offset_us: int
 
 
-def agree(readings: Collection[ClockReading], unreachable_count: int, offset_us: int) -> ClockCorrection:
-    """Compute corrections to cluster time and to its wall-clock offset from the voters' clocks.
-
-    Cluster time advances to the largest value of any voter. The offset follows the median wall clock, so a
-    minority of wrong clocks has no effect. If no voter's cluster time is synchronized, the whole cluster was
-    down. In that case, cluster time advances to catch up with the median wall clock. It also catches up if
-    the median is ahead by at most `STEP_US`.
-
-    Args:
-        readings: The clock readings of the voters that responded, including the caller's own.
-        unreachable_count: The number of voters that did not respond. They count as agreeing with the current
-            offset. Otherwise two wrong clocks of five would prevail while two correct ones are unreachable.
-        offset_us: The current offset (wall-clock time minus cluster time), in microseconds.
-
-    Returns:
-        The amounts to add to cluster time and to the offset.
-    """
-    gained_us = max(0, *(reading.count_ahead_us for reading in readings))
-    reference_us = offset_us + gained_us
-    differences = sorted([reading.differs_us(reference_us) for reading in readings] + [0] * unreachable_count)
-    low, high = differences[(len(differences) - 1) // 2], differences[len(differences) // 2]
-    ahead_us = min(max(0, low), high)
-    if ahead_us > 0 and (ahead_us <= STEP_US or not any(reading.is_synchronized for reading in readings)):
-        return ClockCorrection(gained_us + ahead_us, 0)
-    return ClockCorrection(gained_us, ahead_us if abs(ahead_us) > STEP_US else 0)
-
-
 class ClusterTime:
-    """One host's view of the monotonic cluster time, which is measured in microseconds."""
+    """One host's view of cluster time, which is measured in microseconds."""
 
     def __init__(self, clocks: HostClocks) -> None:
         self.clocks = clocks
@@ -153,117 +146,227 @@ class ClusterTime:
 
         The keys are member names. Members with a correct clock are omitted.
         """
-        self._base_us = -clocks.uptime_us()
-        self._slew_remaining_us = self._slew_started_us = 0
-        self._wall_ahead_us = 0
+        self.on_gap: Callable[[], None] = lambda: None
+        """Called before `now_us` returns a time that is more than `MAX_GAP_US` from the previous one."""
+        self._read_at_us = clocks.uptime_us()
+        self._base_us = -self._read_at_us
+        self._reached_us = 0
+        """A cluster time that is known to have passed. No correction goes back further."""
+        self._voter_bases: dict[str, Bounds] = {}
+        """Cluster time minus the uptime of each voter, by name. It is empty unless this host is the leader.
 
-    def monotonic_us(self) -> int:
-        """Return the cluster time, in microseconds. The value never decreases."""
+        The leader calculates from it how much time each voter has measured. A voter's own cluster time would
+        be no independent measurement, because the voter adopts the leader's.
+        """
+
+    def now_us(self) -> int:
+        """Return the cluster time, in microseconds.
+
+        The value decreases when a clock that was ahead is corrected. Timestamps that must never decrease
+        have to remain at their previous value in that case.
+        """
         uptime_us = self.clocks.uptime_us()
-        if not self._slew_remaining_us:
-            return self._base_us + uptime_us
-        return (
-            self._base_us
-            + uptime_us
-            + min(self._slew_remaining_us, (uptime_us - self._slew_started_us) // _SLEW_DIVISOR)
-        )
+        if abs(uptime_us - self._read_at_us) > MAX_GAP_US:
+            self.on_gap()
+        self._read_at_us = uptime_us
+        return self._base_us + uptime_us
 
-    def ahead_us(self) -> int:
-        """Return cluster time minus the local monotonic clock, in microseconds.
+    # -- the leader
 
-        The result grows when this host learns that more time has elapsed than it had measured.
+    def stop_leading(self) -> None:
+        """Discard the leader's measurements, so that the next call of `correct` applies to a new leader."""
+        self._voter_bases.clear()
+
+    def correct(
+        self,
+        own_name: str,
+        responses: Mapping[str, ClockReading],
+        voters: Collection[str],
+        *,
+        offset_us: int,
+        last_write_us: int,
+    ) -> ClockCorrection:
+        """Correct the leader's cluster time by the rules of this module, and update `skewed_clocks`.
+
+        Args:
+            own_name: The name of this host.
+            responses: The readings of the other voters, by name. Together with this host, they must be a
+                majority. Call `now_us` first, and discard the readings if there was a gap since the request.
+            voters: The names of all voters.
+            offset_us: The current offset (wall-clock time minus cluster time), in microseconds.
+            last_write_us: The newest timestamp in the log.
+
+        Returns:
+            The error of this host's time, and the step that the offset must follow.
         """
-        return self.monotonic_us() - self.clocks.uptime_us()
-
-    def advance_to(self, monotonic_us: int) -> None:
-        """Advance cluster time to ``monotonic_us``, unless it is already later."""
-        if monotonic_us > self.monotonic_us():
-            self._base_us, self._slew_remaining_us = monotonic_us - self.clocks.uptime_us(), 0
-
-    def slew(self, missed_us: int) -> None:
-        """Advance cluster time by ``missed_us`` gradually. A sudden jump would make timers expire early."""
-        monotonic_us, uptime_us = self.monotonic_us(), self.clocks.uptime_us()
-        self._base_us, self._slew_remaining_us, self._slew_started_us = (
-            monotonic_us - uptime_us,
-            missed_us,
-            uptime_us,
-        )
-
-    def adopt(self, monotonic_us: int, skewed_clocks: Mapping[str, int]) -> None:
-        """Adopt the leader's cluster time and its report of the members with skewed wall clocks."""
-        self.advance_to(monotonic_us)
-        self.skewed_clocks = skewed_clocks
-        self.confirm()
-
-    def confirm(self) -> None:
-        """Mark the current cluster time as synchronized."""
+        own, previous_us, is_new = self._read_clocks(self._read_at_us), self._base_us, not self._voter_bases
+        readings = {own_name: own, **responses}
+        walls = {name: reading.to_base(reading.wall_us - offset_us) for name, reading in readings.items()}
+        votes = self._collect_votes(own_name, readings)
+        if is_new:
+            self._reached_us = max(self._reached_us, last_write_us)
+        agreed = _agree(votes.values(), walls.values(), len(voters), self._reached_us - own.uptime_us)
+        if is_new:
+            guess_us = self._base_us if self.is_synchronized else walls[own_name].low_us
+            self._base_us = guess_us if agreed.clamp(guess_us) == guess_us else agreed.low_us
+            behind_us = self._base_us - previous_us
+        else:
+            behind_us = agreed.clamp(previous_us) - previous_us
+            # The delays that started during a lag become shorter by the correction. Beyond normal skew, the
+            # time is therefore given up, which only makes older delays longer.
+            self._base_us += min(behind_us, STEP_US)
+            agreed = agreed.shift(min(STEP_US - behind_us, 0))
+        self._reached_us = agreed.low_us + own.uptime_us
+        self._update_voter_bases(readings, votes, agreed)
         self.is_synchronized = True
-        self._wall_ahead_us = self.clocks.wall_ahead_us()
+        step_us = self._follow_wall_clocks(walls.values(), len(voters))
+        # Cluster time can lag by the network delay, which is not skew of this host's own clock.
+        delay_us = min((reading.received_us - reading.sent_us for reading in responses.values()), default=0)
+        walls[own_name] = Bounds(walls[own_name].low_us - delay_us, walls[own_name].high_us + delay_us)
+        self._record_skew(walls, voters, self._base_us + step_us)
+        return ClockCorrection(behind_us, step_us)
 
-    @property
-    def is_uncertain(self) -> bool:
-        """Whether this host's cluster time may be wrong.
+    def _collect_votes(self, own_name: str, readings: Mapping[str, ClockReading]) -> dict[str, Bounds]:
+        """Return the base that this host should have according to each voter that has measured the time."""
+        votes = {}
+        for name, reading in readings.items():
+            if not self._voter_bases or name == own_name:
+                if reading.cluster_us is not None:
+                    votes[name] = reading.to_base(reading.cluster_us)
+            elif (base := self._voter_bases.get(name)) is not None:
+                apart = reading.to_base(reading.uptime_us)
+                votes[name] = Bounds(base.low_us + apart.low_us, base.high_us + apart.high_us)
+        return votes
 
-        The time is uncertain until it is first synchronized with the cluster. It becomes uncertain again if a
-        local clock pauses or jumps.
+    def _update_voter_bases(
+        self, readings: Mapping[str, ClockReading], votes: Mapping[str, Bounds], agreed: Bounds
+    ) -> None:
+        """Start a measurement for each voter that is new or was outvoted, and narrow the others.
+
+        Restarting the measurement of every voter would copy a part of the leader's error to all of them in
+        each comparison, and these errors would add up.
         """
-        return not self.is_synchronized or abs(self.clocks.wall_ahead_us() - self._wall_ahead_us) > STEP_US
+        for name, reading in readings.items():
+            apart = reading.to_base(reading.uptime_us)
+            measured = Bounds(self._base_us - apart.high_us, self._base_us - apart.low_us)
+            base, vote = self._voter_bases.get(name), votes.get(name)
+            if (
+                base is None
+                or vote is None
+                or max(vote.low_us - agreed.high_us, agreed.low_us - vote.high_us) > _MAX_DRIFT_US
+            ):
+                self._voter_bases[name] = measured
+            else:
+                self._voter_bases[name] = Bounds(base.clamp(measured.low_us), base.clamp(measured.high_us))
 
-    def own(self) -> ClockReading:
-        """Return this host's own clock readings, for use as one of the inputs of `agree`."""
-        ahead_us = self.clocks.wall_ahead_us() + self.clocks.uptime_us() - self.monotonic_us()
-        return ClockReading(0, ahead_us, is_synchronized=self.is_synchronized)
+    def _follow_wall_clocks(self, walls: Collection[Bounds], voter_count: int) -> int:
+        """Return the step of the median wall clock, or 0. Approach a median that is only slightly ahead."""
+        # Unreachable voters count as agreeing. Otherwise two wrong clocks of five would prevail while two
+        # correct ones are unreachable.
+        differences = [wall.clamp(self._base_us) - self._base_us for wall in walls]
+        differences = sorted(differences + [0] * (voter_count - len(walls)))
+        ahead_us = Bounds(differences[(voter_count - 1) // 2], differences[voter_count // 2]).clamp(0)
+        if abs(ahead_us) > STEP_US:
+            return ahead_us
+        if (slew_us := min(ahead_us, _MAX_SLEW_US)) > 0:
+            self._base_us += slew_us
+            self._voter_bases = {name: base.shift(slew_us) for name, base in self._voter_bases.items()}
+        return 0
 
-    def encode_request(self, *, send_time: bool) -> bytes:
-        """Encode a request for another host's clocks. If ``send_time`` is true, include this host's time."""
-        fields = {"count_us": self.monotonic_us(), "differing": dict(self.skewed_clocks)} if send_time else {}
+    def _record_skew(self, walls: Mapping[str, Bounds], voters: Collection[str], correct_us: int) -> None:
+        """Update `skewed_clocks`. A voter that did not respond keeps its previous value."""
+        ahead = {name: ahead_us for name, ahead_us in self.skewed_clocks.items() if name in voters}
+        ahead |= {name: wall.clamp(correct_us) - correct_us for name, wall in walls.items()}
+        self.skewed_clocks = {name: ahead_us for name, ahead_us in ahead.items() if abs(ahead_us) > STEP_US}
+
+    # -- the exchange of readings
+
+    def encode_request(self, name: str, *, send_time: bool) -> bytes:
+        """Return an encoded request for the clocks of the voter ``name``.
+
+        If ``send_time`` is true, include the last result of `now_us` for the voter to adopt.
+        """
+        fields: dict[str, object] = {}
+        if send_time:
+            # The time is the earliest possible when the request arrives, and the base gives the latest.
+            fields = {"count_us": self._base_us + self._read_at_us, "differing": dict(self.skewed_clocks)}
+            if name in self._voter_bases:
+                fields["max_base_us"] = self._voter_bases[name].high_us
         return json.dumps(fields).encode()
 
     def respond(self, request: bytes) -> bytes:
         """Return the encoded response to another host's request for this host's clock readings.
 
-        If the request includes the sender's cluster time, this host adopts that time.
+        If the request includes the sender's cluster time, this host adopts that time, unless it has become
+        the leader itself.
 
         Raises:
             ValueError: If the request is malformed.
         """
-        request_fields = json.loads(request)
+        fields = json.loads(request)
         try:
-            monotonic_us = int(request_fields["count_us"]) if "count_us" in request_fields else None
-            skewed_clocks = {
-                str(name): int(ahead_us) for name, ahead_us in request_fields.get("differing", {}).items()
-            }
+            sent_us = int(fields["count_us"]) if "count_us" in fields else None
+            max_base_us = int(fields.get("max_base_us", self._base_us))
+            skewed_clocks = {str(name): int(us) for name, us in fields.get("differing", {}).items()}
         except (AttributeError, TypeError) as error:
             raise ValueError(f"malformed field: {error}") from None
-        own = self.own()
+        own = self._read_clocks(self.clocks.uptime_us())
         response = {
-            "count_us": self.monotonic_us(),
-            "clock_us": self.monotonic_us() + own.clock_ahead_us,
-            "told": own.is_synchronized,
+            "count_us": self._base_us + own.uptime_us,
+            "clock_us": own.wall_us,
+            "uptime_us": own.uptime_us,
+            "told": self.is_synchronized,
         }
-        if monotonic_us is not None:
-            self.adopt(monotonic_us, skewed_clocks)
+        if sent_us is not None and not self._voter_bases:
+            earliest_us = sent_us - own.uptime_us
+            latest_us = min(self._base_us, max_base_us) if self.is_synchronized else earliest_us
+            self._base_us, self._reached_us = max(earliest_us, latest_us), sent_us
+            self.is_synchronized, self.skewed_clocks = True, skewed_clocks
         return json.dumps(response).encode()
 
     def decode_response(self, response: bytes, sent_us: int) -> ClockReading:
-        """Decode another host's response to a clock request that was sent at cluster time ``sent_us``.
-
-        Returns:
-            The responder's clock readings, relative to this host's cluster time.
+        """Return the reading in the response to a request that was sent at this host's uptime ``sent_us``.
 
         Raises:
             ValueError: If the response is malformed.
         """
-        fields, now_us = json.loads(response), self.monotonic_us()
+        fields, received_us = json.loads(response), self.clocks.uptime_us()
         try:
-            monotonic_us, clock_us, is_synchronized = (
-                int(fields["count_us"]),
-                int(fields["clock_us"]),
-                bool(fields["told"]),
+            wall_us, cluster_us = int(fields["clock_us"]), int(fields["count_us"])
+            # Hosts of release 0.5.0 report no uptime. Their wall clock is their only independent clock.
+            uptime_us = int(fields.get("uptime_us", wall_us))
+            return ClockReading(
+                sent_us, received_us, uptime_us, wall_us, cluster_us if fields["told"] else None
             )
         except (KeyError, TypeError) as error:
             raise ValueError(f"invalid clock response: missing or malformed field {error}") from None
-        midpoint_us = (sent_us + now_us) // 2
-        return ClockReading(
-            monotonic_us - now_us, clock_us - midpoint_us, now_us - midpoint_us, is_synchronized
-        )
+
+    def _read_clocks(self, uptime_us: int) -> ClockReading:
+        wall_us = uptime_us + self.clocks.wall_ahead_us()
+        cluster_us = uptime_us + self._base_us if self.is_synchronized else None
+        return ClockReading(uptime_us, uptime_us, uptime_us, wall_us, cluster_us)
+
+
+def _agree(votes: Collection[Bounds], walls: Collection[Bounds], voter_count: int, min_us: int) -> Bounds:
+    """Return the bounds of the highest base that a majority of the voters supports.
+
+    Args:
+        votes: The bases according to the voters that have measured the elapsed time.
+        walls: The bases according to the wall clocks of a majority of the voters, or more.
+        voter_count: The number of voters.
+        min_us: The lowest possible result.
+    """
+
+    def find_majority(values: Iterable[int]) -> int:
+        return sorted(values, reverse=True)[voter_count // 2]
+
+    def decide(votes_us: list[int], walls_us: list[int]) -> int:
+        wall_us = find_majority(walls_us)
+        # The wall clocks may have been set, so they cannot add time that no running voter has measured.
+        substitute_us = min(wall_us, max(votes_us, default=wall_us))
+        return max(min_us, find_majority(votes_us + [substitute_us] * (voter_count - len(votes_us))))
+
+    return Bounds(
+        decide([vote.low_us for vote in votes], [wall.low_us for wall in walls]),
+        decide([vote.high_us for vote in votes], [wall.high_us for wall in walls]),
+    )

@@ -39,11 +39,10 @@ __all__ = ["Host", "HostConfig"]
 
 log = structlog.get_logger()
 
-_STRAGGLER_WAIT_S = 0.1
-"""How long to wait for slow voters when this host urgently needs their clock readings, in seconds.
-
-This short timeout applies once a majority of the voters has responded.
-"""
+_STRAGGLER_WAIT_S = 0.25
+"""How long to wait for the clock readings of slow voters once a majority has responded, in seconds."""
+_URGENT_WAIT_S = 0.1
+"""The replacement for `_STRAGGLER_WAIT_S` while writes are waiting for the readings."""
 
 
 class Host:
@@ -757,17 +756,33 @@ class Host:
         """This host's view of the monotonic cluster time."""
         return self._context.time
 
+    def hold_commands(self, shard: ShardId = FIRST_SHARD) -> None:
+        """Keep queued and new commands out of the log until `release_commands` is called.
+
+        The commands still fail if this host stops being the leader.
+        """
+        if (runner := self._context.runners.get(shard)) is not None:
+            runner.replica.hold_commands()
+
+    def release_commands(self, shard: ShardId = FIRST_SHARD, *, discard: bool = False) -> None:
+        """End `hold_commands`. If ``discard`` is true, the held commands fail with `NotLeader`."""
+        if (runner := self._context.runners.get(shard)) is not None:
+            runner.replica.release_commands(discard=discard)
+            self._loop.wake(runner)
+
     async def request_clocks(
-        self, timeout_s: float, *, send_time: bool, urgent: bool = False, shard: ShardId = FIRST_SHARD
+        self, timeout_s: float, *, send_time: Callable[[], bool], urgent: bool, shard: ShardId = FIRST_SHARD
     ) -> dict[str, ClockReading]:
-        """Request the cluster time and the wall-clock time of all other voters.
+        """Request the clock readings of all other voters.
+
+        Once a majority has responded and one of the responses has a synchronized time, the method waits only
+        briefly for the remaining voters.
 
         Args:
             timeout_s: How long to wait for each voter, in seconds. The requests run concurrently.
-            send_time: Whether to also send this host's cluster time for the voters to adopt. Only the
-                leader's time is authoritative.
-            urgent: Whether to wait only briefly for the remaining voters once a majority has responded and
-                one of the responses has a synchronized time.
+            send_time: Returns whether to also send this host's cluster time for the voters to adopt. It is
+                called when a request is sent, after the clock has been checked for a jump.
+            urgent: Whether writes are waiting for the result, which shortens the wait for slow voters.
             shard: The shard whose voters are queried.
 
         Returns:
@@ -795,21 +810,24 @@ class Host:
                 }
                 if not ended:
                     break
-                has_synchronized_voter = any(response.is_synchronized for response in readings.values())
-                if urgent and has_synchronized_voter and 2 * (len(readings) + 1) > len(voters):
-                    left_s = min(timeout_s, _STRAGGLER_WAIT_S)
+                has_synchronized_voter = any(item.cluster_us is not None for item in readings.values())
+                if has_synchronized_voter and 2 * (len(readings) + 1) > len(voters):
+                    left_s = _URGENT_WAIT_S if urgent else _STRAGGLER_WAIT_S + self.config.latency_allowance_s
         finally:
             for item in waiting:
                 item.cancel()
         return readings
 
-    async def _request_clock(self, member: Member, timeout_s: float, send_time: bool) -> ClockReading | None:
+    async def _request_clock(
+        self, member: Member, timeout_s: float, send_time: Callable[[], bool]
+    ) -> ClockReading | None:
         time, sent_us = self._context.time, 0
 
         def build_request() -> bytes:
             nonlocal sent_us
-            sent_us = time.monotonic_us()
-            return time.encode_request(send_time=send_time)
+            sent_us = time.clocks.uptime_us()
+            time.now_us()
+            return time.encode_request(member.name, send_time=send_time())
 
         try:
             response = await self._context.transport.request_time(member.address, build_request, timeout_s)

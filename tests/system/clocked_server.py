@@ -1,7 +1,7 @@
-"""Runs ``z4 server`` with its wall clock shifted by an offset that is read from a file.
+"""Runs ``z4 server`` with clocks whose errors are read from a file.
 
-Monotonic clocks are unaffected. Only `time.time_ns`, the source of timestamps, is patched. `time.time` is
-not, because gRPC subtracts it from deadlines that it computes in C, where the clock would have to jump too.
+Only the sources of cluster time are patched: `time.time_ns` and `time.clock_gettime_ns`. `time.time` is not,
+because gRPC subtracts it from deadlines that it computes in C, where the clock would have to jump too.
 """
 
 from __future__ import annotations
@@ -13,25 +13,31 @@ import time
 from mmap import ACCESS_READ, mmap
 from pathlib import Path
 
-OFFSET_FILE = "CLOCK_OFFSET_FILE"
-OFFSET = struct.Struct("<q")
-"""The format of the offset file: a signed number of nanoseconds."""
+ERRORS_FILE = "CLOCK_ERRORS_FILE"
+ERRORS = struct.Struct("<qqqq")
+"""The format of the file.
+
+It holds the errors of the wall clock and of the uptime in nanoseconds, the error of their rate in parts
+per million, and the true wall-clock time in nanoseconds from which that rate applies.
+"""
 
 
-def change_clock(path: Path) -> None:
-    """Shift every later reading of the wall clock by the offset that the file at `path` then contains."""
-    true_ns = time.time_ns
+def change_clocks(path: Path) -> None:
+    """Add the errors that the file at `path` then contains to every later reading of the clocks."""
+    true_ns, read_ns = time.time_ns, time.clock_gettime_ns
     with path.open("rb") as file:
-        offset = mmap(file.fileno(), OFFSET.size, access=ACCESS_READ)
+        errors = mmap(file.fileno(), ERRORS.size, access=ACCESS_READ)
 
-    def changed_ns() -> int:
-        return true_ns() + int(OFFSET.unpack(offset)[0])
+    def error_ns(*, of_uptime: bool) -> int:
+        wall_ns, uptime_ns, rate_ppm, since_ns = ERRORS.unpack(errors)
+        return int((uptime_ns if of_uptime else wall_ns) + (true_ns() - since_ns) * rate_ppm // 1_000_000)
 
-    time.time_ns = changed_ns
+    time.time_ns = lambda: true_ns() + error_ns(of_uptime=False)
+    time.clock_gettime_ns = lambda clock: read_ns(clock) + error_ns(of_uptime=True)
 
 
 if __name__ == "__main__":
-    change_clock(Path(os.environ[OFFSET_FILE]))
+    change_clocks(Path(os.environ[ERRORS_FILE]))
     from z4sql.cli.z4 import main
 
     sys.exit(main(["server"]))

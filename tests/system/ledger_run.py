@@ -382,15 +382,8 @@ def judge(cluster: FaultyCluster, seed: int, faults: Sequence[str], replay: str,
     idle = IdleProcess()
     history, end = observe(cluster, seed, faults)
     # Widen the tolerances by the machine's scheduling delay, which the peers cannot control.
-    # The cluster's clock loses one message delay when it passes to a new leader. The consumer's clock, which
-    # shows whether a task arrived early, gets no further tolerance.
-    delay_us = int(idle.latest_s() * 1e6)
-    limits = replace(
-        LIMITS,
-        behind_us=LIMITS.behind_us + delay_us,
-        aftermath_us=LIMITS.aftermath_us + 10 * delay_us,
-        order_us=LIMITS.order_us + 10 * delay_us,
-    )
+    late_us = int(10 * idle.latest_s() * 1e6)
+    limits = replace(LIMITS, aftermath_us=LIMITS.aftermath_us + late_us, order_us=LIMITS.order_us + late_us)
     found = violations(history, end, limits)
     if found:
         saved = directory / f"history-{seed}.json"

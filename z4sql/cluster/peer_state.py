@@ -130,6 +130,4 @@ class ClusterClock:
         Until this peer has learned the cluster time, the local system clock is used instead.
         """
         time = self._time
-        return (
-            time.monotonic_us() + self._state.offset_us() if time.is_synchronized else time.clocks.wall_us()
-        )
+        return time.now_us() + self._state.offset_us() if time.is_synchronized else time.clocks.wall_us()

@@ -127,6 +127,11 @@ class Leadership:
         self._has_started, self.inherited_write_us = True, inherited_write_us
         self._changed.set()
 
+    def restart(self) -> None:
+        """Stop executing calls until the entries in the log have been applied and `begin` is called again."""
+        if self.is_elected and (status := self._host.status()) is not None:
+            self._leader_since_index, self._has_started = status.last_index, False
+
     @property
     def is_elected(self) -> bool:
         """True if this peer is the Raft leader, even if it has not applied all entries yet."""

@@ -97,7 +97,10 @@ class HistoryKeeper:
                     await self._record(rows[at : at + _ROWS_PER_COMMAND])
             if (now_us := self._context.builder.monotonic_us()) >= expire_at_us:
                 expired = islice(reader.history().find_expired(now_us), _ROWS_PER_COMMAND)
-                if keys := await asyncio.to_thread(list[bytes], expired):
+                keys = await asyncio.to_thread(list[bytes], expired)
+                if self._context.builder.monotonic_us() < now_us:
+                    continue  # The clock was ahead, and has been corrected.
+                if keys:
                     await self._record((), keys)
                 else:
                     expire_at_us = now_us + _EXPIRY_US

@@ -156,7 +156,7 @@ def build_cluster(
     health, host_monitor = Health(host, registry, NAMES), HostMonitor(host)
     leadership = Leadership(host, state, security.dialer)
     forwarding = Forwarding(host, leadership)
-    builder = CommandBuilder(host.time.monotonic_us, state.clock_us, state.cluster_version, state.offset_us)
+    builder = CommandBuilder(host.time.now_us, state.clock_us, state.cluster_version, state.offset_us)
     stores = KvStores(host, registry, leadership, bus=bus, max_bytes=settings.kv_max_bytes)
     state.on_replica = stores.open
     faults = FaultSwitches(host, leadership, is_enabled=settings.fault_injection)

@@ -437,6 +437,13 @@ class CommandBuilder:
         self._last_stamp_us = stamp
         return stamp
 
+    def forget_stamps(self) -> None:
+        """Let new timestamps be less than earlier ones that did not reach the log.
+
+        Call this method when the peer starts to act as the leader, because its clock may have been ahead.
+        """
+        self._last_stamp_us = 0
+
     def create_tasks(
         self,
         tasks: Sequence[NewTask],

@@ -12,83 +12,121 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcore.core.types import Member, Membership, NodeId
-from raftcore.host.cluster_time import STEP_US, ClockCorrection, ClockReading, ClusterTime, HostClocks, agree
+from raftcore.host.cluster_time import MAX_GAP_US, STEP_US, ClockReading, ClusterTime, HostClocks
 from raftcore.host.host import Host
 from tests.raftcore.host.led_host import config_of
 from tests.waiting import HANG_TIMEOUT_S
 
 HOUR_US = 3_600_000_000
 ERRORS = st.integers(-100 * HOUR_US, 100 * HOUR_US)
-OFFSETS = st.integers(-HOUR_US, HOUR_US)
+START_US = 1_000 * HOUR_US
 
 
-@given(st.lists(ERRORS, min_size=3, max_size=7), st.data(), OFFSETS)
-def test_minority_of_wrong_clocks_is_ignored_when_any_majority_responds(
-    errors: list[int], data: st.DataObject, offset_us: int
+class Voter:
+    """A host whose clocks change only when the test sets them."""
+
+    def __init__(self) -> None:
+        self.uptime_us, self.wall_us = 0, START_US
+        self.time = ClusterTime(HostClocks(lambda: self.uptime_us, lambda: self.wall_us))
+
+    def advance(self, by_us: int) -> None:
+        self.uptime_us += by_us
+        self.wall_us += by_us
+
+
+def compare(voters: list[Voter], *, unreachable_count: int = 0, send_time: bool = False) -> int:
+    """Let the first voter compare the clocks without a network delay, and return the step of the offset."""
+    leader, names = voters[0], [str(number) for number in range(len(voters))]
+    leader.time.now_us()
+    responses = {
+        name: leader.time.decode_response(
+            voter.time.respond(leader.time.encode_request(name, send_time=send_time)), leader.uptime_us
+        )
+        for name, voter in list(zip(names, voters, strict=True))[1 : len(voters) - unreachable_count]
+    }
+    return leader.time.correct("0", responses, names, offset_us=0, last_write_us=0).offset_us
+
+
+def form(count: int) -> list[Voter]:
+    voters = [Voter() for _ in range(count)]
+    compare(voters)
+    compare(voters, send_time=True)
+    for voter in voters:
+        voter.advance(HOUR_US)
+    return voters
+
+
+@given(st.integers(3, 7), st.data(), st.booleans())
+def test_minority_of_wrong_clocks_cannot_advance_time_when_any_majority_responds(
+    count: int, data: st.DataObject, is_new_leader: bool
 ) -> None:
-    wrong = (len(errors) - 1) // 2
-    clocks = [ClockReading(0, offset_us + (error if at < wrong else 0)) for at, error in enumerate(errors)]
-    reachable = data.draw(st.permutations(clocks))[
-        : data.draw(st.integers(len(clocks) // 2 + 1, len(clocks)))
-    ]
-    assert agree(reachable, len(clocks) - len(reachable), offset_us) == ClockCorrection(0, 0)
+    voters = form(count)
+    for voter in data.draw(st.permutations(voters))[: (count - 1) // 2]:
+        voter.uptime_us += data.draw(ERRORS)
+        voter.wall_us += data.draw(ERRORS)
+    if is_new_leader:
+        voters[0].time.stop_leading()
+    unreachable_count = data.draw(st.integers(0, (count - 1) // 2))
+    step_us = compare(voters, unreachable_count=unreachable_count)
+    now_us = voters[0].time.now_us()
+    assert now_us <= START_US + HOUR_US and now_us + step_us <= START_US + HOUR_US
+    if is_new_leader and not unreachable_count:
+        assert (now_us, step_us) == (START_US + HOUR_US, 0)
 
 
-@given(st.integers(1, 5), ERRORS, OFFSETS)
-def test_step_of_all_clocks_changes_the_offset_or_counts_as_elapsed_time(
-    count: int, by_us: int, offset_us: int
-) -> None:
-    set_by = [ClockReading(0, offset_us + by_us)] * count
-    if abs(by_us) <= STEP_US:
-        assert agree(set_by, 0, offset_us) == ClockCorrection(max(by_us, 0), 0)
-    else:
-        assert agree(set_by, 0, offset_us) == ClockCorrection(0, by_us)
-    # No host has received the monotonic cluster time, as after a restart of the whole cluster.
-    untold = [response._replace(is_synchronized=False) for response in set_by]
-    if by_us > 0:
-        assert agree(untold, 0, offset_us) == ClockCorrection(by_us, 0)
+@given(st.integers(1, 5), ERRORS.filter(lambda by_us: abs(by_us) > STEP_US))
+def test_step_of_all_clocks_changes_the_offset_or_counts_as_elapsed_time(count: int, by_us: int) -> None:
+    running, restarted = form(count), [Voter() for _ in range(count)]
+    for voter in (*running, *restarted):
+        voter.wall_us += by_us
+    assert compare(running) == by_us and running[0].time.now_us() == START_US + HOUR_US
+    assert compare(restarted) == 0 and restarted[0].time.now_us() == START_US + by_us
 
 
-def test_slow_response_is_not_treated_as_a_clock_step() -> None:
-    slow = ClockReading(0, 400_000, uncertainty_us=380_000)
-    assert agree([slow] * 3, 0, 0).offset_us == 0
-    assert agree([slow._replace(uncertainty_us=0)] * 3, 0, 0).offset_us == 400_000
+@given(ERRORS)
+def test_slower_clock_of_two_voters_prevails(by_us: int) -> None:
+    voters = form(2)
+    voters[1].advance(by_us)
+    compare(voters)
+    assert voters[0].time.now_us() == START_US + max(0, HOUR_US + min(by_us, 0))
 
 
-def test_host_continues_from_the_cluster_time_it_received() -> None:
-    uptime_us = [5_000]
-    ours = ClusterTime(HostClocks(lambda: 70_000 + uptime_us[0], lambda: 9_000_000 + uptime_us[0]))
-    theirs = ClusterTime(HostClocks(lambda: uptime_us[0], lambda: 1_000_000 + uptime_us[0]))
-    ours.advance_to(8_000_000)
-    ours.skewed_clocks = {"b": 77}
-    sent_us = ours.monotonic_us()
-    response = ours.decode_response(theirs.respond(ours.encode_request(send_time=False)), sent_us)
-    assert not theirs.is_synchronized and response == ClockReading(
-        -8_000_000, -6_995_000, is_synchronized=False
-    )
-    theirs.respond(ours.encode_request(send_time=True))
-    assert theirs.is_synchronized and theirs.skewed_clocks == {"b": 77}
-    uptime_us[0] += 10
-    assert theirs.monotonic_us() == ours.monotonic_us() == 8_000_010
-    theirs.advance_to(3)
-    assert theirs.monotonic_us() == 8_000_010, "it never runs backwards"
+@pytest.mark.parametrize(("round_trip_us", "step_us"), [(400_000, 0), (0, 400_000)])
+def test_slow_response_is_not_treated_as_a_clock_step(round_trip_us: int, step_us: int) -> None:
+    leader = form(3)[0].time
+    leader.now_us()
+    slow = ClockReading(HOUR_US - round_trip_us, HOUR_US, HOUR_US, START_US + HOUR_US - 400_000, None)
+    result = leader.correct("0", {"1": slow, "2": slow}, "012", offset_us=0, last_write_us=0)
+    assert result.offset_us == -step_us
 
 
-def test_small_lag_is_corrected_gradually_and_a_pause_makes_time_uncertain() -> None:
-    uptime_us, wall_us = [0], [0]
-    count = ClusterTime(HostClocks(lambda: uptime_us[0], lambda: wall_us[0]))
-    assert count.is_uncertain, "nobody told it"
-    count.confirm()
-    count.slew(5_000)
-    readings = []
-    for _ in range(8):
-        readings.append(count.monotonic_us() - uptime_us[0])
-        uptime_us[0] += 10_000_000
-        wall_us[0] += 10_000_000
-    assert readings == [0, 1_000, 2_000, 3_000, 4_000, 5_000, 5_000, 5_000]
-    assert not count.is_uncertain
-    wall_us[0] += 60_000
-    assert count.is_uncertain
+@given(ERRORS)
+def test_follower_with_a_wrong_clock_returns_to_the_time_of_the_leader(by_us: int) -> None:
+    voters = form(3)
+    voters[1].advance(by_us)
+    for _ in range(2):
+        compare(voters, send_time=True)
+    assert abs(voters[1].time.now_us() - START_US - HOUR_US) <= STEP_US
+    assert voters[2].time.skewed_clocks == ({"1": by_us} if abs(by_us) > STEP_US else {})
+
+
+def test_small_lag_behind_the_wall_clocks_is_corrected_gradually() -> None:
+    voters, gained = form(3), []
+    for voter in voters:
+        voter.wall_us += 120
+    for _ in range(4):
+        assert compare(voters) == 0
+        gained.append(voters[0].time.now_us() - START_US - HOUR_US)
+    assert gained == [50, 100, 120, 120]
+
+
+def test_gap_between_two_readings_is_reported_in_both_directions() -> None:
+    voter, gaps = Voter(), []
+    voter.time.on_gap = lambda: gaps.append(voter.uptime_us)
+    for by_us in (MAX_GAP_US, MAX_GAP_US + 1, 0, -HOUR_US):
+        voter.advance(by_us)
+        voter.time.now_us()
+    assert gaps == [2 * MAX_GAP_US + 1, voter.uptime_us]
 
 
 @pytest.mark.parametrize("question", [b"", b"[]", b"{", b'{"count_us": "x"}', b'{"count_us": null}', b"7"])
@@ -107,9 +145,9 @@ async def test_new_leader_does_not_wait_for_the_clock_of_a_dead_host(
 ) -> None:
     members = tuple(Member(NodeId(node), f"peer{node}", "") for node in (1, 2, 3))
     status = SimpleNamespace(node=1, membership=Membership(frozenset({1, 2, 3}), members=members))
-    response = ClockReading(0, 0)
+    response = ClockReading(0, 0, 0, 0, 0)
 
-    async def read_clock(member: Member, timeout_s: float, _is_notifying: bool) -> ClockReading | None:
+    async def read_clock(member: Member, timeout_s: float, _send_time: object) -> ClockReading | None:
         if member.name == "peer2":
             return response
         await asyncio.sleep(timeout_s)
@@ -119,4 +157,4 @@ async def test_new_leader_does_not_wait_for_the_clock_of_a_dead_host(
     monkeypatch.setattr(host, "status", lambda _shard: status)
     monkeypatch.setattr(host, "_request_clock", read_clock)
     async with asyncio.timeout(HANG_TIMEOUT_S):
-        assert await host.request_clocks(60, send_time=False, urgent=True) == {"peer2": response}
+        assert await host.request_clocks(60, send_time=lambda: False, urgent=True) == {"peer2": response}

@@ -11,11 +11,11 @@ from raftcore.storage.base import HostIdentity, decode_identity, encode_identity
 
 def test_clock_exchange_uses_the_released_keys() -> None:
     time = ClusterTime(HostClocks())
-    assert json.loads(time.encode_request(send_time=True)).keys() == {"count_us", "differing"}
+    assert json.loads(time.encode_request("b", send_time=True)).keys() == {"count_us", "differing"}
     response = time.respond(b'{"count_us": 5000000000, "differing": {"b": 7}}')
-    assert json.loads(response).keys() == {"count_us", "clock_us", "told"}
-    assert time.monotonic_us() >= 5_000_000_000 and time.skewed_clocks == {"b": 7}
-    assert time.decode_response(b'{"count_us": 1, "clock_us": 2, "told": true}', 0).is_synchronized
+    assert json.loads(response).keys() == {"count_us", "clock_us", "told", "uptime_us"}
+    assert time.now_us() >= 5_000_000_000 and time.skewed_clocks == {"b": 7}
+    assert time.decode_response(b'{"count_us": 1, "clock_us": 2, "told": true}', 0).cluster_us == 1
 
 
 def test_identity_uses_the_released_key_for_log_starts() -> None:

@@ -51,6 +51,22 @@ def test_commands_queued_behind_in_flight_rounds_form_the_next_group() -> None:
     assert len(calls.outcomes) == 10
 
 
+@pytest.mark.parametrize("discard", [False, True])
+def test_held_commands_reach_the_log_only_if_they_are_released(discard: bool) -> None:
+    cluster, calls = Cluster(3), Calls()
+    cluster.elect(1)
+    cluster[1].propose(b"a", calls.done("a"))
+    cluster[1].hold_commands()
+    cluster[1].propose(b"b", calls.done("b"))
+    cluster.pass_time(100_000, 1)
+    assert cluster[1].status().queued_commands == 2
+    cluster[1].release_commands(discard=discard)
+    cluster[1].propose(b"c", calls.done("c"))
+    cluster.settle()
+    assert cluster.nodes[1].groups == [1 if discard else 3]
+    assert [isinstance(calls.outcomes[name], NotLeader) for name in "abc"] == [discard, discard, False]
+
+
 def test_groups_respect_their_limits_and_preserve_order() -> None:
     limits = ReplicaLimits(max_group_commands=3, max_group_bytes=10, max_rounds_in_flight=1)
     cluster, calls = Cluster(3, limits), Calls()

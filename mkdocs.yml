@@ -133,6 +133,7 @@ nav:
       - Python:
           - reference/python.md
           - reference/typed-tasks.md
+          - reference/values.md
           - reference/client.md
           - reference/workers.md
           - reference/testing.md

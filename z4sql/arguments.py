@@ -5,7 +5,8 @@ A payload has one of three forms:
 - A Celery message, as `z4sql.contrib.celery.envelopes` stores it. Only its own ``args`` and ``kwargs`` are
   arguments. The envelope and the tasks that a chain or chord embeds are not.
 - A JSON object with only the members ``args`` and ``kwargs``, as the Django backend stores it.
-- Any other JSON document. The members of an object are named arguments, as in a typed task.
+- Any other JSON document. The members of an object are named arguments, as in a typed task. The tags of
+  `z4sql.client.serialization.tags` are not a part of them.
 
 Payloads are untrusted, so reading one never raises an error and never unpickles data. It takes time in
 proportion to the payload's size.
@@ -25,10 +26,12 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 from uuid import UUID
 
+from z4sql.proto.fields import CLASS_TAG, NOTE_SUFFIX, UNSET_TAG, VALUE_TAG, ZONE_TAG
+
 ENCRYPTED_PREFIX: Final = "z4enc:"
 _ENCRYPTED: Final = re.compile(rf"'{ENCRYPTED_PREFIX}[^']*'")
-_NOTE_SUFFIX: Final = ":types"
-"""The end of the name of a member that holds the Python types of an argument."""
+_TAG_MARKERS: Final = re.compile(rb'"z4_|\]"|\\u00[2-7]')
+"""Matches every payload that has a tag, even if escapes spell it."""
 ENCODING_MARKERS: Final = ("body_base64", '"hex"')
 """A payload without these substrings and without escapes contains its strings and integers verbatim."""
 _JSON_START: Final = re.compile(rb'\s*+[-\[{"\dtfnNI]')
@@ -108,8 +111,8 @@ def read_arguments(payload: bytes, *, can_decompress: bool = True) -> TaskArgume
     arguments = TaskArguments()
     try:
         document = json.loads(payload.decode())
-        if type(document) is dict and _NOTE_SUFFIX.encode() in payload:
-            notes = {name + _NOTE_SUFFIX for name in document}
+        if type(document) is dict and NOTE_SUFFIX.encode() in payload:
+            notes = {name + NOTE_SUFFIX for name in document}
             document = {name: value for name, value in document.items() if name not in notes}
             arguments.covers_payload = False
         if type(document) is not dict:
@@ -121,6 +124,10 @@ def read_arguments(payload: bytes, *, can_decompress: bool = True) -> TaskArgume
         elif len(document) == 2 and _is_call(document.get("args"), document.get("kwargs")):
             arguments.add(document["args"])
             arguments.add(document["kwargs"])
+        elif _TAG_MARKERS.search(payload):
+            untagged = {name: _omit_tags(value) for name, value in document.items()}
+            arguments.covers_payload &= untagged == document
+            arguments.add(untagged)
         else:
             arguments.add(document)
     except (ValueError, RecursionError):
@@ -166,6 +173,16 @@ def _shorten(text: str, max_characters: int) -> str:
 
 def _is_call(args: object, kwargs: object) -> bool:
     return type(args) is list and type(kwargs) is dict
+
+
+def _omit_tags(value: Any) -> Any:
+    if type(value) is list:
+        return list(map(_omit_tags, value))
+    if type(value) is not dict:
+        return zoned[1] if type(value) is str and (zoned := ZONE_TAG.fullmatch(value)) else value
+    if value.keys() == {CLASS_TAG, VALUE_TAG}:
+        return _omit_tags(value[VALUE_TAG])
+    return {name: _omit_tags(member) for name, member in value.items() if name not in (CLASS_TAG, UNSET_TAG)}
 
 
 # Celery messages.

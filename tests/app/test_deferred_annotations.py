@@ -5,7 +5,6 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from z4sql.client.serialization.converters import Converter
 from z4sql.client.serialization.serializer import Serializer
 
 if TYPE_CHECKING:
@@ -20,6 +19,5 @@ def test_deferred_annotation_behaves_like_a_quoted_one() -> None:
     def quoted(ids: "Sequence[int]") -> None: ...
 
     for function in (quoted, deferred):
-        assert Serializer(function, (), Converter).encode_arguments(([1],), {}) == b'{"ids":[1]}'
         with pytest.raises(NameError, match=function.__name__):
             Serializer(function)

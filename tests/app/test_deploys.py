@@ -5,7 +5,7 @@ import json
 import re
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -15,12 +15,12 @@ from urllib.request import urlopen
 
 import pymysql
 import pytest
-from pydantic import AliasChoices, BaseModel, ConfigDict, Field, model_validator
+from pydantic import AliasChoices, BaseModel, ConfigDict, Field, create_model, model_validator
 from typing_extensions import TypedDict
 
 from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.app import App
-from z4sql.client import Dead, Retry, Snooze, TaskFailed, Z4Error, current_attempt
+from z4sql.client import Retry, Snooze, TaskFailed, Z4Error, current_attempt
 from z4sql.client.serialization.serializer import Serializer
 from z4sql.testing import TestCluster
 
@@ -121,6 +121,73 @@ def test_value_that_would_lose_data_is_rejected_as_argument_and_result(annotatio
 )
 def test_older_value_that_loses_nothing_is_accepted(annotation: Any, value: Any, expected: Any) -> None:
     assert build_serializer(annotation).decode_result(json.dumps(value).encode()) == expected
+
+
+def define(name: str, /, **fields: Any) -> Any:
+    return create_model(name, **fields)
+
+
+USER = define("User", email=str, language=(str, "en"))
+ADA = USER(email="ada")
+GUEST = define("Guest", email=str, language=(str, "en"))
+RENAMED_FIELD = (str, Field(validation_alias=AliasChoices("address", "email")))
+STORED_FIELDS = {"email": "ada", "language": "en"}
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "name", "fields"),
+    [
+        (USER, define("Customer", email=str, language=(str, "en")), "Customer", STORED_FIELDS),
+        (USER, define("User", email=str, language=(str, "de")), "User", STORED_FIELDS),
+        (USER, define("User", language=str, email=str | None), "User", STORED_FIELDS),
+        (USER, define("User", email=str, language=str, age=(int, 0)), "User", STORED_FIELDS | {"age": 0}),
+        (
+            USER,
+            define("User", address=RENAMED_FIELD, language=str),
+            "User",
+            {"address": "ada", "language": "en"},
+        ),
+        (USER, make_dataclass("User", [("email", str), ("language", str)]), "User", STORED_FIELDS),
+        (USER, USER | GUEST | None, "User", STORED_FIELDS),
+        (USER | GUEST, GUEST | USER, "User", STORED_FIELDS),
+        (USER | GUEST, USER, "User", STORED_FIELDS),
+        (
+            USER | GUEST,
+            GUEST | define("User", __module__="moved", email=str, language=str),
+            "User",
+            STORED_FIELDS,
+        ),
+    ],
+    ids=[
+        *("rename a class", "change a default", "reorder and widen fields", "add a field", "rename a field"),
+        *("use a dataclass", "extend a union", "reorder a union", "narrow a union", "move a class"),
+    ],
+)
+def test_waiting_value_survives_a_harmless_change(before: Any, after: Any, name: str, fields: Any) -> None:
+    payload = build_serializer(before).encode_arguments((ADA,), {})
+    (received,) = build_serializer(after).decode_arguments(payload).args
+    assert (type(received).__name__, vars(received)) == (name, fields)
+    assert "language" not in getattr(received, "model_fields_set", ())
+
+
+@pytest.mark.parametrize(
+    "after",
+    [
+        GUEST | define("Customer", email=str, language=str),
+        GUEST | define("User", email=str),
+        GUEST | define("User", email=str, language=str, age=int),
+        GUEST | define("User", email=int, language=str),
+    ],
+    ids=["rename a tagged class", "remove a field", "add a required field", "change a type"],
+)
+def test_waiting_value_is_rejected_after_an_unsafe_change(after: Any) -> None:
+    with pytest.raises(ValueError, match="'value'"):
+        build_serializer(after).decode_arguments(build_serializer(USER | GUEST).encode_arguments((ADA,), {}))
+
+
+def test_waiting_time_keeps_its_instant_when_the_rules_of_its_zone_change() -> None:
+    received = build_serializer(datetime).decode_result(b'"2027-07-01T09:00:00+01:00[Europe/Berlin]"')
+    assert (received.isoformat(), received.tzinfo.key) == ("2027-07-01T10:00:00+02:00", "Europe/Berlin")
 
 
 @asynccontextmanager
@@ -267,7 +334,7 @@ def test_captured_tasks_run_in_the_order_and_end_in_the_states_of_production() -
         for name, error, states in (
             ("retry", Retry, [("scheduled", 1), ("dead", 2)]),
             ("snooze", Snooze, [("scheduled", 0)]),
-            ("large", Dead, [("dead", 1)]),
+            ("large", ValueError, [("done", 1)]),
         ):
             handle = step.enqueue(name)
             for state in states:

@@ -30,7 +30,7 @@ from z4sql.app.functions import PreparedTask
 from z4sql.backup.format import zstd
 from z4sql.cli import z4, z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports, is_serving_sql
-from z4sql.client import Attempt, Conflict, Dead, Retry, Snooze, Task, TaskFailed, current_attempt
+from z4sql.client import Attempt, Conflict, Retry, Snooze, Task, TaskFailed, current_attempt
 from z4sql.client.serialization.equality import ValueChanged, check_equal
 from z4sql.client.worker_log import log as worker_log
 from z4sql.proto import z4_pb2 as pb
@@ -107,7 +107,7 @@ class Declined:
         Declined(datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))),
     ],
 )
-def test_notes_about_types_are_encrypted_with_their_values(value: Paid | Declined) -> None:
+def test_tags_are_encrypted_with_their_values(value: Paid | Declined) -> None:
     @(app := App("shop", encryption_keys=OLD)).task(encrypt=["secret", "return"])
     def echo(secret: Paid | Declined) -> Paid | Declined:
         def load() -> Paid | Declined:
@@ -120,7 +120,7 @@ def test_notes_about_types_are_encrypted_with_their_values(value: Paid | Decline
         check_equal(value, handle.wait())
         task = handle.get()
     stored = repr((task.payload, task.result, [step.value for step in task.steps]))
-    assert not any(part in stored for part in (MARK, ":types", "types:", "Declined", "Europe/Berlin"))
+    assert not any(part in stored for part in (MARK, "z4_class", "Declined", "Europe/Berlin"))
 
 
 def test_error_omits_the_attribute_names_of_an_object_without_fields() -> None:
@@ -130,7 +130,7 @@ def test_error_omits_the_attribute_names_of_an_object_without_fields() -> None:
 
     with pytest.raises(ValueChanged) as raised:
         check_equal(Bag(()), Bag([]))
-    assert raised.value.describe("value", True) == "value[*] would arrive as list instead of tuple"
+    assert raised.value.describe("value", True).startswith("value[*] would arrive as list.")
 
 
 def test_steps_and_failures_of_middleware_are_protected() -> None:
@@ -186,16 +186,17 @@ def test_conversion_errors_do_not_quote_encrypted_values() -> None:
         return secret.holder
 
     def run(value: Any) -> None:
-        charge.handle(deliver(build_echo(OLD, ["secret"]).prepare(value).task))
+        task = build_echo(OLD, ["secret"]).prepare(value).task
+        charge.decode_result(task.namespace, "", charge.handle(deliver(task)))
 
     for call, value, kind in (
         (charge.prepare, MARK, TypeError),
         (charge.prepare, {"number": MARK, "holder": f"bad {MARK}"}, TypeError),
         (run, {"number": "1", "holder": f"bad {MARK}"}, Snooze),
         (run, {"number": "1", "holder": "a", MARK: 1}, Snooze),
-        (run, {"number": "1", "holder": MARK}, Dead),
+        (run, {"number": "1", "holder": MARK}, ValueError),
     ):
-        with pytest.raises(kind, match=r"because the value is encrypted|its result is invalid$") as raised:
+        with pytest.raises(kind, match=r"because the value is encrypted") as raised:
             call(value)
         assert MARK not in "".join(traceback.format_exception(raised.value))
 

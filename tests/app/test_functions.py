@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import fields
@@ -18,7 +17,7 @@ from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, SecretStr
 
 from z4sql.app import App, EnqueueOptions
-from z4sql.client import Attempt, Dead, NewTask, PreconditionFailed, TaskFailed, current_attempt
+from z4sql.client import Attempt, NewTask, PreconditionFailed, TaskFailed, current_attempt
 from z4sql.client.serialization.serializer import Serializer
 
 pytestmark = pytest.mark.fast
@@ -44,15 +43,9 @@ def every_kind(first, /, second=2, *rest, flag=False, **extra):
     return first, second, rest, flag, extra
 
 
-@pytest.mark.parametrize("has_pydantic", [True, False])
 @given(args=st.lists(JSON_VALUES, min_size=1, max_size=4), value=JSON_VALUES)
-def test_function_receives_the_arguments_that_were_enqueued(
-    has_pydantic: bool, args: list[Any], value: Any
-) -> None:
-    with pytest.MonkeyPatch.context() as patch:
-        if not has_pydantic:
-            patch.setitem(sys.modules, "pydantic", None)
-        serializer = Serializer(every_kind)
+def test_function_receives_the_arguments_that_were_enqueued(args: list[Any], value: Any) -> None:
+    serializer = Serializer(every_kind)
     kwargs = {"flag": value, "other": value}
     bound = serializer.decode_arguments(serializer.encode_arguments(tuple(args), kwargs))
     assert every_kind(*bound.args, **bound.kwargs) == every_kind(*args, **kwargs)
@@ -145,7 +138,7 @@ async def test_waiting_runs_a_captured_task_on_the_callers_loop() -> None:
 
     with app.capture():
         assert await (await double.enqueue_async(21)).wait_async() == 42
-        with pytest.raises(Dead):
+        with pytest.raises(ValueError, match="could not be stored"):
             await (await double.enqueue_async(0)).wait_async()
 
 

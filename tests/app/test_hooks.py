@@ -325,7 +325,7 @@ def never_yield(_: Attempt) -> Iterator[None]:
         ([never_yield], coroutine, "didn't yield"),
         ([], wrap(generator), "generator function"),
         ([], wrap(async_generator), "generator function"),
-        ([], contextmanager(generator), "result is invalid"),
+        ([], contextmanager(generator), "generator function"),
     ],
 )
 async def test_mistake_that_only_a_call_reveals_fails_the_attempt_and_not_the_worker(

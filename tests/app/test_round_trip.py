@@ -1,35 +1,47 @@
 """Tests that the receiver gets an equal value of the same type, or that no code sees the value."""
 
+import itertools
 import json
 import math
 import os
-import sys
-import typing
-from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+import re
+import traceback
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from functools import partial
+from functools import partial, reduce
 from ipaddress import IPv4Address
 from pathlib import Path
-from typing import Annotated, Any, Literal, Union
-from uuid import UUID
+from typing import Annotated, Any, Union
+from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from pydantic import AfterValidator, AnyUrl, Base64Bytes, BaseModel, ConfigDict, SecretStr
-from typing_extensions import TypedDict
+from pydantic import (
+    AfterValidator,
+    AnyUrl,
+    Base64Bytes,
+    BaseModel,
+    ConfigDict,
+    Field,
+    SecretStr,
+    field_validator,
+)
 
+from tests.app.test_deploys import working
 from tests.app.values import (
     Approved,
     Box,
+    Card,
     Color,
     Declined,
     Escalated,
+    Invoice,
     Level,
     Light,
     Moment,
@@ -42,16 +54,21 @@ from tests.app.values import (
     Times,
     snapshot,
 )
+from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.app import App
 from z4sql.arguments import format_argument_values, format_arguments
 from z4sql.client import Dead, InvalidArgument, current_attempt
-from z4sql.client.serialization.converters import Converter
+from z4sql.client.serialization.codec import Codec
 from z4sql.client.serialization.serializer import Serializer
+from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
 
 BERLIN = ZoneInfo("Europe/Berlin")
 REPEATED = datetime(2027, 10, 31, 2, 15, tzinfo=BERLIN, fold=1)
+SKIPPED = datetime(2027, 3, 28, 2, 30, tzinfo=BERLIN)
+ZONED = "2027-01-01T00:00:00+01:00[Europe/Berlin]"
+REJECTIONS = (TypeError, ValueError, Dead, InvalidArgument)
 KEYS = {"key": os.urandom(32)}
 USES = ("argument", "result", "step", "progress")
 
@@ -63,14 +80,6 @@ def annotate(function: Any, **annotations: Any) -> Any:
 
 def build(annotation: Any) -> Serializer:
     return Serializer(annotate(lambda value: None, value=annotation, **{"return": annotation}))
-
-
-@contextmanager
-def hide_pydantic(is_hidden: bool = True) -> Iterator[None]:
-    with pytest.MonkeyPatch.context() as patch:
-        if is_hidden:
-            patch.setitem(sys.modules, "pydantic", None)
-        yield
 
 
 def transfer(use: str, annotation: Any, value: Any, seen: list[Any], *, encrypts: bool = False) -> None:
@@ -99,113 +108,86 @@ def transfer(use: str, annotation: Any, value: Any, seen: list[Any], *, encrypts
     seen += [result] if use == "result" else []
 
 
-ZONES = st.sampled_from(
-    [
-        None,
-        UTC,
-        BERLIN,
-        ZoneInfo("UTC"),
-        timezone(timedelta(hours=1), "CET"),
-        timezone(timedelta(seconds=-61)),
-    ]
+ZONES = st.sampled_from([None, UTC, BERLIN, ZoneInfo("UTC"), timezone(timedelta(hours=1), "CET")])
+TIMES = st.datetimes(datetime(1990, 1, 1), datetime(2100, 1, 1), timezones=ZONES) | st.sampled_from(
+    [REPEATED, SKIPPED]
 )
-TIMES = st.datetimes(datetime(1900, 1, 1), datetime(2100, 1, 1), timezones=ZONES) | st.just(REPEATED)
-TEXTS = st.text(max_size=3) | st.sampled_from(["red", "1", "NaN", "null", "2027-01-01T00:00:00Z", ":types"])
-PAYMENTS = st.builds(Paid, TEXTS) | st.builds(Declined, TEXTS)
-OUTCOMES = st.one_of(st.builds(kind, by=TEXTS) | st.builds(kind) for kind in (Approved, Rejected))
-STANDARD = {
-    int: st.integers() | st.just(2**70),
-    bool: st.booleans(),
-    float: st.floats() | st.just(-0.0),
-    str: TEXTS,
-    bytes: st.binary(max_size=3),
-    None: st.none(),
-    Decimal: st.decimals(allow_nan=False, allow_infinity=False) | st.just(Decimal("1.0E+3")),
-    UUID: st.uuids(),
-    datetime: TIMES,
-    date: st.dates(),
-    time: st.times(timezones=ZONES),
-    timedelta: st.timedeltas(),
-}
-HASHABLE = STANDARD | {Paid | Declined: PAYMENTS, Span: st.builds(Span, TIMES, st.integers())}
-HASHABLE |= {kind: st.sampled_from(kind) for kind in (Color, Light, Level)}
-MODELS = {
-    Approved | Rejected: OUTCOMES,
-    Rejected: st.builds(Escalated, level=st.integers()),
-    Quote: st.builds(Quote, total=st.integers(), discount=st.integers(0, 1)),
-    Review: st.builds(Review, Outcome=OUTCOMES, at=TIMES, other=st.tuples(TEXTS)),
-    Times: st.lists(TIMES, max_size=2).map(Times),
-}
-UNTYPED = st.recursive(
-    st.one_of(*STANDARD.values()),
-    lambda inner: (
-        st.lists(inner, max_size=2)
-        | st.tuples(inner)
-        | st.frozensets(TIMES | TEXTS, max_size=2)
-        | st.dictionaries(TEXTS, inner, max_size=3)
-        | st.dictionaries(st.integers() | st.tuples(TEXTS), inner, max_size=2).map(OrderedDict)
-    ),
+TEXTS = st.text(max_size=3) | st.sampled_from(["red", "1", "NaN", "2027-01-01T00:00:00Z", ZONED, "z4_class"])
+JSON = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | TEXTS,
+    lambda inner: st.lists(inner, max_size=2) | st.dictionaries(TEXTS, inner, max_size=2),
     max_leaves=4,
 )
-
-
-def fill(box: Box[Any], count: int) -> Box[Any]:
-    box.count = count
-    return box
+OUTCOMES = st.one_of(st.builds(kind, by=TEXTS) | st.builds(kind) for kind in (Approved, Rejected))
+KEYS_BY_TYPE = {int: st.integers(), str: TEXTS, UUID: st.uuids(), date: st.dates(), Color: st.just(Color.RED)}
+SUPPORTED = KEYS_BY_TYPE | {
+    Any: JSON,
+    None: st.none(),
+    bool: st.booleans(),
+    float: st.floats(),
+    Decimal: st.decimals(allow_nan=False, allow_infinity=False) | st.just(Decimal("1.0E+3")),
+    datetime: TIMES,
+    time: st.times(),
+    timedelta: st.timedeltas(timedelta(-9_999), timedelta(9_999)),
+    Level: st.just(Level.LOW),
+    Span: st.builds(Span, TIMES, st.integers()),
+    Moment: st.fixed_dictionaries({"at": TIMES}),
+    Times: st.lists(TIMES, max_size=2).map(Times),
+    Quote: st.builds(Quote, total=st.integers()),
+    Review: st.builds(Review, Outcome=OUTCOMES, at=TIMES, other=JSON),
+    Color | Light: st.sampled_from([Color.RED, Light.RED]),
+    Paid | Declined: st.builds(Paid, TEXTS) | st.builds(Declined, TEXTS),
+    Approved | Rejected: OUTCOMES,
+    Card | Invoice: st.builds(Card, charged_at=TIMES) | st.builds(Invoice, charged_at=TEXTS),
+}
+"""The values that z4 must accept, by their annotation."""
+DOUBTFUL = [
+    (Any, st.one_of(*SUPPORTED.values())),
+    (bytes, st.binary(max_size=3)),
+    (time, st.times(timezones=ZONES)),
+    (datetime, st.datetimes(timezones=st.just(timezone(timedelta(seconds=-61))))),
+    (dict[datetime, int], st.dictionaries(TIMES, st.integers(), max_size=2)),
+    (Light, st.sampled_from(Light)),
+    (Text | Moment, st.fixed_dictionaries({"at": TEXTS | TIMES})),
+    (Rejected, st.builds(Escalated, level=st.integers())),
+    (Quote, st.builds(Quote, total=st.integers(), discount=st.integers(1, 2))),
+]
+"""The values that z4 may reject."""
 
 
 @st.composite
-def draw_types(draw: st.DrawFn, has_models: bool, depth: int = 2) -> tuple[Any, st.SearchStrategy[Any]]:
+def draw_types(draw: st.DrawFn, is_doubtful: bool, depth: int = 2) -> tuple[Any, st.SearchStrategy[Any]]:
     """Return an annotation, and the strategy for values that have exactly that type."""
-    others = {Any: UNTYPED, Text | Moment: st.fixed_dictionaries({"at": TEXTS | TIMES})}
-    leaves = st.sampled_from([*(HASHABLE | others | (MODELS if has_models else {})).items()])
     if depth == 0 or draw(st.booleans()):
-        return draw(leaves)
-    (one, ones), (two, twos) = (draw(draw_types(has_models, depth - 1)) for _ in range(2))
-    key, keys = draw(st.sampled_from([*HASHABLE.items()]))
+        return draw(st.sampled_from([*SUPPORTED.items(), *DOUBTFUL * is_doubtful]))
+    (one, ones), (two, twos) = (draw(draw_types(is_doubtful, depth - 1)) for _ in range(2))
+    key, keys = draw(st.sampled_from([*KEYS_BY_TYPE.items()]))
     choices = [
         (list[one], st.lists(ones, max_size=3)),
         (tuple[one, two], st.tuples(ones, twos)),
-        (Sequence[one], st.lists(ones, max_size=2) | st.tuples(ones)),
+        (Sequence[one], st.lists(ones, max_size=2)),
         (set[key], st.sets(keys, max_size=3)),
         (dict[key, one], st.dictionaries(keys, ones, max_size=2)),
-        (Box[one], st.builds(fill, st.builds(Box, ones), st.integers(0, 1))),
-        (Union[one, two], ones | twos),  # noqa: UP007 - `None | None` is an error.
+        (Box[one], st.builds(Box, ones)),
+        *[(Union[one, two], ones | twos)] * 3 * is_doubtful,  # noqa: UP007 - `None | None` is an error.
     ]
     return draw(st.sampled_from(choices))
 
 
-def draw_cases(has_models: bool) -> st.SearchStrategy[tuple[Any, Any]]:
-    return draw_types(has_models).flatmap(lambda pair: st.tuples(st.just(pair[0]), pair[1]))
-
-
-@pytest.mark.parametrize("has_pydantic", [True, False])
-@given(data=st.data(), encrypts=st.booleans())
-def test_receiver_gets_an_equal_value_or_none(
-    has_pydantic: bool, data: st.DataObject, encrypts: bool
-) -> None:
-    annotation, value = data.draw(draw_cases(has_pydantic))
-    expected = snapshot(value)
+@given(data=st.data(), is_doubtful=st.booleans(), encrypts=st.booleans())
+def test_receiver_gets_an_equal_value_or_none(data: st.DataObject, is_doubtful: bool, encrypts: bool) -> None:
+    annotation, values = data.draw(draw_types(is_doubtful))
+    expected = snapshot(value := data.draw(values))
     for use in USES:
         seen: list[Any] = []
-        with hide_pydantic(not has_pydantic), suppress(TypeError, Dead, InvalidArgument):
+        with suppress(*REJECTIONS if is_doubtful or use == "progress" else ()):
             transfer(use, annotation, value, seen, encrypts=encrypts)
             assert seen
-        assert [snapshot(one) for one in (value, *seen)] == [expected] * (len(seen) + 1)
-        if use != "progress":
-            assert seen
-
-
-@given(case=draw_cases(has_models=True), sender_has_pydantic=st.booleans())
-def test_value_is_equal_or_rejected_when_only_one_side_has_pydantic(
-    case: tuple[Any, Any], sender_has_pydantic: bool
-) -> None:
-    annotation, value = case
-    with hide_pydantic():
-        plain = build(annotation)
-    sender, receiver = (build(annotation), plain) if sender_has_pydantic else (plain, build(annotation))
-    with suppress(ValueError):
-        assert snapshot(receiver.decode_result(sender.encode_result(value))) == snapshot(value)
+        assert snapshot(value) == expected
+        for received in seen:
+            # An enum member may arrive as its string or number, and a named tuple as a tuple.
+            is_converted = is_doubtful and any(name in repr(value) for name in ("Color", "Level", "Span"))
+            assert snapshot(received) == expected or (is_converted and received == value)
 
 
 class Upload(BaseModel):
@@ -218,6 +200,7 @@ class Upload(BaseModel):
 class Settings(BaseModel, use_enum_values=True):
     color: Color = Color.RED
     tags: list[str] = None
+    token: UUID = Field(default_factory=uuid4)
 
 
 @dataclass
@@ -226,70 +209,83 @@ class Line:
     price: float
 
 
+@dataclass
+class Refund:
+    order: int
+    amount: int | None = None
+
+
+class Comment(BaseModel):
+    at: datetime
+    replies: list["Comment"] = []
+
+
 @pytest.mark.parametrize("use", USES[:3])
 @pytest.mark.parametrize(
     ("annotation", "value"),
     [
-        (Paid | Declined, Declined("ch_1")),
-        (Approved | Rejected, Rejected(by="Ada")),
-        (Quote, Quote(total=100, discount=30)),
-        (dict, {17: 30}),
-        (datetime, REPEATED),
-        (Text | Moment, {"at": REPEATED.astimezone(UTC)}),
-        (Color | Light | str, Light.RED),
-        (
-            Any,
-            [True, 1, 1.0, -0.0, math.nan, 2**200, Decimal("1.10"), b"\xff", Counter("aa"), {"b": 1, "a": 2}],
-        ),
+        (Paid | Declined | None, Declined("ch_1")),
+        (Times | Span, Times([REPEATED])),
+        (Times | Span, Span(REPEATED, 1)),
+        (Annotated[Card | Invoice, Field(discriminator="kind")], Card(charged_at=REPEATED)),
+        (Comment, Comment(at=REPEATED, replies=[Comment(at=SKIPPED)])),
+        (dict[int, int], {17: 30}),
+        (frozenset[datetime], frozenset([REPEATED, SKIPPED])),
+        (list[float], [math.nan, -math.inf, -0.0]),
+        (Any, [True, 1, 1.0, -0.0, 2**200, {"b": 1, "a": 2}, ZONED, {"z4_class": "Paid", "z4_unset": []}]),
         (tuple[AnyUrl, IPv4Address, Path, datetime], (AnyUrl("a://b"), IPv4Address(1), Path("a"), REPEATED)),
-        (Upload, Upload(content=b"/w==", url="a://b", at=REPEATED, score=1)),
-        (Settings, Settings()),
-        (list[Settings], [Settings(color=Color.RED), Settings(tags=[])]),
+        (Upload, Upload(content=b"/w==", url="a://b", at=REPEATED)),
+        (list[Settings], [Settings(), Settings(color=Color.RED), Settings(tags=[])]),
         (Iterable[datetime], [REPEATED]),
         (defaultdict[str, list[int]], defaultdict(list, a=[1])),
         (dict, {":types": ["tuple", []], "value": []}),
     ],
-    ids=lambda item: str(item)[:30],
+    ids=lambda item: re.sub(r"UUID\(.*", "", str(item))[:30],
 )
-@pytest.mark.parametrize("encrypts", [False, True])
-def test_common_value_arrives_unchanged(use: str, annotation: Any, value: Any, encrypts: bool) -> None:
-    transfer(use, annotation, value, seen := [], encrypts=encrypts)
+def test_common_value_arrives_unchanged(use: str, annotation: Any, value: Any) -> None:
+    transfer(use, annotation, value, seen := [], encrypts=use == "argument")
     assert snapshot(seen[-1]) == snapshot(value)
 
 
-class Receipt(typing.TypedDict):
-    total: Decimal
-
-
-@pytest.mark.parametrize(("annotation", "value"), [(Receipt, {"total": Decimal(1)}), (Collection[int], {1})])
-def test_step_stores_a_standard_type_that_pydantic_rejects(annotation: Any, value: Any) -> None:
-    transfer("step", annotation, value, seen := [])
-    assert snapshot(seen[-1]) == snapshot(value)
-
-
-@pytest.mark.parametrize(("annotation", "value"), [(tuple[str], ("red",)), (list[Color], [Color.RED])])
-def test_result_that_its_annotation_restores_is_plain_json(annotation: Any, value: Any) -> None:
-    assert json.loads(build(annotation).encode_result(value)) == ["red"]
+@pytest.mark.parametrize(
+    ("annotation", "value", "stored"),
+    [
+        (datetime, REPEATED, "2027-10-31T02:15:00+01:00[Europe/Berlin]"),
+        (Paid | Declined, Declined("x"), {"z4_class": "Declined", "charge": "x"}),
+        (Color | Light, Light.RED, {"z4_class": "Light", "z4_value": "red"}),
+        (Rejected | None, Rejected(), {"by": "", "z4_unset": ["by"]}),
+        (Card | Invoice, Invoice(kind="invoice", charged_at=""), {"kind": "invoice", "charged_at": ""}),
+        (Quote, Quote(total=1), {"total": 1}),
+        (set[str], set("abcdefgh"), list("abcdefgh")),
+    ],
+)
+def test_value_is_one_json_document_with_its_tags(annotation: Any, value: Any, stored: Any) -> None:
+    assert json.loads(build(annotation).encode_result(value)) == stored
+    assert json.loads(build(annotation).encode_arguments((value,), {})) == {"value": stored}
 
 
 @pytest.mark.parametrize(
     ("annotation", "value", "expected"),
     [
         (tuple[int, ...], [1], (1,)),
+        (set[int], [1, 2], {1, 2}),
         (float, 1, 1.0),
+        (float, Decimal("19.99"), 19.99),
+        (Decimal, 0.1, Decimal("0.1")),
+        (int, "7", 7),
         (str, Color.RED, "red"),
         (Color, "red", Color.RED),
-        (dict[str, int], defaultdict(int, a=1), {"a": 1}),
+        (dict[UUID, int], {UUID(int=1).hex: 1}, {UUID(int=1): 1}),
+        (datetime, "2027-01-01T00:00:00.000Z", datetime(2027, 1, 1, tzinfo=UTC)),
         (Iterable[int], partial(iter, [1, 2]), [1, 2]),
+        (list[str], {"a": 1}.keys(), ["a"]),
         (Line, Line(Color.RED, 1), Line("red", 1.0)),
+        (Refund, {"order": 7}, Refund(7)),
+        (Annotated[str, AfterValidator(str.lower)], "Ada", "ada"),
     ],
 )
-@pytest.mark.parametrize("has_pydantic", [True, False])
-def test_annotation_can_ask_for_a_conversion(
-    annotation: Any, value: Any, expected: Any, has_pydantic: bool
-) -> None:
-    with hide_pydantic(not has_pydantic):
-        transfer("argument", annotation, value() if callable(value) else value, seen := [])
+def test_annotation_can_ask_for_a_conversion(annotation: Any, value: Any, expected: Any) -> None:
+    transfer("argument", annotation, value() if callable(value) else value, seen := [])
     assert snapshot(seen[0]) == snapshot(expected)
 
 
@@ -299,21 +295,22 @@ def build_cached_quote() -> Quote:
     return quote
 
 
-class OtherZone(ZoneInfo): ...
-
-
-class Label(str):
-    language = "en"
-
-
-def build_label() -> Label:
-    label = Label("sesame")
-    label.language = "de"
-    return label
+def build_line_with_attribute() -> Line:
+    line = Line("a", 1.0)
+    line.password = "sesame"
+    return line
 
 
 class Lazy(BaseModel):
     items: Iterable[int]
+
+
+class Account(BaseModel):
+    api_key: str = Field(exclude=True, repr=False)
+
+
+class StoredRejection(Rejected):
+    password_hash: str
 
 
 @pytest.mark.parametrize("use", USES[:3])
@@ -321,31 +318,74 @@ class Lazy(BaseModel):
 @pytest.mark.parametrize(
     ("annotation", "create", "cause"),
     [
-        (Any, lambda: {"sesame": Paid("sesame")}, r"\[.*\] has the type Paid, which no annotation names"),
-        (Any, lambda: defaultdict(list), "defaultdict"),
-        (Any, lambda: iter("sesame"), "iterator"),
+        (Any, lambda: {"sesame": Paid("sesame")}, r"\[.*\] would arrive as dict. Annotate it as Paid"),
+        (Any, lambda: [object()], r"\[.\] has the unsupported type object. Use"),
+        (Any, itertools.count, "iterator.*Pass a list"),
         (Any, lambda: ["sesame\ud800"], "surrogate"),
         (Any, lambda: [10**5000], "digits"),
-        (Any, lambda: deque([1], maxlen=1), r"\.maxlen"),
-        (dict, lambda: {1: "sesame", "1": 2}, "same JSON"),
-        (float, lambda: 2**60 + 1, "float instead of int"),
+        (bytes, lambda: b"sesame\xff", "Base64Bytes"),
+        (deque[int], lambda: deque([1], maxlen=1), r"\.maxlen"),
+        (dict, lambda: {1: "sesame"}, r"\.keys\(\) would arrive as str. Annotate it as int"),
+        (float, lambda: 2**60 + 1, "from int to float"),
+        (float, lambda: Decimal("1.000000000000000001"), "from Decimal to float"),
+        (int, lambda: "007", "from str to int"),
+        (set[int], lambda: [1, 1], "from list to set"),
+        (date, lambda: datetime(2027, 1, 1, tzinfo=BERLIN), "from datetime to date"),
+        (datetime, lambda: "2027-01-01T00:00:00.000000001Z", "from str to datetime"),
+        (Light, lambda: Color.RED, "from Color to Light"),
+        (UUID | str, lambda: str(UUID(int=1)), "would arrive as UUID"),
         (Line, lambda: Line("a", 2**60 + 1), r"\.price would arrive as float"),
-        (Text, lambda: {"at": "", "sesame": 1}, "lose the keys"),
-        (datetime, lambda: REPEATED.replace(tzinfo=OtherZone("Europe/Berlin")), "instead of ZoneInfo"),
+        (Text, lambda: {"at": "", "sesame": 1}, "is not a field"),
+        (Refund, lambda: {"order": 7, "ammount": 5}, r"\[.*\] is not a field"),
+        (list[Approved], lambda: [{"buy": "sesame"}], r"\[.*\] is not a field"),
+        (time, lambda: time(9, tzinfo=BERLIN), "time zone"),
         (Quote, build_cached_quote, r"\._cache"),
-        (Lazy, lambda: Lazy(items=[1]), r"\.items"),
-        (list[list[int] | list[str]], lambda: [iter("ab")], r"\[.\] would arrive as list"),
+        (Quote, lambda: Quote(total=100, discount=30), r"\.discount has exclude=True"),
+        (list[Account], lambda: [Account(api_key="sesame")], r"\.api_key has exclude=True"),
+        (Rejected, lambda: StoredRejection(password_hash="sesame"), "would arrive as Rejected"),
+        (Line, build_line_with_attribute, "different Line"),
+        (Lazy, lambda: Lazy(items=[1]), r"\.items is an iterator"),
+        (list[list[int] | list[str]], lambda: [iter("ab")], r"\[.\] is an iterator"),
         (Annotated[str, AfterValidator(lambda text: text + "!")], lambda: "sesame", "different str"),
     ],
 )
 def test_error_names_the_part_that_would_change_but_no_content(
     use: str, encrypts: bool, annotation: Any, create: Any, cause: str
 ) -> None:
-    with pytest.raises(TypeError if use == "argument" else Dead) as raised:
+    with pytest.raises({"argument": TypeError, "result": ValueError, "step": Dead}[use]) as raised:
         transfer(use, annotation, create(), seen := [], encrypts=encrypts)
     assert not seen
-    raised.match(("step 'load'.*" if use == "step" else "") + f"{cause}.*Annotate")
-    assert "sesame" not in (str(raised.value) if encrypts else str(raised.value).replace("['sesame']", ""))
+    raised.match(("step 'load'.*" if use == "step" else "") + cause)
+    text = "".join(traceback.format_exception(raised.value))
+    assert "sesame" not in (text if encrypts else text.replace("['sesame']", ""))
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "cause"),
+    [
+        (dict, None, "allows None"),
+        (Any, object(), "unsupported type"),
+        (str, "x" * 70_000, "at most 65536 bytes"),
+        (Any, {"z4_not_stored": ""}, "reserved"),
+    ],
+    ids=["invalid", "unsupported", "large", "reserved"],
+)
+async def test_task_is_done_although_its_result_cannot_be_stored(
+    cluster: TestCluster, caplog: pytest.LogCaptureFixture, annotation: Any, value: Any, cause: str
+) -> None:
+    app, runs = App(uuid4().hex, cluster.address), []
+    send = app.task(name="send")(annotate(lambda: runs.append(1) or value, **{"return": annotation}))
+    with app.client:
+        handle = send.enqueue()
+        async with working(app):
+            with pytest.raises(ValueError, match=f"could not be stored.*{cause}"):
+                await handle.wait_async(HANG_TIMEOUT_S)
+            logged = await until(
+                lambda: [one for one in caplog.records if "result_not_stored" in one.message]
+            )
+        task = handle.get()
+    assert (task.state, runs, logged[0].levelname) == ("done", [1], "ERROR")
+    assert cause in json.loads(task.result)["z4_not_stored"]
 
 
 class Session(BaseModel):
@@ -358,20 +398,19 @@ class Login(BaseModel):
     token: SecretStr
 
 
-@pytest.mark.parametrize("has_pydantic", [True, False])
 @pytest.mark.parametrize(
     "annotation",
     [Exception, Session, list[Login], Callable[[], int], Iterator[int], type[Paid], App | None],
     ids=str,
 )
-def test_step_does_not_run_when_its_annotation_cannot_be_stored(annotation: Any, has_pydantic: bool) -> None:
+def test_step_does_not_run_when_its_annotation_cannot_be_stored(annotation: Any) -> None:
     app = App("shop")
 
     @app.task
     def run() -> None:
         current_attempt().step("load", annotate(lambda: pytest.fail("it ran"), **{"return": annotation}))
 
-    with hide_pydantic(not has_pydantic), app.capture(), pytest.raises(TypeError, match="step 'load'"):
+    with app.capture(), pytest.raises(TypeError, match="step 'load'"):
         run.enqueue().wait()
 
 
@@ -379,49 +418,62 @@ def test_step_does_not_run_when_its_annotation_cannot_be_stored(annotation: Any,
 def test_secret_is_stored_only_when_it_is_encrypted(use: str) -> None:
     transfer(use, list[Login], logins := [Login(token="sesame")], seen := [], encrypts=True)
     assert seen[-1] == logins
-    with pytest.raises((TypeError, Dead), match="option encrypt"):
+    with pytest.raises(REJECTIONS, match="option encrypt"):
         transfer(use, list[Login], logins, seen)
 
 
-@pytest.mark.parametrize("value", [Paid("a"), Declined("a")])
-def test_reordering_a_union_does_not_change_a_stored_value(value: Any) -> None:
-    assert build(Declined | Paid).decode_result(build(Paid | Declined).encode_result(value)) == value
-
-
-def test_arguments_with_notes_stay_readable_and_searchable() -> None:
+def test_summary_and_search_values_omit_the_tags() -> None:
     review = Review(Outcome=Rejected(by="Ada"), at=REPEATED)
-    payload = build(Review).encode_arguments((review,), {})
-    plain = {"Outcome": {"by": "Ada"}, "time": "2027-10-31T02:15:00+01:00", "kind": "review"}
-    assert json.loads(payload)["value"] == plain
-    assert format_arguments(payload) == f"value={plain!r}"
-    assert json.loads(format_argument_values(payload)) == ["Ada", plain["time"], "review"]
+    payload = build(tuple[Review, Color | Light]).encode_arguments(((review, Light.RED),), {})
+    plain = {"outcome": {"by": "Ada"}, "at": "2027-10-31T02:15:00+01:00", "kind": "review"}
+    assert format_arguments(payload) == f"value={[plain, 'red']!r}"
+    assert json.loads(format_argument_values(payload)) == ["Ada", plain["at"], "review", "red"]
+
+
+class Approval(BaseModel):
+    outcome: Approved | Rejected
+
+    @field_validator("outcome")
+    @classmethod
+    def check(cls, outcome: Approved | Rejected) -> Approved:
+        assert isinstance(outcome, Approved)
+        return outcome
 
 
 @pytest.mark.parametrize(
-    ("annotation", "value", "note"),
+    ("annotation", "members"),
     [
-        (Any, "a", ["App", []]),
-        (Paid, {"charge": "a"}, ["Declined", {}, []]),
-        (Paid, {"charge": 1}, ["Paid", {"charge": []}, []]),
-        (Paid, {"charge": "a", "new": 1}, ["Paid", {"charge": []}, []]),
-        (Quote, {"total": "1", "discount": 1}, ["Quote", {"discount": []}, []]),
-        (Quote, {"total": 1, "discount": "1"}, ["Quote", {"discount": []}, []]),
-        (list[int], [1], ["tuple", []]),
-        (datetime, "2027-01-01T00:00:00+05:00", ["datetime", "Europe/Berlin", 0]),
-        (datetime, "2027-01-01T00:00:00Z", ["datetime", "../../etc/passwd", 0]),
-        (Any, 1, {"tuple": 1}),
+        (int, {"value": "1e99999999", "value:types": ["Decimal"]}),
+        (
+            str,
+            {"value": "a" * 4_000, "value:types": reduce(lambda note, _: ["deque", [note]], range(200), [])},
+        ),
+        (int, {"value": "1e99999999"}),
+        (int, {"value": {"z4_class": "Decimal", "z4_value": "1e99999999"}}),
+        (int | Decimal, {"value": {"z4_class": "Decimal", "z4_value": "1e99999999"}}),
+        (
+            Color | Light,
+            {"value": reduce(lambda one, _: {"z4_class": "Color", "z4_value": one}, range(200), 1)},
+        ),
+        (Paid, {"value": {"z4_class": "Declined", "charge": "a"}}),
+        (Rejected, {"value": {"z4_class": "Escalated", "level": 1}}),
+        (tuple[Paid, Paid | Declined], {"value": [{"z4_class": "Declined", "charge": "a"}] * 2}),
+        (Approval, {"value": {"outcome": {"z4_class": "Rejected", "by": "a"}}}),
+        (Paid | Declined, {"value": {"z4_class": ["Paid"], "charge": "a"}}),
+        (Paid | Line, {"value": {"z4_class": "Paid", "charge": "a", "name": "b", "price": 1.0}}),
+        (Quote, {"value": {"total": "1", "z4_unset": []}}),
+        (Quote, {"value": {"total": 1, "z4_unset": "total"}}),
+        (Quote, {"value": {"total": 1, "new": 1, "z4_unset": ["new"]}}),
+        (datetime, {"value": "2027-01-01T00:00:00Z[../../etc/passwd]"}),
+        (datetime, {"value": "2027-01-01T00:00:00Z[/etc/passwd]"}),
+        (datetime, {"value": "2027-01-01T00:00:00Z[Mars/Olympus]"}),
     ],
 )
-def test_note_that_does_not_match_the_receivers_code_is_rejected(
-    annotation: Any, value: Any, note: Any
+def test_stored_data_selects_only_what_the_annotation_allows_at_its_position(
+    annotation: Any, members: Any
 ) -> None:
     with pytest.raises(ValueError, match="'value'"):
-        build(annotation).decode_arguments(json.dumps({"value": value, "value:types": note}).encode())
-
-
-def test_attribute_of_a_string_subclass_is_not_dropped() -> None:
-    with hide_pydantic(), pytest.raises(ValueError, match="different Label"):
-        build(Label).encode_result(build_label())
+        build(annotation).decode_arguments(json.dumps(members).encode())
 
 
 def test_omitted_parameter_is_neither_converted_nor_passed() -> None:
@@ -474,42 +526,5 @@ def test_scalars_are_converted_as_if_they_were_validated(
         return outcomes
 
     outcomes = list_outcomes()
-    monkeypatch.setattr(Converter, "is_plain_scalar", lambda *_: False)
+    monkeypatch.setattr(Codec, "is_plain_scalar", lambda *_: False)
     assert outcomes == list_outcomes()
-
-
-class Item(TypedDict):
-    price: Decimal | None
-
-
-@pytest.mark.parametrize(
-    ("annotation", "value", "missing"),
-    [
-        (Decimal, Decimal(10), "Decimal"),
-        (datetime | int | None, datetime(2027, 1, 1), "datetime"),
-        (Sequence[Paid] | None, [Paid("a")], "Paid"),
-        (tuple[Decimal, ...], (Decimal(1),), "Decimal"),
-        (Mapping[str, list[Item]], {"a": [{"price": Decimal(1)}]}, "Decimal"),
-        (dict[int, str], {1: "a"}, "int"),
-        (set[int], {1}, "set"),
-        (Item, {"price": None}, ""),
-        (Decimal | str, "ten", ""),
-        (Paid | dict, {"y": 1}, ""),
-        (list[Paid], [], ""),
-        (list[float] | Literal["all"], [1], ""),
-        (dict[str, Any], {"a": [{"b": 1}]}, ""),
-        (object, {"a": 1}, ""),
-        (Color, Color.RED, ""),
-        (tuple[int], (1,), ""),
-    ],
-)
-def test_process_without_pydantic_rejects_only_values_that_need_conversion(
-    monkeypatch: pytest.MonkeyPatch, annotation: Any, value: Any, missing: str
-) -> None:
-    payload = build(annotation).encode_arguments((value,), {})
-    monkeypatch.setitem(sys.modules, "pydantic", None)
-    if missing:
-        with pytest.raises(ValueError, match=f"to {missing} without pydantic"):
-            build(annotation).decode_arguments(payload)
-    else:
-        assert build(annotation).decode_arguments(payload).args == (value,)

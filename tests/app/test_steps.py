@@ -67,7 +67,7 @@ def capture(body: Callable[[Attempt], Any], **options: Any) -> CapturedTask:
         (partial(Period, DAY), Period(DAY)),
         (Period(DAY), DAY),
         (Period.open, Period(DAY)),
-        (lambda: (1, 2), (1, 2)),
+        (lambda: [1, 2], [1, 2]),
         (partial(len, "ab"), 2),
         (lambda: None, None),
     ],

@@ -1,125 +1,142 @@
-"""Exchanges arguments, results, steps and progress with the real workers and producers of release 0.4.0."""
+"""Exchanges arguments, results and steps with the real workers and producers of releases 0.5.0 and 0.4.0."""
 
 import json
-import math
 import os
-import pickle
+import re
 import subprocess
 import sys
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from http import HTTPMethod, HTTPStatus
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.app import upgraded_shop
-from tests.app.upgraded_shop import NOTED, OLD, PLAIN
-from tests.app.values import snapshot
+from tests.app.upgraded_shop import PLAIN, TAGGED, VALUES, build_app, describe, enqueue_calls
+from tests.proto.test_fields import cluster, query  # noqa: F401 - a fixture
 from tests.system.releases import ROOT, source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from z4sql.client.serialization.serializer import Serializer
 from z4sql.proto.fields import INCOMPATIBLE_PREFIX
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
 
+SETTLED = "Declined(total=Decimal('1'))"
 
-def test_releases_exchange_values_exactly_or_not_at_all(cluster: TestCluster, tmp_path: Path) -> None:
-    old, (app, echo, resume) = source_of("0.4.0", tmp_path), upgraded_shop.build(cluster.address)
 
-    def configure(source: Path) -> dict[str, Any]:
-        variables = {"PYTHONPATH": f"{source}:{Path(__file__).parent}", "Z4_ENDPOINT": cluster.address}
-        return {"env": os.environ | variables, "cwd": tmp_path}
+class Shop:
+    """Runs the application's processes with any release."""
 
-    def run_old_producer(*arguments: str) -> Any:
+    def __init__(self, peer: TestCluster, directory: Path) -> None:
+        self.app, self._directory = build_app(peer.address), directory
+        self._variables = os.environ | {"Z4_ENDPOINT": peer.address}
+
+    def _configure(self, release: str) -> dict[str, Any]:
+        source = source_of(release, self._directory) if release else ROOT
+        variables = self._variables | {"PYTHONPATH": f"{source}:{Path(__file__).parent}"}
+        return {"env": variables, "cwd": self._directory}
+
+    def run_producer(self, release: str, *arguments: str) -> Any:
         command = [sys.executable, "-m", "upgraded_shop", *arguments]
-        return json.loads(subprocess.check_output(command, **configure(old)))
+        return json.loads(subprocess.check_output(command, **self._configure(release)))
 
     @contextmanager
-    def run_worker(source: Path) -> Iterator[None]:
-        with subprocess.Popen(
-            [sys.executable, "-m", "z4sql.app", "upgraded_shop:app"], **configure(source)
-        ) as worker:
+    def run_worker(self, release: str = "") -> Iterator[None]:
+        command = [sys.executable, "-m", "z4sql.app", "upgraded_shop:app"]
+        with subprocess.Popen(command, **self._configure(release)) as worker:
             try:
                 yield
             finally:
                 worker.terminate()
 
-    def start_sleeps(indexes: range) -> list[Any]:
-        handles = [resume.enqueue(index) for index in indexes]
+    def start_sleeps(self) -> list[Any]:
+        handles = [self.app.functions["shop.resume"].enqueue(index) for index in range(len(VALUES))]
         wait_for(lambda: all(handle.get().last_step == "pause" for handle in handles), "the tasks sleep")
         return handles
 
-    def wake(handles: list[Any]) -> None:
+    def wake(self, handles: list[Any]) -> None:
         for handle in handles:
-            app.client.run_now(handle.namespace, handle.id)
+            self.app.client.run_now(handle.namespace, handle.id)
 
+
+@pytest.fixture
+def shop(cluster: TestCluster, tmp_path: Path) -> Iterator[Shop]:  # noqa: F811
+    created = Shop(cluster, tmp_path)
+    with created.app.client:
+        yield created
+
+
+def wait_until_postponed(handles: list[Any], reason: str = "") -> None:
     def is_postponed(handle: Any) -> bool:
-        return any(INCOMPATIBLE_PREFIX in event.detail for event in handle.get().events)
+        details = (event.detail for event in handle.get().events)
+        return any(detail.startswith(INCOMPATIBLE_PREFIX) and reason in detail for detail in details)
 
-    with run_worker(ROOT):
-        new_steps = start_sleeps(range(len(OLD), len(OLD + NOTED)))
-        (plain_step,) = start_sleeps(range(1))
-    with run_worker(old):
-        wake([*new_steps, plain_step])
-        plain, noted = echo.enqueue(*PLAIN), [echo.enqueue(value) for value in NOTED]
-        wait_for(lambda: all(map(is_postponed, new_steps + noted)), "the old worker postpones the tasks")
-        assert plain.wait(HANG_TIMEOUT_S) == PLAIN[0]
-        assert plain_step.wait(HANG_TIMEOUT_S) == repr(PLAIN[0]) + '{"index": 0}'
-        old_steps = start_sleeps(range(len(OLD)))
-        old_results = [echo.get_handle(one).wait(HANG_TIMEOUT_S) for one in run_old_producer("enqueue")]
-        assert all(handle.get().state != "done" for handle in new_steps + noted)
-    old_arguments = list(map(echo.get_handle, run_old_producer("enqueue")))
-    with run_worker(ROOT):
-        wake(old_steps)
-        results = [handle.wait(HANG_TIMEOUT_S) for handle in old_arguments + noted]
-        assert snapshot(old_results + results) == snapshot(OLD + OLD + NOTED)
-        for index, (handle, value) in enumerate(zip(old_steps + new_steps, OLD + NOTED, strict=True)):
-            expected = repr(value) + json.dumps({"index": index})
-            assert handle.wait(HANG_TIMEOUT_S).replace("TzInfo(0)", "datetime.timezone.utc") == expected
-    outcomes = run_old_producer("wait", *(handle.id for handle in (old_arguments[0], *noted)))
-    assert outcomes == [repr(PLAIN[0])] + ["rejected"] * len(NOTED)
+    wait_for(lambda: all(map(is_postponed, handles)), "the worker postpones the tasks")
 
 
-OLD_READER = """
-import pickle, sys
-sys.modules["pydantic"] = None
-from z4sql.client.serialization import Serializer
-
-def echo(value): ...
-
-for annotation, payload, step in pickle.load(sys.stdin.buffer):
-    echo.__annotations__ = {"value": annotation, "return": annotation}
-    for read, data in (Serializer(echo).decode_arguments, payload), (Serializer(echo).load_result, step):
-        try:
-            print(annotation, read(data))
-        except (TypeError, ValueError):
-            print("rejected")
-"""
+def read(handles: list[Any]) -> list[str]:
+    results = (handle.wait(HANG_TIMEOUT_S) for handle in handles)
+    return [result if isinstance(result, str) else describe(result) for result in results]
 
 
-def test_old_worker_without_pydantic_rejects_what_it_would_pass_as_json(tmp_path: Path) -> None:
-    def echo(value: Any) -> None: ...
+def test_old_values_run_unchanged_or_are_listed_and_left_for_an_old_worker(
+    cluster: TestCluster,  # noqa: F811
+    shop: Shop,
+) -> None:
+    functions = shop.app.functions
+    with shop.run_worker("0.5.0"):
+        failure, steps = functions["shop.recover"].enqueue(), shop.start_sleeps()
+        wait_for(lambda: failure.get().last_step == "pause", "the task sleeps")
+    calls = {
+        kind: [functions[namespace].get_handle(task_id) for namespace, task_id in tasks]
+        for kind, tasks in shop.run_producer("0.5.0", "enqueue").items()
+    }
+    oldest = list(map(functions["shop.echo"].get_handle, shop.run_producer("0.4.0", "enqueue plain")))
+    unreadable = [*calls["tagged"], *steps[len(PLAIN) :], failure]
 
-    stored = []
-    for annotation, value in [
-        (tuple[int, str], (1, "a")),
-        (dict[str, list[tuple[int, ...]]], {"a": [(1,)]}),
-        (HTTPMethod, HTTPMethod.GET),
-        (HTTPStatus | None, HTTPStatus.OK),
-        (dict[HTTPMethod, int], {HTTPMethod.GET: 1}),
-        (Counter[str], Counter("a")),
-        (float, math.inf),
-    ]:
-        echo.__annotations__ = {"value": annotation, "return": annotation}
-        new = Serializer(echo)
-        stored.append(
-            (annotation, new.encode_arguments((value,), {}), new.encode_result(value, is_step=True))
-        )
-    output = subprocess.check_output(
-        [sys.executable, "-c", OLD_READER], input=pickle.dumps(stored), cwd=source_of("0.4.0", tmp_path)
-    )
-    assert output.decode().splitlines() == ["rejected"] * 2 * len(stored)
+    statement = re.findall(r"```sql\n([^`]*?z4failed.*?)```", (ROOT / "CHANGELOG.md").read_text(), re.DOTALL)
+    listed = {row["id"]: row["needs_0_5_0"] for row in query(cluster, statement[0].replace("%", "%%"))}
+    encrypted = calls["hidden plain"] + calls["hidden tagged"]
+    assert listed == {one.id: "yes" for one in unreadable} | {one.id: "possibly" for one in encrypted}
+
+    with shop.run_worker():
+        shop.wake([*steps, failure])
+        assert read(calls["plain"] + oldest + steps[: len(PLAIN)]) == list(map(describe, PLAIN)) * 3
+        assert read(calls["hidden plain"] + calls["enum"]) == [describe(PLAIN[0]), "<HTTPStatus.OK: 200>"]
+        wait_until_postponed(unreadable + calls["hidden tagged"], "0.5.0")
+    with shop.run_worker("0.5.0"):
+        expected = [SETTLED, *map(describe, TAGGED), "recovered"]
+        assert read(unreadable[len(TAGGED) :]) == expected
+        for handle in calls["tagged"][: len(TAGGED)] + calls["hidden tagged"]:
+            with pytest.raises(ValueError, match="only 0.5.0 can read"):
+                handle.wait(HANG_TIMEOUT_S)
+    ids = [handle.id for handle in calls["plain"] + calls["tagged"][: len(TAGGED)]]
+    assert shop.run_producer("0.5.0", "wait", *ids) == list(map(describe, VALUES))
+
+
+def test_old_release_runs_new_values_unchanged_or_not_at_all(
+    cluster: TestCluster,  # noqa: F811
+    shop: Shop,
+) -> None:
+    with shop.run_worker():
+        steps = shop.start_sleeps()
+    calls = enqueue_calls(shop.app)
+    tagged = calls["tagged"] + calls["hidden tagged"] + steps[len(PLAIN) :]
+    with shop.run_worker("0.5.0"):
+        shop.wake(steps)
+        assert read(calls["plain"] + steps[: len(PLAIN)]) == list(map(describe, PLAIN)) * 2
+        assert read(calls["hidden plain"] + calls["enum"]) == [describe(PLAIN[0]), "<HTTPStatus.OK: 200>"]
+        wait_until_postponed(tagged)
+    with shop.run_worker():
+        expected = list(map(describe, TAGGED))
+        assert read(tagged) == [*expected, SETTLED, expected[0], *expected]
+    ids = [handle.id for handle in calls["plain"] + calls["tagged"][: len(TAGGED)]]
+    assert shop.run_producer("0.5.0", "wait", *ids) == [*map(describe, PLAIN), *["rejected"] * len(TAGGED)]
+
+    tasks = "namespace LIKE 'shop.%%' AND deliver_at > '2000-01-01'"
+    for table, column, key, handles in (
+        ("tasks", "result_json", "id", calls["plain"] + tagged[:2] + calls["hidden plain"]),
+        ("task_steps", "value_json", "task_id", steps),
+    ):
+        total = f"SELECT SUM({column}->>'$.order.number') AS total FROM {table} WHERE {tasks} AND {key} IN %s"
+        assert query(cluster, total, [handle.id for handle in handles]) == [{"total": len(VALUES)}]

@@ -1,7 +1,6 @@
 """Classes whose instances JSON alone would change, and a comparison that is independent of z4's."""
 
-import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import datetime, time
 from enum import Enum, IntEnum, StrEnum
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
@@ -25,7 +24,7 @@ class Declined:
 @dataclass
 class Box(Generic[T]):
     item: T
-    count: int = field(default=0, init=False)
+    count: int = 0
 
 
 class Span(NamedTuple):
@@ -84,15 +83,24 @@ class Review(BaseModel):
     kind: Literal["review"] = "review"
 
 
+class Card(BaseModel):
+    kind: Literal["card"] = "card"
+    charged_at: datetime | None = None
+
+
+class Invoice(BaseModel):
+    kind: Literal["invoice"] = "invoice"
+    charged_at: str = ""
+
+
 class Times(RootModel[list[datetime]]): ...
 
 
 def snapshot(value: Any) -> Any:
     """Return everything that a program can observe of `value`, in a form that ``==`` compares."""
     if isinstance(value, datetime | time):
-        # pydantic has its own class for fixed offsets.
-        zone = re.sub(r"^(UTC|[-+]).*", "fixed", str(value.tzinfo))
-        state = value.isoformat(), value.fold, zone
+        # pydantic has its own class for fixed offsets. The offset shows a fold that matters.
+        state = value.isoformat(), getattr(value.tzinfo, "key", None)
     elif isinstance(value, BaseModel):
         state = {
             name: dict(sorted(part.items())) if isinstance(part, dict) else part

@@ -14,7 +14,6 @@ from tests.contrib.test_failures import WHERE, run_worker
 from tests.proto.test_fields import cluster, query, run_z4t  # noqa: F401 - a fixture
 from tests.system.releases import source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from z4sql.app import App
 from z4sql.client import InvalidArgument, Task
 from z4sql.testing import TestCluster
 
@@ -51,21 +50,6 @@ def check_onboarding(peer: TestCluster, namespace: str, path: Path, **options: o
         ("offer", 2, "2030", None),
     ]
     peer.client.delete(namespace, task_id)
-
-
-def test_sql_reads_the_json_of_a_result_with_a_note(cluster: TestCluster) -> None:  # noqa: F811
-    @(app := App("noted", cluster.address)).task
-    def count() -> dict[str, object]:
-        return {"sizes": (17, 30)}
-
-    handle = count.enqueue()
-    with cluster.client.consume(handle.namespace) as deliveries:
-        next(iter(deliveries)).ack(count.serializer.encode_result(count()))
-    assert b"\ntypes:" in handle.get().result
-    text = r"SUBSTRING_INDEX(CONVERT(result USING utf8mb4), '\n', 1)"
-    sql = f"SELECT JSON_LENGTH({text}, '$.sizes') AS sizes FROM tasks {WHERE}"
-    assert query(cluster, sql, handle.namespace) == [{"sizes": 2}]
-    app.client.close()
 
 
 def test_typed_tasks_resume_after_their_steps(cluster: TestCluster, tmp_path: Path) -> None:  # noqa: F811

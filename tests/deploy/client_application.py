@@ -9,8 +9,12 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import timedelta
+from datetime import datetime, timedelta
+from typing import Any
 
+from pydantic import BaseModel
+
+from z4sql.app import App
 from z4sql.client import (
     AsyncClient,
     Client,
@@ -146,6 +150,25 @@ def check_worker(client: Client) -> None:
         running.join()
 
 
+class Order(BaseModel):
+    at: datetime
+    currency: str = "EUR"
+
+
+def check_typed_task() -> None:
+    @(app := App("shop")).task
+    def echo(order: Order, extra: Any = None) -> Order:
+        return order
+
+    with app.capture():
+        order = Order(at=datetime(2027, 1, 1))
+        assert echo.enqueue(order).wait().model_dump(exclude_unset=True) == {"at": order.at}
+        with raises(TypeError, "invalid argument 'extra': extra has the unsupported type object"):
+            echo.enqueue(order, object())
+        with raises(ValueError, "invalid argument 'order': unknown field 'new'"):
+            echo.serializer.decode_arguments(b'{"order": {"at": "2027-01-01T00:00:00", "new": 1}}')
+
+
 async def check_consumer() -> None:
     namespace = f"{NAMESPACE}.consumer"
     async with AsyncClient(ADDRESS, timeout_s=HANG_TIMEOUT_S) as client:
@@ -167,4 +190,5 @@ if __name__ == "__main__":
     with Client(ADDRESS, timeout_s=HANG_TIMEOUT_S) as shared:
         for check in (check_calls, check_invalid_arguments, check_fork, check_worker):
             check(shared)
+    check_typed_task()
     asyncio.run(check_consumer())

@@ -36,7 +36,9 @@ environment, preloaded = dict(os.environ), set(sys.modules)
 package = importlib.import_module(sys.argv[1])
 if package.__name__ == "z4sql.client":
     for module in pkgutil.walk_packages(package.__path__, "z4sql.client."):
-        importlib.import_module(module.name)
+        # These two import pydantic, and are imported when a typed task or a step first needs them.
+        if not module.name.endswith(("serialization.codec", "serialization.tags")):
+            importlib.import_module(module.name)
 files = {name: getattr(module, "__file__", None) for name, module in sys.modules.items()}
 added = {name: file for name, file in files.items() if file and name not in preloaded}
 print(json.dumps([added, dict(os.environ.items() - environment.items())]))
@@ -169,16 +171,17 @@ def test_client_works_without_the_server(
     tmp_path: Path, cluster: TestCluster, wheels: dict[str, Path], grpcio: str, protobuf: str
 ) -> None:
     minimums = dict(re.findall(r"(\w+)>=([\d.]+)", " ".join(CLIENT_PROJECT["project"]["dependencies"])))
-    ages = {"grpcio": grpcio, "protobuf": protobuf}
+    ages = {"grpcio": grpcio, "protobuf": protobuf, "pydantic": protobuf}
     pins = [f"{name}=={minimums[name]}.*" for name, age in ages.items() if age == "oldest"]
     venv = tmp_path / "venv"
     pip(venv, "install", wheels["z4sql_client"], *pins)
     installed = list_installed(venv)
     size = sum(path.stat().st_size for path in (venv / "lib").rglob("*") if path.is_file())
     print(installed, size)
-    assert installed.keys() - {"typing-extensions"} == {"z4sql-client", "grpcio", "protobuf"}
+    indirect = {"annotated-types", "pydantic-core", "typing-extensions", "typing-inspection"}
+    assert installed.keys() - indirect == {"z4sql-client", *ages}
     assert installed["z4sql-client"] == RELEASE
-    assert size <= 26_000_000
+    assert size <= 36_000_000
     run(venv / "bin/python", "-I", APPLICATION, cluster.address, f"{grpcio}_{protobuf}", cwd=tmp_path)
 
 

@@ -133,13 +133,31 @@ class CapturedTask:
         Returns:
             The function's return value, after its conversion to JSON and back. If the task starts to sleep,
             the result is None, and the next run continues after the sleep.
+
+        Raises:
+            ValueError: The task is done, but its result could not be stored.
         """
+        self._execute()
+        return self._read_result()
+
+    async def run_async(self) -> Any:
+        """Run one attempt asynchronously, and return the function's return value. See `run`."""
+        await self._execute_async()
+        return self._read_result()
+
+    def _read_result(self) -> Any:
+        if self.state != "done":
+            return None
+        return self.function.decode_result(self.options.namespace, self.id, self.encoded_result)
+
+    def _execute(self) -> None:
         from z4sql.client.workers.handlers import start_awaiting, unwrap_outcome
 
         with self._lifespan.enter() as loop:
             is_remote = loop not in (None, find_running_loop())
             if self.function.is_async and not is_remote:
-                return asyncio.run(self.run_async())
+                asyncio.run(self._execute_async())
+                return
             with self._attempt(loop) as (task, context):
                 result = context.run(self._handler, task)
                 if inspect.iscoroutine(result) and loop is not None and is_remote:
@@ -147,10 +165,9 @@ class CapturedTask:
                 elif inspect.iscoroutine(result):
                     with asyncio.Runner() as runner:
                         result = runner.run(result, context=context)
-                return self._finish(result)
+                self._finish(result)
 
-    async def run_async(self) -> Any:
-        """Run one attempt asynchronously, and return the function's return value. See `run`."""
+    async def _execute_async(self) -> None:
         from z4sql.client.workers.handlers import start_awaiting, unwrap_outcome
 
         async with self._lifespan.enter_async() as loop:
@@ -163,7 +180,7 @@ class CapturedTask:
                 if inspect.iscoroutine(result):
                     started = start_awaiting(result, loop or asyncio.get_running_loop(), context)
                     result = unwrap_outcome(await asyncio.wrap_future(started))
-                return self._finish(result)
+                self._finish(result)
 
     def to_task(self) -> Task:
         """Convert this captured task to the `Task` that `TaskHandle.get` and `current_attempt` expose."""
@@ -242,12 +259,11 @@ class CapturedTask:
                 self._on_dead(self)
             raise
 
-    def _finish(self, result: object) -> Any:
+    def _finish(self, result: object) -> None:
         from z4sql.client.workers.handlers import to_task_result
 
         self.encoded_result = to_task_result(self.to_task(), result)
         self.state = "done"
-        return self.function.decode_result(self.options.namespace, self.id, self.encoded_result)
 
 
 class CapturedTasks(list[CapturedTask]):
@@ -269,7 +285,7 @@ class CapturedTasks(list[CapturedTask]):
     def run_all(self) -> None:
         """Run every scheduled task once, including those that the tasks enqueue."""
         for task in self._iterate_runnable():
-            task.run()
+            task._execute()
 
     async def run_all_async(self) -> None:
         """Run every scheduled task once. This is the async form of `run_all`."""
@@ -279,7 +295,7 @@ class CapturedTasks(list[CapturedTask]):
         if (first := next(tasks, None)) is not None:
             async with self._lifespan.enter_async():
                 for task in chain([first], tasks):
-                    await task.run_async()
+                    await task._execute_async()
 
     def _iterate_runnable(self, goal: CapturedTask | None = None) -> Iterator[CapturedTask]:
         """Yield each scheduled task once, in the order in which a cluster would start them.
@@ -422,7 +438,7 @@ class MemoryStore:
         goal = self._find(namespace, task_id)
         if is_blocking:
             for task in self.tasks._iterate_runnable(goal):
-                task.run()
+                task._execute()
         else:
             await self.tasks._run_async(self.tasks._iterate_runnable(goal))
         return _get_result(goal)

@@ -15,12 +15,12 @@ from z4sql.app.encryption import LEGACY_PREFIX, Keyring, TaskCipher, identify_ca
 from z4sql.app.enqueue_hooks import EnqueueHook, apply_enqueue_hooks
 from z4sql.app.injection import QueuedCall
 from z4sql.app.policies import HOOK_HOLD, TaskPolicy
-from z4sql.client import Conflict, Dead, NewTask, NotFound, Snooze, Task
-from z4sql.client.errors import PublicText
-from z4sql.client.hook_checks import is_async
+from z4sql.client import Conflict, InvalidArgument, NewTask, NotFound, Snooze, Task
+from z4sql.client.hook_checks import is_async, is_generator
 from z4sql.client.http_connection import run_blocking
-from z4sql.client.model import to_timedelta
+from z4sql.client.model import encode_result, to_timedelta
 from z4sql.client.origins import find_origin
+from z4sql.client.serialization.results import report_unstorable
 from z4sql.client.serialization.serializer import Serializer
 
 P = ParamSpec("P")
@@ -119,8 +119,8 @@ class TaskHandle(Generic[ResultT]):
             WaitTimeout: The task did not finish within `timeout`.
             Unavailable: The cluster was unreachable for longer than the client's timeout. Wait again.
             NotFound: The task does not exist, for example because its retention has expired.
-            ValueError: The result does not match this version of the function's return annotation, or it
-                cannot be decrypted, or it was not encrypted for this call.
+            ValueError: The task is done, but its result could not be stored, does not match this version of
+                the function's return annotation, cannot be decrypted, or was not encrypted for this call.
         """
         return run_blocking(self._wait(_to_seconds(timeout), is_blocking=True))
 
@@ -236,6 +236,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         self.runs_in_process = process
         self._app = app
         self._function = function
+        self._wraps_generator = is_generator(inspect.unwrap(function))
         self._call = call
         self._options: EnqueueOptions = {}
         self._has_dead_hook = False
@@ -409,18 +410,19 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         return self._encode_result(task, result, names)
 
     def _encode_result(self, task: Task, result: object, names: frozenset[str]) -> bytes:
-        if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        if self._wraps_generator:
             from z4sql.client.workers.attempts import check_has_run
 
             check_has_run(self._function, result)
         try:
-            data = self.serializer.encode_result(result)
-        except (TypeError, ValueError) as error:
-            # A retry would repeat the function's effects.
-            problem = "the function finished, but its result is invalid"
-            if "return" in self.encrypted or not names:  # Errors never quote an encrypted result.
-                problem += f": {error}"
-            raise Dead(PublicText(problem) if names else problem) from error
+            return encode_result(self._protect(task, self.serializer.encode_result(result), names))
+        except (ValueError, InvalidArgument) as error:
+            # Errors never quote an encrypted result, but a plain result may contain encrypted arguments.
+            is_public = "return" in self.encrypted or not names
+            reason = str(error) if is_public else "the details are omitted because the task uses encrypt"
+        return self._protect(task, report_unstorable(task, reason), names)
+
+    def _protect(self, task: Task, data: bytes, names: frozenset[str]) -> bytes:
         return self._app.keyring.encrypt_result(task, data) if "return" in names else data
 
     def authenticate(self, task: Task) -> tuple[bytes, Collection[str]]:

@@ -9,6 +9,7 @@ This module does not import protobuf, because ``z4t --help`` must start without 
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
@@ -45,6 +46,19 @@ AUTOMATIC_PREFIX: Final = "automatic: "
 """The start of the reason for a routine change to a task. Such changes share one row of the history a day."""
 INCOMPATIBLE_PREFIX: Final = "waiting for a compatible worker: "
 """The start of the reason with which a worker snoozes a task that its code cannot understand."""
+
+CLASS_TAG: Final = "z4_class"
+"""The member of a typed task's JSON that selects a class of a union."""
+VALUE_TAG: Final = "z4_value"
+"""The member next to `CLASS_TAG` that holds the JSON of a class without named fields."""
+UNSET_TAG: Final = "z4_unset"
+"""The member that lists the fields of a model that were not set."""
+ZONE_TAG: Final = re.compile(
+    r"(\d{4}-\d\d-\d\dT[\d:.]{8,15}(?:Z|[-+]\d\d:\d\d))\[([\w/+-]{1,64})\]", re.ASCII
+)
+"""Matches a timestamp and the name of its time zone, as in RFC 9557."""
+NOTE_SUFFIX: Final = ":types"
+"""The end of the name of a member in which release 0.5.0 stored the Python types of an argument."""
 
 _UNITS: Final = {"ms": timedelta(milliseconds=1), "seconds": timedelta(seconds=1)}
 _WEEK_SECONDS: Final = 7 * 86_400

@@ -1,6 +1,5 @@
 """The tasks and signal receivers of the test project."""
 
-from collections import defaultdict
 from functools import wraps
 
 from django.apps import apps
@@ -41,13 +40,8 @@ def count_rows(label):
 
 
 @task
-def return_too_much():
-    return "x" * 100_000
-
-
-@task
-def return_defaults():
-    return defaultdict(list)
+def return_unstorable(name):
+    return {"large": "x" * 100_000, "keys": {17: 30}, "set": {1}}[name]
 
 
 def supply_session(function):

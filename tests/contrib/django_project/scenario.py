@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 import unittest
-from collections import OrderedDict, defaultdict
+from collections import OrderedDict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from datetime import timedelta
@@ -69,25 +69,30 @@ def check_results():
         ("started", "RUNNING"),
     ]
     assert finish(jobs.echo.enqueue({"größe": [None, 1.5]})).return_value == {"größe": [None, 1.5]}
-    exact = [{17: (1, b"2")}, OrderedDict(b=float("nan"), a=-0.0), jobs.Status.PAID, escape("<")]
-    for sent in (jobs.echo.enqueue(exact), jobs.echo.enqueue(value=exact)):
-        received = finish(sent).return_value
-        assert (repr(received), [*map(type, received)]) == (repr(exact), [*map(type, exact)])
-    assert finish(jobs.return_defaults.enqueue()).status == "FAILED"
+    value = [(1, b"2"), OrderedDict(b=1, a=-0.0), jobs.Status.PAID, escape("<")]
+    for sent in (jobs.echo.enqueue(value), jobs.echo.enqueue(value=value)):
+        assert repr(finish(sent).return_value) == repr([[1, "2"], {"b": 1, "a": -0.0}, "paid", "&lt;"])
+    checks = unittest.TestCase()
+    for invalid in ([{17: 30}], float("nan"), {1}, "\ud800"):
+        checks.assertRaises((TypeError, ValueError), jobs.echo.enqueue, invalid)
+    for name, cause in (("large", "65536 bytes"), ("keys", "key of type int"), ("set", "Unsupported type")):
+        finished = finish(jobs.return_unstorable.enqueue(name))
+        assert (finished.status, finished.attempts) == ("SUCCESSFUL", 1)
+        with checks.assertRaisesRegex(ValueError, f"could not be stored.*{cause}"):
+            print(finished.return_value)
     assert not any(map(exists, ["", "nonsense", "x:default", f"{'0' * 32}:default", f"{'0' * 32}:*"]))
     run_after = timezone.now() + timedelta(seconds=1)
     assert finish(jobs.add.using(run_after=run_after).enqueue(0)).started_at >= run_after
 
 
 def check_failures():
-    recovered, failed, oversized = jobs.fail.enqueue(1), jobs.fail.enqueue(9), jobs.return_too_much.enqueue()
+    recovered, failed = jobs.fail.enqueue(1), jobs.fail.enqueue(9)
     assert finish(recovered).return_value == 2
     assert [error.exception_class for error in recovered.errors] == [KeyError]
     assert finish(failed).status == "FAILED" and failed.attempts == 2
     assert [error.exception_class for error in failed.errors] == [KeyError, KeyError]
     assert "jobs.py" in failed.errors[-1].traceback and "attempt 2" in failed.errors[-1].traceback
     assert read_signals(failed)[-1] == ("finished", "FAILED")
-    assert finish(oversized).status == "FAILED" and oversized.attempts == 1
 
 
 def check_transactions():
@@ -136,7 +141,7 @@ def check_commit_callbacks():
         expect.assertRaises(
             ValueError, jobs.add.using(run_after=timezone.now().replace(1960, 1, 1)).enqueue, 1
         )
-        expect.assertRaisesRegex(TypeError, r"args\[0\].*defaultdict", jobs.echo.enqueue, defaultdict(list))
+        expect.assertRaisesRegex(TypeError, r"args\[0\] has a key of type int", jobs.echo.enqueue, {1: 2})
 
     class ApplicationTest(TestCase):
         databases = "__all__"

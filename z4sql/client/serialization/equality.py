@@ -1,32 +1,63 @@
-"""Defines when a received value is equal to the value that was sent.
+"""Defines when a received value is equal to the value that was sent, and which conversions lose nothing.
 
 ``==`` is too weak. It ignores types, time zones, the order of keys and the exponent of a `Decimal`, all of
-which change what a program does next. ``docs/reference/typed-tasks.md`` has the definition for users.
+which change what a program does next. ``docs/reference/values.md`` has the rules for users.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import json
 import marshal
-from collections.abc import Collection, Iterator, Mapping, Set
+import re
+from base64 import b64encode
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence, Set, ValuesView
 from contextlib import suppress
-from datetime import datetime, time, timezone
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import cached_property
+from numbers import Number
 from typing import Any, Final
+from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from z4sql.client.serialization.annotations import NeedsPydantic, convert, resolve_fields
+from z4sql.client.serialization.annotations import (
+    get_field_options,
+    is_record,
+    is_root_model,
+    map_keys,
+    resolve_fields,
+)
 
 Path = tuple[str, ...]
 """The location of a part of a value, such as ``(".lines", "[0]")``."""
+_SEQUENCES: Final = (list, tuple, deque)
+_STANDARD: Final = frozenset(
+    {
+        str,
+        bytes,
+        int,
+        float,
+        Decimal,
+        UUID,
+        date,
+        datetime,
+        time,
+        timedelta,
+        dict,
+        set,
+        frozenset,
+        *_SEQUENCES,
+    }
+)
+"""The types as which the instances of their subclasses may arrive."""
+_NANOSECONDS: Final = re.compile(r"[.,]\d{6}0*[1-9]")
 _encode_json: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode
 
 
 class ValueChanged(ValueError):
-    """A part of a value would not arrive unchanged. `problem` names types, but never content."""
+    """A part of a value would not arrive unchanged. `problem` names types and a remedy, but never content."""
 
     def __init__(self, path: Path, problem: str) -> None:
         super().__init__(path, problem)
@@ -52,7 +83,7 @@ def is_plain(value: Any) -> bool:
 
 
 def is_identical(value: Any, plain: Any) -> bool:
-    """Return True if `value` is equal to the JSON value `plain`. This is much faster than `is_equal`."""
+    """Return True if `value` is equal to the JSON value `plain`. This is much faster than `check_equal`."""
     try:
         # Version 2 writes exact types in order, and does not depend on which objects are shared.
         return marshal.dumps(value, 2) == marshal.dumps(plain, 2)
@@ -60,124 +91,172 @@ def is_identical(value: Any, plain: Any) -> bool:
         return False
 
 
-def is_equal(before: Any, after: Any) -> bool:
-    """Return True if `check_equal` finds no difference."""
-    try:
-        check_equal(before, after)
-    except ValueChanged:
-        return False
-    return True
-
-
 def check_equal(before: Any, after: Any, path: Path = ()) -> None:
     """Raise `ValueChanged` for the first part of `before` that is different in `after`."""
-    if type(before) is not type(after) or isinstance(before, Iterator):
-        raise ValueChanged(path, f"would arrive as {type(after).__name__} instead of {type(before).__name__}")
     if before is after:
         return
-    parts, other_parts = _list_parts(before), _list_parts(after)
-    if isinstance(before, Set):
-        matches = {element: element for element in after}
-        unmatched = [one for one in before if not is_equal(one, matches.get(one))]
-        is_same = len(before) == len(after) and all(any(is_equal(a, b) for b in after) for a in unmatched)
-    elif parts is None or other_parts is None:
-        is_same = False
-        with suppress(TypeError, ValueError):  # The comparison of arrays has no truth value.
-            is_same = _identify(before) == _identify(after)
-    else:
-        is_same = len(parts) == len(other_parts)
-        for (label, part), (_, other) in zip(parts, other_parts, strict=True) if is_same else ():
+    kind, name = type(after), type(before).__name__
+    # pydantic validates neither defaults nor the fields of a dataclass, so ``price: float = 0`` has an int.
+    if type(before) is int and kind in (float, Decimal) and before == after:
+        return
+    if isinstance(before, Iterator):
+        raise ValueChanged(path, "is an iterator, which can be read only once. Annotate it as a list")
+    if type(before) is not kind and not (kind in _STANDARD and isinstance(before, kind)):
+        place = " in a TypedDict or a model" if path and path[-1].startswith(("['", '["')) else ""
+        raise ValueChanged(path, f"would arrive as {kind.__name__}. Annotate it as {name} alone{place}")
+    if isinstance(before, datetime | time) and identify_zone(before) != identify_zone(after):
+        raise ValueChanged(path, "would lose its time zone. Use a fixed offset, or a datetime with ZoneInfo")
+    parts, other_parts = _list_parts(before, path), _list_parts(after, path)
+    if isinstance(before, Set) and len(before) == len(after):
+        # NaN, and a time that the clocks repeat, do not compare equal to their copies.
+        matches = {_identify(element): element for element in after}
+        for element in before:
+            check_equal(element, matches.get(_identify(element)), (*path, "[*]"))
+    elif parts is not None and other_parts is not None and len(parts) == len(other_parts):
+        for (label, part), (_, other) in zip(parts, other_parts, strict=True):
             check_equal(part, other, (*path, label))
-    if not is_same:
-        raise ValueChanged(path, f"would arrive as a different {type(before).__name__}")
+    elif parts is not None or _identify(before) != _identify(after):
+        raise ValueChanged(
+            path,
+            f"would arrive as a different {kind.__name__}. Keep all of its content in ordinary fields of "
+            "standard types, and make sure that validators accept their own output unchanged",
+        )
 
 
 def check_conversion(given: Any, valid: Any, path: Path = ()) -> None:
-    """Raise `ValueChanged` if validation has lost a part of `given`, which no annotation asks for."""
+    """Raise `ValueChanged` unless the conversion of `given` to `valid` is known to retain the content."""
     if given is valid:
         return
-    is_rounded = isinstance(given, int) and type(valid) is float and given != valid
-    is_relabeled = type(given) is not type(valid) and all(
-        isinstance(one, Enum) or hasattr(one, "_fields") for one in (given, valid)
-    )
-    # A union gives its second member only the items that the first has not consumed.
-    if is_rounded or is_relabeled or isinstance(given, Iterator):
+    if type(given) is type(valid) and is_record(valid):
         check_equal(given, valid, path)
-    elif isinstance(given, Mapping) and isinstance(valid, Mapping):
-        if len(valid) < len(given):
-            raise ValueChanged(path, "would lose the keys that its annotation does not allow")
-        for key in filter(valid.__contains__, given):
-            check_conversion(given[key], valid[key], (*path, f"[{key!r}]"))
-    elif isinstance(given, list | tuple) and isinstance(valid, list | tuple):
-        for index, pair in enumerate(zip(given, valid, strict=False)):
+    elif (
+        is_root_model(valid)
+        or hasattr(type(valid), "get_secret_value")
+        or isinstance(given, Enum) != isinstance(valid, Enum)
+    ):
+        check_conversion(_unwrap(given), _unwrap(valid), path)
+    elif isinstance(given, Mapping) and (isinstance(valid, Mapping) or is_record(valid)):
+        _check_members(_list_items(given, path), valid, path)
+    elif _is_collection(given) and isinstance(valid, _SEQUENCES) and _has_same_shape(given, valid):
+        for index, pair in enumerate(zip(given, valid, strict=True)):
             check_conversion(*pair, (*path, f"[{index}]"))
-
-
-def read_fields(value: Any) -> dict[str, Any]:
-    """Return the fields of a dataclass or model.
-
-    They get the types of their annotations, because a default such as ``price: float = 0`` is not validated.
-    """
-    fields = {}
-    # Validation turns the enums of such a model into their values, but a default remains an enum.
-    has_enum_values = getattr(type(value), "model_config", {}).get("use_enum_values")
-    for name, annotation in resolve_fields(value.__class__).items():
-        fields[name] = getattr(value, name, None)
-        if has_enum_values and name not in value.model_fields_set:
-            continue
-        with suppress(NeedsPydantic):
-            fields[name] = convert(fields[name], annotation)
-    return fields | (getattr(value, "__pydantic_extra__", None) or {})
-
-
-def is_record(value: Any) -> bool:
-    """Return True if `value` is a dataclass or pydantic model, or an instance of one."""
-    return dataclasses.is_dataclass(value) or hasattr(value, "__pydantic_fields_set__")
+    elif _is_collection(given) and isinstance(valid, Set) and len(given) == len(valid):
+        check_equal(set(given), set(valid), path)
+    elif not _is_same_scalar(given, valid):
+        raise ValueChanged(
+            path,
+            f"may lose content in the conversion from {type(given).__name__} to {type(valid).__name__}. "
+            f"Convert it yourself, or annotate it as {type(given).__name__}",
+        )
 
 
 def identify_zone(value: datetime | time) -> Any:
-    """Return the key of a `ZoneInfo`, the offset and name of a fixed zone, or else the zone itself."""
-    if type(zone := value.tzinfo) is ZoneInfo:
+    """Return the IANA name of the zone of `value`, None for a fixed offset, or else the zone itself."""
+    if isinstance(zone := value.tzinfo, ZoneInfo):
         return zone.key or zone
-    if zone is None or (offset := zone.utcoffset(None)) is None:
-        return zone
-    name = zone.tzname(None) if type(zone) is timezone else None
-    return offset, None if name == timezone(offset).tzname(None) else name
-
-
-def _identify(value: Any) -> Any:
-    if isinstance(value, datetime | time):
-        return value.replace(tzinfo=None), value.fold, value.utcoffset(), identify_zone(value)
-    # A subclass of a scalar may have attributes.
-    attributes = getattr(value, "__dict__", None) if isinstance(value, str | int | float) else None
-    return repr(value) if isinstance(value, float | complex | Decimal) else value, attributes
-
-
-def _list_parts(value: Any) -> list[tuple[str, Any]] | None:
-    """Return the label and value of each part of a container or object, or None for any other value."""
-    kind: Any = type(value)
-    if isinstance(value, str | bytes | bytearray | Enum | Set):
+    if zone is None or zone.utcoffset(None) is not None:
         return None
-    parts: list[tuple[str, Any]] = []
-    if is_record(value) or (kind.__eq__ is object.__eq__ and getattr(value, "__dict__", None)):
-        state = getattr(value, "__dict__", {}) | (getattr(value, "__pydantic_private__", None) or {})
-        fields = read_fields(value)
-        for name in fields | dict(sorted(state.items())):
-            if not (name.startswith("__") or isinstance(getattr(kind, name, None), cached_property)):
-                parts.append((label_field(value, name), fields[name] if name in fields else state[name]))
-        return [*parts, (".model_fields_set", getattr(value, "__pydantic_fields_set__", None))]
-    if hasattr(value, "get_secret_value"):
-        return [(".get_secret_value()", value.get_secret_value())]
-    if isinstance(value, Mapping):
-        parts = [(".keys()", list(value)), *((f"[{key!r}]", item) for key, item in value.items())]
-    elif isinstance(value, Collection):
-        parts = [(f"[{index}]", item) for index, item in enumerate(value)]
-    else:
-        return None
-    return parts + [(f".{name}", getattr(value, name, None)) for name in ("default_factory", "maxlen")]
+    return getattr(zone, "zone", None) or zone  # pytz has the name in this attribute.
 
 
 def label_field(value: Any, name: str) -> str:
     """Return the part of a `Path` for an attribute. A name that may come from data counts as a key."""
     is_key = not is_record(value) or name in (getattr(value, "__pydantic_extra__", None) or ())
     return f"[{name!r}]" if is_key else f".{name}"
+
+
+def read_fields(value: Any) -> dict[str, Any]:
+    """Return the fields of a dataclass or model, including the extra fields that a model allows."""
+    fields = {name: getattr(value, name, None) for name in resolve_fields(value.__class__)}
+    return fields | (getattr(value, "__pydantic_extra__", None) or {})
+
+
+def _check_members(items: list[tuple[Any, Any]], valid: Any, path: Path) -> None:
+    """Check the conversion of the `items` of a mapping to another mapping, a dataclass or a model."""
+    members, names = (read_fields(valid), map_keys(valid.__class__)) if is_record(valid) else (valid, {})
+    keys = [names.get(key, key) for key, _ in items]
+    if not is_record(valid) and len(keys) == len(valid) and not all(map(valid.__contains__, keys)):
+        check_conversion(keys, keys := list(valid), (*path, ".keys()"))
+    unused = dict(members)
+    for (key, item), name in zip(items, keys, strict=True):
+        if name not in unused:
+            raise ValueChanged(
+                (*path, f"[{key!r}]"), "is not a field of its annotation. Remove or declare it"
+            )
+        check_conversion(item, unused.pop(name), (*path, f"[{key!r}]"))
+
+
+def _is_collection(value: Any) -> bool:
+    """Return True if iteration yields all the content of `value`, which is not so for a data frame."""
+    return isinstance(value, Sequence | Set | ValuesView) and not isinstance(value, str | bytes)
+
+
+def _has_same_shape(given: Any, valid: Any) -> bool:
+    names = getattr(given, "_fields", None), getattr(valid, "_fields", None)
+    return len(given) == len(valid) and (None in names or names[0] == names[1])
+
+
+def _is_same_scalar(given: Any, valid: Any) -> bool:
+    """Return True if `valid` is equal to `given`, or is the value that the text `given` spells."""
+    with suppress(ArithmeticError, TypeError, ValueError):  # The comparison of arrays has no truth value.
+        if isinstance(given, Number) and isinstance(valid, Number):
+            return given == valid or str(given) == str(valid) or Decimal(str(given)) == Decimal(str(valid))
+        if isinstance(given, str) and isinstance(valid, date | time):
+            return type(valid).fromisoformat(given) == valid and not _NANOSECONDS.search(given)
+        if isinstance(given, str | bytes) and isinstance(valid, bytes):
+            return (given.encode() if isinstance(given, str) else given) in (valid, b64encode(valid))
+        if isinstance(given, str) and not isinstance(valid, Enum):
+            # Only a validator of the application changes a string. pydantic adds a slash to a bare URL.
+            return isinstance(valid, str | UUID | Decimal) or str(valid) in (given, given + "/")
+        return not isinstance(given, Enum) and not hasattr(valid, "_fields") and bool(given == valid)
+    return False
+
+
+def _unwrap(value: Any) -> Any:
+    """Return the content of an enum member, a root model or a secret. Other values are their own content."""
+    if hasattr(type(value), "get_secret_value"):
+        return value.get_secret_value()
+    return value.value if isinstance(value, Enum) else value.root if is_root_model(value) else value
+
+
+def _identify(value: Any) -> Any:
+    """Return what must compare equal for a value that has no parts."""
+    if isinstance(value, datetime | time):
+        return value.replace(tzinfo=None), value.utcoffset()
+    if isinstance(value, float):
+        return float, float.__repr__(value)
+    return (Decimal, Decimal.__str__(value)) if isinstance(value, Decimal) else value
+
+
+def _list_items(mapping: Mapping[Any, Any], path: Path) -> list[tuple[Any, Any]]:
+    """Return the items of a mapping that has no other content, unlike Django's ``QueryDict``."""
+    items = list(mapping.items())
+    if type(mapping) is not dict and mapping != dict(items):
+        raise ValueChanged(path, f"has the type {type(mapping).__name__}, which is not a dict. Convert it")
+    return items
+
+
+def _list_parts(value: Any, path: Path) -> list[tuple[str, Any]] | None:
+    """Return the label and value of each part of a container or object, or None for any other value."""
+    kind: Any = type(value)
+    if isinstance(value, Enum):
+        return None
+    if hasattr(kind, "get_secret_value"):
+        return [(".get_secret_value()", value.get_secret_value())]
+    if is_record(value) or (kind.__eq__ is object.__eq__ and getattr(value, "__dict__", None)):
+        state = getattr(value, "__dict__", {}) | (getattr(value, "__pydantic_private__", None) or {})
+        parts = [
+            (label_field(value, name), part)
+            for name, part in sorted((state | read_fields(value)).items())
+            if not (name.startswith("__") or isinstance(getattr(kind, name, None), cached_property))
+        ]
+        stored = (name for name, field in get_field_options(kind).items() if not field.exclude)
+        is_set = getattr(value, "__pydantic_fields_set__", ()).__contains__
+        return [*parts, (".model_fields_set", ",".join(filter(is_set, stored)))]
+    if isinstance(value, Mapping):
+        items = _list_items(value, path)
+        return [*((".keys()", key) for key, _ in items), *((f"[{key!r}]", item) for key, item in items)]
+    if isinstance(value, _SEQUENCES):
+        parts = [(f"[{index}]", item) for index, item in enumerate(value)]
+        return [*parts, (".maxlen", getattr(value, "maxlen", None))]
+    return None

@@ -1,8 +1,6 @@
 """Converts the arguments and results of task functions, and the values of steps, to and from JSON.
 
-The receiver gets an equal value, as `equality` defines it, or the sender gets an error. A value that JSON
-alone would change has a note about its types. Release 0.4.0 rejects every value with a note, as it must: the
-note of an argument is the unknown member ``NAME:types``, and that of a result follows the JSON text.
+The receiver gets an equal value, as `equality` defines it, or the sender gets an error.
 """
 
 from __future__ import annotations
@@ -12,21 +10,25 @@ import json
 import sys
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
-from contextlib import suppress
 from functools import lru_cache, partial
 from types import GenericAlias, SimpleNamespace
-from typing import Any, Final, Self, get_args, get_origin, get_type_hints
+from typing import TYPE_CHECKING, Any, Self, get_args, get_origin, get_type_hints
 
 from z4sql.client.errors import PublicText
 from z4sql.client.hook_checks import read_signature
-from z4sql.client.serialization.annotations import walk
-from z4sql.client.serialization.converters import Converter, describe_error, list_errors, select_converter
-from z4sql.client.serialization.equality import ValueChanged, is_record, to_json
-from z4sql.client.serialization.notes import AS_ANNOTATED, Codec
+from z4sql.client.serialization.annotations import is_record, walk
+from z4sql.client.serialization.equality import to_json
+from z4sql.client.serialization.results import (
+    check_note,
+    dump_value,
+    explain_unstorable,
+    is_unstorable,
+    parse_value,
+)
+from z4sql.proto.fields import NOTE_SUFFIX
 
-NOTE_SUFFIX: Final = ":types"
-_NOTE_LINE: Final = b"\ntypes:"
-_REMEDY: Final = "Annotate the exact type, or use plain JSON values such as an ID."
+if TYPE_CHECKING:
+    from z4sql.client.serialization.codec import Codec
 
 
 class Serializer:
@@ -35,19 +37,13 @@ class Serializer:
     The arguments are encoded as a JSON object whose keys are the parameter names.
     """
 
-    def __init__(
-        self,
-        function: Callable[..., object],
-        confidential: Collection[str] = (),
-        converter_class: type[Converter] | None = None,
-    ) -> None:
+    def __init__(self, function: Callable[..., object], confidential: Collection[str] = ()) -> None:
         """Prepare the converters for the annotations of `function`.
 
         Args:
             function: The task function.
             confidential: The parameters, or ``return``, whose values the caller encrypts. They may contain
                 pydantic's secret types, and errors never quote them.
-            converter_class: The class of the converters (default: pydantic's, if it is installed).
 
         Raises:
             NameError: An annotation names a type that is not defined at run time.
@@ -55,13 +51,10 @@ class Serializer:
         """
         self._signature = read_signature(function)
         self._confidential = confidential
-        self._converter_class = converter_class or select_converter()
         try:
             hints = get_type_hints(function, include_extras=True)
         except (NameError, TypeError, AttributeError, SyntaxError) as error:
-            hints = {}  # Without pydantic, the annotations need not be resolvable.
-            if self._converter_class is not Converter:
-                raise _explain_unresolved(function.__qualname__, error) from error
+            raise _explain_unresolved(function.__qualname__, error) from error
         self._annotations = _list_annotations(hints, self._signature)
         self._codecs: dict[str, Codec] = {}
         parameters = self._signature.parameters.values()
@@ -77,13 +70,14 @@ class Serializer:
     def _get_codec(self, name: str) -> Codec:
         """Return the codec of a parameter, or of the result if `name` is ``return``."""
         if name not in self._codecs:
-            self._codecs[name] = Codec(
-                self._converter_class(self._annotations[name]), name in self._confidential
-            )
+            from z4sql.client.serialization.codec import Codec  # This imports pydantic.
+
+            label = "value" if name == "return" else name
+            self._codecs[name] = Codec(self._annotations[name], label, name in self._confidential)
         return self._codecs[name]
 
     def _is_plain_scalar(self, name: str, value: object) -> bool:
-        return name in self._codecs and self._codecs[name].converter.is_plain_scalar(value)
+        return name in self._codecs and self._codecs[name].is_plain_scalar(value)
 
     def encode_arguments(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
         """Return the task payload for a function call. The worker fills in any omitted arguments.
@@ -97,18 +91,13 @@ class Serializer:
             if self._is_plain_scalar(name, value):
                 members[name] = value
                 continue
-            is_confidential = name in self._confidential
             is_variadic = self._signature.parameters[name].kind is inspect.Parameter.VAR_POSITIONAL
             try:
-                codec = self._get_codec(name)
-                members[name], note = encode_value(codec, list(value) if is_variadic else value, name)
+                members[name] = self._get_codec(name).encode(list(value) if is_variadic else value)
             except (TypeError, ValueError) as error:
-                raise TypeError(f"invalid argument {name!r}: {error}") from error.__cause__
-            if is_confidential and (note is not None or _has_inner_note(members[name])):
-                # The note depends on the content, so it must be encrypted with it.
-                members[name] = {NOTE_SUFFIX: note, "value": members[name]}
-            elif note is not None:
-                members[name + NOTE_SUFFIX] = note
+                raise TypeError(f"invalid argument {name!r}: {error}") from None
+            if name in self._confidential and _has_inner_note(members[name]):
+                members[name] = {NOTE_SUFFIX: None, "value": members[name]}
         return to_json(members)
 
     def decode_arguments(self, payload: bytes, decrypted: Collection[str] = ()) -> inspect.BoundArguments:
@@ -132,13 +121,14 @@ class Serializer:
             if self._is_plain_scalar(name, value) and name + NOTE_SUFFIX not in members:
                 bound.arguments[name] = value
                 continue
-            stored = value, members.get(name + NOTE_SUFFIX)
+            content, note = value, members.get(name + NOTE_SUFFIX)
             if name in decrypted and _has_inner_note(value):
-                stored = value["value"], value[NOTE_SUFFIX]
+                content, note = value["value"], value[NOTE_SUFFIX]
             try:
-                bound.arguments[name] = decode_value(self._get_codec(name), *stored, name, name in decrypted)
+                check_note(note)
+                bound.arguments[name] = self._get_codec(name).decode(content, name in decrypted)
             except ValueError as error:
-                raise ValueError(f"invalid argument {name!r}: {error}") from error.__cause__
+                raise ValueError(f"invalid argument {name!r}: {error}") from None
         if not self._is_simple:
             bound.apply_defaults()  # A later positional argument needs the earlier ones.
             # Binding reports an argument that is missing, or that a variadic argument repeats.
@@ -159,9 +149,7 @@ class Serializer:
     def check_annotations(self) -> None:
         """Raise an error if the annotations show that no call can be decoded, or no result can be stored."""
         for name in (*self._required, "return"):
-            # pydantic defers a model with an undefined name, and raises when the schema is first used.
-            if (adapter := self._codecs[name].converter.adapter) is not None:
-                adapter.core_schema.get("type")
+            self._codecs[name].check_defined()
         # A result may lack the alternative of a union, or the field of a model, that cannot be stored.
         if not any(len(kinds) > 1 or is_record(kinds[0]) for kinds in walk(self._annotations["return"])):
             self.check_result_storable()
@@ -171,83 +159,42 @@ class Serializer:
         try:
             self._codecs["return"].check_storable()
         except TypeError as error:
-            raise TypeError(PublicText(f"cannot store the value: {error}. {_REMEDY}")) from None
+            raise TypeError(
+                PublicText(f"cannot store the value: {error}. Return plain JSON, such as an ID")
+            ) from None
 
-    def encode_result(self, result: object, *, is_step: bool = False) -> bytes:
-        """Return a result as JSON, or as empty bytes if it is None.
-
-        Only workers need the note `AS_ANNOTATED`, so a result that is not a step stays plain JSON.
+    def encode_result(self, result: object) -> bytes:
+        """Return a result or the value of a step as JSON, or as empty bytes if it is None.
 
         Raises:
-            ValueError: The result does not match the return annotation, or cannot be stored unchanged.
+            ValueError: The value does not match the return annotation, or cannot be stored unchanged.
         """
-        if self._is_plain_scalar("return", result):
-            return b"" if result is None else to_json(result)
-        dumped, note = encode_value(self._codecs["return"], result, "value")
-        note = None if note == AS_ANNOTATED and not is_step else note
-        return join_result(b"" if dumped is None else to_json(dumped), note)
+        return dump_value(self._codecs["return"].encode(result))
 
     def load_result(self, data: bytes) -> Any:
         """Return a result of `encode_result` as the function's return type, or raise `ValueError`."""
-        return decode_value(self._codecs["return"], *split_result(data), "value")
+        return self._codecs["return"].decode(parse_value(data))
 
     def decode_result(self, data: bytes) -> Any:
         """Return the JSON result of a task as the function's return type.
 
         Raises:
-            ValueError: The result does not match the return annotation, or has an unknown field.
+            ValueError: The result could not be stored, does not match the return annotation, or has an
+                unknown field.
         """
         try:
-            return self.load_result(data)
+            if not is_unstorable(stored := parse_value(data)):
+                return self._codecs["return"].decode(stored)
         except ValueError as error:
             raise ValueError(
-                f"the task is done, but its result does not match the return annotation: {error}. Another "
-                "version of the code may have run it. The stored JSON is in handle.get().result."
+                f"the task is done, but its result cannot be read: {error}. Another version of the code may "
+                "have run it. The stored data is in handle.get().result."
             ) from error
-
-
-def join_result(text: bytes, note: list[Any] | None) -> bytes:
-    """Return the stored form of a result, given its JSON text and its note."""
-    return text if note is None else text + _NOTE_LINE + to_json(note)
-
-
-def split_result(data: bytes) -> tuple[Any, list[Any] | None]:
-    """Return the JSON value and the note of a stored result."""
-    text, _, note = data.partition(_NOTE_LINE)
-    return json.loads(text) if text else None, json.loads(note) if note else None
-
-
-def encode_value(codec: Codec, value: Any, name: str) -> tuple[Any, list[Any] | None]:
-    """Return the JSON and the note of the value `name`, or raise `ValueError`."""
-    try:
-        return codec.encode(value)
-    except Exception as error:
-        problem = _explain(error, name, codec.is_confidential)
-        remedy = f". {_REMEDY}" if isinstance(error, ValueChanged) else ""
-        raise ValueError(problem + remedy) from None if codec.is_confidential else error
-
-
-def decode_value(codec: Codec, dumped: Any, note: Any, name: str, is_decrypted: bool = False) -> Any:
-    """Return the value `name` for a result of `encode_value`, or raise `ValueError`."""
-    try:
-        return codec.decode(dumped, note)
-    except Exception as error:
-        is_confidential = is_decrypted or codec.is_confidential
-        raise ValueError(_explain(error, name, is_confidential)) from None if is_confidential else error
-
-
-def _explain(error: Exception, name: str, is_confidential: bool) -> str:
-    """Return why a codec has rejected the value `name`, without any content of a confidential value."""
-    if isinstance(error, ValueChanged):
-        return error.describe(name, is_confidential)
-    if is_confidential:
-        return "it does not match its annotation; the details are omitted because the value is encrypted"
-    if items := list_errors(error):
-        return describe_error(items[0])
-    return str(error) if isinstance(error, ValueError) else repr(error)
+        raise explain_unstorable(stored)
 
 
 def _has_inner_note(value: Any) -> bool:
+    """Return True if `value` has the form in which release 0.5.0 encrypted an argument with its note."""
     return type(value) is dict and value.keys() == {NOTE_SUFFIX, "value"}
 
 
@@ -266,12 +213,11 @@ def build_result_serializer(function: Callable[..., object], *, is_confidential:
     hint: Any = function if inspect.isclass(function) else _resolve_return(function, name)
     if get_origin(hint) in (Awaitable, Coroutine):
         hint = (Any, *get_args(hint))[-1]
-    converter_class: Any = select_converter()
     try:
         hash(hint)
     except TypeError:
-        return _build_for_hint.__wrapped__(name, hint, is_confidential, converter_class)
-    return _build_for_hint(name, hint, is_confidential, converter_class)
+        return _build_for_hint.__wrapped__(name, hint, is_confidential)
+    return _build_for_hint(name, hint, is_confidential)
 
 
 def _resolve_return(function: Callable[..., object], name: str) -> Any:
@@ -291,23 +237,15 @@ def _resolve_return(function: Callable[..., object], name: str) -> Any:
 
 
 @lru_cache(1024)
-def _build_for_hint(
-    name: str, hint: Any, is_confidential: bool, converter_class: type[Converter]
-) -> Serializer:
+def _build_for_hint(name: str, hint: Any, is_confidential: bool) -> Serializer:
     def stand_in() -> None: ...
 
     stand_in.__qualname__, stand_in.__annotations__ = name, {"return": hint}
-    confidential = ("return",) if is_confidential else ()
     try:
-        return Serializer(stand_in, confidential, converter_class)
-    except Exception as error:  # The class of pydantic's errors depends on its version.
-        # pydantic rejects some types that need no help, such as `typing.TypedDict` before Python 3.12.
-        with suppress(TypeError):
-            (plain := Serializer(stand_in, confidential, Converter)).check_result_storable()
-            return plain
+        return Serializer(stand_in, ("return",) if is_confidential else ())
+    except TypeError as error:
         raise TypeError(
-            f"cannot store the value of {name} as JSON: it returns {inspect.formatannotation(hint)}. Use a "
-            "function that returns an ID, such as lambda: send.enqueue(user).id"
+            f"cannot store the value of {name}: {error}. For example, use lambda: send.enqueue(user).id"
         ) from error
 
 

@@ -11,7 +11,9 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
+    AsyncContextDecorator,
     AsyncExitStack,
+    ContextDecorator,
     ExitStack,
     contextmanager,
     nullcontext,
@@ -392,7 +394,8 @@ def _check_manager(middleware: Middleware, manager: object) -> None:
 
 def check_has_run(function: Callable[..., object], result: object) -> None:
     """Raise `TypeError` if `result` shows that a decorator has hidden a generator function."""
-    if isinstance(result, _GENERATORS) and is_generator(inspect.unwrap(function)):
+    is_suspended = isinstance(result, (*_GENERATORS, ContextDecorator, AsyncContextDecorator))
+    if is_suspended and is_generator(inspect.unwrap(function)):
         name = getattr(function, "__name__", "the handler")
         raise TypeError(PublicText(f"{name} is a generator function, whose body would never run"))
 

@@ -21,10 +21,8 @@ from typing import TYPE_CHECKING, Any, Final
 from asgiref.sync import async_to_sync, sync_to_async
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.db.models import Choices
 from django.utils import timezone
 from django.utils.module_loading import import_string
-from django.utils.safestring import SafeString
 
 from z4sql.client import Client, InvalidArgument, NewTask, NotFound, Retry, Snooze
 from z4sql.client import Task as StoredTask
@@ -33,15 +31,14 @@ from z4sql.client.hook_checks import is_generator
 from z4sql.client.http_connection import run_blocking
 from z4sql.client.lazy_client import LazyClient
 from z4sql.client.model import encode_result, to_arguments
-from z4sql.client.serialization.annotations import resolve_hints
-from z4sql.client.serialization.converters import Converter
-from z4sql.client.serialization.notes import Codec
-from z4sql.client.serialization.serializer import (
-    NOTE_SUFFIX,
-    decode_value,
-    encode_value,
-    join_result,
-    split_result,
+from z4sql.client.serialization.equality import to_json
+from z4sql.client.serialization.results import (
+    check_note,
+    dump_value,
+    explain_unstorable,
+    is_unstorable,
+    parse_value,
+    report_unstorable,
 )
 from z4sql.contrib.django.framework import (
     BaseTaskBackend,
@@ -56,6 +53,7 @@ from z4sql.contrib.django.framework import (
 )
 from z4sql.contrib.django.stored_names import StoredError, import_stored_name
 from z4sql.contrib.django.transactions import defer_until_commit
+from z4sql.proto.fields import NOTE_SUFFIX
 
 if TYPE_CHECKING:
     from z4sql.client import Attempt
@@ -85,6 +83,18 @@ def convert_priority(priority: int) -> int:
     """Convert a Django priority (-100 to 100) to a z4 priority (0 to 9), with finer steps near zero."""
     steps = sum(abs(priority) >= bound for bound in (1, 3, 10, 30, 100))
     return 4 + steps if priority > 0 else max(4 - steps, 0)
+
+
+class _TaskResult(TaskResult):
+    """A result whose ``return_value`` raises `ValueError` if the worker could not store the value."""
+
+    __slots__ = ()
+
+    @property
+    def return_value(self) -> Any:
+        if is_unstorable(value := super().return_value):
+            raise explain_unstorable(value)
+        return value
 
 
 class Z4Backend(BaseTaskBackend):
@@ -164,15 +174,10 @@ class Z4Backend(BaseTaskBackend):
         self.validate_task(task)
         result = self._build_result(task, f"{uuid.uuid4().hex}:{task.queue_name}", args, kwargs)
         _check_arguments(result, task.func)
-        call = {}
-        for name, value in (("args", list(args)), ("kwargs", dict(kwargs))):
-            try:
-                call[name], note = encode_value(_get_codec(task.func), value, name)
-            except ValueError as error:
-                raise TypeError(f"invalid arguments for {task.module_path}: {error}") from None
-            if note is not None:
-                call[name + NOTE_SUFFIX] = note
-                _update(result, **{name: decode_value(_get_codec(task.func), call[name], note, name)})
+        try:
+            payload = to_json({"args": _normalize(args, "args"), "kwargs": _normalize(kwargs, "kwargs")})
+        except ValueError as error:
+            raise TypeError(f"invalid arguments for {task.module_path}: {error}") from None
         run_after = task.run_after
         new_task = NewTask(
             self.prefix + task.queue_name,
@@ -180,7 +185,7 @@ class Z4Backend(BaseTaskBackend):
             if run_after and timezone.is_naive(run_after)
             else run_after,
             metadata={"task": task.module_path, "priority": str(int(task.priority))},
-            payload=_to_json(call),
+            payload=payload,
             priority=convert_priority(task.priority),
             unique_key=result.id,
         )
@@ -209,7 +214,7 @@ class Z4Backend(BaseTaskBackend):
         Raises:
             TaskResultDoesNotExist: The ID is unknown, or the task's retention has expired.
             ImportError: This version of the code does not have the task's function.
-            ValueError: This version of the code does not have the class of an argument or of the result.
+            ValueError: The task has an unknown format, or a value that only z4 0.5.0 can read.
         """
         return self._load_result(run_blocking(self._fetch(result_id, is_blocking=True)))
 
@@ -269,31 +274,29 @@ class Z4Backend(BaseTaskBackend):
         attempt = current_attempt()
         signals.task_started.send_robust(type(self), task_result=result)
         context = [TaskContext(task_result=result)] if result.task.takes_context else []
-        has_returned = False
         try:
             value = _call(attempt, result.task, [*context, *result.args], result.kwargs)
-            has_returned = True
-            normalize_json(value)  # Accept only the types that Django's other backends accept.
-            dumped, note = encode_value(_get_codec(result.task.func), value, "value")
-            encoded = encode_result(join_result(_to_json(dumped), note))
         except BaseException as error:
             verdict = failures.find_verdict(error)
             if isinstance(verdict, Retry | Snooze) or attempt.is_interrupted(error):
                 raise
-            if isinstance(error, TypeError) and not has_returned:
+            if isinstance(error, TypeError):
                 _check_decorated_call(result, error)
             path = f"{type(error).__module__}.{type(error).__qualname__}"
             is_group = isinstance(error, BaseExceptionGroup)
             text = f"{path}: {failures.describe_errors(error) if is_group else format_error(error)}"
-            # A retry after an invalid return value would only repeat the task's effects.
-            if result.attempts < self._max_attempts and not (has_returned or verdict):
+            if result.attempts < self._max_attempts and not verdict:
                 raise failures.FailedAttempt(text) from error
             result.errors.append(TaskError(exception_class_path=path, traceback=traceback.format_exc()))
             self._finish(result, TaskResultStatus.FAILED)
             raise failures.FailedTask(text) from error
         if attempt.is_interrupted(None):
-            return encoded  # The worker discards this value.
-        _update(result, _return_value=value)
+            return b""  # The worker discards this value.
+        try:
+            encoded = encode_result(dump_value(_normalize(value, "value")))
+        except Exception as error:  # Iterating over the application's collection may raise anything.
+            encoded = report_unstorable(attempt.task, str(error))
+        _update(result, _return_value=parse_value(encoded))
         self._finish(result, TaskResultStatus.SUCCESSFUL)
         return encoded
 
@@ -305,7 +308,7 @@ class Z4Backend(BaseTaskBackend):
     def _build_result(
         self, task: Task, result_id: str, args: Iterable[Any], kwargs: Mapping[str, Any]
     ) -> TaskResult:
-        return TaskResult(
+        return _TaskResult(
             task=task,
             id=result_id,
             status=TaskResultStatus.READY,
@@ -337,10 +340,8 @@ class Z4Backend(BaseTaskBackend):
             call.get("args", []),
             call.get("kwargs", {}),
         )
-        codec = _get_codec(task.func)
         for name in ("args", "kwargs"):
-            if note := call.get(name + NOTE_SUFFIX):
-                _update(result, **{name: decode_value(codec, call[name], note, name)})
+            check_note(call.get(name + NOTE_SUFFIX))
         leases = [event for event in stored.events if event.kind == "leased"]
         # A delivery has no history, and a stored task has only its recent events.
         workers = [""] * stored.attempts + ([event.detail for event in leases] or [stored.lease_owner])
@@ -353,7 +354,7 @@ class Z4Backend(BaseTaskBackend):
             finished_at=_localize(stored.finished_at),
             worker_ids=workers[len(workers) - stored.attempts :],
             errors=_list_errors(stored),
-            _return_value=decode_value(codec, *split_result(stored.result), "value"),
+            _return_value=parse_value(stored.result),
         )
         return result
 
@@ -414,10 +415,25 @@ def _check_decorated_call(result: TaskResult, error: TypeError) -> None:
             raise _SignatureMismatch(f"invalid arguments for {result.task.module_path}: {error}") from error
 
 
-@cache
-def _get_codec(function: Callable[..., object]) -> Codec:
-    """Return the codec for the values of a task. Its annotations name classes, but convert nothing."""
-    return Codec(Converter(Any), False, [Choices, SafeString, *resolve_hints(function).values()])
+def _normalize(value: object, name: str) -> Any:
+    """Return `value` as Django's other backends store it, or raise `ValueError`."""
+    try:
+        _check_keys(normalized := normalize_json(value), name)
+    except TypeError as error:
+        raise ValueError(f"{name}: {error}. Use plain JSON values, such as an ID") from None
+    return normalized
+
+
+def _check_keys(value: object, path: str) -> None:
+    """Raise `ValueError` if a dictionary in `value` has a key that JSON would turn into a string."""
+    if isinstance(value, dict):
+        for key, item in value.items():
+            if not isinstance(key, str):
+                raise ValueError(f"{path} has a key of type {type(key).__name__}. Use strings as keys")
+            _check_keys(item, f"{path}[{key!r}]")
+    elif isinstance(value, list):
+        for index, item in enumerate(value):
+            _check_keys(item, f"{path}[{index}]")
 
 
 def _list_errors(stored: StoredTask) -> list[TaskError]:
@@ -449,7 +465,3 @@ def _update(result: TaskResult, **values: object) -> None:
     """Set fields of a `TaskResult` although it is a frozen dataclass, as Django's own backends do."""
     for name, value in values.items():
         object.__setattr__(result, name, value)
-
-
-def _to_json(value: object) -> bytes:
-    return json.dumps(value, separators=(",", ":")).encode()

@@ -19,7 +19,7 @@ NEAREST_ROWS: Final = 2_000
 _FIRST_COLUMNS: Final = (
     *("namespace", "id", "task_id", "arguments", "state", "last_error", "error", "deliver_at"),
 )
-_LAST_COLUMNS: Final = ("argument_values", "keywords", "payload_json", "payload")
+_LAST_COLUMNS: Final = ("result_json", "argument_values", "keywords", "payload_json", "payload")
 
 
 @dataclass(slots=True, frozen=True, kw_only=True)

@@ -98,11 +98,19 @@ _DEFINITIONS: Final = {
 }
 _COMPUTED: Final = _DEFINITIONS["computed"].columns
 """The computed columns of a task. ``SELECT *`` omits them, because most of them parse the payload."""
+_ONLY_IN: Final = {"duration_ms": "tasks", "result_json": "tasks", "value_json": "task_steps"}
+"""The table of each computed column that the other tables lack."""
+
+
+def _list_computed(table: str) -> tuple[ColumnDefinition, ...]:
+    return tuple(column for column in _COMPUTED if _ONLY_IN.get(column.name, table) == table)
+
+
 TASKS = replace(
     _DEFINITIONS["tasks"],
     bounded=True,
     aliases={"queue": "namespace"},
-    computed=_COMPUTED,
+    computed=_list_computed("tasks"),
     unlisted=_DEFINITIONS["unlisted"].columns,
 )
 TASK_EVENTS, TASK_FAILURES, TASK_STEPS = (
@@ -111,7 +119,7 @@ TASK_EVENTS, TASK_FAILURES, TASK_STEPS = (
         bounded=True,
         one_row_per_key=False,
         aliases={"queue": "namespace", "id": "task_id"},
-        computed=tuple(column for column in _COMPUTED if column.name != "duration_ms"),
+        computed=_list_computed(name),
         unlisted=TASKS.unlisted,
     )
     for name in ("task_events", "task_failures", "task_steps")

@@ -8,8 +8,10 @@ from typing import Final
 from z4sql.sql.lowering.explanations import explain_key
 from z4sql.sql.lowering.tree import Constant, Node, call, sql
 
-PAYLOAD_COLUMNS: Final = frozenset({"arguments", "argument_values", "keywords", "payload_json"})
-"""The computed columns that parse the payload."""
+PAYLOAD_COLUMNS: Final = frozenset(
+    {"arguments", "argument_values", "keywords", "payload_json", "result_json", "value_json"}
+)
+"""The computed columns that parse the payload or another stored document."""
 
 
 def compute_column(name: str, read: Callable[[str], Node]) -> Node:
@@ -35,5 +37,9 @@ def compute_column(name: str, read: Callable[[str], Node]) -> Node:
             return sql("lower(my_keywords({}, {}::varchar))::json", read("payload"), read("metadata"))
         case "arguments":
             return call("my_arguments", read("payload"))
+        case "result_json":
+            return sql("{}::json", call("my_payload_json", read("result")))
+        case "value_json":
+            return sql("{}::json", call("my_payload_json", sql("encode({}::varchar)", read("value"))))
         case _:
             return sql("{}::json", call(f"my_{name}", read("payload")))

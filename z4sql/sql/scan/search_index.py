@@ -106,7 +106,7 @@ _ARGUMENT_ENTRIES: Final = f"""
     select {_DIGEST} | block from (select block, unnest(string_split(my_ci(text), '"')) as term from input)
 """  # noqa: S608 - built from constants
 _ERRORS: Final = "select coalesce(string_agg(distinct my_ci(last_error)), '') from input"
-_ENGINE_VERSION: Final = f"{version('duckdb')}/3"
+_ENGINE_VERSION: Final = f"{version('duckdb')}/4"
 """The versions of the engine and of the terms. Segments that were saved with other versions are discarded."""
 
 _SAVED_SEGMENT: Final = SEARCH_INDEX + b"s"

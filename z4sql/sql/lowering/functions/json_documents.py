@@ -174,7 +174,7 @@ def json_or_null(text: str, function: str) -> str | None:
 
 @in_python("my_payload_json")
 def payload_json(payload: bytes) -> str | None:
-    """Return a payload as a canonical document, or None if MySQL would not accept it as JSON."""
+    """Return stored bytes as a canonical document, or None if MySQL would not accept it as JSON."""
     try:
         return canonical(read_json(payload.decode()))
     except (ValueError, UdfError):

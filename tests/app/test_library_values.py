@@ -1,0 +1,243 @@
+"""Tests with the values that real drivers and libraries return, compared with Celery's JSON serializer."""
+
+import math
+import re
+import subprocess
+import sys
+from base64 import b64encode
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum, IntEnum, StrEnum
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import attrs
+import httpx
+import msgspec
+import numpy as np
+import pandas as pd
+import pendulum
+import pytest
+import pytz
+import sqlalchemy
+from asyncpg.pgproto.pgproto import UUID as DriverUUID  # noqa: N811 - a class
+from django.db.models import TextChoices
+from django.utils.datastructures import MultiValueDict
+from django.utils.functional import lazystr
+from django.utils.safestring import SafeString
+from kombu.exceptions import EncodeError
+from kombu.serialization import dumps
+from pydantic import Base64Bytes, BaseModel, HttpUrl
+from starlette.datastructures import QueryParams
+from typing_extensions import TypedDict
+
+from tests.app.test_round_trip import REJECTIONS, USES, build, transfer
+from tests.app.values import snapshot
+
+pytestmark = pytest.mark.system
+
+ID = UUID(int=7)
+DRIVER_ID = DriverUUID(str(ID))
+BERLIN = ZoneInfo("Europe/Berlin")
+NOON = datetime(2027, 3, 27, 12, tzinfo=UTC)
+LOCAL_NOON = NOON.replace(tzinfo=BERLIN)
+
+
+class Status(TextChoices):
+    PAID = "paid"
+
+
+class Outcome(StrEnum):
+    SENT = "sent"
+
+
+class Priority(IntEnum):
+    HIGH = 1
+
+
+class Plan(Enum):
+    FREE = "free"
+
+
+class Order(BaseModel):
+    id: UUID
+    currency: str = "EUR"
+
+
+@dataclass
+class Address:
+    street: str
+    since: date
+
+
+class Point(NamedTuple):
+    x: float
+    y: float
+
+
+class Event(TypedDict):
+    id: UUID
+    count: int
+
+
+def fetch_row() -> Any:
+    engine = sqlalchemy.create_engine("sqlite://")
+    with engine.connect() as connection:
+        row = connection.execute(sqlalchemy.text("SELECT 7 AS id, 'Ada' AS name")).one()
+    engine.dispose()
+    return row
+
+
+@pytest.mark.parametrize("use", USES[:3])
+@pytest.mark.parametrize(
+    ("annotation", "value", "expected"),
+    [
+        (UUID, DRIVER_ID, ID),
+        (list[Order], [Order(id=DRIVER_ID)], [Order(id=ID)]),
+        (dict[UUID, set[UUID]], {DRIVER_ID: {DRIVER_ID}}, {ID: {ID}}),
+        (Any, [Status.PAID, Outcome.SENT, Priority.HIGH, SafeString("<p>")], ["paid", "sent", 1, "<p>"]),
+        (dict, {Status.PAID: pd.Series([1, 2]).mean()}, {"paid": 1.5}),
+        (Any, [defaultdict(list, a=[1]), Counter("a"), OrderedDict(a=1)], [{"a": [1]}, {"a": 1}, {"a": 1}]),
+        (tuple[int, float, bool], (np.int64(1), np.float32(0.5), np.bool_(True)), (1, 0.5, True)),
+        (datetime, pd.Timestamp(LOCAL_NOON), LOCAL_NOON),
+        (datetime, pendulum.datetime(2027, 3, 27, 12, tz="Europe/Berlin"), LOCAL_NOON),
+        (datetime, pytz.timezone("Europe/Berlin").localize(datetime(2027, 3, 27, 12)), LOCAL_NOON),
+        (timedelta, pd.Timedelta(hours=1), timedelta(hours=1)),
+        (tuple[int, str], fetch_row(), (7, "Ada")),
+        (dict[str, Any], fetch_row()._mapping, {"id": 7, "name": "Ada"}),
+        (dict, {"subject": lazystr("Welcome")}, {"subject": "Welcome"}),
+    ],
+    ids=lambda item: type(item).__name__,
+)
+def test_subclass_arrives_as_the_standard_type(use: str, annotation: Any, value: Any, expected: Any) -> None:
+    transfer(use, annotation, value, seen := [])
+    assert snapshot(seen[-1]) == snapshot(expected)
+
+
+@attrs.define
+class AttrsUser:
+    name: str
+
+
+class StructUser(msgspec.Struct):
+    name: str
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (list, pd.DataFrame({"a": [1]})),
+        (list[float], pd.Series([1.0], index=["a"])),
+        (datetime, pd.Timestamp("2027-01-01T00:00:00.000000001")),
+        (timedelta, pd.Timedelta(1)),
+        (datetime, pd.NaT),
+        (dict, MultiValueDict({"a": ["1", "2"]})),
+        (Any, MultiValueDict({"a": ["1", "2"]})),
+        (dict[str, str], QueryParams("a=1&a=2")),
+        *((kind, value) for value in (AttrsUser("a"), StructUser("a")) for kind in (Any, type(value))),
+        (list[AttrsUser], []),
+    ],
+    ids=lambda item: type(item).__name__,
+)
+def test_value_that_would_lose_content_is_rejected_with_its_name(annotation: Any, value: Any) -> None:
+    with pytest.raises(TypeError, match="invalid argument 'argument'"):
+        transfer("argument", annotation, value, [])
+
+
+class Case(NamedTuple):
+    """A value and its annotation. If z4 rejects it, the error must name `hint`, and `remedy` must work."""
+
+    annotation: Any
+    value: Any
+    hint: str = ""
+    remedy: Any = None
+
+
+ARGUMENTS = [
+    Case(int, 7),
+    Case(str | None, None),
+    Case(list[int], [1, 2]),
+    Case(Sequence[str], ("a", "b")),
+    Case(dict[str, Any], {"user": {"id": 7, "tags": ["a"]}}),
+    Case(Mapping[int, Decimal], {7: Decimal("19.90")}),
+    Case(Literal["daily", "weekly"], "daily"),
+    Case(UUID, DRIVER_ID),
+    Case(UUID, str(ID)),
+    Case(Decimal, Decimal("19.90")),
+    Case(datetime, LOCAL_NOON),
+    Case(datetime, NOON.astimezone()),
+    Case(date, NOON.date()),
+    Case(time, time(9, 30)),
+    Case(timedelta, timedelta(days=1)),
+    Case(str, Status.PAID),
+    Case(str, lazystr("Welcome")),
+    Case(Plan, Plan.FREE),
+    Case(Order, Order(id=ID)),
+    Case(Address, Address("Main Street", NOON.date())),
+    Case(set[str], {"a", "b"}),
+    Case(Path, Path("reports/a.csv")),
+    Case(HttpUrl, HttpUrl("https://example.com/hook")),
+    Case(bytes, b"text"),
+    Case(Any, SafeString("<p>")),
+    Case(str, ID, "allows UUID", UUID),
+    Case(Any, NOON, "as datetime", datetime),
+    Case(dict, {"id": ID, "count": 1}, "as UUID alone in a TypedDict", Event),
+    Case(bytes, b"\x89PNG", "Base64Bytes", Base64Bytes),
+]
+RESULTS = [
+    Case(None, None),
+    Case(dict, {"status": Outcome.SENT}),
+    Case(Any, defaultdict(int, sent=2)),
+    Case(Any, {"mean": pd.Series([1, 2]).mean()}),
+    Case(Point, Point(1.0, 2.0)),
+    Case(dict, None, "allows None", dict | None),
+    Case(Any, (2, "sent"), "as tuple", tuple),
+    Case(Any, Decimal("19.90"), "as Decimal", Decimal),
+    Case(Any, {7: "sent"}, "keys() would arrive as str. Annotate it as int", dict[int, str]),
+    Case(Any, math.inf, "as float", float),
+    Case(Any, httpx.Response(200), "unsupported type Response"),
+]
+
+
+@pytest.mark.parametrize(
+    ("use", "case"), [*(("argument", case) for case in ARGUMENTS), *(("result", case) for case in RESULTS)]
+)
+def test_value_that_celery_accepts_works_or_needs_the_annotation_that_the_error_names(
+    use: str, case: Case
+) -> None:
+    annotation, value, seen = case.annotation, case.value, []
+    if case.hint:
+        with pytest.raises(REJECTIONS, match=re.escape(case.hint)):
+            transfer(use, annotation, value, seen)
+        if case.remedy is None:
+            with pytest.raises(EncodeError):
+                dumps(value, "json")
+            return
+        annotation = case.remedy
+    transfer(use, annotation, b64encode(value) if annotation is Base64Bytes else value, seen)
+    assert seen[-1] == value or str(seen[-1]) == value or tuple(seen[-1]) == value
+
+
+def test_step_with_an_unsupported_return_type_is_rejected_by_name() -> None:
+    with pytest.raises(TypeError, match="unsupported type.*StructUser.*dataclass"):
+        build(StructUser)
+
+
+def test_pydantic_is_imported_only_when_a_typed_value_is_converted() -> None:
+    program = """
+import sys
+import z4sql.client.workers.steps
+from z4sql.app import App
+from z4sql.client import Worker
+
+task = App("shop").task(name="echo")(lambda value: value)
+assert "pydantic" not in sys.modules
+task.prepare(1)
+assert "pydantic" in sys.modules
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from raftcore.core.membership import decode_membership, encode_membership
     from raftcore.core.types import Entry, EntryKind, Index, Member, Membership, NodeId, Role, ShardId, Term
     from raftcore.host.cluster_time import STEP_US, ClockReading, HostClocks
-    from raftcore.host.config import FORMATION_WAIT_S, HostConfig, MemberPolicy
+    from raftcore.host.config import FORMATION_WAIT_S, Handover, HostConfig, MemberPolicy
     from raftcore.host.context import FIRST_SHARD
     from raftcore.host.host import Host
     from raftcore.host.machine import StateMachine, TableMachine
@@ -75,7 +75,7 @@ _EXPORTS = {
     "raftcore.core.membership": "decode_membership encode_membership",
     "raftcore.core.types": "Entry EntryKind Index Member Membership NodeId Role ShardId Term",
     "raftcore.host.cluster_time": "ClockReading HostClocks STEP_US",
-    "raftcore.host.config": "FORMATION_WAIT_S HostConfig MemberPolicy",
+    "raftcore.host.config": "FORMATION_WAIT_S Handover HostConfig MemberPolicy",
     "raftcore.host.context": "FIRST_SHARD",
     "raftcore.host.host": "Host",
     "raftcore.host.machine": "StateMachine TableMachine",

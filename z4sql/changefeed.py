@@ -30,7 +30,7 @@ from typing import Any, Final, Protocol
 import structlog
 
 from h2rpc.sockets import socket_name
-from raftcore import Entry, Index, RaftError, StateDamaged, encode_entry
+from raftcore import Entry, Index, RaftError, Stalled, StateDamaged, encode_entry
 from z4sql.pause_journal import PauseJournal
 from z4sql.tasks.machine import TaskMachine
 
@@ -79,6 +79,10 @@ class FrameType(IntEnum):
 
 class FeedProtocolError(Exception):
     """The peer or the subscriber violated the change feed protocol, so the connection must be closed."""
+
+
+class PeerStalled(Stalled):
+    """The peer makes no progress, so it does not try to create a checkpoint."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -440,11 +444,11 @@ class ChangeFeed:
     ) -> tuple[Path, int]:
         """Create a checkpoint for a subscriber, and return its path and log index.
 
-        If the peer's state is damaged, notify the subscriber and raise `StateDamaged`.
+        If the peer is damaged or stalled, notify the subscriber and raise `StateDamaged` or `PeerStalled`.
         """
         try:
             path, index = await self._checkpoints.create(self._source, hello, verify=verify)
-        except StateDamaged as error:
+        except (StateDamaged, PeerStalled) as error:
             _send(writer, frame(FrameType.ABSENT, str(error).encode()))
             raise
         _log.info("checkpoint_created", index=index)

@@ -555,11 +555,12 @@ class Reconciler:
         return self._is_leader(shard)
 
     async def _request_leadership(self, shard: ShardId) -> None:
-        """Ask the leader of ``shard`` to transfer leadership to this host. Do nothing if there is no
-        leader.
+        """Ask the leader of ``shard`` to transfer leadership to this host.
+
+        Do nothing if there is no leader, or if this host is stalled.
         """
         status, leader = self._host.status(shard), self._host.leader(shard)
-        if (leader is None and status is not None) or self._is_leader(shard):
+        if (leader is None and status is not None) or self._is_leader(shard) or self._host.stall:
             return
         name = self._host.config.name
         # Without a replica, this host does not know the leader, so it tries all members.

@@ -15,6 +15,8 @@ class CoreConfig:
         shard: The id of the shard that the replica belongs to.
         election_timeout_us: The minimum time without contact with a leader before an election starts.
         heartbeat_interval_us: The time between the leader's heartbeats.
+        stall_timeout_us: How long a log write or a committed entry may wait before the host is stalled. It is
+            rounded up to a multiple of the election timeout, and to at least three of them.
         commit_delay_us: How long a new commit index may wait to be sent or stored together with new entries.
         max_inflight_messages: The maximum number of unacknowledged `Append` messages per follower.
         max_inflight_bytes: The unacknowledged bytes per follower at which the leader stops sending entries.
@@ -35,6 +37,7 @@ class CoreConfig:
     election_timeout_us: int = 600_000
     """The minimum election timeout. Each actual timeout is random in [minimum, 2 * minimum). Thesis §9.3."""
     heartbeat_interval_us: int = 100_000
+    stall_timeout_us: int = 5_000_000
     commit_delay_us: int = 10_000
     """How long a new commit index may wait for the next entry, or 0 to send and store it immediately.
 

@@ -25,6 +25,9 @@ from raftcore.core.messages import (
 from raftcore.core.state import RaftState
 from raftcore.core.types import NO_NODE, Instant, NodeId, Role, Term
 
+_STALLED_ELECTION_TIMEOUTS = 4
+"""The number of election timeouts without a leader after which a stalled replica campaigns."""
+
 
 class Candidate:
     """The role of a replica that is running an election.
@@ -142,8 +145,15 @@ def can_campaign(raft: RaftState) -> bool:
     committed. The second case is needed because such a replica may be the only one whose log is up to date
     enough to win. A replica that was removed or is repairing its log never starts an election. Thesis §4.2.2,
     figure 4.6.
+
+    A stalled replica lets the other voters campaign first. It cannot abstain forever, because its log may be
+    the only one that can win. See `raftcore.core.stalls`.
     """
     if raft.is_removed or raft.is_repairing:
+        return False
+    if raft.is_stalled and (
+        raft.now - raft.leader_contact < _STALLED_ELECTION_TIMEOUTS * raft.config.election_timeout_us
+    ):
         return False
     if is_voter(raft.membership, raft.node):
         return True

@@ -31,6 +31,8 @@ class Follower:
     def __init__(self, raft: RaftState) -> None:
         self._raft = raft
         self._acknowledgement: AppendReply | None = None
+        self._stalled_match = Index(0)
+        """The match index of the last acknowledgement that was deferred while the replica was stalled."""
 
     def step(self, message: Message) -> Role | None:
         """Handle a message, and return the next role or None to remain a follower.
@@ -52,7 +54,7 @@ class Follower:
             case TimeoutNow():
                 # Skip the pre-vote in a leadership transfer. The other replicas are still in contact with the
                 # leader and would ignore it. Thesis §3.10.
-                return Role.CANDIDATE if can_campaign(self._raft) else None
+                return Role.CANDIDATE if can_campaign(self._raft) and not self._raft.is_stalled else None
             case _:
                 return step_in_any_role(self._raft, message)
         return None
@@ -73,7 +75,11 @@ class Follower:
         if acknowledgement is not None:
             if acknowledgement.match <= raft.log.durable:
                 raft.reply(acknowledgement)
-            else:
+            elif not raft.is_stalled:
+                raft.out.messages_after_persist.append(acknowledgement)
+            elif acknowledgement.match != self._stalled_match:
+                # The leader repeats its request with every heartbeat, and the replies would pile up.
+                self._stalled_match = acknowledgement.match
                 raft.out.messages_after_persist.append(acknowledgement)
         if raft.forwarded_reads.count and raft.leader:
             request = raft.forwarded_reads.start_request(Instant(raft.now + raft.config.election_timeout_us))

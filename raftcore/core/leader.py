@@ -198,6 +198,10 @@ class Leader:
             raise Busy(f"too much uncommitted data ({uncommitted} bytes); retry after a delay")
         return raft.append_own(_COMMANDS, data)
 
+    def append_probe(self) -> Index:
+        """Append an empty entry and return its index, or return 0 during a leadership transfer."""
+        return Index(0) if self._transfer_target else self._raft.append_own(EntryKind.NOOP, b"").index
+
     def _uncommitted_bytes(self) -> int:
         """Return the size in bytes of the uncommitted entries that follow this term's initial no-op entry."""
         log = self._raft.log

@@ -428,6 +428,11 @@ class WriteQueue:
         self._truncate_from = Index(0)
         self._issued: deque[_PendingWrite] = deque()
 
+    @property
+    def oldest_pending(self) -> Token:
+        """The oldest write that is not yet durable, or 0 if there is none."""
+        return self._issued[0].token if self._issued else Token(0)
+
     def truncated(self, truncate_from: Index) -> None:
         """Record that the entries at or above ``truncate_from`` were deleted from the log."""
         if truncate_from < self._next_index:

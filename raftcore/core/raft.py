@@ -282,6 +282,17 @@ class RaftCore:
         """
         return self._require_leader().propose(data)
 
+    def append_probe(self) -> Index:
+        """Append an empty entry, to test how quickly a quorum commits it. See `raftcore.core.stalls`.
+
+        Returns:
+            The index of the entry, or 0 if nothing was appended because leadership is being transferred.
+
+        Raises:
+            NotLeader: If this replica is not the leader.
+        """
+        return self._require_leader().append_probe()
+
     def change_membership(self, change: ConfigChange, based_on: Index) -> EntryId:
         """Append a membership change, which takes effect immediately, and return the id of its entry.
 

@@ -78,6 +78,8 @@ class RaftState:
         """The replication progress of each peer. Empty unless this replica is the leader."""
         self.is_removed = False
         """Whether another replica has reported that this one was removed from the membership."""
+        self.is_stalled = False
+        """Whether this replica's host makes no progress. Only `StallMonitor` changes it."""
 
         self.now = Instant(0)
         self.started_at = Instant(0)
@@ -174,10 +176,13 @@ class RaftState:
         return self.shard, self.node, peer, self.term
 
     def reply(self, message: Message) -> None:
-        """Queue a message to be sent as soon as the current term and vote are durable. Thesis §3.8."""
+        """Queue a message to be sent as soon as the current term and vote are durable. Thesis §3.8.
+
+        A stalled replica drops a message that would have to wait, so that its queue does not grow forever.
+        """
         if self.writes.durable_vote == (self.term, self.vote):
             self.out.messages.append(message)
-        else:
+        elif not self.is_stalled:
             self.out.messages_after_persist.append(message)
 
     def reject_read(self, message: ReadRequest) -> None:

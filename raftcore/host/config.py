@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from ssl import SSLContext
 from typing import Any, Protocol
 
 from raftcore.core.config import CoreConfig
+from raftcore.core.types import ShardId
 from raftcore.host.cluster_time import HostClocks
 from raftcore.replica import ReplicaLimits
 
@@ -53,6 +55,36 @@ class DefaultPolicy:
     def has_enough_voters(self) -> bool:
         """Return False, so that every new host becomes a voter."""
         return False
+
+
+class Handover(Protocol):
+    """The application's part in a voluntary transfer of leadership.
+
+    The host uses it for every such transfer: on request, for a shutdown or a repair, and when the leader
+    removes or demotes itself.
+    """
+
+    def stalled(self) -> Collection[str]:
+        """Return the names of the hosts that are known to be stalled, and would ignore a transfer."""
+
+    def prepare(self, shard: ShardId) -> AbstractAsyncContextManager[None]:
+        """Return a context in which the leadership of ``shard`` is transferred.
+
+        Entering it should finish the work that only this leader knows of. If the transfer fails, this host is
+        still the leader when the context exits. A host that cannot apply entries does not call this method.
+        """
+
+
+class DefaultHandover:
+    """The `Handover` of an application that has no work outside of the log."""
+
+    def stalled(self) -> Collection[str]:
+        """Return no names, because the state of other hosts is unknown."""
+        return ()
+
+    def prepare(self, shard: ShardId) -> AbstractAsyncContextManager[None]:
+        """Return a context that does nothing."""
+        return nullcontext()
 
 
 @dataclass(slots=True, frozen=True)

@@ -12,7 +12,7 @@ import structlog
 from raftcore.core.errors import NotLeader
 from raftcore.core.types import NO_NODE, Instant, ShardId
 from raftcore.host.cluster_time import ClusterTime
-from raftcore.host.config import DefaultPolicy, HostConfig, MemberPolicy
+from raftcore.host.config import DefaultHandover, DefaultPolicy, Handover, HostConfig, MemberPolicy
 from raftcore.host.metrics import Saturation
 from raftcore.host.runner import ReplicaRunner
 from raftcore.replica import ReplicaStatus
@@ -47,6 +47,9 @@ class HostContext:
     def __init__(self, config: HostConfig) -> None:
         self.config = config
         self.policy: MemberPolicy = DefaultPolicy()
+        self.handover: Handover = DefaultHandover()
+        self.stall = ""
+        """The reason why this host is stalled, or an empty string if it makes progress."""
         self.saturation = Saturation()
         self.transport = GrpcTransport(
             GrpcTransportConfig(

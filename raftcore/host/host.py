@@ -18,7 +18,7 @@ from raftcore.core.types import Entry, Index, Member, Membership, NodeId, ShardI
 from raftcore.host.admission import HostAdmission
 from raftcore.host.cluster_time import ClockReading, ClusterTime
 from raftcore.host.compaction import Compactor
-from raftcore.host.config import HostConfig, MemberPolicy
+from raftcore.host.config import Handover, HostConfig, MemberPolicy
 from raftcore.host.contacts import Contacts
 from raftcore.host.context import FIRST_SHARD, HostContext, now
 from raftcore.host.joining import Joining
@@ -30,6 +30,7 @@ from raftcore.host.repair import Damage, Repairer
 from raftcore.host.replicas import MachineFactory, Replicas
 from raftcore.host.shard_creation import CreatedShard, get_created_shards
 from raftcore.host.snapshots import Snapshots
+from raftcore.host.stall_checks import StallChecks
 from raftcore.replica import Done, ReadDone, ReplicaStatus
 from raftcore.transport.authentication import PeerAuthenticator
 from raftcore.transport.base import HostInfo, PeerRejected, TransportCounts, Unreachable
@@ -80,6 +81,14 @@ class Host:
         """
         self._context.policy = policy
 
+    def set_handover(self, handover: Handover) -> None:
+        """Set the object that prepares the application for each voluntary transfer of leadership.
+
+        Args:
+            handover: The application's implementation.
+        """
+        self._context.handover = handover
+
     # -- start and stop
 
     @property
@@ -120,6 +129,7 @@ class Host:
         self._repairer.start()
         self._joining.start(bootstrap)
         self._contacts.start()
+        StallChecks(context, self._loop).start()
         self._replicas.check_created_shards()
         self._loop.wake()
         log.info("host_started", name=self.config.name, cluster=self.cluster_id, address=self.config.address)
@@ -152,7 +162,8 @@ class Host:
     async def hand_over(self) -> None:
         """Transfer the leadership of every shard to another voter, in preparation for a shutdown.
 
-        This is a best effort that takes at most ``config.stop_timeout_s`` seconds. `stop` calls it too.
+        This is a best effort that takes at most ``config.stop_timeout_s`` seconds, in addition to
+        `Handover.prepare`. `stop` calls it too.
         """
         if self._context.is_live:
             members = [self._members(shard) for shard in self._context.runners]
@@ -399,6 +410,14 @@ class Host:
         """Whether the log or a state machine is stalled because its disk is full."""
         runners = self._context.runners.values()
         return self._loop.writer.is_disk_full or any(runner.is_disk_full for runner in runners)
+
+    @property
+    def stall(self) -> str:
+        """The reason why this host makes no progress, or an empty string if it does.
+
+        A stalled host gives up its leaderships if other voters can take over. See `raftcore.core.stalls`.
+        """
+        return self._context.stall
 
     @property
     def log_damage(self) -> str:
@@ -678,8 +697,8 @@ class Host:
 
         Args:
             name: The name of the voter. None selects the one with the most complete log, and prefers voters
-                that are reachable and not draining.
-            timeout_s: How long to wait, in seconds.
+                that are reachable, not stalled and not draining.
+            timeout_s: How long to wait after `Handover.prepare`, in seconds.
             shard: The shard whose leadership is transferred.
 
         Returns:
@@ -687,8 +706,8 @@ class Host:
 
         Raises:
             NotLeader: If this host is not the leader.
-            MembershipError: If there is no such voter, the transfer times out, or a member other than
-                ``name`` becomes the leader.
+            MembershipError: If there is no such voter, it is stalled, the transfer times out, or a member
+                other than ``name`` becomes the leader.
         """
         return await self._members(shard).transfer(name, timeout_s)
 

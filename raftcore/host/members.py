@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from typing import TypeVar
 
 import structlog
@@ -148,7 +148,7 @@ class Members:
         """Demote the voter ``name`` to a learner. This method raises the same errors as `remove`."""
         member = _find_member(self._leader_status(), name)
         await self.check_removal(name)
-        async with _within(timeout_s, f"demoting {name}"):
+        async with self._prepare_departure(member.id), _within(timeout_s, f"demoting {name}"):
             await self._change(Demote(member.id), based_on)
         log.info("member_demoted", member=name, node=member.id)
 
@@ -180,7 +180,7 @@ class Members:
         member = _find_member(self._leader_status(), name)
         if not force:
             await self.check_removal(name)
-        async with _within(timeout_s, f"removing {name}"):
+        async with self._prepare_departure(member.id), _within(timeout_s, f"removing {name}"):
             await self._change(Remove(member.id), based_on)
         log.info("member_removed", member=name, node=member.id)
 
@@ -227,33 +227,55 @@ class Members:
 
         Raises:
             NotLeader: If this host is not the leader.
-            MembershipError: If there is no such voter, the transfer times out, or a member other than
-                ``name`` becomes the leader.
+            MembershipError: If there is no such voter, it is stalled, the transfer times out, or a member
+                other than ``name`` becomes the leader.
         """
         status = self._leader_status()
-        if name is None:
-            target = self._best_successor(status)
-            if target is None:
-                raise MembershipError("cannot transfer leadership: there is no other voter")
-        else:
-            target = _find_member(status, name).id
-            if target not in status.membership.voters:
-                raise MembershipError(f"cannot transfer leadership to {name}: it is not a voter")
-        if target != status.node:
-            self._replica().transfer_leadership(target)
-        try:
-            async with asyncio.timeout(timeout_s):
-                leader = self._leader()
-                while leader is None or leader.id == status.node != target:
-                    await asyncio.sleep(_RETRY_S)
+        if self._choose_target(status, name) == status.node and (own := status.leader_member) is not None:
+            return own
+        async with self._prepare_departure(status.node):
+            # The preparation can take a while, so the choice is repeated.
+            self._replica().transfer_leadership(self._choose_target(self._leader_status(), name))
+            try:
+                async with asyncio.timeout(timeout_s):
                     leader = self._leader()
-        except TimeoutError:
-            raise MembershipError(f"the leadership transfer timed out after {timeout_s} s") from None
+                    while leader is None or leader.id == status.node:
+                        await asyncio.sleep(_RETRY_S)
+                        leader = self._leader()
+            except TimeoutError:
+                raise MembershipError(f"the leadership transfer timed out after {timeout_s} s") from None
         if name not in (None, leader.name):
             raise MembershipError(
                 f"the leadership transfer to {name} failed: {leader.name} became the leader"
             )
         return leader
+
+    def _choose_target(self, status: ReplicaStatus, name: str | None) -> NodeId:
+        """Return the voter ``name``, or the best successor if it is None. See `transfer` for the errors."""
+        if name is None:
+            best = self._best_successor(status)
+            if best is None:
+                raise MembershipError("cannot transfer leadership: there is no other voter")
+            return best
+        target = _find_member(status, name).id
+        if target not in status.membership.voters:
+            raise MembershipError(f"cannot transfer leadership to {name}: it is not a voter")
+        if target != status.node and name in self._context.handover.stalled():
+            raise MembershipError(
+                f"cannot transfer leadership to {name}: it is stalled. Check its disk, or choose another peer"
+            )
+        return target
+
+    def _prepare_departure(self, node: NodeId) -> AbstractAsyncContextManager[None]:
+        """Return the context in which the member ``node`` may cease to be the leader or a voter.
+
+        Every voluntary loss of leadership happens inside it. A leader that cannot apply entries could not
+        finish the application's work, so it does not wait for that work.
+        """
+        runner = self._context.runner(self._shard)
+        if node != runner.node or self._context.stall or runner.is_halted or runner.is_restoring:
+            return nullcontext()
+        return self._context.handover.prepare(self._shard)
 
     async def propose(self, command: Callable[[Membership], bytes]) -> bytes:
         """Replicate a command that depends on the shard's current membership, and return its result.
@@ -328,17 +350,20 @@ class Members:
     def _best_successor(self, status: ReplicaStatus) -> NodeId | None:
         """Return the voter that is best suited to become the next leader, or None if there is no other voter.
 
-        Voters that have responded recently are preferred, then voters that are not being drained, and then
-        those with the longest log.
+        Voters that have responded recently and are not stalled are preferred, then voters that are not being
+        drained, and then those with the longest log.
         """
         raft, avoided = self._replica().state, self._context.policy.draining()
         unwanted = {member.id for member in status.membership.members if member.name in avoided}
+        names = self._context.handover.stalled()
+        stalled = {member.id for member in status.membership.members if member.name in names}
         voters = [(node, each) for node, each in raft.progress.items() if node in status.membership.voters]
         contact_timeout_us = raft.config.election_timeout_us // 2
 
         def fitness(voter: tuple[NodeId, Progress]) -> tuple[bool, bool, Index]:
             node, progress = voter
-            return raft.now - progress.contact < contact_timeout_us, node not in unwanted, progress.match
+            is_healthy = raft.now - progress.contact < contact_timeout_us and node not in stalled
+            return is_healthy, node not in unwanted, progress.match
 
         return max(voters, key=fitness)[0] if voters else None
 

@@ -13,6 +13,7 @@ from raftcore.core.errors import RemoteError, require
 from raftcore.core.messages import Message
 from raftcore.core.raft import RaftCore
 from raftcore.core.ready import CreateSnapshot, InstallSnapshot, LoadEntries
+from raftcore.core.stalls import StallKind, StallMonitor
 from raftcore.core.types import (
     Entry,
     Index,
@@ -115,6 +116,8 @@ class SimHost:
         self.shard = ShardId(world.swarm.core.shard)
         self.life = 0
         self.paused = False
+        self.hanging: StallKind | None = None
+        """The component that hangs. A restart does not repair it."""
         self.disk = SimDisk(world.rng, store, faults.sync_us, faults.slow_sync, faults.sync_failure)
         self.store = self.disk.store
         self.machine = SimMachine()
@@ -142,6 +145,9 @@ class SimHost:
         self._wake_at = 0
         self._pulling: SnapshotMeta | None = None
         self._traced_state: tuple[int, ...] = ()
+        self.monitor = StallMonitor(self._world.swarm.core)
+        self._blocked: list[Callable[[], None]] = []
+        """The work that continues when the disk or the state machine no longer hangs."""
 
     # Starting and stopping
 
@@ -159,6 +165,7 @@ class SimHost:
         self.replica.observe(self.local_time())
         world.invariants.started(self, core.state)
         world.trace.note(world.now, "start", self.node)
+        self._schedule_unless_crashed(self.monitor.interval_us, self._check_progress)
         self._finish_iteration()
 
     def open_log(self) -> None:
@@ -223,6 +230,27 @@ class SimHost:
             self._world.trace.note(self._world.now, "resume", self.node)
             self._is_iteration_scheduled = False
             self.schedule_iteration()
+
+    def hang(self, kind: StallKind) -> None:
+        """Block the syncs of the log, or the state machine, until `unhang`. The event loop keeps running."""
+        self.hanging = kind
+        self._world.trace.note(self._world.now, "hang", self.node, kind.value)
+
+    def unhang(self) -> None:
+        if self.hanging is not None:
+            self.hanging = None
+            self._world.trace.note(self._world.now, "unhang", self.node)
+            blocked, self._blocked = self._blocked, []
+            for work in blocked:
+                self._schedule_unless_crashed(1, work)
+
+    def _check_progress(self) -> None:
+        self._schedule_unless_crashed(self.monitor.interval_us, self._check_progress)
+        if self.replica is not None and not self.paused:
+            self.replica.observe(self.local_time())
+            self.monitor.check([self.replica.core])
+            if self.monitor.stall is not None:
+                self.schedule_iteration()
 
     # The host's clock
 
@@ -367,6 +395,9 @@ class SimHost:
         """Finish a simulated fsync that covers the first ``batch_count`` write batches, or inject its
         failure.
         """
+        if self.hanging is StallKind.LOG:
+            self._blocked.append(lambda: self._synced(batch_count, watermarks))
+            return
         if self.disk.sync_fails():
             self._sync_failed()
             return
@@ -398,6 +429,9 @@ class SimHost:
             self._schedule_unless_crashed(self._world.rng.randint(0, scale), self._apply)
 
     def _apply(self) -> None:
+        if self.hanging is StallKind.STATE:
+            self._blocked.append(self._apply)
+            return
         self._is_applying = False
         replica = self.replica
         if replica is None or not self._apply_queue:

@@ -114,6 +114,7 @@ class ParentWorld(World):
     """A simulation whose leader proposes a new shard at a random time, and retries until it is committed."""
 
     damages_logs = False
+    stalls = False
 
     def __init__(
         self,

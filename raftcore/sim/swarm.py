@@ -13,6 +13,7 @@ from raftcore.replica import ReplicaLimits
 
 ELECTION_TIMEOUT_US = 200_000
 HEARTBEAT_INTERVAL_US = 60_000
+STALL_TIMEOUT_US = 5 * ELECTION_TIMEOUT_US
 CLOCK_RATES_PPM = (850_000, 1_180_000)
 """The minimum and maximum rate of a skewed clock, in clock microseconds per second of virtual time."""
 
@@ -61,6 +62,9 @@ class Faults:
     a time.
     """
 
+    stall_interval_us: int = 0
+    """The mean time between hangs of a host's disk or state machine, in microseconds of virtual time."""
+
     def calm(self) -> None:
         """Disable the faults that could prevent the cluster from making progress."""
         for faults_field in fields(self):
@@ -107,13 +111,14 @@ class Swarm:
     apply_delay_us: int = 0
 
 
-def choose(rng: Random, duration_us: int, *, damages_logs: bool = False) -> Swarm:
+def choose(rng: Random, duration_us: int, *, damages_logs: bool = False, stalls: bool = False) -> Swarm:
     """Generate a random simulation configuration from ``rng``.
 
     Args:
         rng: The random number generator of the seed.
         duration_us: How long faults are injected, in microseconds of virtual time.
         damages_logs: Whether faults may damage the synced part of logs.
+        stalls: Whether disks and state machines hang.
     """
 
     def maybe(chance: float) -> bool:
@@ -148,10 +153,13 @@ def choose(rng: Random, duration_us: int, *, damages_logs: bool = False) -> Swar
         faults.bit_flip_interval_us = rng.choice((0, 300_000, 1_500_000))
         faults.truncation_interval_us = rng.choice((0, 300_000, 1_500_000))
         faults.lost_file_interval_us = rng.choice((0, 300_000, 1_500_000))
+    if stalls:
+        faults.stall_interval_us = rng.choice((500_000, 2_000_000))
     small = faults.small_limits
     core = CoreConfig(
         election_timeout_us=ELECTION_TIMEOUT_US,
         heartbeat_interval_us=HEARTBEAT_INTERVAL_US,
+        stall_timeout_us=STALL_TIMEOUT_US,
         max_inflight_messages=rng.choice((1, 2, 8)) if small else 64,
         max_inflight_bytes=rng.choice((200, 2_000, 1 << 20)) if small else 8 << 20,
         max_append_bytes=rng.choice((1, 200, 2_000)) if small else 1 << 20,

@@ -1,12 +1,15 @@
 """A deterministic simulation of a cluster, with virtual time, hosts, network, clients, faults and checkers.
 
-A run has three phases:
+A run has four phases:
 
 1. *Safety*: The faults that the seed selected are injected, and all invariants must hold.
 2. *Liveness of a majority*: The faults stop, but a random minority of the hosts stays down. Within a time
    limit there must be a leader, every running member must have applied the leader's whole log, and a new
    write and a new read must succeed.
 3. *Liveness of all hosts*: The same conditions must hold after all hosts are restarted.
+4. *Progress*: The leader's disk or state machine hangs. The leader must detect that. If the other hosts can
+   continue without it, they must meet the conditions of phase 2 within a much shorter time. Afterward the
+   hang ends, and the host must recover.
 """
 
 from __future__ import annotations
@@ -22,13 +25,14 @@ from random import Random
 
 from raftcore.core.errors import InvariantViolation, RaftError
 from raftcore.core.membership import all_members
+from raftcore.core.stalls import StallKind
 from raftcore.core.types import NO_LOG, Entry, Index, Member, Membership, NodeId
 from raftcore.sim.clients import Clients, Oracle, propose, read
 from raftcore.sim.host import Damage, SimHost
 from raftcore.sim.invariants import Invariants, get_membership
 from raftcore.sim.machine import MachineState
 from raftcore.sim.network import SimNetwork
-from raftcore.sim.swarm import ELECTION_TIMEOUT_US, FAULT_NAMES, Swarm, choose
+from raftcore.sim.swarm import ELECTION_TIMEOUT_US, FAULT_NAMES, STALL_TIMEOUT_US, Swarm, choose
 from raftcore.sim.trace import SimulationFailed, Trace, Violation, demand
 
 DURATION_US = 8_000_000
@@ -39,6 +43,9 @@ _QUEUED_COMMAND_US = 40_000
 The value assumes one command per log entry, and the slowest simulated disk and state machine.
 """
 _FINAL_ATTEMPT_US = 4 * ELECTION_TIMEOUT_US
+_STALL_DETECTION_US = STALL_TIMEOUT_US + 3 * ELECTION_TIMEOUT_US
+_STALL_RECOVERY_US = 15 * ELECTION_TIMEOUT_US
+"""How long the other hosts may take to serve a write and a read once their leader has detected its stall."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -75,6 +82,8 @@ class World:
     """The extra arguments that select this kind of simulation in ``python -m raftcore.sim``."""
     damages_logs = True
     """Whether runs with an even-numbered seed may damage the synced part of logs."""
+    stalls = True
+    """Whether the run includes the progress phase, and every fifth seed injects hangs at random."""
 
     def __init__(
         self,
@@ -114,12 +123,14 @@ class World:
     def choose(self, duration_us: int) -> Swarm:
         """Return the configuration and faults for this seed. Tests can override this method."""
         damages_logs = self.damages_logs and self.seed % 2 == 0
-        return choose(self.rng, duration_us, damages_logs=damages_logs)
+        return choose(
+            self.rng, duration_us, damages_logs=damages_logs, stalls=self.stalls and self.seed % 5 == 2
+        )
 
     # Running
 
     def run(self) -> Summary:
-        """Run the safety phase and both liveness phases, and return the run's statistics.
+        """Run all phases, and return the run's statistics.
 
         Raises:
             SimulationFailed: If a check fails. The message includes the command that replays the run.
@@ -134,6 +145,8 @@ class World:
             self._converge(self._choose_dead())
             self._start_all()
             self._converge(set())
+            if self.stalls:
+                self._hang_leader()
             self._finish()
         except (Violation, InvariantViolation, RaftError) as error:
             raise SimulationFailed(self._report(error)) from error
@@ -247,6 +260,7 @@ class World:
         self._repeat(self.swarm.command_interval_us, lambda: self._clients.call(self._all_hosts()))
         self._repeat(faults.crash_interval_us, self._crash)
         self._repeat(faults.pause_interval_us, self._pause)
+        self._repeat(faults.stall_interval_us, self._hang)
         self._repeat(faults.partition_interval_us, self._partition)
         self._repeat(faults.compaction_interval_us, self._compact)
         self._repeat(faults.membership_interval_us, self._change_members)
@@ -330,6 +344,19 @@ class World:
             host.pause()
             self.schedule(self.rng.choice((20_000, 300_000, 1_000_000)), host.resume)
 
+    def _hang(self) -> None:
+        """Block the disk or the state machine of a random host for a while. Leaders are preferred."""
+        hosts = self._all_hosts()
+        host = self.rng.choice([*hosts, *(3 * [host for host in hosts if host.is_leader])])
+
+        def end() -> None:
+            if not self._is_calm:
+                host.unhang()
+
+        if host.hanging is None:
+            host.hang(self.rng.choice(list(StallKind)))
+            self.schedule(self.rng.randint(STALL_TIMEOUT_US // 2, 3 * STALL_TIMEOUT_US), end)
+
     def _partition(self) -> None:
         if self.rng.random() < 0.4:
             self.network.heal()
@@ -359,6 +386,7 @@ class World:
         self.trace.note(self.now, "calm", 0)
         for host in self._all_hosts():
             host.disk.calm()
+            host.unhang()
             host.resume()
 
     def _choose_dead(self) -> set[NodeId]:
@@ -391,12 +419,49 @@ class World:
         Raises:
             Violation: If that does not happen within the time limit.
         """
-        deadline = self.now + _LIVENESS_BOUND_US + self._backlog() * _QUEUED_COMMAND_US
+        bound_us = _LIVENESS_BOUND_US + self._backlog() * _QUEUED_COMMAND_US
+        self._await_service(dead, bound_us, "the cluster must recover after the faults stop")
+
+    def _hang_leader(self) -> None:
+        """Block the leader's disk or state machine, and check that the cluster makes progress without it.
+
+        Raises:
+            Violation: If the stall is not detected, or if the cluster or the host does not recover.
+        """
+        # A transfer that an earlier stall has started may still be in progress.
+        self._run_for(3 * ELECTION_TIMEOUT_US)
+        self._converge(set())
+        leader = self._settled_leader(set())
+        assert leader is not None
+        kind = self.rng.choice(list(StallKind))
+        leader.hang(kind)
+        propose(leader, self.oracle, 10)
+        leader.schedule_iteration()
+        self._run_for(_STALL_DETECTION_US)
+        demand(leader.monitor.stall is not None, "a host must detect its stall", state=self._state_text())
+        # A host whose disk works still votes.
+        if len(self._membership.voters) >= (3 if kind is StallKind.LOG else 2):
+            self._await_service({leader.node}, _STALL_RECOVERY_US, "a stalled leader must be replaced")
+        else:
+            demand(leader.is_leader, "a leader without a successor must stay", state=self._state_text())
+        leader.unhang()
+        self._run_for(_STALL_DETECTION_US)
+        demand(leader.monitor.stall is None, "a stall must end with its cause", state=self._state_text())
+        self._converge(set())
+
+    def _run_for(self, duration_us: int) -> None:
+        until = self.now + duration_us
+        while self.now < until:
+            self._step()
+
+    def _await_service(self, dead: set[NodeId], bound_us: int, requirement: str) -> None:
+        """Run as `_converge` does, and report ``requirement`` as violated after ``bound_us``."""
+        deadline = self.now + bound_us
         written = seen = None
         attempt_until = 0
         while True:
             if not self._events or self.now >= deadline:
-                demand(False, "the cluster must recover after the faults stop", state=self._state_text())
+                demand(False, requirement, state=self._state_text())
             self._step()
             leader = self._settled_leader(dead)
             if leader is None:

@@ -27,6 +27,7 @@ class Follower:
     """
 
     is_disk_full = False
+    stall = ""
     config = SimpleNamespace(name="peer2")
 
     def __init__(self) -> None:

@@ -352,6 +352,37 @@ def test_departing_leader_releases_unsent_and_in_flight_leases(tmp_path: Path, s
     play(tmp_path, scene)
 
 
+def test_leasing_resumes_after_a_failed_transfer(tmp_path: Path) -> None:
+    async def scene(world: World) -> None:
+        hand = ManualConsumer(world, credit=10, lease_ms=LONG_MS)
+        created = await world.create([NewTask("n") for _ in range(5)])
+        await until(lambda: all(stored(world, task_id).lease_token for task_id in created))
+        async with world.dispatcher.drained():
+            created += await world.create([NewTask("n") for _ in range(5)])
+            await asyncio.sleep(1)
+            assert not any(stored(world, task_id).lease_token for task_id in created)
+        assert {(await hand.next()).task_id for _ in created} == set(created)
+
+    play(tmp_path, scene)
+
+
+@pytest.mark.parametrize(("log_delay_s", "is_finished"), [(1, True), (600, False)])
+def test_transfer_waits_for_releases_while_they_make_progress(
+    tmp_path: Path, log_delay_s: float, is_finished: bool
+) -> None:
+    async def scene(world: World) -> None:
+        created = await world.create([NewTask("n") for _ in range(500)])
+        hand = ManualConsumer(world, credit=500, lease_ms=LONG_MS)
+        for _ in created:
+            await hand.next()
+        world.log_delay_s = (log_delay_s, log_delay_s)
+        hand.consumer.leave(broken=True)
+        async with asyncio.timeout(60), world.dispatcher.drained():
+            assert {bool(stored(world, task_id).lease_token) for task_id in created} == {not is_finished}
+
+    play(tmp_path, scene)
+
+
 @pytest.mark.parametrize("by_us", [-3_000_000, 3_000_000])
 def test_task_released_during_clock_step_is_redelivered(tmp_path: Path, by_us: int) -> None:
     """A released task is redelivered even if the cluster's clock is set while the release is pending.

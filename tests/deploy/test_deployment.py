@@ -292,6 +292,7 @@ def test_alerts_refer_to_existing_metrics_and_commands(cluster: LocalCluster) ->
 HEALTHY = {
     'up{job="z4",instance="a"}': "1x60",
     'z4_peer_state{job="z4",instance="a",state="ready"}': "1x60",
+    'z4_peer_state{job="z4",instance="a",state="stalled"}': "0x60",
     'z4_peer_state{job="z4",instance="drained",state="ready"}': "0x60",
     'z4_peer_state{job="z4",instance="drained",state="draining"}': "1x60",
     'z4_backup_verified_timestamp_seconds{job="z4",instance="a"}': "-86400x60",
@@ -323,6 +324,7 @@ HEALTHY = {
 ILL = {
     "Z4PeerNotScraped": {"up": "0x60"},
     "Z4PeerNotReady": {'z4_peer_state{job="z4",instance="a"': "0x60"},
+    "Z4PeerStalled": {'z4_peer_state{job="z4",instance="a",state="stalled"}': "1x60"},
     "Z4BackupTooOld": {"z4_backup": "-93000x60"},
     "Z4NoLeader": {"z4_is_leader": "0x60"},
     "Z4MemberUnreachable": {"z4_raft_member_last_contact": "0+60x60"},

@@ -15,16 +15,14 @@ from pathlib import Path
 from tests.system.peers import FaultyPeer
 from tests.waiting import HANG_TIMEOUT_S
 
-_SOURCE = Path(__file__).with_name("sync_killer.c")
-
 
 @functools.cache
-def _library() -> Path:
-    """Compile `sync_killer.c` once per test session, and return the path of the shared library."""
+def build_library(name: str) -> Path:
+    """Compile the C file `name` of this directory once per test session, and return the shared library."""
     directory = Path(tempfile.mkdtemp(prefix="z4syncs-"))
     atexit.register(shutil.rmtree, directory, ignore_errors=True)
-    built = directory / "sync_killer.so"
-    words = ["gcc", "-O1", "-Wall", "-Werror", "-shared", "-fPIC", "-o", str(built), str(_SOURCE), "-ldl"]
+    built, source = directory / f"{name}.so", Path(__file__).with_name(f"{name}.c")
+    words = ["gcc", "-O1", "-Wall", "-Werror", "-shared", "-fPIC", "-o", str(built), str(source), "-ldl"]
     subprocess.run([*words, "-lpthread"], check=True, timeout=HANG_TIMEOUT_S)
     return built
 
@@ -41,7 +39,7 @@ class CountedSyncs:
         self._log = peer.directory / "syncs"
         self._kill = peer.directory / "syncs-kill"
         self._settings = {
-            "LD_PRELOAD": str(_library()),
+            "LD_PRELOAD": str(build_library("sync_killer")),
             "SYNCS_LOG": str(self._log),
             "SYNCS_KILL": str(self._kill),
             "SYNCS_AFTER": str(int(after)),

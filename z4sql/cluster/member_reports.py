@@ -159,6 +159,10 @@ class MemberReports:
         received_s, report = self._reports.get(member, (0.0, None))
         return report if time.monotonic() - received_s < _VALID_S else None
 
+    def find_stalled(self) -> set[str]:
+        """Return the members that have recently reported a stall. Only the leader knows all of them."""
+        return {name for name in self._reports if (report := self.of(name)) is not None and report.stall}
+
     @property
     def has_disk_space(self) -> bool:
         """True if enough peers have free disk space for the cluster to accept new tasks."""
@@ -269,6 +273,7 @@ class MemberReports:
             faults=self._faults.describe(),
             sql_down=self._sql is not None and not self._sql.running,
             state_damage=self._describe_damage(),
+            stall=self._host.stall,
         )
         if expires_us := self._certificates.certificate_expiry_us():
             set_timestamp(report.certificate_expires_at, expires_us)
@@ -366,7 +371,7 @@ class MemberReports:
         voters = describe_placement(status.membership).voters
         self._has_reserve = self._is_majority(status, with_space | with_reserve.intersection(voters))
         now_s = time.monotonic()
-        successors = with_space - self._registry.draining()
+        successors = with_space - self._registry.draining() - self.find_stalled()
         if self._is_low and successors and now_s - self._transferred_at_s > _TRANSFER_INTERVAL_S:
             self._transferred_at_s = now_s
             await self._transfer_leadership(status, successors)

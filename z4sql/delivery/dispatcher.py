@@ -13,7 +13,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
@@ -46,7 +47,8 @@ from z4sql.delivery.takeover import Takeover
 from z4sql.tasks.commands import CommandBuilder
 
 _RESTART_S: Final = 1.0
-_CLOSE_S: Final = 2.0
+_DRAIN_IDLE_S: Final = 2.0
+"""How long draining continues without progress, in seconds."""
 _MAX_CLAIMS_PER_LEASE: Final = 16
 """How many connected consumers can wait for the revocation of one lease that is not assigned to them."""
 _MAX_CLAIMED_TOKENS: Final = 200_000
@@ -238,18 +240,24 @@ class Dispatcher:
         self._start_if_leader()
 
     async def drain(self) -> None:
-        """Prepare for a leadership transfer: stop leasing, and release the tasks that were not sent yet.
+        """Stop leasing until the leadership ends, release the unsent tasks, and finish all queued releases.
 
-        Streams stay open until the leadership ends, and acknowledgments still take effect until then.
+        Streams stay open until the leadership ends, and acknowledgments still take effect until then. If the
+        releases make no progress, this method returns, and their leases expire normally.
         """
+        if self._leadership is not None:
+            await self._leadership.drain()
+
+    @asynccontextmanager
+    async def drained(self) -> AsyncIterator[None]:
+        """Drain for a leadership transfer, and resume leasing afterward if this peer is still the leader."""
         leadership = self._leadership
-        if leadership is None:
-            return
         try:
-            async with asyncio.timeout(_CLOSE_S):
-                await leadership.drain()
-        except TimeoutError:
-            _log.warning("lease_release_timed_out")
+            await self.drain()
+            yield
+        finally:
+            if leadership is not None:
+                leadership.undrain()
 
     async def close(self) -> None:
         """Prepare for shutdown: release unsent tasks as `drain` does, and close all consumers."""
@@ -311,6 +319,7 @@ class _Leadership:
         self.between_calls: set[Consumer] = set()
         """The consumers that poll with unary RPCs and are between two polls, but still hold leases."""
         self.total_credit = 0
+        self._drain_count = 0
         self.claimed_tokens: Counter[str] = Counter()
         """The number of tokens in the claims that wait for `resume`, by application."""
         self._processes: WeakValueDictionary[bytes, WorkerProcess] = WeakValueDictionary()
@@ -405,10 +414,27 @@ class _Leadership:
 
     async def drain(self) -> None:
         """Stop leasing, release the tasks that were not sent, and wait until the releases are applied."""
+        self._drain_count += 1
         self.context.draining = True
         self.context.jobs.run(self.leases.release_unsent(), "")
-        await self.queues.idle()
-        await self.leases.settled()
+        while True:
+            queued_count = self.leases.queued_release_count
+            try:
+                async with asyncio.timeout(_DRAIN_IDLE_S):
+                    await self.queues.idle()
+                    await self.leases.settled()
+                return
+            except TimeoutError:
+                if self.leases.queued_release_count == queued_count:
+                    _log.warning("lease_release_timed_out")
+                    return
+
+    def undrain(self) -> None:
+        """Undo one call of `drain`, and resume leasing if it was the last one."""
+        self._drain_count -= 1
+        if not (self._drain_count or self.context.ended):
+            self.context.draining = False
+            self.queues.wake_all()
 
     def stop(self, reason: CloseReason) -> None:
         """Stop all delivery components, and close every consumer with the given reason."""

@@ -255,7 +255,7 @@ class DueQueues:
             others.pop()
 
     def wake_all(self) -> None:
-        """Schedule all queues to run, because a jump in cluster time may have made tasks due."""
+        """Schedule all queues to run, for example because a jump in cluster time may have made tasks due."""
         for queue in self._queues.values():
             queue.wake()
 

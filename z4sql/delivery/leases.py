@@ -653,6 +653,11 @@ class LeaseTable:
                 self.release(lease)
             yield CHANGE
 
+    @property
+    def queued_release_count(self) -> int:
+        """The number of releases that have not been proposed yet."""
+        return len(self._released)
+
     async def settled(self) -> None:
         """Wait until all pending acks, nacks, extensions and releases of leases have been applied."""
         await self._context.jobs.wait_until_idle()

@@ -135,6 +135,8 @@ class PeerHealth:
     """
     state_damage: str = ""
     """A description of the peer's damaged shards and the first error. It is empty if no shard is damaged."""
+    stall: str = ""
+    """The reason why the peer makes no progress. It is empty if the peer is not stalled."""
 
 
 def _quote_phrase(text: str) -> str:
@@ -321,7 +323,7 @@ def check_leaderless_shards(shards: Iterable[str]) -> list[Alert]:
 def check_peers(peers: Sequence[PeerHealth], voters: Collection[str], now: datetime) -> list[Alert]:
     """Return alerts for peers that are unreachable or need an operator's attention.
 
-    The checks cover injected faults, damaged state, low disk space, clock skew and certificate expiry.
+    The checks cover injected faults, stalls, damaged state, disk space, clock skew and certificate expiry.
 
     Args:
         peers: The current health of each peer.
@@ -349,6 +351,8 @@ def check_peers(peers: Sequence[PeerHealth], voters: Collection[str], now: datet
             text = f"has been unreachable since {format_timestamp(peer.unreachable_since)}: {impact}"
             alerts.append(Alert("peer", peer.name, text, 0))
             continue
+        if peer.stall:
+            alerts.append(Alert("peer", peer.name, f"is stalled because {peer.stall}: check its disk", 0))
         if peer.state_damage:
             text = f"has damaged state and needs a healthy replica to recover from: {peer.state_damage}"
             alerts.append(Alert("peer", peer.name, text, 0))

@@ -325,7 +325,7 @@ class BackupFile(_message.Message):
     def __init__(self, name: _Optional[str] = ..., size_bytes: _Optional[int] = ...) -> None: ...
 
 class MemberReport(_message.Message):
-    __slots__ = ("member_id", "disk_free_bytes", "disk_reserve_bytes", "disk_low", "disk_error", "sql_down", "certificate_expires_at", "faults", "state", "state_damage")
+    __slots__ = ("member_id", "disk_free_bytes", "disk_reserve_bytes", "disk_low", "disk_error", "sql_down", "certificate_expires_at", "faults", "state", "state_damage", "stall")
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     DISK_FREE_BYTES_FIELD_NUMBER: _ClassVar[int]
     DISK_RESERVE_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -336,6 +336,7 @@ class MemberReport(_message.Message):
     FAULTS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     STATE_DAMAGE_FIELD_NUMBER: _ClassVar[int]
+    STALL_FIELD_NUMBER: _ClassVar[int]
     member_id: str
     disk_free_bytes: int
     disk_reserve_bytes: int
@@ -346,7 +347,8 @@ class MemberReport(_message.Message):
     faults: _containers.RepeatedScalarFieldContainer[str]
     state: str
     state_damage: str
-    def __init__(self, member_id: _Optional[str] = ..., disk_free_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., disk_low: _Optional[bool] = ..., disk_error: _Optional[str] = ..., sql_down: _Optional[bool] = ..., certificate_expires_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., faults: _Optional[_Iterable[str]] = ..., state: _Optional[str] = ..., state_damage: _Optional[str] = ...) -> None: ...
+    stall: str
+    def __init__(self, member_id: _Optional[str] = ..., disk_free_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., disk_low: _Optional[bool] = ..., disk_error: _Optional[str] = ..., sql_down: _Optional[bool] = ..., certificate_expires_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., faults: _Optional[_Iterable[str]] = ..., state: _Optional[str] = ..., state_damage: _Optional[str] = ..., stall: _Optional[str] = ...) -> None: ...
 
 class MemberReportResponse(_message.Message):
     __slots__ = ("others_have_disk_space", "low_disk_members")

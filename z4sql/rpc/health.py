@@ -18,7 +18,7 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from raftcore import FIRST_SHARD, Host, RaftError, ReplicaStatus, ShardId
 from raftcore.cluster.partial_shards import describe_placement
 from raftcore.cluster.registry import Registry
-from z4sql.rpc.errors import truncate
+from z4sql.rpc.errors import CallError, truncate
 
 _NOTIFICATIONS_PER_STEP: Final = 32
 _CATCH_UP_S: Final = 0.5
@@ -55,6 +55,8 @@ class Readiness(StrEnum):
     """The peer's log has lost entries that were on disk. The peer does not vote until a leader resends
     them.
     """
+    STALLED = "stalled"
+    """The peer's log or state makes no progress, for example because its disk hangs."""
     LEADERLESS = "leaderless"
     READY = "ready"
     DAMAGED = "damaged"
@@ -71,6 +73,8 @@ _REMEDIES: Final = {
     Readiness.JOINING: "If this lasts, check that the peers in Z4_JOIN are running and reach each other's "
     "peer ports. Without Z4_JOIN, add a new peer with `z4t add-peer`",
     Readiness.REPAIRING: "Start all other members so that they elect a leader, and check this peer's disk",
+    Readiness.STALLED: "Check this peer's disk for latency, errors and free space. The peer recovers "
+    "automatically when the disk responds",
     Readiness.LEADERLESS: "Start a majority of the voters, and check their disks, their credentials and the "
     "network between them (see peer_unreachable in the log). If a majority is permanently lost, "
     "run `z4 recover`",
@@ -215,6 +219,21 @@ class Health:
         self._publish(state, reason)
         return "" if state is Readiness.READY else f"{state}: {reason}. {_REMEDIES[state]}"
 
+    def find_read_rejection(self) -> CallError | None:
+        """Return the error for a read of the local replica if this peer is a stalled follower.
+
+        The replica then falls further and further behind, and a client that polls it would wait forever.
+        """
+        host = self._host
+        leader = host.leader() if host.stall else None
+        if leader is None or leader.name == host.config.name:
+            return None
+        return CallError(
+            StatusCode.UNAVAILABLE,
+            f"{host.config.name} is stalled: {host.stall}. Its data is out of date, so use another peer",
+            reason="PEER_STALLED",
+        )
+
     def _publish(self, state: Readiness, reason: str) -> None:
         """Set `state`. Log each change, and repeat the message for as long as the peer is not ready."""
         now_s = time.monotonic()
@@ -243,9 +262,9 @@ class Health:
     async def _check_readiness(self) -> tuple[Readiness, str]:
         """Return this peer's readiness in its cluster, and the reason if it is not ready.
 
-        After startup and after each period without a leader, the peer must first apply all writes
-        acknowledged so far. Later replication lag is ignored. Otherwise a busy leader would cause a load
-        balancer to remove all followers at the same time.
+        After startup, a stall or a period without a leader, the peer must first apply all writes acknowledged
+        so far. Later replication lag is ignored. Otherwise a busy leader would cause a load balancer to
+        remove all followers at the same time.
         """
         status = self._host.status()
         if status is None:
@@ -257,6 +276,9 @@ class Health:
             return Readiness.REPAIRING, damage
         if self._host.is_halted():
             return Readiness.DAMAGED, "this peer is waiting for an intact copy of the state from another peer"
+        if self._host.stall:
+            self._caught_up = False
+            return Readiness.STALLED, self._host.stall
         if status.leader_member is None:
             voters = describe_placement(status.membership).voters
             quorum = f"an election needs {len(voters) // 2 + 1} of the voters {', '.join(sorted(voters))}"

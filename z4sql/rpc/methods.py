@@ -95,6 +95,12 @@ CLUSTER_ID: Final = "z4-cluster-id"
 _OPENING_RETRY_MS: Final = 100
 _REMOVED_RETRY_MS: Final = 1_000
 _INTERRUPTED: Final = CallError(StatusCode.CANCELLED, "the call was interrupted")
+_LOCAL_READS: Final = frozenset(
+    rpc.value
+    for rpc in Rpc
+    if rpc.declaration.idempotency is Idempotency.READ_ONLY and not rpc.declaration.leader_only
+) - {Rpc.CHECK_HEALTH, Rpc.GET_CLUSTER_ID, Rpc.GET_CLUSTER_INFO, Rpc.CHECK_STATE}
+"""The RPCs that return data from this peer's replicas. The excluded ones describe the peer itself."""
 _log = structlog.get_logger()
 _error_ids = count(1)
 
@@ -159,6 +165,8 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
 
         It returns None if calls can be served.
         """
+        self.find_read_rejection: Callable[[], CallError | None] = lambda: None
+        """Callback that returns an error if the local replicas must not be read, and otherwise None."""
         self.fault: Callable[[str, CallHeaders], CallError | None] = lambda _path, _headers: None
         """Callback that returns the error to inject into a call for testing, or None to run the call
         normally.
@@ -263,6 +271,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
 
     def unary(self, path: str, handler: UnaryHandler) -> None:
         """Register a handler of the unary RPC `path` that parses and forwards its requests itself."""
+        is_local_read = path in _LOCAL_READS
 
         async def handle_call(data: bytes, context: Context) -> bytes:
             started_s = time.perf_counter()
@@ -274,6 +283,8 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                     if admitted is not None:
                         admitted.check(data)
                         context = AuthorizedContext(context, admitted)
+                if is_local_read and (rejection := self.find_read_rejection()) is not None:
+                    raise rejection
                 check_version(path, data, self._cluster_version())
                 if admitted is None:
                     response = await handler(data, context)
@@ -361,6 +372,8 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                 self._check_open(path, context)
                 if self._guard is not None:
                     admitted = self._guard.admit(path, context.invocation_metadata() or (), context.peer())
+                if path in _LOCAL_READS and (rejection := self.find_read_rejection()) is not None:
+                    raise rejection
                 check_version(path, b"", self._cluster_version())
                 if self._open is None or admitted is None:
                     await handler(context)
@@ -372,7 +385,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                 self._on_response(path, b"", b"", context)
             except asyncio.CancelledError:
                 self._on_ended(path, "CANCELLED")
-                if (fault := self.fault(path, context)) is None:
+                if (fault := self._find_interruption(path, context)) is None:
                     raise
                 task.uncancel()
                 raise fault from None
@@ -393,10 +406,13 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         self._handlers[path] = grpc.stream_stream_rpc_method_handler(call)
 
     def end_streams(self) -> None:
-        """Cancel the open streams that an injected fault now prohibits. See `fault`."""
+        """Cancel the open streams that `fault` or `find_read_rejection` now prohibits."""
         for task, call in self._streaming.items():
-            if self.fault(*call) is not None:
+            if not task.cancelling() and self._find_interruption(*call) is not None:
                 task.cancel()
+
+    def _find_interruption(self, path: str, headers: CallHeaders) -> CallError | None:
+        return self.fault(path, headers) or (self.find_read_rejection() if path in _LOCAL_READS else None)
 
     def _reject(self, error: CallError, headers: CallHeaders, respond: ResponseCallback) -> None:
         """Pass `error` to the response callback `respond`, after a delay if the client seems to be guessing

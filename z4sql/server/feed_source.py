@@ -9,6 +9,7 @@ from pathlib import Path
 
 from raftcore import Entry, Host, Index, RaftError
 from z4sql.access.users import Grant
+from z4sql.changefeed import PeerStalled
 from z4sql.cluster.peer_state import PeerState
 from z4sql.rpc.errors import CallError
 from z4sql.services.explanations import Explainer
@@ -49,6 +50,8 @@ class FeedSource:
         return self._host.entries(lo, max_bytes)
 
     async def checkpoint(self, path: Path, *, verify: bool) -> Index:
+        if self._host.stall:
+            raise PeerStalled(f"this peer is stalled because {self._host.stall}; query another peer")
         return await self._host.checkpoint(path, verify=verify)
 
     async def barrier(self, timeout_s: float) -> Index:
@@ -60,7 +63,8 @@ class FeedSource:
         If there has been no contact since startup, return the age of the newest write in the local replica.
         """
         now_s, contact_gap_us = time.monotonic(), self._host.contact_gap_us()
-        if contact_gap_us is not None:
+        # A stalled peer receives heartbeats, but its replica is as out of date as if it did not.
+        if contact_gap_us is not None and not self._host.stall:
             # The time is cached because a leader that steps down discards when it last had a quorum.
             self._last_contact_s = max(self._last_contact_s, now_s - contact_gap_us / 1_000_000)
         if self._last_contact_s:

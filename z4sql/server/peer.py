@@ -203,6 +203,8 @@ class Peer:
         self._clock_watch.check_leadership()
         self._cluster.dispatcher.role_changed()
         self._cluster.reconciler.wake()
+        if self.host.stall:
+            self._services.methods.end_streams()
 
     def _start_background_tasks(self) -> None:
         """Start the periodic background jobs, which run until `stop` is called. The stores must be open."""

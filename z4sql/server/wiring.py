@@ -34,6 +34,7 @@ from z4sql.rpc.methods import Methods
 from z4sql.runtime.budget import CacheSizes, choose_budget_bytes, choose_query_bytes, read_available_bytes
 from z4sql.runtime.metrics import Metrics
 from z4sql.server.config import Settings
+from z4sql.server.handover import PeerHandover
 from z4sql.server.security import Security
 from z4sql.services.admin import Admin
 from z4sql.services.archives import Archives
@@ -171,6 +172,8 @@ def build_cluster(
         faults=faults,
         sql=sql if settings.sql_enabled else None,
     )
+    dispatcher = Dispatcher(host, state, leadership, builder, disks=reports, observer=metrics)
+    host.set_handover(PeerHandover(dispatcher, reports))
     return ClusterComponents(
         name=settings.peer_id,
         host=host,
@@ -184,7 +187,7 @@ def build_cluster(
         metrics=metrics,
         bus=bus,
         disks=disks,
-        dispatcher=Dispatcher(host, state, leadership, builder, disks=reports, observer=metrics),
+        dispatcher=dispatcher,
         faults=faults,
         health=health,
         host_monitor=host_monitor,
@@ -286,8 +289,11 @@ def build_web(
     def on_readiness(state: Readiness) -> None:
         grpc_services.set_serving(state is Readiness.READY)
         cluster.metrics.record_peer_state(state, list(Readiness))
+        if state is Readiness.STALLED:
+            methods.end_streams()
 
     cluster.health.on_change = on_readiness
+    methods.find_read_rejection = cluster.health.find_read_rejection
     on_readiness(cluster.health.state)
     queries = SqlQueries(cluster.sql.options.json_socket if settings.sql_enabled else None, guard, bodies)
     history = ClusterHistory(cluster, services.admin, guard)

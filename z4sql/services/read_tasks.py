@@ -113,6 +113,8 @@ class TaskReads:
                     break
                 if waited_s > _LEADERLESS_WAIT_S and self._host.leader() is None:
                     raise no_leader()
+                if waited_s > _LEADERLESS_WAIT_S and self._host.stall:
+                    break  # The client repeats the call, which a stalled follower rejects.
         finally:
             self._waiting -= 1
         return task_message(await self.find(wanted, context))

@@ -234,5 +234,14 @@ def _to_peer_status(name: str, peer: _Peer) -> PeerHealth:
     )
     free_bytes, is_low, disk_error = report.disk_free_bytes, report.disk_low, report.disk_error
     return PeerHealth(
-        name, None, free_bytes, is_low, expires_at, clock_ahead, faults, disk_error, report.state_damage
+        name,
+        None,
+        free_bytes,
+        is_low,
+        expires_at,
+        clock_ahead,
+        faults,
+        disk_error,
+        report.state_damage,
+        report.stall,
     )

@@ -32,6 +32,14 @@ groups:
           summary: "{{ or $labels.pod $labels.instance }} is not ready"
           action: "Read the cause and the remedy at the peer's `/readyz`, or in its log event `peer_not_ready`."
 
+      - alert: Z4PeerStalled
+        expr: z4_peer_state{state="stalled"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ or $labels.pod $labels.instance }} cannot sync its log or apply entries"
+          action: "Run `z4t status` for the reason, and check the peer's disk for latency, errors and free space."
+
       - alert: Z4BackupTooOld
         # The range bridges outages, and restores, which reset the metric to an earlier backup.
         expr: time() - max by (job) (max_over_time(z4_backup_verified_timestamp_seconds[1d])) > 26 * 3600

@@ -18,6 +18,7 @@ from raftcore.core.membership import Changer, committed_index, decode_membership
 from raftcore.core.messages import Append, Message, VoteReply
 from raftcore.core.progress import Progress
 from raftcore.core.reads import PendingRead, ReadQueue
+from raftcore.core.stalls import _ReplicaWatch
 from raftcore.core.state import RaftState
 from raftcore.core.types import (
     NO_LOG,
@@ -415,6 +416,15 @@ def apply_repaired_entries_twice(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Replica, "_skip_applied", lambda self, entries: entries)
 
 
+def retain_leadership_while_stalled(patch: pytest.MonkeyPatch) -> None:
+    """Inject the behavior of release 0.5.0, whose leader stayed for as long as it could send heartbeats."""
+    patch.setattr(_ReplicaWatch, "hand_over_if_stalled", lambda self: None)
+
+
+def overlook_stalls(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(_ReplicaWatch, "sample", lambda self: None)
+
+
 class LogsAreDamaged(World):
     """A scenario with three or five voters and frequent log damage, in addition to the seed's faults."""
 
@@ -505,6 +515,8 @@ PLANTED = [
             reject_pending_proposals,
             invite_blank_voters,
             skip_the_leaders_work,
+            retain_leadership_while_stalled,
+            overlook_stalls,
         )
     ],
 ]

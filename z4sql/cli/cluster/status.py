@@ -55,8 +55,8 @@ def _status(options: argparse.Namespace) -> int:
         try:
             namespaces = [] if is_waiting else sorted(client.namespaces.list(), key=_urgency_key)
         except Z4Error:
-            # A damaged peer may be unable to list the namespaces, and its damage must still be shown.
-            if not any(member.report.state_damage for member in info.members):
+            # A damaged or stalled peer may be unable to list the namespaces, and must still be shown.
+            if not any(member.report.state_damage or member.report.stall for member in info.members):
                 raise
             namespaces = []
     unhealthy = [
@@ -65,6 +65,7 @@ def _status(options: argparse.Namespace) -> int:
         if member.last_contact_ms > _UNREACHABLE_AFTER_MS
         or member.report.disk_low
         or member.report.state_damage
+        or member.report.stall
     ]
     if options.output == "json":
         print_json(
@@ -206,6 +207,9 @@ def _print_members(info: pb.ClusterInfo, now: datetime) -> None:
                 f"{member.id} HAS INJECTED FAULTS: {', '.join(member.report.faults)}; run `z4t fault clear` "
                 "to remove them\n"
             )
+        if member.report.stall:
+            print(f"{member.id} IS STALLED: {member.report.stall}.")
+            print("Check its disk. It recovers automatically when the disk responds.\n")
         if member.report.state_damage:
             print(f"{member.id} IS DAMAGED: {member.report.state_damage}")
             print("It recovers automatically when it can reach a healthy replica.\n")
@@ -277,7 +281,8 @@ def _format_lag(info: pb.ClusterInfo, member: pb.Server) -> str:
 def _format_state(info: pb.ClusterInfo, member: pb.Server) -> str:
     if not _is_known(info, member):
         return member.report.state or ("unreachable" if member.service_address else "unknown")
-    if member.last_contact_ms <= _UNREACHABLE_AFTER_MS:
+    # A peer that cannot store a new term does not respond to the leader, but it still sends its reports.
+    if member.last_contact_ms <= _UNREACHABLE_AFTER_MS or member.report.stall:
         state = member.report.state or "alive"
         if not member.clock_ahead_ms:
             return state
@@ -319,6 +324,7 @@ def _member_json(info: pb.ClusterInfo, member: pb.Server) -> dict[str, object]:
         "disk_low": member.report.disk_low,
         "disk_error": member.report.disk_error or None,
         "state_damage": member.report.state_damage or None,
+        "stall": member.report.stall or None,
         "certificate_expires_at": expires_at and expires_at.isoformat(),
         "clock_ahead_ms": member.clock_ahead_ms,
         "version": member.version,

@@ -26,7 +26,8 @@ T = TypeVar("T")
 OPTIONS = (
     # Connect to peers directly, because a proxy in the environment is meant for web traffic.
     ("grpc.enable_http_proxy", 0),
-    ("grpc.keepalive_time_ms", 10_000),
+    # An idle consumer leaves a frozen peer after the sum of these two durations.
+    ("grpc.keepalive_time_ms", 7_000),
     ("grpc.keepalive_timeout_ms", 5_000),
     ("grpc.http2.ping_timeout_ms", 5_000),
     ("grpc.keepalive_permit_without_calls", 1),

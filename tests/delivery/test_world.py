@@ -221,7 +221,7 @@ def test_every_task_is_settled_once_when_few_records_fill_a_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     """A task becomes heavy with its first event, so the size of the rounds keeps changing."""
-    monkeypatch.setattr(weights, "SMALL_RECORD_BYTES", HEADER_BYTES + 20)
+    monkeypatch.setattr(weights, "_SMALL_RECORD_BYTES", HEADER_BYTES + 20)
     monkeypatch.setattr(weights, "ITEM_BYTES", 2)
     with capture_logs() as events:
         run(chaos(tmp_path / "state", seed, Caller if seed % 2 else Worker))

@@ -175,6 +175,7 @@ def test_busy_worker_is_alive_without_a_cluster_and_stops_after_its_grace_period
 
 def test_commands_offer_every_option_of_a_worker() -> None:
     offered = {"endpoints", "token", "tls", "middleware", "lifespan", *WorkerOptions.__optional_keys__}
+    offered.add("import_path")  # The commands know what to import.
     assert inspect.signature(Worker).parameters.keys() == offered
     assert read_worker_options(vars(build_parser().parse_args(["shop", "--grace=5m"]))) == {"grace_s": 300}
     assert re.search(r"--grace SECONDS [^(]*\(default: 30\)", " ".join(build_parser().format_help().split()))

@@ -26,7 +26,14 @@ for module, names in {
     for name in names.split():
         delattr(module, name)
 sys.modules.update(dict.fromkeys(["fcntl", "resource", "termios", "uvloop"]))
-asyncio.SelectorEventLoop.add_signal_handler = asyncio.AbstractEventLoop.add_signal_handler
+
+
+def add_signal_handler(loop, *arguments):
+    signal.set_wakeup_fd(loop._csock.fileno())  # The default loop of Windows always does this.
+    raise NotImplementedError
+
+
+asyncio.SelectorEventLoop.add_signal_handler = add_signal_handler
 """
 
 

@@ -363,7 +363,7 @@ def test_a_task_is_created_read_and_changed(run: Run, client: Client) -> None:
     assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z", displayed["deliver_at"])
 
     code, out, _ = run("-ns", "made", "task", "get", task_id)
-    assert code == 0 and "metadata         a=b=c, user=42" in out and "created" in out
+    assert code == 0 and re.search("metadata +a=b=c, user=42", out) and "created" in out
     code, out, _ = run("task", "reschedule", f"made/{task_id}", "--at", "2099-01-01 10:00")
     assert code == 0 and out.startswith(f"{task_id} scheduled, due 2099-01-01T10:00:00Z (in ")
     code, out, _ = run("task", "run-now", "made", task_id, "-o", "json")

@@ -42,7 +42,7 @@ class Stream:
 
     def _read(self) -> None:
         self.deliveries += self.consumer.take(1_000, 1 << 30)
-        self.revocations |= self.consumer.take_revocations()
+        self.revocations |= {token: one.reason for token, one in self.consumer.take_revocations().items()}
 
     async def settle(self, delivery: Delivery, kind: SettleKind, **options: Any) -> SettleOutcome:
         result = self._loop.create_future()

@@ -31,7 +31,13 @@ class Creator:
         self.pending: list[Any] = []
 
     def create(
-        self, _data: bytes, request: pb.CreateTaskRequest, done: Any, _client: str, position: object
+        self,
+        _data: bytes,
+        request: pb.CreateTaskRequest,
+        done: Any,
+        _client: str,
+        position: object,
+        **_: object,
     ) -> None:
         assert position is not None
         self.pending.append((request.namespace, done))
@@ -150,7 +156,7 @@ async def test_new_stream_makes_progress_despite_many_flooding_streams(
 class Batches:
     """A fake creator that responds immediately, with responses as large as the requests."""
 
-    def create_batch(self, data: bytes, done: Any, *_: object) -> None:
+    def create_batch(self, data: bytes, done: Any, *_: object, **__: object) -> None:
         asyncio.get_running_loop().call_soon(done, BatchResponse(data, {}))
 
 

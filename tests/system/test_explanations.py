@@ -120,10 +120,14 @@ def test_first_statement_explains_the_ticket(peer: TestCluster, ticket: str) -> 
 def test_z4t_prints_the_same_lines(
     peer: TestCluster, ticket: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    row = await_explanation(peer, ticket, TICKETS[ticket])
-    capsys.readouterr()
-    run_z4t(peer, "task", "explain", row["namespace"], row["id"])
-    assert mask_numbers(capsys.readouterr().out.partition("\n\n")[0]) == mask_numbers(row["explanation"])
+    def has_same_lines() -> bool:
+        """Compare two current explanations, whose counts change while other tasks run."""
+        row = await_explanation(peer, ticket, TICKETS[ticket])
+        capsys.readouterr()
+        run_z4t(peer, "task", "explain", row["namespace"], row["id"])
+        return mask_numbers(capsys.readouterr().out.partition("\n\n")[0]) == mask_numbers(row["explanation"])
+
+    wait_for(has_same_lines, "the same lines")
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")
@@ -276,7 +280,7 @@ def test_too_many_explanations_fail_with_a_remedy_but_grids_work(many: TestClust
     assert query(many, sql) == [{"explanation": None}]
 
 
-def test_count_is_a_lower_bound_in_a_large_namespace_and_names_the_faulty_host(many: TestCluster) -> None:
+def test_count_is_a_lower_bound_in_a_large_namespace_and_has_each_host(many: TestCluster) -> None:
     ids = [many.client.create("many") for _ in range(6)]
     for host in ("faulty", "healthy"):
         with many.client.consume("many", limit=3, name=f"{host}:1") as tasks:
@@ -285,4 +289,6 @@ def test_count_is_a_lower_bound_in_a_large_namespace_and_names_the_faulty_host(m
     text = explain(many, "many", ids[0])
     for task_id in ids:
         many.client.delete("many", task_id)
-    assert re.search("At least 2 other tasks.*incomplete.*on host faulty.*succeeded on healthy", text)
+    assert re.search("At least 2 other tasks.*incomplete.*", text)
+    assert "By host: faulty (0 succeeded, 3 failed), healthy (3 succeeded, 0 failed)" in text
+    assert "many last succeeded at" in text

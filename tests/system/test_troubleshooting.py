@@ -292,9 +292,9 @@ def test_guide_has_no_untested_statements() -> None:
 
 
 def test_first_statement_explains_the_tasks_of_a_customer(session: Investigation) -> None:
-    sql = re.search(r"```sql\n(.*?)\\G", GUIDE, re.DOTALL)[1].replace("ada@example.com", CUSTOMERS[1])
-    rows = pick(run_statement(session.peer.ports.sql, sql), "namespace state explanation")
-    (text,) = (row[2] for row in rows if row[:2] == (session.shop.namespace, "dead"))
+    sql = re.search(r"```sql\n(.*?)\\G", GUIDE, re.DOTALL)[1].replace("Ada@Example.com", CUSTOMERS[1].upper())
+    rows = pick(run_statement(session.peer.ports.sql, sql), "task_name state explanation")
+    (text,) = (row[2] for row in rows if row[:2] == (session.shop.name, "dead"))
     assert re.search(f"release v2: .*KeyError.*\n{len(CUSTOMERS) - 1} other tasks.*\n.*GatewayError", text)
 
 
@@ -346,9 +346,10 @@ def test_task_names_its_parent_its_request_and_its_children(session: Investigati
     shop = session.shop
     child, parent = session.ask(1, CUSTOMERS[1])
     assert re.search(f"created by {shop.checkout_name}.*{parent['id']}", child["explanation"])
-    rows = session.ask(6, parent["id"])
-    assert pick(rows, "id task_name") == [(parent["id"], shop.checkout_name), (child["id"], shop.name)]
-    assert rows[0]["trace"].split("-")[1] == f"{TRACE_ID:032x}"
+    assert pick(session.ask(6, parent["id"], part=1), "id task_name") == [(child["id"], shop.name)]
+    (row,) = session.ask(6, parent["id"])
+    assert row["created_by"] and row["producer_process"] in parent["explanation"]
+    assert row["trace"].split("-")[1] == f"{TRACE_ID:032x}"
 
 
 def test_task_names_have_failure_rates_and_run_times(session: Investigation) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from fuzz.choices import Choices
 from z4sql.delivery.consumer import Delivery
@@ -158,12 +158,14 @@ class Comparison:
         outcome = self._pick((CreateOutcome.DONE,), (CreateOutcome.CONFLICT,))
         # The result of a retry has the time of the original command.
         result = CREATED.pack(outcome, 7 << 20, NOW_US + offset_us - self._pick((0, 999)))
+        creators = self._pick(([], ["\0é\0host"], ["x" * (at * 150) for at in range(len(request.tasks))]))
+        options: dict[str, Any] = {"with_etags": request.with_etags, "creators": creators}
         with using(None):
             tasks = [new_task(task) for task in request.tasks]
-            expected = builder.create_tasks(tasks, request.request_id, with_etags=request.with_etags)
+            expected = builder.create_tasks(tasks, request.request_id, **options)
             created = expected.outcome(result)
         with using(self._loops):
-            actual = builder.create_accelerated(batch, request.request_id, with_etags=request.with_etags)
+            actual = builder.create_accelerated(batch, request.request_id, **options)
             if actual is not None:
                 self.accepted["create"] += 1
                 assert (actual.data, actual.invalid) == (expected.data, expected.invalid)

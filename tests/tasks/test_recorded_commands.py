@@ -26,6 +26,7 @@ from raftcore.core.codec import decode_entries, encode_entry
 from raftcore.core.types import Entry, EntryKind, Member, Membership, NodeId, ShardId
 from tests.tasks.life_history import History
 from tests.tasks.task_log import opened
+from z4sql.proto.failures import FailureReport
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.due import Due
 from z4sql.tasks.lifecycle import (
@@ -226,6 +227,14 @@ def apply_worker_features(history: History, witness: TaskMachine, number: int) -
         Settlement(*timed_out, SettleKind.NACK, retry_us, "timed out", end=pb.AttemptEnd(is_revoked=True)),
     )
     assert set(outcomes) == {SettleOutcome.DONE}
+    if log.cluster_version >= 7:
+        report = FailureReport(log="waiting", error_kind="timed_out")
+        assert settle(Settlement(*timed_out, SettleKind.EXTEND, retry_us, report=report)) == [
+            SettleOutcome.STALE
+        ]
+        for creator in ("\0ada\0host", "\0bob"):
+            task = NewTask(namespace, unique_key="signed", on_existing="replace")
+            log.execute_command(witness, log.builder.create_tasks([task], creators=[creator]).data or b"")
     for kind, key in ((ChangeKind.CANCEL, b"k2"), (ChangeKind.CANCEL, b"none"), (ChangeKind.REMOVE, b"k0")):
         change = TaskChange(done[0], kind, unique_key=key)
         result = change_outcome(log.execute_command(witness, life.change_task(change, f"by {key!r}")))

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -15,10 +17,12 @@ from typing import Any
 import pymysql
 import pytest
 
+from tests.test_arguments import celery_payload
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.app import App
 from z4sql.app.policies import PolicyReconciler
+from z4sql.archive.parquet import to_record_batch
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports, is_serving_sql
 from z4sql.client import Client, NewTask, change_reason
@@ -246,6 +250,15 @@ def test_author_is_authenticated_through_a_follower_and_diagnosis_works_without_
         sql = f"SELECT user, reason FROM task_events WHERE namespace = 'a.mail' AND task_id = '{ids[1]}'"
         assert select(sql) == [(None, None), ("ada", "für Zoë !")]
         assert "by ada from 127.0.0.9" in explain(port, "a.mail", ids[1], "ada", "pw")
+        forged["z4-producer"] = "lap%00top/send.py/v%2F1"
+        for peer in peers.peers:
+            task, path = {"namespace": "a.new", "tts_seconds": 9999}, "/z4.Collection/CreateTask"
+            assert (
+                post(peer, path, task, forged) == post(peer, f"{path}s", {"tasks": [task] * 2}, forged) == 200
+            )
+            assert post(peer, f"{path}s", {"tasks": [task], "creators": ["\0root"]}, forged) == 400
+        sql = "SELECT created_by, producer_host, producer_release FROM due_next WHERE namespace = 'a.new'"
+        wait_for(lambda: select(sql) == [("ada", "lap top", "v/1")] * 6, "the creators")
         sql = "SELECT user FROM changes WHERE namespace LIKE 'b%'"
         assert (select(sql), select(sql, "root")) == ([], [("root",)])
         assert not explain(port, "b.secret", other, "ada", "pw")
@@ -289,3 +302,128 @@ def test_each_task_of_one_statement_has_its_own_backlog(cluster: TestCluster) ->
     wait_for(lambda: len(query(cluster.sql_port, sql)) == len(ids), "the tasks in SQL")
     counts = {one: re.findall(r"before it has (\d+) due", text) for one, text in query(cluster.sql_port, sql)}
     assert [counts[one] for one in ids] == [["1"], [], ["2"], [], ["1"]]
+
+
+def settle(client: Client, namespace: str, worker: str, count: int, error: str = "") -> list[str]:
+    """Create tasks with different arguments, and ack them or else make them dead."""
+    ids = [client.create(namespace, payload=os.urandom(8)) for _ in range(count)]
+    with client.consume(namespace, limit=count, name=worker) as tasks:
+        for task in tasks:
+            task.dead(error) if error else task.ack()
+    return ids
+
+
+def test_release_that_was_running_when_a_key_was_revoked_is_not_blamed(cluster: TestCluster) -> None:
+    client = cluster.client
+    settle(client, "sms", "web-1:7/4.17.2", 5)
+    settle(client, "sms", "web-2:7/4.18.0", 4)
+    *_, last = settle(client, "sms", "web-2:7/4.18.0", 3, "HTTP 401")
+    text = explain(cluster.sql_port, "sms", last)
+    for part in (
+        "among the 12 tasks of sms due from",
+        "before then, by release: 4.17.2 (5 succeeded, 0 failed), 4.18.0 (4 succeeded, 0 failed).",
+        "since then, by release: 4.18.0 (0 succeeded, 3 failed). By host: web-2 (0 succeeded, 3 failed).",
+        "sms last succeeded at",
+        "A redrive runs the task from its start, and repeats any work that succeeded.",
+    ):
+        assert part in text
+    assert "identical" not in text
+
+
+def test_leftover_worker_and_duplicate_are_named_for_a_task_that_succeeded(
+    cluster: TestCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, port = cluster.client, cluster.sql_port
+    (usual,), _ = settle(client, "prices", "a:1/new", 1), settle(client, "prices", "b:1/new", 1)
+    (stale,) = settle(client, "prices", "c:1/old", 1)
+    assert "have a different release: new (2 workers)." in explain(port, "prices", stale)
+    assert "different release" not in explain(port, "prices", usual)
+    monkeypatch.setattr("z4sql.client.origins._release", "v 2")
+    copy = client.create("prices", payload=client.get("prices", stale).payload)
+    client.create("prices", payload=client.get("prices", stale).payload, metadata={"task": "other"})
+    text = explain(port, "prices", stale)
+    assert "1 other task has identical stored arguments, among the 4 tasks of prices" in text
+    assert re.search(rf"task {copy} .*\[{os.getpid()}\] on {socket.gethostname()} with release v 2\.", text)
+
+
+def test_waiting_task_has_the_changed_backoff_and_the_others_that_wait(cluster: TestCluster) -> None:
+    client, port = cluster.client, cluster.sql_port
+    ids = [client.create("backoff") for _ in range(6)]
+    with change_reason("typo"):
+        client.namespaces.set("backoff", min_backoff=4 * HOUR, max_backoff=4 * HOUR)
+    with client.consume("backoff", limit=6) as tasks:
+        for task in tasks:
+            task.nack("down") if task.task.id in ids[:2] else task.snooze(HOUR, "needs a parameter")
+    assert re.search(r"typo\): min_backoff_ms from \d+ to 14400000", explain(port, "backoff", ids[0]))
+    assert "1 other task waits for the same reason, among the 6 " in explain(port, "backoff", ids[0])
+    assert "3 other tasks wait for the same reason" in explain(port, "backoff", ids[2])
+    assert "retry settings" not in explain(port, "backoff", ids[2])
+
+
+@pytest.mark.parametrize("count", [1, 100], ids=["row by row", "vectorized"])
+def test_creator_and_worker_are_the_same_in_every_interface(
+    cluster: TestCluster, count: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    client, name = cluster.client, f"origins{count}"
+    first, *_ = client.create_many([NewTask(name, payload=b"x" * 5_000)] + [NewTask(name)] * (count - 1))
+    for _ in range(20):  # These events evict the oldest ones.
+        client.update(name, first, metadata={"edited": "yes"})
+    with client.consume(name, limit=count, name="host:1/v1") as tasks:
+        for delivery in tasks:
+            delivery.ack()
+    task = client.get(name, first)
+    assert task.producer_process.endswith(f"[{os.getpid()}]") and len(task.events) == 17
+    columns = "schedule, created_by, producer_host, producer_process, worker, worker_release"
+    expected = (None, None, socket.gethostname(), task.producer_process, "host:1/v1", "v1")
+    where = f"namespace = '{name}' AND deliver_at > '1970-01-01'"
+    sql = f"SELECT {columns} FROM tasks WHERE {where}"
+    wait_for(lambda: query(cluster.sql_port, sql) == [expected] * count, "the columns")
+    sql = f"SELECT COUNT(*) FROM task_events WHERE {where} AND kind = 'created'"
+    assert query(cluster.sql_port, sql) == [(count,)]
+    (row,) = to_record_batch([task]).select(columns.split(", ")).to_pylist()
+    assert tuple(row.values()) == expected
+    assert z4t.main(["-t", cluster.address, "task", "get", name, first]) == 0
+    assert task.producer_process in capsys.readouterr().out
+
+
+def test_creator_is_that_of_the_first_request_or_of_the_replacement_or_the_schedule(
+    cluster: TestCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, ids = cluster.client, []
+    for release in ("first", "second"):
+        monkeypatch.setattr("z4sql.client.origins._release", release)
+        ids += [
+            client.create("again", request_id="r"),
+            client.create("again", unique_key="k", on_existing="replace"),
+        ]
+    assert ids[:2] == ids[2:]
+    assert [client.get("again", one).producer_release for one in ids[:2]] == ["first", "second"]
+    client.schedule("again", name="nightly", every=HOUR, overlap="all")
+    client.schedules.run_now("again", "nightly")
+    cluster.clock.advance(hours=1)
+    wait_for(lambda: sum(task.schedule == "nightly" for task in client.list("again")) >= 2, "both runs")
+
+
+def test_celery_tasks_are_duplicates_if_only_their_envelopes_differ(cluster: TestCluster) -> None:
+    ids = [
+        cluster.client.create(
+            "beat",
+            metadata={"task": "charge", "task_id": celery_id, "root_id": celery_id},
+            payload=celery_payload(member).replace(b"the-id", celery_id.encode()),
+        )
+        for member, celery_id in (("ada", "1"), ("ada", "2"), ("bob", "3"), ("ada", "1"))
+    ]
+    assert re.findall(r"One is task (\w+)", explain(cluster.sql_port, "beat", ids[0])) == [ids[1]]
+
+
+def test_idle_consumer_receives_every_task_while_another_holds_one(cluster: TestCluster) -> None:
+    client = cluster.client
+    with client.consume("uneven", prefetch=9, name="production") as busy:
+        client.create("uneven")
+        next(iter(busy))
+        with client.consume("uneven", prefetch=9, name="laptop") as idle:
+            wait_for(lambda: [one.credit > 0 for one in client.namespaces.consumers("uneven")] == [True] * 2)
+            for _ in range(5):
+                task_id = client.create("uneven")
+                assert wait_for(lambda: client.get("uneven", task_id).worker) == "laptop"  # noqa: B023
+                next(iter(idle)).ack()

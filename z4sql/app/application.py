@@ -38,7 +38,7 @@ from z4sql.client.hook_checks import (
 from z4sql.client.http_connection import run_blocking
 from z4sql.client.loops import call_in_thread
 from z4sql.client.model import to_timedelta
-from z4sql.client.origins import Parent, running_parent
+from z4sql.client.origins import Parent, declare_release, running_parent
 
 if TYPE_CHECKING:
     from z4sql.client import Worker
@@ -144,6 +144,7 @@ class App:
         """The ``on_dead`` hooks, by the namespace of their function."""
         self.keyring = Keyring(encryption_keys or {})
         self._release = release
+        declare_release(release)
         self._lifespan = None if lifespan is None else partial(lifespan, self)
         self._inherited_keys = tuple(inherit_metadata)
         middleware = (self._authenticate, *middleware) if middleware else ()

@@ -27,9 +27,10 @@ from z4sql.client.errors import (
     Unavailable,
     Z4Error,
 )
+from z4sql.client.origins import describe_producer
 from z4sql.client.transports.base import AttemptFailed, Transport
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.fields import AUTOMATIC_PREFIX, REASON_HEADER
+from z4sql.proto.fields import AUTOMATIC_PREFIX, PRODUCER_HEADER, REASON_HEADER
 from z4sql.proto.rpcs import DECLARATIONS, Idempotency, Rpc
 
 R = TypeVar("R", bound=Message)
@@ -332,6 +333,8 @@ class ClusterConnection(ABC):
             DECLARATIONS[path].audit or reason.startswith(AUTOMATIC_PREFIX)
         ):
             metadata = (*(metadata or ()), (REASON_HEADER, quote(reason)))
+        if path == Rpc.CREATE_TASKS:
+            metadata = (*(metadata or ()), (PRODUCER_HEADER, describe_producer()))
         return _parse(address, response, await self._transport.send(address, path, data, metadata, timeout_s))
 
     async def _read_metadata(self, address: str, cluster_id: str, timeout_s: float) -> Metadata | None:

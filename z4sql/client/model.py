@@ -340,6 +340,17 @@ class Task:
             occurrence. It is empty in deliveries, and in lists without payloads.
         last_step: The name of the step that was stored most recently, or an empty string.
         steps: The stored steps, oldest first. It is empty in lists without payloads.
+        schedule: The schedule that created the task. This field and the following ones are empty if they are
+            unknown, and in deliveries.
+        created_by: The authenticated user that created the task.
+        producer_host: The host of the client that created the task, as the client reported it.
+        producer_process: The program and the process ID of that client, such as ``import.py[4711]``.
+        producer_release: The application release of that client.
+        worker: The name of the worker of the most recent attempt.
+        worker_release: The application release of that worker.
+        error_kind: The kind of `last_error`, such as ``failed``, ``timed_out`` or ``worker_lost``, or an
+            empty string if none was recorded.
+        blocker_kind: The kind of `blocked_by`: ``batch``, ``group``, ``limit_key`` or ``namespace``.
     """
 
     id: str
@@ -376,6 +387,15 @@ class Task:
     failures: tuple[Failure, ...] = ()
     last_step: str = ""
     steps: tuple[Step, ...] = ()
+    schedule: str = ""
+    created_by: str = ""
+    producer_host: str = ""
+    producer_process: str = ""
+    producer_release: str = ""
+    worker: str = ""
+    worker_release: str = ""
+    error_kind: str = ""
+    blocker_kind: str = ""
 
     @property
     def is_redacted(self) -> bool:
@@ -422,6 +442,7 @@ class Task:
                 for event in message.events
             ),
             blocked_by=message.blocked_by,
+            blocker_kind=message.blocker_kind,
             **optional,
         )
 

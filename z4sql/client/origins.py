@@ -13,7 +13,10 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import lru_cache
+from pathlib import PurePath
 from typing import Final, NamedTuple
+from urllib.parse import quote
 
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import MAX_METADATA_BYTES, MAX_METADATA_PAIRS
@@ -21,6 +24,7 @@ from z4sql.proto.fields import MAX_METADATA_BYTES, MAX_METADATA_PAIRS
 RELEASE_VARIABLE: Final = "Z4_APP_RELEASE"
 ORIGIN_KEYS: Final = ("parent_namespace", "parent_id", "root_id", "traceparent")
 """The metadata keys that are recorded by default."""
+_release = ""
 
 
 class Parent(NamedTuple):
@@ -108,6 +112,25 @@ def add_origin(request: pb.CreateTaskRequest) -> pb.CreateTaskRequest:
     if origin := find_origin({**request.origin, **request.metadata} if request.origin else request.metadata):
         (request.origin if request.request_id else request.metadata).update(origin)
     return request
+
+
+def declare_release(release: str) -> None:
+    """Use `release` instead of ``Z4_APP_RELEASE`` for the tasks that this process creates, if it is set."""
+    global _release  # noqa: PLW0603 - a process runs one release
+    _release = release or _release
+
+
+def describe_producer() -> str:
+    """Return the value of `PRODUCER_HEADER` for this process."""
+    return _format_producer(os.getpid(), _release or os.environ.get(RELEASE_VARIABLE, ""))
+
+
+@lru_cache(1)
+def _format_producer(pid: int, release: str) -> str:
+    path = PurePath(sys.argv[0] if sys.argv else "")
+    program = path.parent.name if path.stem == "__main__" else path.name
+    parts = (socket.gethostname(), f"{program[:50]}[{pid}]", release)
+    return "/".join(quote(part[:64], safe="[]", errors="replace") for part in parts)
 
 
 def build_worker_name(name: str = "", release: str = "") -> str:

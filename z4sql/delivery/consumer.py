@@ -25,6 +25,7 @@ from z4sql.delivery.leases import (
 )
 from z4sql.delivery.processes import WorkerProcess
 from z4sql.proto.fields import INCOMPATIBLE_PREFIX
+from z4sql.tasks._pb.command_pb2 import RevokedLease
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
 from z4sql.tasks.namespaces import ANY
@@ -370,16 +371,16 @@ class Consumer:
                 self.has_new_revocation |= not is_repeated
                 self._listener.on_ready()
 
-    def take_revocations(self, max_count: int = MAX_CREDIT) -> dict[int, str]:
-        """Remove up to ``max_count`` queued revocation notices, and return their reasons by lease token."""
-        revoked, reasons = self._context.state.revoked().leases, {}
+    def take_revocations(self, max_count: int = MAX_CREDIT) -> dict[int, RevokedLease]:
+        """Remove up to ``max_count`` queued revocation notices, and return their leases by token."""
+        revoked, taken = self._context.state.revoked().leases, {}
         for token in list(islice(self._revoked, max_count)):
             del self._revoked[token]
             if token in revoked:
-                reasons[token] = revoked[token].reason
-        self._leases.reported_revocations.update(reasons)
+                taken[token] = revoked[token]
+        self._leases.reported_revocations.update(taken)
         self.has_new_revocation = bool(self._revoked)
-        return reasons
+        return taken
 
     @property
     def has_ready(self) -> bool:

@@ -24,7 +24,7 @@ from z4sql.delivery.fair_queue import FairQueue
 from z4sql.delivery.jobs import CHANGE, VISIT, Job
 from z4sql.delivery.revocations import Revocations
 from z4sql.delivery.settlements import NO_TASK, SettleCallback, SettlementBatcher
-from z4sql.proto.failures import NO_REPORT, FailureReport
+from z4sql.proto.failures import NO_REPORT, ErrorKind, FailureReport
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.costs import BULK_STEP_ITEMS
@@ -50,6 +50,8 @@ from z4sql.tasks.record import (
 from z4sql.tasks.weights import ITEM_BYTES, MESSAGE_BYTES, weigh_record
 
 _EXPIRED_ERROR: Final = "the lease expired before the task was acknowledged"
+_TIMED_OUT: Final = FailureReport(error_kind=ErrorKind.TIMED_OUT)
+_LOST: Final = FailureReport(error_kind=ErrorKind.WORKER_LOST)
 _DISCONNECTED_ERROR: Final = "the consumer disconnected before acknowledging the task"
 _REVOKED_END: Final = pb.AttemptEnd(is_revoked=True)
 _BUSY_PAUSE_S: Final = 0.1
@@ -468,7 +470,8 @@ class LeaseTable:
         )
         if kind is SettleKind.EXTEND:
             at_us = self._context.builder.stamp_us() + (request.lease_ms * 1000 or lease.length_us)
-            item = item._replace(at_us=at_us)
+            is_revoked = token in self._context.state.revoked().leases
+            item = item._replace(at_us=at_us, report=request.report if is_revoked else NO_REPORT)
             lease.sent_s = lease.sent_s or self._loop.time()
         elif kind is not SettleKind.ACK:
             item = self._plan_retry(lease, item._replace(report=request.report), request.delay_ms)
@@ -567,7 +570,9 @@ class LeaseTable:
         if lease not in self or self._is_ending(lease.task_key, lease.started_us):
             return
         error = f"the attempt timed out after {timeout_ms / 1000:g} s"
-        item = Settlement(lease.task_key, lease.token, SettleKind.NACK, 0, error, end=_REVOKED_END)
+        item = Settlement(
+            lease.task_key, lease.token, SettleKind.NACK, 0, error, end=_REVOKED_END, report=_TIMED_OUT
+        )
         clear_mark = self._mark_ending(lease.task_key, lease.started_us)
 
         def ended(item: Settlement, outcome: SettleOutcome) -> None:
@@ -633,7 +638,9 @@ class LeaseTable:
             # A settlement may have loaded the lease again before the release was applied.
             self._remove(self._leases.get(lease.token, lease))
 
-        self._submit(lease, Settlement(lease.task_key, lease.token, kind, at_us, error, end=end), ended)
+        self._submit(
+            lease, Settlement(lease.task_key, lease.token, kind, at_us, error, end=end, report=_LOST), ended
+        )
 
     def _due_again_us(self, lease: TaskLease) -> int:
         """Return the monotonic time at which a task is due after its lease is released."""
@@ -724,7 +731,7 @@ class LeaseTable:
         is_dead = task.attempts >= settings.max_attempts and not (end is not None and end.is_refunded)
         kind = SettleKind.LEASE_EXPIRED_DEAD if is_dead else SettleKind.LEASE_EXPIRED
         self._propose_expiry(
-            Settlement(due.task_key, token, kind, now_us, _EXPIRED_ERROR, end=end),
+            Settlement(due.task_key, token, kind, now_us, _EXPIRED_ERROR, end=end, report=_LOST),
             due.next_attempt_at_us,
             weigh_record(record, with_failures=False),
         )

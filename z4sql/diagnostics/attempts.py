@@ -15,8 +15,9 @@ from z4sql.diagnostics.frameworks import count_retries, find_time_limit, is_cele
 from z4sql.proto.failures import (
     CELERY_RETRIED,
     FAILED_STEP_PREFIX,
+    INTERRUPTIONS,
     STEP_NOTE_PREFIX,
-    find_interruption,
+    classify_error,
 )
 from z4sql.proto.fields import ANNOTATION_ENDINGS
 from z4sql.times import describe_time, format_duration, format_timestamp
@@ -81,10 +82,10 @@ def explain_failures(task: Task, evidence: Evidence, redrives: Sequence[datetime
                 failure.last_at > max(redrives)
             )
             when += f", {' and '.join(sides)} the {'last ' * (len(redrives) > 1)}redrive"
-        workers = dict.fromkeys(map(_describe_worker, filter(None, (failure.worker, failure.last_worker))))
+        workers = dict.fromkeys(map(describe_worker, filter(None, (failure.worker, failure.last_worker))))
         where = f", on {' and last on '.join(workers)}" if workers else ""
         error = failure.error.removesuffix(CELERY_RETRIED) or "no reason was given"
-        if failure.error_type not in error and not find_interruption(error):
+        if failure.error_type not in error and failure.error_type not in ("Timeout", "WorkerLost"):
             error = f"{failure.error_type}: {error}"
         if len(failures) == 1 and error == task.last_error and is_error_shown:
             yield f"Its error occurred {when}{where}."
@@ -100,13 +101,8 @@ def explain_failures(task: Task, evidence: Evidence, redrives: Sequence[datetime
         yield "The task has encrypted values, so its failures have no exception messages and no log."
 
 
-def _split_worker(worker: str) -> tuple[str, str]:
-    """Return the host and the release in a name of the form ``HOST:PID/RELEASE``."""
-    process, _, release = worker.partition("/")
-    return process.partition(":")[0], release
-
-
-def _describe_worker(worker: str) -> str:
+def describe_worker(worker: str) -> str:
+    """Return a phrase such as ``web-1:7 with release 4.18.0``."""
     process, _, release = worker.partition("/")
     return f"{process} with release {release}" if release else process
 
@@ -121,14 +117,6 @@ def _describe_extent(task: Task, failure: Failure, extent: Extent) -> str:
         text += (
             f" The count is incomplete: it covers the {extent.examined:,} tasks with the nearest due times."
         )
-    for at, noun in enumerate(("host", "release")):
-        failed = {_split_worker(worker)[at] for worker in extent.failed_on}
-        healthy = {_split_worker(worker)[at] for worker in extent.succeeded_on} - failed - {""}
-        if len(extent.failed_on) >= _MIN_SAMPLE and len(failed) == 1 and all(failed) and healthy:
-            text += (
-                f" All {len(extent.failed_on)} sampled tasks failed on {noun} {min(failed)}, whereas tasks "
-                f"succeeded on {', '.join(sorted(healthy)[:_MIN_SAMPLE])}."
-            )
     return text
 
 
@@ -207,7 +195,7 @@ def _explain_interruptions(task: Task, steps: Sequence[Step]) -> Iterator[str]:
         after, at = steps[len(before) :], format_timestamp(event.at)
         if event.kind == "redriven" and event.detail:
             yield f"The redrive at {at} {event.detail}, so they {'ran' if task.attempts else 'run'} again."
-        elif is_stopped or (event.kind in _FAILED and find_interruption(event.detail)):
+        elif is_stopped or (event.kind in _FAILED and classify_error(event.detail) in INTERRUPTIONS):
             cause = event.detail or f"the task was {event.kind}"
             if after and not after[0].wake_at:
                 yield (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
@@ -24,14 +24,49 @@ class Extent(NamedTuple):
     Attributes:
         states: The number of these tasks in each state.
         examined: The number of examined tasks if the namespace has more, otherwise 0.
-        failed_on: The workers of a sample of the failures.
-        succeeded_on: The workers of a sample of the done tasks with the same name.
     """
 
     states: Mapping[str, int]
     examined: int
-    failed_on: Sequence[str]
-    succeeded_on: Sequence[str]
+
+
+class Window(NamedTuple):
+    """The number of tasks that a count covers, and their first and last due time."""
+
+    tasks: int
+    start: datetime
+    end: datetime
+
+
+class Outcome(NamedTuple):
+    """The end of an attempt that succeeded or failed."""
+
+    at: datetime
+    worker: str
+    is_success: bool
+
+
+@dataclass(slots=True)
+class Namesakes:
+    """The facts about the tasks that have the same name and the nearest due times.
+
+    Attributes:
+        window: The examined tasks, including the explained one.
+        outcomes: The ends of their attempts.
+        first_failure_at: When the cause of the explained task's latest failure first occurred among them.
+        last_success_at: The latest success that was found.
+        is_last_success_known: Whether no stored task with the name has succeeded later.
+        duplicates: The number of other tasks that have identical stored arguments.
+        cited_duplicates: The nearest of those tasks.
+    """
+
+    window: Window
+    outcomes: Sequence[Outcome]
+    first_failure_at: datetime | None = None
+    last_success_at: datetime | None = None
+    is_last_success_known: bool = False
+    duplicates: int = 0
+    cited_duplicates: Sequence[Task] = ()
 
 
 class Occupant(NamedTuple):
@@ -73,6 +108,8 @@ class Evidence:
         occupancy: The users of the workers or of the limit for which the task waited.
         backlog: The number of due tasks before this one, by name.
         is_backlog_complete: Whether all tasks were examined for ``backlog``.
+        same_wait: The number of other tasks that wait for the same reason, and the examined waiting tasks.
+        namesakes: The facts about the tasks with the same name.
         awaited: The members of the batch or chord of which the task is the callback.
         siblings: The members of the batch, chord or Celery group to which the task belongs.
     """
@@ -88,6 +125,8 @@ class Evidence:
     occupancy: Occupancy | None = None
     backlog: Mapping[str, int] = field(default_factory=dict)
     is_backlog_complete: bool = True
+    same_wait: tuple[int, Window] | None = None
+    namesakes: Namesakes | None = None
     awaited: Members | None = None
     siblings: Members | None = None
 

@@ -23,6 +23,7 @@ from z4sql.diagnostics.attempts import (
     measure_run,
     name_attempt,
 )
+from z4sql.diagnostics.counts import explain_counts
 from z4sql.diagnostics.evidence import Evidence
 from z4sql.diagnostics.frameworks import (
     count_retries,
@@ -31,17 +32,19 @@ from z4sql.diagnostics.frameworks import (
     is_continued,
     is_django,
     is_last_run,
+    read_error_kind,
 )
 from z4sql.diagnostics.history import (
     Change,
     Wait,
     explain_changes,
+    explain_retry_settings,
     explain_wait,
     find_queue_wait,
     list_redrives,
 )
 from z4sql.diagnostics.related import describe_task, explain_blockers, explain_family, name_task
-from z4sql.proto.failures import find_interruption
+from z4sql.proto.failures import ErrorKind
 from z4sql.times import describe_time, format_duration, format_timestamp
 
 if TYPE_CHECKING:
@@ -104,12 +107,13 @@ def explain(
     if wait and task.group and task.state != "scheduled" and not evidence.blocker:
         delays.append(f"It may have waited for earlier tasks of group {task.group!r}, but none was found.")
     errors = [*explain_failures(task, evidence, list_redrives(task, history)), *explain_steps(task)]
-    changes = list(explain_changes(task, history, now))
+    changes = [*explain_retry_settings(task, history, now), *explain_changes(task, history, now)]
     if task.state == "canceled":
         lines += changes + errors + delays
     else:
         lines += (delays + errors if wait and task.state != "dead" else errors + delays) + changes
     lines += explain_family(task, evidence, now)
+    lines += explain_counts(task, evidence, {consumer.name for consumer in consumers or ()}, now)
     return Explanation(lines, _suggest_remedy(task, namespace, evidence, now))
 
 
@@ -128,7 +132,16 @@ def _suggest_remedy(task: Task, namespace: Namespace | None, evidence: Evidence,
     if holder := evidence.successor:
         return to_line(f"It cannot be redriven while its unique key is held by {name_task(holder)}.")
     run = f"{'resume the namespace and ' * is_paused}run `z4t dead redrive {name} {task.id}"
-    return f"{'To retry it' if task.state == 'dead' else 'To deliver it anyway'}, {run}`"
+    purpose = "To retry it" if task.state == "dead" else "To deliver it anyway"
+    return f"{_describe_redrive(task)}{purpose}, {run}`"
+
+
+def _describe_redrive(task: Task) -> str:
+    """Return the sentence that states what a redrive repeats, or "" if the task has never started."""
+    if not task.attempts and not task.steps:
+        return ""
+    repeated = "all work outside its stored steps" if task.steps else "any work that succeeded"
+    return f"A redrive runs the task from its start, and repeats {repeated}. "
 
 
 def _explain_end(task: Task, namespace: Namespace | None, now: datetime) -> str:
@@ -189,7 +202,7 @@ def _explain_future(task: Task, due: str, *, is_blocked: bool) -> str:
     if not (task.attempts or retries):
         return f"The task is not due yet: it will be due at {due}."
     text = f"The task will be retried at {due}{f' as Celery retry {retries}' * bool(retries)}"
-    if is_django(task) and find_interruption(task.last_error) == "Timeout":
+    if is_django(task) and read_error_kind(task) is ErrorKind.TIMED_OUT:
         return f"{text} only if the Django option MAX_ATTEMPTS exceeds {task.attempts}."
     return f"{text}{' only if it can be delivered then' * is_blocked}."
 
@@ -211,7 +224,7 @@ def _explain_due(
 
 def _describe_consumers(task: Task, consumers: Sequence[ConnectedConsumer] | None) -> str:
     if consumers is None:
-        return f"no consumer of {task.namespace!r} is connected, or all are at their prefetch limit"
+        return f"no consumer of {task.namespace!r} is connected, or all their slots are busy"
     if not consumers:
         return f"no consumer of {task.namespace!r} is connected"
     is_single = len(consumers) == 1
@@ -225,7 +238,7 @@ def _describe_consumers(task: Task, consumers: Sequence[ConnectedConsumer] | Non
     if all(consumer.draining for consumer in consumers):
         return f"{connected} but draining"
     held = sum(consumer.leases for consumer in consumers)
-    return f"{connected} but at the prefetch limit ({held} leased)"
+    return f"{connected} but all {'its' if is_single else 'their'} slots are busy ({held} leased)"
 
 
 def _explain_paused(namespace: Namespace, now: datetime) -> str:

@@ -7,7 +7,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
-from z4sql.proto.failures import CELERY_RETRIED, CELERY_STARTED
+from z4sql.proto.failures import CELERY_STARTED, ErrorKind, classify_error
 
 if TYPE_CHECKING:
     from z4sql.client.model import Task
@@ -32,13 +32,17 @@ def count_retries(task: Task) -> int:
     return int(text) if re.fullmatch("[0-9]{1,9}", text) else 0
 
 
+def read_error_kind(task: Task) -> ErrorKind:
+    """Return the kind of the task's last error."""
+    return classify_error(task.last_error, task.error_kind)
+
+
 def is_continued(task: Task) -> bool:
     """Return True if the task has finished because Celery has sent its retry as a new task."""
     kinds = [event.kind for event in task.events[-2:]]
-    is_ending = kinds == ["nacked", "canceled"] or "acked" in kinds
-    return is_ending and any(
-        one.endswith(CELERY_RETRIED) for one in (task.last_error, task.events[-1].detail)
-    )
+    if "acked" in kinds:  # An expected error is stored only in the event.
+        return classify_error(task.events[-1].detail) is ErrorKind.CELERY_RETRIED
+    return kinds == ["nacked", "canceled"] and read_error_kind(task) is ErrorKind.CELERY_RETRIED
 
 
 def is_last_run(task: Task) -> bool:

@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 _MIN_WAIT: Final = timedelta(seconds=1)
 _MAX_CITED: Final = 3
 """The maximum number of rows of one kind that an explanation cites. The most recent ones are chosen."""
+_RETRY_SETTINGS: Final = ("max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier")
+_RECENT: Final = timedelta(days=1)
+"""How long before a task's last attempt a change of the retry settings is still cited."""
 _PAYLOADS: Final = {
     True: ", and had the same arguments",
     False: ", although its arguments differed",
@@ -100,6 +103,22 @@ def explain_changes(task: Task, history: Sequence[Change], now: datetime) -> Ite
     for at in sorted(found)[-2 * _MAX_CITED :]:
         yield _describe_task_change(found[at], now)
     yield from _explain_duplicates(task.id, history, now, task.unique_key)
+
+
+def explain_retry_settings(task: Task, history: Sequence[Change], now: datetime) -> list[str]:
+    """Return the recent changes of the namespace's retry settings, if the task waits for a retry."""
+    if not (task.state == "scheduled" and task.attempts and task.last_attempt_at):
+        return []
+    lines = []
+    for row in history:
+        changed = [
+            f"{name} from {values['old']} to {values['new']}"
+            for name, values in row.detail.items()
+            if name in _RETRY_SETTINGS
+        ]
+        if changed and row.kind == "settings_changed" and row.at > task.last_attempt_at - _RECENT:
+            lines.append(f"The retry settings were changed {row.describe(now)}: {', '.join(changed)}.")
+    return lines[-_MAX_CITED:]
 
 
 def _is_automatic(event: TaskEvent) -> bool:

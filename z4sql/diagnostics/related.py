@@ -35,6 +35,14 @@ def name_task(task: Task) -> str:
     return f"{get_name(task)}{f'({arguments})' * bool(arguments)}, task {task.id} of {task.namespace!r}"
 
 
+def describe_creator(task: Task) -> str:
+    """Return a phrase such as ``by user ada from import.py[7] on laptop``, or "" if it is unknown."""
+    parts = {"by the schedule {!r}": task.schedule, "by user {}": task.created_by}
+    parts |= {"from {}": task.producer_process, "on {}": task.producer_host}
+    parts["with release {}"] = task.producer_release
+    return " ".join(form.format(value) for form, value in parts.items() if value)
+
+
 def describe_task(task: Task, evidence: Evidence, now: datetime) -> str:
     """Return the end of a sentence that names another task, followed by its state and its last error."""
     run, due = format_duration(measure_run(task, now)), describe_time(task.next_attempt_at, now)
@@ -106,6 +114,8 @@ def explain_family(task: Task, evidence: Evidence, now: datetime) -> Iterator[st
         yield from _explain_members(f"It is a member of {subject}.", siblings, evidence, now)
     if evidence.parent and not evidence.awaited:
         yield f"It was created by {name_task(evidence.parent)}."
+    if creator := describe_creator(task):
+        yield f"It was {'created' if task.schedule else 'enqueued'} {creator}."
     elif schedule := task.metadata.get("schedule"):
         yield f"It was created by the schedule {schedule!r}."
 

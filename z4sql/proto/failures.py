@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from enum import StrEnum
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import groupby
@@ -20,6 +21,25 @@ from typing import Final, NamedTuple
 
 from z4sql.proto.fields import FINGERPRINT_BYTES, MAX_LOG_BYTES, MAX_NAME_BYTES, MAX_TRACEBACK_BYTES
 
+
+class ErrorKind(StrEnum):
+    """The way in which an attempt failed. Code branches on this value, and never on the error's text."""
+
+    FAILED = "failed"
+    TIMED_OUT = "timed_out"
+    WORKER_LOST = "worker_lost"
+    CELERY_RECORDED = "celery_recorded"
+    """Celery has stored the error as the task's result."""
+    CELERY_DROPPED = "celery_dropped"
+    """Celery has called the errbacks, but could not store the result for lack of space."""
+    CELERY_RETRIED = "celery_retried"
+    """Celery has sent the retry as another z4 task."""
+    CELERY_REVOKED = "celery_revoked"
+    CELERY_UNREGISTERED = "celery_unregistered"
+
+
+ERROR_KINDS: Final = tuple(kind.value for kind in ErrorKind)
+INTERRUPTIONS: Final = (ErrorKind.TIMED_OUT, ErrorKind.WORKER_LOST)
 FINGERPRINT: Final = re.compile(f"[0-9a-f]{{{FINGERPRINT_BYTES}}}")
 OMITTED_TEXT: Final = "the message and the log are omitted because they may reveal encrypted or secret data"
 """The text that a worker stores in place of each message if a task has encrypted values."""
@@ -34,14 +54,22 @@ CELERY_STARTED: Final = "started without acks_late"
 _MAX_MESSAGE_CHARACTERS: Final = 300
 _MAX_LINE_CHARACTERS: Final = 300
 _GAP: Final = "  [...]\n"
-_TYPES_WITHOUT_EXCEPTION: Final = {
-    "Timeout": ("the attempt timed out", "TimeLimitExceeded: "),
-    "WorkerLost": (
-        *("the lease expired", "the lease ended", "the consumer disconnected", "the worker was lost"),
-        *("the handler's process", "lost the connection to the handler", "WorkerLostError: "),
-    ),
+_TYPES_WITHOUT_EXCEPTION: Final = {ErrorKind.TIMED_OUT: "Timeout", ErrorKind.WORKER_LOST: "WorkerLost"}
+"""The types under which interrupted attempts are stored."""
+_CELERY_TYPES: Final = {"TimeLimitExceeded": "Timeout", "WorkerLostError": "WorkerLost"}
+_TEXTS_WITHOUT_KIND: Final = {
+    ErrorKind.CELERY_RETRIED: r".* \(retried as a new task\)\Z",
+    ErrorKind.CELERY_DROPPED: r".* \(the key-value store had no space for the result\)\Z",
+    ErrorKind.CELERY_REVOKED: "TaskRevokedError: ",
+    ErrorKind.CELERY_UNREGISTERED: "the worker has not registered the task",
+    ErrorKind.TIMED_OUT: r"(?:the task was interrupted while it was running \()?the attempt timed out",
+    ErrorKind.WORKER_LOST: "the lease (?:expired|ended)|the (?:consumer|worker) disconnected"
+    "|the worker was lost|the task was interrupted|(?:lost the connection to )?the handler's process"
+    r"|WorkerLostError.* \(no result from Celery\)\Z",
+    ErrorKind.FAILED: r".* \(no result from Celery\)\Z|requeued\Z|Reject\b",
+    ErrorKind.CELERY_RECORDED: r"\w+(?:: |\Z)",
 }
-"""The starts of the errors that describe an interrupted attempt, by the type under which they are stored."""
+"""The patterns of the texts that release 0.5.0 writes, in the order in which they apply."""
 _TYPE: Final = re.compile(r"(?:[\w<>]+\.)*([A-Z_]\w*[a-z]\w*)(?:: |:?$)", re.MULTILINE)
 _PYTHON_FRAME: Final = re.compile(
     r'^[ |]+File "([^"\n]+)", line \d+, in (\S+)(?:\n[ |]{4,}(?!File ")(.*))?', re.MULTILINE
@@ -96,10 +124,11 @@ class FailureReport(NamedTuple):
     log: str = ""
     error_type: str = ""
     fingerprint: str = ""
+    error_kind: str = ""
 
     def truncate(self) -> FailureReport:
         """Return the report with its texts cut to the sizes that are stored."""
-        limits = MAX_TRACEBACK_BYTES, MAX_LOG_BYTES, MAX_NAME_BYTES, MAX_NAME_BYTES
+        limits = MAX_TRACEBACK_BYTES, MAX_LOG_BYTES, MAX_NAME_BYTES, MAX_NAME_BYTES, MAX_NAME_BYTES
         return FailureReport(*map(_keep_end, (_shorten_traceback(self.traceback), *self[1:]), limits))
 
 
@@ -131,7 +160,8 @@ def complete_report(error: str, report: FailureReport) -> FailureReport:
     if report.fingerprint:
         is_valid = FINGERPRINT.fullmatch(report.fingerprint)
         return report if is_valid else report._replace(fingerprint=_hash(report.fingerprint))
-    if error_type := find_interruption(error):
+    kind = classify_error(error, report.error_kind)
+    if error_type := _TYPES_WITHOUT_EXCEPTION.get(kind) or _CELERY_TYPES.get(error.partition(": ")[0]):
         return report._replace(error_type=error_type, fingerprint=compute_fingerprint("", (), error))
     error_type = report.error_type
     if named := _TYPE.match(error[:_MAX_MESSAGE_CHARACTERS]):
@@ -142,9 +172,15 @@ def complete_report(error: str, report: FailureReport) -> FailureReport:
     return report._replace(error_type=error_type, fingerprint=fingerprint).truncate()
 
 
-def find_interruption(error: str) -> str:
-    """Return ``Timeout`` or ``WorkerLost`` if `error` describes an interrupted attempt, or else ""."""
-    return next((name for name, starts in _TYPES_WITHOUT_EXCEPTION.items() if error.startswith(starts)), "")
+def classify_error(error: str, kind: str = "") -> ErrorKind:
+    """Return the kind of an error. Its text is examined only if no known `kind` was recorded with it.
+
+    Events have no kind, and neither have the errors of earlier releases or of workers that send none.
+    """
+    if kind in ERROR_KINDS:
+        return ErrorKind(kind)
+    found = (one for one, pattern in _TEXTS_WITHOUT_KIND.items() if re.match(pattern, error, re.DOTALL))
+    return next(found, ErrorKind.FAILED)
 
 
 def _parse_http_status(error_type: str, message: str) -> int:

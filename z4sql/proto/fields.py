@@ -40,6 +40,8 @@ _STEP_OVERHEAD_BYTES: Final = 23
 MAX_REASON_BYTES: Final = 500
 REASON_HEADER: Final = "z4-reason"
 """The request header with the reason for a change, as percent-encoded UTF-8."""
+PRODUCER_HEADER: Final = "z4-producer"
+"""The request header ``HOST/PROCESS/RELEASE`` of a create. Each part is percent-encoded UTF-8."""
 HOLD_KEY: Final = "z4_hold"
 """The metadata key that protects a task from deletion. See `z4sql.tasks.holds`."""
 AUTOMATIC_PREFIX: Final = "automatic: "
@@ -105,6 +107,8 @@ class Field:
 class Extra(IntEnum):
     """The optional fields of a stored task. The numbers are stored on disk and must never change."""
 
+    DERIVED = 0
+    """The number of each `TaskField` that is derived from the task's events instead of being stored."""
     PRIORITY = 1
     GROUP = 2
     LIMIT_KEY = 3
@@ -122,6 +126,7 @@ class Extra(IntEnum):
     FAILURES = 33
     LAST_STEP = 34
     STEPS = 35
+    ERROR_KIND = 36
 
 
 class FieldType(IntEnum):
@@ -199,6 +204,17 @@ TASK_FIELDS: Final = (
     TaskField("last_step", "Step that finished most recently, or sleep that started most recently",
               Extra.LAST_STEP, FieldType.NAME, is_option=False),
     TaskField("steps", "Finished steps, as in task_steps", Extra.STEPS, FieldType.LIST, is_option=False),
+    *(TaskField(name, description, Extra.DERIVED, FieldType.NAME, is_option=False) for name, description in (
+        ("schedule", "Schedule that created the task"),
+        ("created_by", "Authenticated user that created the task"),
+        ("producer_host", "Host of the client that created the task, as the client reported it"),
+        ("producer_process", "Program and process ID of that client"),
+        ("producer_release", "Application release of that client"),
+        ("worker", "Worker of the most recent attempt"),
+        ("worker_release", "Application release of that worker"),
+    )),
+    TaskField("error_kind", "Recorded kind of last_error, such as failed, timed_out or worker_lost",
+              Extra.ERROR_KIND, FieldType.NAME, is_option=False),
 )  # fmt: skip
 """The optional fields of a task, in the order of their columns. Add new fields at the end."""
 TASK_OPTIONS: Final = tuple(row for row in TASK_FIELDS if row.is_option)

@@ -475,14 +475,16 @@ class TaskStreamResponse(_message.Message):
     def __init__(self, task: _Optional[_Union[Task, _Mapping]] = ..., status: _Optional[int] = ..., message: _Optional[str] = ..., forwarded_to: _Optional[str] = ..., request_id: _Optional[str] = ..., reason: _Optional[str] = ..., field: _Optional[str] = ...) -> None: ...
 
 class CreateTasksRequest(_message.Message):
-    __slots__ = ("request_id", "tasks", "with_etags")
+    __slots__ = ("request_id", "tasks", "with_etags", "creators")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     TASKS_FIELD_NUMBER: _ClassVar[int]
     WITH_ETAGS_FIELD_NUMBER: _ClassVar[int]
+    CREATORS_FIELD_NUMBER: _ClassVar[int]
     request_id: str
     tasks: _containers.RepeatedCompositeFieldContainer[CreateTaskRequest]
     with_etags: bool
-    def __init__(self, request_id: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[CreateTaskRequest, _Mapping]]] = ..., with_etags: _Optional[bool] = ...) -> None: ...
+    creators: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, request_id: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[CreateTaskRequest, _Mapping]]] = ..., with_etags: _Optional[bool] = ..., creators: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class CreateTasksResponse(_message.Message):
     __slots__ = ("results", "forwarded_to")
@@ -535,7 +537,7 @@ class WaitTaskRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., task_id: _Optional[str] = ..., wait_ms: _Optional[int] = ..., unique_key: _Optional[str] = ...) -> None: ...
 
 class Task(_message.Message):
-    __slots__ = ("id", "namespace", "metadata", "payload", "deliver_at", "last_retry", "created_at", "state", "attempts", "next_attempt_at", "lease_owner", "lease_until", "last_error", "finished_at", "expire_at", "etag", "request_id", "events", "priority", "group", "limit_key", "unique_key", "blocked_by", "result", "progress", "batch", "after_batch", "batch_result", "scope", "traceback", "error_fingerprint", "failures", "last_step", "steps")
+    __slots__ = ("id", "namespace", "metadata", "payload", "deliver_at", "last_retry", "created_at", "state", "attempts", "next_attempt_at", "lease_owner", "lease_until", "last_error", "finished_at", "expire_at", "etag", "request_id", "events", "priority", "group", "limit_key", "unique_key", "blocked_by", "blocker_kind", "result", "progress", "batch", "after_batch", "batch_result", "scope", "traceback", "error_fingerprint", "failures", "last_step", "steps", "error_kind", "schedule", "created_by", "producer_host", "producer_process", "producer_release", "worker", "worker_release")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -566,6 +568,7 @@ class Task(_message.Message):
     LIMIT_KEY_FIELD_NUMBER: _ClassVar[int]
     UNIQUE_KEY_FIELD_NUMBER: _ClassVar[int]
     BLOCKED_BY_FIELD_NUMBER: _ClassVar[int]
+    BLOCKER_KIND_FIELD_NUMBER: _ClassVar[int]
     RESULT_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     BATCH_FIELD_NUMBER: _ClassVar[int]
@@ -577,6 +580,14 @@ class Task(_message.Message):
     FAILURES_FIELD_NUMBER: _ClassVar[int]
     LAST_STEP_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
+    ERROR_KIND_FIELD_NUMBER: _ClassVar[int]
+    SCHEDULE_FIELD_NUMBER: _ClassVar[int]
+    CREATED_BY_FIELD_NUMBER: _ClassVar[int]
+    PRODUCER_HOST_FIELD_NUMBER: _ClassVar[int]
+    PRODUCER_PROCESS_FIELD_NUMBER: _ClassVar[int]
+    PRODUCER_RELEASE_FIELD_NUMBER: _ClassVar[int]
+    WORKER_FIELD_NUMBER: _ClassVar[int]
+    WORKER_RELEASE_FIELD_NUMBER: _ClassVar[int]
     id: str
     namespace: str
     metadata: _containers.ScalarMap[str, str]
@@ -600,6 +611,7 @@ class Task(_message.Message):
     limit_key: str
     unique_key: str
     blocked_by: str
+    blocker_kind: str
     result: bytes
     progress: str
     batch: str
@@ -611,7 +623,15 @@ class Task(_message.Message):
     failures: _containers.RepeatedCompositeFieldContainer[Failure]
     last_step: str
     steps: _containers.RepeatedCompositeFieldContainer[Step]
-    def __init__(self, id: _Optional[str] = ..., namespace: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_retry: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., state: _Optional[str] = ..., attempts: _Optional[int] = ..., next_attempt_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lease_owner: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_error: _Optional[str] = ..., finished_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expire_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., etag: _Optional[str] = ..., request_id: _Optional[str] = ..., events: _Optional[_Iterable[_Union[TaskEvent, _Mapping]]] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., unique_key: _Optional[str] = ..., blocked_by: _Optional[str] = ..., result: _Optional[bytes] = ..., progress: _Optional[str] = ..., batch: _Optional[str] = ..., after_batch: _Optional[str] = ..., batch_result: _Optional[_Union[BatchResult, _Mapping]] = ..., scope: _Optional[str] = ..., traceback: _Optional[str] = ..., error_fingerprint: _Optional[str] = ..., failures: _Optional[_Iterable[_Union[Failure, _Mapping]]] = ..., last_step: _Optional[str] = ..., steps: _Optional[_Iterable[_Union[Step, _Mapping]]] = ...) -> None: ...
+    error_kind: str
+    schedule: str
+    created_by: str
+    producer_host: str
+    producer_process: str
+    producer_release: str
+    worker: str
+    worker_release: str
+    def __init__(self, id: _Optional[str] = ..., namespace: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_retry: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., state: _Optional[str] = ..., attempts: _Optional[int] = ..., next_attempt_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lease_owner: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_error: _Optional[str] = ..., finished_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expire_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., etag: _Optional[str] = ..., request_id: _Optional[str] = ..., events: _Optional[_Iterable[_Union[TaskEvent, _Mapping]]] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., unique_key: _Optional[str] = ..., blocked_by: _Optional[str] = ..., blocker_kind: _Optional[str] = ..., result: _Optional[bytes] = ..., progress: _Optional[str] = ..., batch: _Optional[str] = ..., after_batch: _Optional[str] = ..., batch_result: _Optional[_Union[BatchResult, _Mapping]] = ..., scope: _Optional[str] = ..., traceback: _Optional[str] = ..., error_fingerprint: _Optional[str] = ..., failures: _Optional[_Iterable[_Union[Failure, _Mapping]]] = ..., last_step: _Optional[str] = ..., steps: _Optional[_Iterable[_Union[Step, _Mapping]]] = ..., error_kind: _Optional[str] = ..., schedule: _Optional[str] = ..., created_by: _Optional[str] = ..., producer_host: _Optional[str] = ..., producer_process: _Optional[str] = ..., producer_release: _Optional[str] = ..., worker: _Optional[str] = ..., worker_release: _Optional[str] = ...) -> None: ...
 
 class Step(_message.Message):
     __slots__ = ("name", "value", "attempt", "finished_at", "wake_at")
@@ -1335,7 +1355,7 @@ class Ack(_message.Message):
     def __init__(self, lease_token: _Optional[int] = ..., result: _Optional[bytes] = ..., error: _Optional[str] = ..., running_ms: _Optional[int] = ...) -> None: ...
 
 class Nack(_message.Message):
-    __slots__ = ("lease_token", "error", "delay_ms", "dead", "release", "snooze", "traceback", "log", "error_type", "fingerprint", "step", "running_ms")
+    __slots__ = ("lease_token", "error", "delay_ms", "dead", "release", "snooze", "traceback", "log", "error_type", "fingerprint", "error_kind", "step", "running_ms")
     LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     DELAY_MS_FIELD_NUMBER: _ClassVar[int]
@@ -1346,6 +1366,7 @@ class Nack(_message.Message):
     LOG_FIELD_NUMBER: _ClassVar[int]
     ERROR_TYPE_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    ERROR_KIND_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     RUNNING_MS_FIELD_NUMBER: _ClassVar[int]
     lease_token: int
@@ -1358,25 +1379,28 @@ class Nack(_message.Message):
     log: str
     error_type: str
     fingerprint: str
+    error_kind: str
     step: str
     running_ms: int
-    def __init__(self, lease_token: _Optional[int] = ..., error: _Optional[str] = ..., delay_ms: _Optional[int] = ..., dead: _Optional[bool] = ..., release: _Optional[bool] = ..., snooze: _Optional[bool] = ..., traceback: _Optional[str] = ..., log: _Optional[str] = ..., error_type: _Optional[str] = ..., fingerprint: _Optional[str] = ..., step: _Optional[str] = ..., running_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, lease_token: _Optional[int] = ..., error: _Optional[str] = ..., delay_ms: _Optional[int] = ..., dead: _Optional[bool] = ..., release: _Optional[bool] = ..., snooze: _Optional[bool] = ..., traceback: _Optional[str] = ..., log: _Optional[str] = ..., error_type: _Optional[str] = ..., fingerprint: _Optional[str] = ..., error_kind: _Optional[str] = ..., step: _Optional[str] = ..., running_ms: _Optional[int] = ...) -> None: ...
 
 class Extension(_message.Message):
-    __slots__ = ("lease_token", "lease_ms", "progress", "step", "step_value", "running_ms")
+    __slots__ = ("lease_token", "lease_ms", "progress", "step", "step_value", "log", "running_ms")
     LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     STEP_VALUE_FIELD_NUMBER: _ClassVar[int]
+    LOG_FIELD_NUMBER: _ClassVar[int]
     RUNNING_MS_FIELD_NUMBER: _ClassVar[int]
     lease_token: int
     lease_ms: int
     progress: str
     step: str
     step_value: str
+    log: str
     running_ms: int
-    def __init__(self, lease_token: _Optional[int] = ..., lease_ms: _Optional[int] = ..., progress: _Optional[str] = ..., step: _Optional[str] = ..., step_value: _Optional[str] = ..., running_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, lease_token: _Optional[int] = ..., lease_ms: _Optional[int] = ..., progress: _Optional[str] = ..., step: _Optional[str] = ..., step_value: _Optional[str] = ..., log: _Optional[str] = ..., running_ms: _Optional[int] = ...) -> None: ...
 
 class ConsumeResponse(_message.Message):
     __slots__ = ("deliveries", "settled", "started", "revoked")
@@ -1391,12 +1415,14 @@ class ConsumeResponse(_message.Message):
     def __init__(self, deliveries: _Optional[_Iterable[_Union[Delivery, _Mapping]]] = ..., settled: _Optional[_Iterable[_Union[Settlement, _Mapping]]] = ..., started: _Optional[_Union[ConsumeStarted, _Mapping]] = ..., revoked: _Optional[_Iterable[_Union[Revocation, _Mapping]]] = ...) -> None: ...
 
 class Revocation(_message.Message):
-    __slots__ = ("lease_token", "reason")
+    __slots__ = ("lease_token", "reason", "kind")
     LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
     lease_token: int
     reason: str
-    def __init__(self, lease_token: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
+    kind: str
+    def __init__(self, lease_token: _Optional[int] = ..., reason: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class ConsumeStarted(_message.Message):
     __slots__ = ("consumer", "leader_service_address", "cluster_version")

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Final
 from urllib.parse import quote, unquote
 
 from z4sql.access.users import PEER
-from z4sql.proto.fields import AUTOMATIC_PREFIX, MAX_REASON_BYTES, REASON_HEADER
+from z4sql.proto.fields import AUTOMATIC_PREFIX, MAX_REASON_BYTES, PRODUCER_HEADER, REASON_HEADER
 from z4sql.rpc.auth import FORWARDED, Metadata
 from z4sql.rpc.errors import invalid
 from z4sql.rpc.methods import AuthorizedHeaders, CallHeaders
 from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.events import MAX_DETAIL_BYTES, truncate_utf8
 
 _USER: Final = "z4-forwarded-user"
 _ADDRESS: Final = "z4-forwarded-address"
 _MAX_NAME_CHARACTERS: Final = 255
+_MAX_PRODUCER_CHARACTERS: Final = 1_000
+_MAX_PART_CHARACTERS: Final = 64
 
 
 def read_author(context: CallHeaders, *, is_checked: bool = True) -> pb.Author:
@@ -24,9 +28,7 @@ def read_author(context: CallHeaders, *, is_checked: bool = True) -> pb.Author:
         CallError: INVALID_ARGUMENT if the reason is too long. It is truncated instead unless ``is_checked``.
     """
     headers = {key: value for key, value in context.invocation_metadata() or () if isinstance(value, str)}
-    # Control characters would corrupt terminals and logs, and a null character separates an event's fields.
-    text = unquote(_decode_utf8(headers.get(REASON_HEADER, "")))
-    reason = "".join(character if character.isprintable() else " " for character in text).strip()
+    reason = _to_printable(unquote(_decode_utf8(headers.get(REASON_HEADER, ""))))
     if is_checked and (size_bytes := len(reason.encode())) > MAX_REASON_BYTES:
         raise invalid(REASON_HEADER, f"has {size_bytes} bytes; the limit is {MAX_REASON_BYTES}")
     caller = context.admitted.user if isinstance(context, AuthorizedHeaders) else None
@@ -37,6 +39,25 @@ def read_author(context: CallHeaders, *, is_checked: bool = True) -> pb.Author:
         # grpcio prefixes the address with its family and percent-encodes it.
         address = unquote(context.peer().removeprefix("ipv4:").removeprefix("ipv6:"))
     return pb.Author(user=user, address=address, reason=reason[:MAX_REASON_BYTES])
+
+
+def read_creator(context: CallHeaders) -> str:
+    """Return the creator of the tasks of a client's call, in the form of `z4sql.tasks.events`."""
+    user = context.admitted.user if isinstance(context, AuthorizedHeaders) else None
+    header = dict(context.invocation_metadata() or ()).get(PRODUCER_HEADER, "")
+    return _join_creator(user.name if user else "", header[:_MAX_PRODUCER_CHARACTERS])
+
+
+@lru_cache(1_024)
+def _join_creator(user: str, producer: str) -> str:
+    parts = (_to_printable(unquote(part))[:_MAX_PART_CHARACTERS] for part in producer.split("/", 2))
+    # Only the client's own parts can be truncated, because they come last.
+    return truncate_utf8("\0".join(("", user, *parts)).rstrip("\0").encode(), MAX_DETAIL_BYTES).decode()
+
+
+def _to_printable(text: str) -> str:
+    """Replace control characters, which would corrupt terminals and logs, or separate an event's fields."""
+    return "".join(character if character.isprintable() else " " for character in text).strip()
 
 
 def is_automatic(context: CallHeaders) -> bool:

@@ -32,6 +32,7 @@ from z4sql.proto.fields import (
     TaskField,
 )
 from z4sql.rpc.errors import invalid
+from z4sql.tasks.events import MAX_DETAIL_BYTES
 from z4sql.tasks.model import MAX_NAMESPACE_BYTES
 from z4sql.tasks.record import MAX_LAST_ERROR_BYTES, MAX_LEASE_OWNER_BYTES
 from z4sql.tasks.schedules import MAX_CRON_LENGTH
@@ -132,11 +133,20 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
         on_existing=_NAME,
         **_limit_options(TASK_OPTIONS),
     ),
-    "CreateTasksRequest": {**_per_item(request_id=_REQUEST_ID), "tasks": Limit(max_items=MAX_BATCH_TASKS)},
+    "CreateTasksRequest": {
+        **_per_item(request_id=_REQUEST_ID),
+        "tasks": Limit(max_items=MAX_BATCH_TASKS),
+        "creators": Limit(MAX_DETAIL_BYTES, MAX_BATCH_TASKS),
+    },
     "ChangeTasksRequest": {"task_ids": Limit(64, 10_000)},
     # Delivery
     "Ack": _per_item(result=Limit(MAX_RESULT_BYTES), error=Limit(MAX_LAST_ERROR_BYTES)),
-    "Extension": _per_item(progress=Limit(MAX_PROGRESS_BYTES), step=_NAME, step_value=Limit(MAX_STEP_BYTES)),
+    "Extension": _per_item(
+        progress=Limit(MAX_PROGRESS_BYTES),
+        step=_NAME,
+        step_value=Limit(MAX_STEP_BYTES),
+        log=Limit(MAX_LOG_BYTES),
+    ),
     # A longer error is truncated: rejecting it would lose the nack.
     "Nack": _per_item(
         error=Limit(MAX_LAST_ERROR_BYTES),
@@ -144,6 +154,7 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
         log=Limit(MAX_LOG_BYTES),
         error_type=_NAME,
         fingerprint=_NAME,
+        error_kind=_NAME,
         step=_NAME,
     ),
     # Schedules

@@ -25,6 +25,7 @@ from z4sql.proto.fields import SETTINGS, TASK_FIELDS, Extra, FieldType
 from z4sql.rpc.errors import CallError, invalid, malformed
 from z4sql.rpc.limits import check_limits
 from z4sql.tasks import accelerator
+from z4sql.tasks._pb.command_pb2 import RevokedLease
 from z4sql.tasks.attempts.failures import Failure, read_failures, read_fingerprint
 from z4sql.tasks.attempts.steps import Step, read_steps
 from z4sql.tasks.clock_steps import ClockSteps
@@ -51,9 +52,10 @@ _FIXED_BYTES: Final = {1: 8, 5: 4}
 _SMALL: Final = tuple(bytes((number,)) for number in range(128))
 _LOW_BITS: Final = 21
 _LOW_MASK: Final = (1 << _LOW_BITS) - 1
-_HISTORY: Final = (Extra.ERROR_FINGERPRINT, Extra.FAILURES)
+_HISTORY: Final = (Extra.ERROR_FINGERPRINT, Extra.FAILURES, Extra.DERIVED)
 """The optional fields that deliveries omit."""
 _FIELD_NAMES: Final = tuple(row.name for row in TASK_FIELDS if row.extra not in (*_HISTORY, Extra.STEPS))
+_DERIVED_NAMES: Final = tuple(row.name for row in TASK_FIELDS if row.extra is Extra.DERIVED)
 _read_fields: Final = attrgetter(*_FIELD_NAMES)
 _read = JSONDecoder().raw_decode
 
@@ -78,6 +80,8 @@ def timestamp_us(at: Timestamp) -> int:
 def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
     """Convert a task to its API message. If `with_events` is False, omit its events and failures."""
     optional = {name: getattr(task, name) for name in compress(_FIELD_NAMES, _read_fields(task))}
+    if with_events:
+        optional |= {name: value for name in _DERIVED_NAMES if (value := getattr(task, name))}
     if task.batch_result:
         optional["batch_result"] = task.batch_result._asdict()
     message = pb.Task(
@@ -92,6 +96,7 @@ def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
         etag=task.etag,
         request_id=task.request_id,
         blocked_by=task.blocked_by,
+        blocker_kind=task.blocker_kind,
         **optional,
     )
     set_timestamp(message.deliver_at, task.deliver_at_us)
@@ -271,12 +276,11 @@ def encode_deliveries(deliveries: Sequence[Delivery]) -> list[bytes]:
     return parts
 
 
-def encode_revocations(reasons: Mapping[int, str]) -> bytes:
-    """Encode notices of revoked leases as fields of a ConsumeResponse or a LeaseResponse.
-
-    `reasons` maps the token of each revoked lease to the reason for revoking it.
-    """
-    revoked = [pb.Revocation(lease_token=token, reason=reason) for token, reason in reasons.items()]
+def encode_revocations(leases: Mapping[int, RevokedLease]) -> bytes:
+    """Encode notices of revoked leases as fields of a ConsumeResponse or a LeaseResponse."""
+    revoked = [
+        pb.Revocation(lease_token=token, reason=one.reason, kind=one.kind) for token, one in leases.items()
+    ]
     return pb.ConsumeResponse(revoked=revoked).SerializeToString()
 
 

@@ -15,6 +15,7 @@ from z4sql.access.shares import Shares
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import MAX_REQUEST_ID_BYTES
 from z4sql.proto.rpcs import Rpc
+from z4sql.rpc.authors import read_creator
 from z4sql.rpc.clients import get_tenant
 from z4sql.rpc.errors import (
     MALFORMED,
@@ -146,7 +147,9 @@ class TaskCreates:
 
         timer = asyncio.get_running_loop().call_later(time_left_s(headers), on_timeout)
         try:
-            waiting = self._creator.create(data, request, done, identify_client(headers))
+            waiting = self._creator.create(
+                data, request, done, identify_client(headers), creator=read_creator(headers)
+            )
         except CallError:
             timer.cancel()
             raise
@@ -187,13 +190,20 @@ class TaskCreates:
         items: StreamItems,
         created: Callable[[str], None],
     ) -> None:
-        client, order = identify_client(context), StreamOrder()
+        client, creator, order = identify_client(context), read_creator(context), StreamOrder()
         try:
             while (data := await context.read()) is not grpc.aio.EOF:
                 assert isinstance(data, bytes)
                 slot = await responses.open(len(data))
                 self._start_item(
-                    data, responses, slot, items, created, client=client, position=order.append()
+                    data,
+                    responses,
+                    slot,
+                    items,
+                    created,
+                    client=client,
+                    creator=creator,
+                    position=order.append(),
                 )
         finally:
             responses.finish()
@@ -207,6 +217,7 @@ class TaskCreates:
         created: Callable[[str], None],
         *,
         client: str,
+        creator: str,
         position: Position,
     ) -> None:
         request = _UNREAD
@@ -237,7 +248,7 @@ class TaskCreates:
         try:
             data = items.convert_request(data)
             request = parse(pb.CreateTaskRequest, data)
-            self._creator.create(data, request, done, client, position)
+            self._creator.create(data, request, done, client, position, creator=creator)
         except CallError as error:
             done(error)
 
@@ -316,7 +327,14 @@ class TaskCreates:
             timeout_s + _CLOSE_TIMEOUT_S, lambda: finish(outcome_unknown())
         )
         try:
-            self._creator.create_batch(data, finish, None if is_from_peer else timeout_s, client, position)
+            self._creator.create_batch(
+                data,
+                finish,
+                None if is_from_peer else timeout_s,
+                client,
+                position,
+                creator=read_creator(headers),
+            )
         except Exception as problem:
             finish(as_call_error(problem, method))
 

@@ -7,6 +7,7 @@ can neither appear in an explanation nor displace a task from it.
 from __future__ import annotations
 
 import json
+from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
@@ -18,20 +19,36 @@ from typing import Final, NamedTuple
 from z4sql.access.users import Grant
 from z4sql.client.model import Namespace, Task
 from z4sql.diagnostics.attempts import MIN_SLOW_RUN, list_failures, measure_run
-from z4sql.diagnostics.evidence import Evidence, Extent, Members, Occupancy, Occupant, OpenLease
-from z4sql.diagnostics.frameworks import count_retries, is_celery, is_continued, list_callback_ids
+from z4sql.diagnostics.evidence import (
+    Evidence,
+    Extent,
+    Members,
+    Namesakes,
+    Occupancy,
+    Occupant,
+    OpenLease,
+    Outcome,
+    Window,
+)
+from z4sql.diagnostics.frameworks import (
+    count_retries,
+    is_celery,
+    is_continued,
+    list_callback_ids,
+    read_error_kind,
+)
 from z4sql.diagnostics.history import Change, Wait, find_queue_wait
 from z4sql.diagnostics.related import MAX_CITED_TASKS, get_name
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.failures import CELERY_RETRIED, find_interruption
+from z4sql.proto.failures import ErrorKind, classify_error
 from z4sql.proto.fields import Extra
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.messages import task_message
 from z4sql.services.read_tasks import find_group_head, read_task
-from z4sql.tasks.attempts.failures import read_failures
+from z4sql.tasks.attempts.failures import read_failures, read_fingerprint
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.events import EventKind, decode_events
-from z4sql.tasks.keys import SUFFIX_BYTES, encode_suffix, namespace_prefix, parse_id
+from z4sql.tasks.events import EventKind, decode_events, list_workers
+from z4sql.tasks.keys import SUFFIX_BYTES, decode_suffix, encode_suffix, namespace_prefix, parse_id
 from z4sql.tasks.lanes import limit_key_lane
 from z4sql.tasks.leases import grants
 from z4sql.tasks.reader import TaskReader
@@ -39,8 +56,10 @@ from z4sql.tasks.record import (
     FINISHED,
     FLAG_AWAITS_BATCH,
     FLAG_BY_CLOCK,
+    NONE,
     STATE_AT,
     STATE_NAMES,
+    Record,
     State,
     decode_task_id,
     encode_lane,
@@ -62,7 +81,7 @@ _MIN_SHARE: Final = 0.1
 """The share of a wait for which tasks must have run to count as its cause."""
 _START_DELAY_US: Final = 500_000
 """The time within which the leader replicates the start of an attempt."""
-_RETRIED: Final = CELERY_RETRIED.encode()
+_OUTCOMES: Final = (EventKind.ACKED, EventKind.NACKED, EventKind.DEAD, EventKind.LEASE_EXPIRED)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
 
@@ -73,6 +92,15 @@ class _Queued(NamedTuple):
     limit_key: str
     place: tuple[int, int, bytes]
     name: str
+
+
+class _Namesake(NamedTuple):
+    """The parts of a task that are compared with those of the other tasks of its function."""
+
+    task: SampledTask
+    arguments: bytes
+    outcomes: list[Outcome]
+    first_failures_us: dict[str, int]
 
 
 class EvidenceReader:
@@ -91,6 +119,9 @@ class EvidenceReader:
         self._leased: dict[bytes, SampledTask] = {}
         self._retrying: dict[bytes, list[SampledTask]] = {}
         self._queued: dict[bytes, _Queued | None] = {}
+        self._namesakes: dict[bytes, _Namesake] = {}
+        self._wait_reasons: dict[bytes, tuple[str, bytes] | None] = {}
+        self._last_finished: dict[str, list[SampledTask]] = {}
         self._evidence = Evidence()
 
     def read(self, namespace: str, task_id: str) -> Task | None:
@@ -118,8 +149,10 @@ class EvidenceReader:
             evidence.durations = [
                 (one.record.finished_at_us - one.record.last_attempt_at_us) * _MICROSECOND for one in done
             ]
-            healthy = [worker for one in done for worker, _, _ in self._list_runs(one)[-1:]]
-            evidence.extents = {one: self._measure_extent(task, one, healthy) for one in fingerprints}
+            evidence.extents = {one: self._measure_extent(task, one) for one in fingerprints}
+        evidence.namesakes = self._examine_namesakes(task)
+        if task.state == "scheduled":
+            evidence.same_wait = self._count_same_wait(task)
         wait = find_queue_wait(task, history, self.now, is_buffered=evidence.is_buffered(task))
         if wait and task.group:
             evidence.blocker = self._find_blocker(task, wait)
@@ -135,7 +168,7 @@ class EvidenceReader:
                 None, (evidence.blocker, *(evidence.awaited.cited if evidence.awaited else ()))
             ):
                 wait = wait._replace(start=max(wait.start, one.finished_at or wait.end))
-            if wait.is_long or "reached its" in task.blocked_by:
+            if wait.is_long or task.blocker_kind in ("limit_key", "namespace"):
                 evidence.occupancy = self._find_occupancy(task, namespace, wait, workers)
                 if task.state == "scheduled":
                     self._count_backlog(task)
@@ -182,7 +215,7 @@ class EvidenceReader:
             keys = self._sampler.list_postponed(prefix, self._now_us, self.clock.offset_us, _MAX_DECODED)
             found = self._sampler.read_tasks(keys)
             self._retrying[prefix] = [
-                one for one in found if one.record.events and not one.record.lease_token
+                one for one in found if one.record.last_attempt_at_us != NONE and not one.record.lease_token
             ]
         return self._retrying[prefix]
 
@@ -197,7 +230,9 @@ class EvidenceReader:
     def _note_lease(self, task: Task) -> None:
         token = self._tokens[_to_prefix(task.namespace)].get(_to_key(task))
         # The task may have finished normally since the leases were copied.
-        is_revoked = task.state == "canceled" or find_interruption(task.events[-1].detail) == "Timeout"
+        is_revoked = task.state == "canceled" or (
+            task.state != "done" and read_error_kind(task) is ErrorKind.TIMED_OUT
+        )
         if task.state == "leased" or (token and is_revoked):
             settings = self.reader.settings(task.namespace)
             limits_ms = (
@@ -291,25 +326,110 @@ class EvidenceReader:
         rows = [row for row in self._read_neighbors(task).rows if row[1][STATE_AT] == done and pair in row[1]]
         return [one for one in _decode_some(rows) if one.name == name and one.key != own]
 
-    def _measure_extent(self, task: Task, fingerprint: str, healthy: Sequence[str]) -> Extent:
+    def _measure_extent(self, task: Task, fingerprint: str) -> Extent:
         sample, wanted, own = self._read_neighbors(task), fingerprint.encode(), _to_key(task)
         rows = [row for row in sample.rows if has_in_extras(row[1], wanted)]
         states = {key[1:]: STATE_NAMES[data[STATE_AT]] for key, data in rows}
         if is_celery(task):
             # The tries of one Celery task can be several z4 tasks.
             states = {
-                _find_celery_id(data) or key: "retried" if _RETRIED in data else states[key[1:]]
+                _find_celery_id(data) or key: "retried" if _is_retried(data) else states[key[1:]]
                 for key, data in rows
             }
             own = task.metadata["task_id"].encode()
         states.pop(own, None)
-        failures = [one for other in _decode_some(rows) for one in read_failures(other.record, self.clock)]
-        return Extent(
-            Counter(states.values()),
-            0 if sample.is_complete else len(sample.rows),
-            [failure.worker for failure in failures if failure.fingerprint == fingerprint],
-            healthy,
+        return Extent(Counter(states.values()), 0 if sample.is_complete else len(sample.rows))
+
+    def _examine_namesakes(self, task: Task) -> Namesakes | None:
+        name, own, sample = get_name(task), _to_key(task), self._read_neighbors(task)
+        pair = _format_pair("task", name).encode() if name != task.namespace else b""
+        candidates = [row for row in sample.rows if pair in row[1]] if pair else sample.rows
+        rows = [
+            row
+            for row in _select_nearest(candidates, task, _NEIGHBORS)
+            if self._decode(*row).task.name == name
+        ]
+        found = {key[1:]: self._namesakes[key] for key, _ in rows}
+        if own not in found:
+            return None
+        facts = Namesakes(
+            _build_window(rows), [outcome for one in found.values() for outcome in one.outcomes]
         )
+        if cause := task.error_fingerprint:
+            times_us = [
+                one.first_failures_us[cause] for one in found.values() if cause in one.first_failures_us
+            ]
+            facts.first_failure_at = min(map(_to_datetime, times_us), default=None)
+            self._find_last_success(
+                task, facts, is_complete=sample.is_complete and len(rows) == len(candidates)
+            )
+        # The tries of one Celery task are not duplicates of each other.
+        celery_id = is_celery(task) and task.metadata["task_id"]
+        duplicates = [
+            one.task
+            for key, one in found.items()
+            if key != own and found[own].arguments == one.arguments != b""
+            if one.task.metadata.get("task_id") != celery_id
+        ]
+        duplicates.sort(key=lambda one: abs(one.record.created_at_us - found[own].task.record.created_at_us))
+        facts.duplicates = len(duplicates)
+        facts.cited_duplicates = list(filter(None, map(self._cite, duplicates[:MAX_CITED_TASKS])))
+        return facts
+
+    def _decode(self, key: bytes, data: bytes) -> _Namesake:
+        if key not in self._namesakes:
+            task = SampledTask(key[1:], data)
+            events, arguments = decode_events(task.record.events), task.record.payload
+            outcomes = [
+                Outcome(
+                    _to_datetime(self.clock.to_wall_clock(one.at_us)), worker, one.kind == EventKind.ACKED
+                )
+                for one, worker in zip(events, list_workers(events), strict=True)
+                if worker and one.kind in _OUTCOMES
+            ]
+            if "task_id" in task.metadata:
+                # The last line of a Celery message is its envelope, which is unique.
+                arguments = arguments.rpartition(b"\n")[0] or arguments
+            failures = {one.fingerprint: one.first_at_us for one in read_failures(task.record, self.clock)}
+            self._namesakes[key] = _Namesake(task, arguments, outcomes, failures)
+        return self._namesakes[key]
+
+    def _find_last_success(self, task: Task, facts: Namesakes, *, is_complete: bool) -> None:
+        """Set the last success. If tasks were not examined, the latest to finish may still reveal it."""
+        times = [one.at for one in facts.outcomes if one.is_success]
+        if not is_complete and task.namespace not in self._last_finished:
+            latest = self._sampler.read_last_finished(_to_prefix(task.namespace), _MAX_FINISHED)
+            self._last_finished[task.namespace] = [one for one in latest if one.record.state == State.DONE]
+        latest_times = [
+            _to_datetime(self.clock.to_wall_clock(one.record.finished_at_us))
+            for one in self._last_finished.get(task.namespace, ())
+            if one.name == get_name(task)
+        ]
+        facts.last_success_at = max(times + latest_times, default=None)
+        facts.is_last_success_known = is_complete or bool(latest_times)
+
+    def _count_same_wait(self, task: Task) -> tuple[int, Window] | None:
+        scheduled, own = State.SCHEDULED, _to_key(task)
+        rows = [row for row in self._read_neighbors(task).rows if row[1][STATE_AT] == scheduled]
+        rows, reasons = _select_nearest(rows, task, _MAX_SEARCHED // 2), self._wait_reasons
+        for key, data in rows:
+            if key[1:] not in reasons:
+                reasons[key[1:]] = self._find_wait_reason(SampledTask(key[1:], data))
+        count = sum(reasons[key[1:]] == reasons[own] for key, _ in rows) - 1 if reasons.get(own) else 0
+        return (count, _build_window(rows)) if count > 0 else None
+
+    def _find_wait_reason(self, task: SampledTask) -> tuple[str, bytes] | None:
+        """Return a value that is equal for tasks that wait for one reason, or None if a task is on time."""
+        record = task.record
+        for event in decode_events(record.events)[-1:]:
+            if event.kind == EventKind.SNOOZED and event.detail:
+                return "snoozed", event.detail.encode()
+        if self._get_due_us(record) <= self._now_us:
+            return "due", record.lane
+        return ("retry", read_fingerprint(record).encode()) if record.attempts else None
+
+    def _get_due_us(self, record: Record) -> int:
+        return record.next_attempt_at_us - (self.clock.offset_us if record.flags & FLAG_BY_CLOCK else 0)
 
     def _find_batch(self, task: Task, name: str) -> Members:
         found, is_complete = self._search(task, task.scope, name)
@@ -386,19 +506,18 @@ class EvidenceReader:
         lane = self.reader.lane(task.namespace, limit_key_lane(task.limit_key))
         key_rate = lane.rate_limit or namespace.rate_limit_per_key
         key_limit = lane.max_concurrency or namespace.max_concurrency_per_key
-        limits: list[tuple[str, int | None, float | None, Callable[[SampledTask, str], bool]]] = [
+        limits: list[tuple[str, str, int | None, float | None, Callable[[SampledTask, str], bool]]] = [
             (
+                "limit_key",
                 f"limit key {task.limit_key!r}",
                 key_limit if key else None,
                 key_rate if key else None,
                 lambda one, _: one.record.extras.get(Extra.LIMIT_KEY) == key,
             ),
-            ("the namespace", namespace.max_concurrency, namespace.rate_limit, lambda *_: True),
+            ("namespace", "the namespace", namespace.max_concurrency, namespace.rate_limit, lambda *_: True),
         ]
-        for owner, concurrency, rate, is_user in limits:
-            applies = (
-                task.blocked_by.startswith(owner) if task.state == "scheduled" else not wait.is_in_buffer
-            )
+        for kind, owner, concurrency, rate, is_user in limits:
+            applies = task.blocker_kind == kind if task.state == "scheduled" else not wait.is_in_buffer
             if applies and (concurrency or rate):
                 occupants, is_complete = self._find_occupants(
                     task, own, wait, is_user, 0 if rate else _MIN_SHARE
@@ -528,7 +647,7 @@ class EvidenceReader:
     def _find_place(self, task: SampledTask) -> _Queued | None:
         """Return a scheduled task's place, or None if it is not due or waits in a group or for a batch."""
         record, extras = task.record, task.record.extras
-        due_us = record.next_attempt_at_us - (self.clock.offset_us if record.flags & FLAG_BY_CLOCK else 0)
+        due_us = self._get_due_us(record)
         if due_us > self._now_us or Extra.GROUP in extras or record.flags & FLAG_AWAITS_BATCH:
             return None
         limit_key = extras.get(Extra.LIMIT_KEY, b"").decode()
@@ -540,8 +659,27 @@ class EvidenceReader:
         return estimate_us + _to_us(at) - self.clock.to_wall_clock(estimate_us)
 
 
+def _select_nearest(rows: list[tuple[bytes, bytes]], task: Task, limit: int) -> list[tuple[bytes, bytes]]:
+    """Return up to ``limit`` of the sorted ``rows`` on each side of a task."""
+    at = bisect_left(rows, _to_key(task), key=lambda row: row[0][1:])
+    return rows[max(at - limit, 0) : at + limit]
+
+
+def _build_window(rows: Sequence[tuple[bytes, bytes]]) -> Window:
+    start, end = (_to_datetime(decode_suffix(key[-SUFFIX_BYTES:])[0]) for key, _ in (rows[0], rows[-1]))
+    return Window(len(rows), start, end)
+
+
 def _decode_some(rows: Sequence[tuple[bytes, bytes]]) -> list[SampledTask]:
     return [SampledTask(key[1:], data) for key, data in rows[:: len(rows) // _MAX_DECODED + 1]]
+
+
+def _is_retried(data: bytes) -> bool:
+    if data[STATE_AT] != State.CANCELED:
+        return False
+    record = Record(data)
+    kind = classify_error(record.last_error.decode(), record.extras.get(Extra.ERROR_KIND, b"").decode())
+    return kind is ErrorKind.CELERY_RETRIED
 
 
 def _find_celery_id(record: bytes) -> bytes:
@@ -554,6 +692,10 @@ def _format_pair(key: str, value: str) -> str:
 
 def _to_us(at: datetime) -> int:
     return (at - _EPOCH) // _MICROSECOND
+
+
+def _to_datetime(time_us: int) -> datetime:
+    return _EPOCH + time_us * _MICROSECOND
 
 
 def _to_prefix(namespace: str) -> bytes:

@@ -178,9 +178,8 @@ def read_task(
         raise task_not_found(request)
     if task.state is not State.SCHEDULED:
         return task
-    return replace(
-        task, blocked_by=_describe_blocker(reader, task, clock_us - reader.clock().offset_us, can_read)
-    )
+    kind, text = _find_blocker(reader, task, clock_us - reader.clock().offset_us, can_read)
+    return replace(task, blocker_kind=kind, blocked_by=text)
 
 
 def lookup_task(reader: TaskReader, request: pb.GetTaskRequest | pb.ChangeTaskRequest) -> Task | None:
@@ -207,8 +206,10 @@ def task_not_found(request: pb.GetTaskRequest | pb.ChangeTaskRequest) -> CallErr
     )
 
 
-def _describe_blocker(reader: TaskReader, task: Task, now_us: int, can_read: Callable[[str], bool]) -> str:
-    """Describe the limit that prevents a due task from starting, or return an empty string if none does.
+def _find_blocker(
+    reader: TaskReader, task: Task, now_us: int, can_read: Callable[[str], bool]
+) -> tuple[str, str]:
+    """Return the kind and the description of the limit that blocks a due task, or two empty strings.
 
     `now_us` is the current monotonic cluster time, which determines whether a rate limit still blocks the
     task.
@@ -219,36 +220,36 @@ def _describe_blocker(reader: TaskReader, task: Task, now_us: int, can_read: Cal
         name = f"{lane.text!r} of {task.scope}" if lane.is_gate else repr(lane.text)
         if (progress := home.progress) is not None and progress.unfinished:
             members = progress.unfinished + sum(progress.result)
-            return f"batch {name} has unfinished members ({progress.unfinished} of {members})"
-        label = f"{'group' if lane.is_group else 'limit key'} {name}"
+            return "batch", f"batch {name} has unfinished members ({progress.unfinished} of {members})"
+        kind, label = ("group", f"group {name}") if lane.is_group else ("limit_key", f"limit key {name}")
         if lane.is_group and (blocker := _describe_group(reader, task, lane, label, can_read)):
-            return blocker
+            return "group", blocker
         if lane.is_closed:
-            return f"batch {name} has finished, and its callbacks are being released"
+            return "batch", f"batch {name} has finished, and its callbacks are being released"
         limits = lane.limits(settings)
         if not limits.max_concurrency:
-            return f"{label} is paused because its concurrency limit is 0"
+            return kind, f"{label} is paused because its concurrency limit is 0"
         if limits.max_concurrency <= lane.running:
-            return (
+            return kind, (
                 f"{label} has reached its concurrency limit of {limits.max_concurrency} ({lane.running} "
                 "running)"
             )
         if lane.starts_from_us(now_us, limits, now_us) > now_us:
             rate = format_rate(lane.rate_limit or settings.rate_limit_per_key)
-            return f"{label} has reached its rate limit of {rate}"
+            return kind, f"{label} has reached its rate limit of {rate}"
     running = reader.counts(task.namespace)[State.LEASED]
     if settings.max_concurrency == 0:
-        return "the namespace is paused because its concurrency limit is 0"
+        return "namespace", "the namespace is paused because its concurrency limit is 0"
     if settings.max_concurrency is not None and running >= settings.max_concurrency:
-        return (
+        return "namespace", (
             f"the namespace has reached its concurrency limit of {settings.max_concurrency} ({running} "
             "running)"
         )
     namespace_lane = reader.lane(task.namespace)
     limits = namespace_lane.limits(settings)
     if namespace_lane.starts_from_us(now_us, limits, now_us) > now_us:
-        return f"the namespace has reached its rate limit of {format_rate(settings.rate_limit)}"
-    return ""
+        return "namespace", f"the namespace has reached its rate limit of {format_rate(settings.rate_limit)}"
+    return "", ""
 
 
 def find_group_head(reader: TaskReader, group: Lane) -> bytes | None:

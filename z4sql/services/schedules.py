@@ -20,6 +20,7 @@ from grpc import StatusCode
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import SCHEDULE_OPTIONS
 from z4sql.proto.rpcs import Rpc
+from z4sql.rpc.authors import read_author
 from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.forwarding import time_left_s
 from z4sql.rpc.messages import set_timestamp
@@ -178,7 +179,8 @@ class Schedules:
     async def _run_now(self, schedule: Schedule, request_id: str, context: Context) -> str:
         """Create one extra task from `schedule`, outside its regular times, and return the task's ID."""
         self._reports.check_disk_space()
-        command = self._builder.create_tasks([build_manual_task(schedule)], request_id)
+        creator = f"{schedule.name}\0{read_author(context).user}"
+        command = self._builder.create_tasks([build_manual_task(schedule)], request_id, creators=[creator])
         result = None
         if (data := command.data) is not None:
             result = await self._forwarding.execute_change(lambda: data, context)

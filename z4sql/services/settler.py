@@ -18,7 +18,7 @@ from z4sql.delivery.consumer import (
 from z4sql.delivery.dispatcher import SLICE_S
 from z4sql.delivery.leases import SettleRequest, SettleResult
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.failures import FailureReport
+from z4sql.proto.failures import NO_REPORT, FailureReport
 from z4sql.proto.fields import (
     MAX_PROGRESS_BYTES,
     MAX_RESULT_BYTES,
@@ -185,6 +185,7 @@ class Settler:
                 SettleKind.EXTEND,
                 lease_ms=lease_ms,
                 progress=progress,
+                report=FailureReport(log=extension.log).truncate() if extension.log else NO_REPORT,
                 step=Step(name=extension.step, value=extension.step_value) if extension.step else None,
                 running_ms=extension.running_ms,
             )
@@ -222,7 +223,9 @@ class Settler:
             kind,
             delay_ms=delay_ms,
             error=nack.error[:MAX_LAST_ERROR_BYTES],
-            report=FailureReport(traceback, nack.log, nack.error_type, nack.fingerprint).truncate(),
+            report=FailureReport(
+                traceback, nack.log, nack.error_type, nack.fingerprint, nack.error_kind
+            ).truncate(),
             step=Step(name=nack.step) if nack.step else None,
             running_ms=nack.running_ms,
         )

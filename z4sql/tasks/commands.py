@@ -20,11 +20,12 @@ from enum import IntEnum
 from functools import lru_cache, partial
 from hashlib import blake2b
 from itertools import compress
+from typing import cast
 
 import numpy as np
 
 from raftcore import Membership, ShardId, encode_membership, require
-from z4sql.proto.failures import complete_report
+from z4sql.proto.failures import ERROR_KINDS, NO_REPORT, complete_report
 from z4sql.proto.fields import (
     MAX_METADATA_BYTES,
     MAX_METADATA_PAIRS,
@@ -35,7 +36,7 @@ from z4sql.tasks import accelerator
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.due import Due
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, RequestIdReused
-from z4sql.tasks.events import truncate_utf8
+from z4sql.tasks.events import encode_creator_entry, truncate_utf8
 from z4sql.tasks.keys import (
     ID_CHARACTERS,
     SUFFIX_BYTES,
@@ -52,6 +53,7 @@ from z4sql.tasks.lifecycle import (
     MAX_RETIRED,
     ChangeKind,
     RangeChange,
+    SettleKind,
     Settlement,
     TaskChange,
 )
@@ -92,6 +94,7 @@ from z4sql.tasks.record import (
     MAX_LEASE_OWNER_BYTES,
     MAX_PAYLOAD_INLINE_BYTES,
     REQUEST_FIELDS_OFFSET,
+    add_creator,
     decode_order,
     encode_extras,
     etag,
@@ -452,6 +455,7 @@ class CommandBuilder:
         with_etags: bool = False,
         occurrence: pb.Occurrence | None = None,
         batch_ids: Sequence[str] = (),
+        creators: Sequence[str] = (),
     ) -> CreateCommand:
         """Build one command that creates all valid tasks in ``tasks``.
 
@@ -466,6 +470,8 @@ class CommandBuilder:
                 empty.
             batch_ids: For each task, the valid request ID of the batch that had only this task, or an empty
                 string. It cannot be combined with ``request_id``.
+            creators: The creator of all tasks, or of each task. See `z4sql.tasks.events`. It is not part of
+                a fingerprint, because another process may repeat a request.
         """
         try:
             validate_request_id(request_id)
@@ -549,7 +555,9 @@ class CommandBuilder:
             return CreateCommand(None, tasks, accepted, invalid)
         command.by_clock = any_by_clock
         command.clock_us = clock_us if offset_us else 0
-        _add_tasks(command, task_keys, records, occurrence, has_lanes=any_lanes)
+        creators = [creators[at] for at in accepted] if len(creators) > 1 else creators
+        stored = _add_creators(records, creators, envelope.version)
+        _add_tasks(command, task_keys, stored, occurrence, has_lanes=any_lanes)
         if request_id:
             envelope.fingerprint = _batch_fingerprint(command, task_keys, requested, delays)
             envelope.request_scope = _request_scope(prefixes.values())
@@ -557,11 +565,17 @@ class CommandBuilder:
             timings = [*map(delays.get, range(len(task_keys)), task_keys)]
             _add_batches(envelope, [batch_ids[at] for at in accepted], task_keys, timings, requested)
         data = envelope.SerializeToString()
-        etags = [etag(record).hex() for record in records] if with_etags else ()
+        etags = [etag(record).hex() for record in stored] if with_etags else ()
         return CreateCommand(data, tasks, accepted, invalid, prefixes, etags=etags, clock_us=clock_us)
 
     def create_accelerated(
-        self, batch: bytes, request_id: str, *, with_etags: bool, batch_ids: Sequence[str] = ()
+        self,
+        batch: bytes,
+        request_id: str,
+        *,
+        with_etags: bool,
+        batch_ids: Sequence[str] = (),
+        creators: Sequence[str] = (),
     ) -> CreateCommand | None:
         """Build the same command as `create_tasks` directly from an encoded request, with the accelerator.
 
@@ -570,6 +584,7 @@ class CommandBuilder:
             request_id: Makes the whole command idempotent.
             with_etags: Whether to compute the etags of the new tasks.
             batch_ids: See `create_tasks`.
+            creators: See `create_tasks`.
 
         Returns:
             The command, or None if the caller must use `create_tasks`. That is the case if the accelerator is
@@ -585,7 +600,7 @@ class CommandBuilder:
         envelope = pb.Command(version=self.cluster_version(), stamp_us=stamp, request_id=request_id)
         command = envelope.create_tasks
         command.task_keys.extend(task_keys)
-        command.records.extend(records)
+        command.records.extend(stored := _add_creators(records, creators, envelope.version))
         command.by_clock = any(by_clock)
         if offset_us:
             command.clock_us = stamp + offset_us
@@ -600,7 +615,7 @@ class CommandBuilder:
             envelope.request_scope = _request_scope(set(prefixes))
         if batch_ids:
             _add_batches(envelope, batch_ids, task_keys, timings, records)
-        etags = [etag(record).hex() for record in records] if with_etags else ()
+        etags = [etag(record).hex() for record in stored] if with_etags else ()
         data = envelope.SerializeToString()
         return _AcceleratedCreate(data, tasks, prefixes, etags=etags, clock_us=stamp + offset_us)
 
@@ -800,6 +815,15 @@ class CommandBuilder:
                 version=member.version,
             ),
         ).SerializeToString()
+
+
+def _add_creators(records: Sequence[bytes], creators: Sequence[str], cluster_version: int) -> Sequence[bytes]:
+    """Return new records with their creators. ``creators`` has one item for all records, or one for each."""
+    if cluster_version < 7 or not any(creators):
+        return records
+    entries = [*map(encode_creator_entry, creators)] * (len(records) if len(creators) == 1 else 1)
+    stored = [*map(accelerator.loops.add_creator, records, entries)] if accelerator.loops else [None]
+    return cast("list[bytes]", stored) if all(stored) else [*map(add_creator, records, entries)]
 
 
 def _add_tasks(
@@ -1004,7 +1028,7 @@ class LifecycleCommands:
         Decode the result with `settle_outcome`.
         """
         columns = zip(*items, strict=True) if items else [()] * len(Settlement._fields)
-        task_keys, tokens, kinds, times_us, errors, results, progress, ends, starts, _, steps = columns
+        task_keys, tokens, kinds, times_us, errors, results, progress, ends, starts, reports, steps = columns
         command = pb.Settle(task_keys=task_keys, tokens=tokens, kinds=bytes(kinds), at_us=times_us)
         if any(errors) or any(results) or progress.count(None) + ends.count(None) < 2 * len(items):
             for position, item in enumerate(items):
@@ -1023,12 +1047,14 @@ class LifecycleCommands:
                     command.steps[position].CopyFrom(step)
         if any(starts):
             command.started_us.extend(starts)
-        if not FAILING_KINDS.isdisjoint(kinds):
+        if not FAILING_KINDS.isdisjoint(kinds) or reports.count(NO_REPORT) < len(items):
             for position, item in enumerate(items):
-                if item.kind in FAILING_KINDS:
+                if item.kind in FAILING_KINDS or (item.kind is SettleKind.EXTEND and item.report.log):
                     report, failure = complete_report(item.error, item.report), command.failures[position]
                     failure.fingerprint, failure.error_type = report.fingerprint, report.error_type
                     failure.log = report.log
+                    if report.error_kind in ERROR_KINDS and self.cluster_version() >= 7:
+                        failure.kind = report.error_kind
         return self._command(settle=command)
 
     def change_task(self, change: TaskChange, request_id: str = "") -> bytes:

@@ -1,8 +1,11 @@
 """Encodes the history of a task, which is stored in its record as a list of recent events.
 
 Events are stored oldest first. Each has these little-endian fields: kind (u8), time in microseconds (i64),
-attempt (u32), detail length (u8) and detail. The creation event is not stored, because it can be derived from
-the record.
+attempt (u32), detail length (u8) and detail.
+
+The time of the creation is in the record's header. Since cluster version 7, the list may start with an entry
+of the kind CREATED, which is never evicted and whose detail is the task's *creator*: the `CREATOR_FIELDS`,
+separated by null bytes. Storing it here costs nothing when a task is leased or acknowledged.
 
 The detail of a requested change can be followed by its user and its reason, each preceded by a null byte.
 """
@@ -14,6 +17,7 @@ import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum
+from functools import lru_cache
 from typing import Final
 
 MAX_EVENTS: Final = 16
@@ -51,6 +55,7 @@ CHANGE_KINDS: Final = range(EventKind.CANCELED, EventKind.REDRIVEN + 1)
 LEASE_KINDS: Final = (EventKind.LEASED, EventKind.EXTENDED)
 _REPLACED: Final = re.compile(r"replaced(?: (\d+) times)?")
 EVENT_NAMES: Final = tuple(kind.name.lower() for kind in EventKind)
+CREATOR_FIELDS: Final = ("schedule", "created_by", "producer_host", "producer_process", "producer_release")
 
 
 @dataclass(slots=True, frozen=True)
@@ -86,8 +91,8 @@ def append_event(events: bytes, kind: int, at_us: int, attempt: int, detail: byt
             last_kind, _, last_attempt, _ = EVENT.unpack_from(events, starts[-1])
             if (last_kind, last_attempt) == (kind, attempt):
                 events = events[: starts.pop()]
-        if len(starts) >= MAX_EVENTS:
-            events = events[starts[len(starts) - MAX_EVENTS + 1] :]
+        if len(starts) >= MAX_EVENTS + bool(get_creator_entry(events)):
+            events = get_creator_entry(events) + events[starts[len(starts) - MAX_EVENTS + 1] :]
     if len(detail) > MAX_DETAIL_BYTES:
         detail = truncate_utf8(detail, MAX_DETAIL_BYTES)
     return events + EVENT.pack(kind, at_us, attempt, len(detail)) + detail
@@ -102,19 +107,51 @@ def append_replacement(events: bytes, at_us: int) -> bytes:
     return append_event(events, EventKind.UPDATED, at_us, 0, detail)
 
 
+@lru_cache(1_024)
+def encode_creator_entry(creator: str) -> bytes:
+    """Return the entry that stores a creator, or empty bytes for an empty one."""
+    return append_event(b"", EventKind.CREATED, 0, 0, creator.encode()) if creator else b""
+
+
+def get_creator_entry(events: bytes) -> bytes:
+    """Return the entry at the start of an encoded history that stores the creator, or empty bytes."""
+    return events[: _DETAIL_AT + events[_DETAIL_AT - 1]] if events and events[0] == EventKind.CREATED else b""
+
+
+def split_creator(creator: str) -> dict[str, str]:
+    """Return the task fields that a creator contains."""
+    return dict(zip(CREATOR_FIELDS, creator.split("\0"), strict=False))
+
+
+def split_worker(worker: str) -> dict[str, str]:
+    """Return the task fields that follow from a worker's name, which has the form ``NAME[/RELEASE]``."""
+    return {"worker": worker, "worker_release": worker.partition("/")[2]}
+
+
+def read_derived_fields(events: bytes) -> dict[str, str]:
+    """Return the task fields that describe the creator and the latest worker in an encoded history."""
+    creator = worker = b""
+    for start in _starts(events):
+        detail = events[start + _DETAIL_AT : start + _DETAIL_AT + events[start + _DETAIL_AT - 1]]
+        creator = detail if events[start] == EventKind.CREATED else creator
+        worker = detail if events[start] in LEASE_KINDS else worker
+    return split_creator(creator.decode()) | split_worker(worker.decode())
+
+
 def encode_author(user: str, reason: str) -> bytes:
     """Return the bytes to append to the detail of a change. `append_event` truncates a long reason."""
     return f"\0{user}\0{reason}".encode() if user or reason else b""
 
 
 def decode_events(events: bytes) -> tuple[TaskEvent, ...]:
-    """Decode the event history of a record, oldest first."""
+    """Decode the event history of a record, oldest first and without the creation."""
     found = []
     for start in _starts(events):
         kind, at_us, attempt, length = EVENT.unpack_from(events, start)
         detail = events[start + _DETAIL_AT : start + _DETAIL_AT + length].decode()
         texts = detail.split("\0", 2) if kind in CHANGE_KINDS else (detail,)
-        found.append(TaskEvent(EventKind(kind), at_us, attempt, *texts))
+        if kind:
+            found.append(TaskEvent(EventKind(kind), at_us, attempt, *texts))
     return tuple(found)
 
 

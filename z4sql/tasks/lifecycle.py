@@ -20,15 +20,15 @@ from itertools import groupby
 from typing import Final, NamedTuple, TypeVar, assert_never
 
 from raftcore import require
-from z4sql.proto.failures import NO_REPORT, FailureReport
+from z4sql.proto.failures import NO_REPORT, ErrorKind, FailureReport
 from z4sql.proto.fields import Extra
 from z4sql.tasks import accelerator
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.attempts.failures import add_failure
+from z4sql.tasks.attempts.failures import add_failure, amend_failure
 from z4sql.tasks.attempts.steps import add_step, find_resume_us, read_steps, remove_steps
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.errors import QuotaExceeded, TaskHeld, UnsupportedCommand
-from z4sql.tasks.events import EventKind, append_replacement, encode_author, truncate_utf8
+from z4sql.tasks.events import EventKind, append_replacement, encode_author, get_creator_entry, truncate_utf8
 from z4sql.tasks.history import DAY_US, format_time_us
 from z4sql.tasks.keys import (
     DUE,
@@ -514,6 +514,8 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
         data = (done.get(task_key) or table.find(task_key)) if task_key in seen else found
         seen.add(task_key)
         if token in revoked:
+            # A retry of the task may have been acknowledged earlier in this command, and is not stored yet.
+            _amend_timeout(table, command, position, None if task_key in done else data)
             _settle_revoked(
                 table, token, known_kind(SettleKind, number), command.ends.get(position), stamp_us
             )
@@ -547,7 +549,7 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
             record.result = results[position]
         end = command.ends.get(position, _PLAIN_END)
         if end.is_revoked:
-            table.revoked.add(task_key, record, error.decode())
+            table.revoked.add(task_key, record, ErrorKind.TIMED_OUT, error.decode(), stamp_us)
         if position in failures:
             details = _fit_quota(table, task_key, failures[position])
             add_failure(record, error, end.traceback, details, stamp_us)
@@ -567,10 +569,23 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
     return bytes(outcomes)
 
 
+def _amend_timeout(table: TaskTable, command: pb.Settle, position: int, data: bytes | None) -> None:
+    """Store the details in an item whose lease was revoked, if the revocation was for a timeout."""
+    lease = table.revoked.leases[command.tokens[position]]
+    if lease.kind != ErrorKind.TIMED_OUT or position not in command.failures or data is None:
+        return
+    record, task_key = Record(data), command.task_keys[position]
+    if Extra.FAILURES in record.extras:
+        size_bytes, log = record.size_bytes, _fit_quota(table, task_key, command.failures[position]).log
+        amend_failure(record, lease.at_us, command.ends.get(position, _PLAIN_END).traceback, log)
+        table.quotas.count(task_key, 0, record.size_bytes - size_bytes)
+        table.put(task_key, record)
+
+
 def _fit_quota(table: TaskTable, task_key: bytes, details: pb.Failure) -> pb.Failure:
     """Return ``details`` without the log if that exceeds a quota. A quota never rejects a failure."""
     if find_violation(table.quotas.covering(task_key[:-SUFFIX_BYTES]), 0, len(details.log.encode())):
-        return pb.Failure(fingerprint=details.fingerprint, error_type=details.error_type)
+        return pb.Failure(fingerprint=details.fingerprint, error_type=details.error_type, kind=details.kind)
     return details
 
 
@@ -822,7 +837,7 @@ def _change(
             table.remove(task_key, record)
             return task_key
         case ChangeKind.CANCEL:
-            table.revoked.add(task_key, record, "the task was canceled")
+            table.revoked.add(task_key, record, "canceled", "the task was canceled")
             record.add_event(EventKind.CANCELED, stamp_us, author)
             finish(record, State.CANCELED, stamp_us)
         case ChangeKind.RESCHEDULE:
@@ -915,7 +930,9 @@ def replace_waiting(
     require(found is not None, "the task to replace must exist")
     assert found is not None
     previous, record = Record(found), Record(data)
-    record.created_at_us, record.events = previous.created_at_us, previous.events
+    # The new record's only entry is its creator, which has supplied the task's content from now on.
+    record.events += previous.events.removeprefix(get_creator_entry(previous.events))
+    record.created_at_us = previous.created_at_us
     if table.history.is_enabled:
         record.events = append_replacement(record.events, stamp_us)
     else:

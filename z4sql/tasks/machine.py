@@ -556,6 +556,7 @@ class _ApplyBatch:
         self._cluster_version = self._enabled_version = self._tasks.cluster_version = version
         self._namespaces.applies_patterns = version >= 3
         self._tasks.archives.counts_copies = self._tasks.revoked.is_enabled = version >= 4
+        self._tasks.revoked.has_kinds = version >= 7
         self._tasks.grants.is_stored = version >= 5
         self._tasks.holds.is_enabled = version >= HOLDS_SINCE
         self._requests.expiry_step_us = requests.EXPIRY_STEP_US if version >= 5 else 1

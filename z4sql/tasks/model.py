@@ -27,7 +27,7 @@ from z4sql.tasks.attempts.failures import Failure, read_failures, read_fingerpri
 from z4sql.tasks.attempts.steps import Step, read_steps
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.errors import InvalidTask, UpgradeRequired
-from z4sql.tasks.events import EventKind, TaskEvent, decode_events
+from z4sql.tasks.events import EventKind, TaskEvent, decode_events, read_derived_fields
 from z4sql.tasks.keys import (
     BIAS,
     SUFFIX_BYTES,
@@ -392,6 +392,15 @@ class Task:
     failures: tuple[Failure, ...] = ()
     last_step: str = ""
     steps: tuple[Step, ...] = ()
+    schedule: str = ""
+    created_by: str = ""
+    producer_host: str = ""
+    producer_process: str = ""
+    producer_release: str = ""
+    worker: str = ""
+    worker_release: str = ""
+    error_kind: str = ""
+    blocker_kind: str = ""
 
     @classmethod
     def from_record(cls, task_key: bytes, data: bytes, payload: bytes, clock: ClockSteps = NEVER_SET) -> Task:
@@ -407,7 +416,7 @@ class Task:
             events = tuple(replace(event, at_us=clock.to_wall_clock(event.at_us)) for event in events)
         deliver_at_us, sequence = decode_suffix(task_key[-SUFFIX_BYTES:])
         created = TaskEvent(EventKind.CREATED, record.created_at_us, 0, "")
-        optional = {}
+        optional: dict[str, Any] = read_derived_fields(record.events)
         for extra, value in record.extras.items():
             if extra in _FIELDS:
                 name, decode = _FIELDS[extra]

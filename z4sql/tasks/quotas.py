@@ -131,7 +131,7 @@ class Quota:
 def task_size(record: bytes) -> int:
     """Return the number of bytes that a task counts toward a quota."""
     flags = record[FLAGS_AT]
-    # Only a task that has been leased can have failures, so a new task is not decoded.
+    # Only a task that has events can have failures.
     if flags & FLAG_LARGE_RESULT or (flags & FLAG_EXTRAS and read_header(record).events_length):
         return Record(record).size_bytes
     metadata_bytes, payload_bytes = _LENGTHS.unpack_from(record, REQUEST_FIELDS_OFFSET)

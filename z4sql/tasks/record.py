@@ -533,6 +533,14 @@ _REQUEST_FIELDS: Final = struct.Struct("<II4xH10xq")
 """The binary layout for writing a new record's expiry time and the lengths of its client-supplied fields."""
 
 
+def add_creator(record: bytes, entry: bytes) -> bytes:
+    """Return a new record, which has no events yet, with the output of `encode_creator_entry`."""
+    header = read_header(record)
+    at = len(record) - (0 if header.flags & FLAG_EXTERNAL_PAYLOAD else header.payload_length)
+    header.events_length = len(entry)
+    return b"".join((header, record[HEADER_BYTES:at], entry, record[at:]))
+
+
 # Every delivered task passes through the next two functions, so they work directly on bytes. Decoding,
 # changing and encoding a `Record` gives the same result but takes twice as long.
 

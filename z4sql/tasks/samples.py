@@ -63,6 +63,11 @@ class TaskSampler:
         """Return the keys and finish times of the first tasks that finished after a monotonic time."""
         return self._list_indexed(FINISH + ns_prefix, from_us, limit)
 
+    def read_last_finished(self, ns_prefix: bytes, limit: int) -> list[SampledTask]:
+        """Return the tasks that finished most recently."""
+        found = self._read(FINISH + ns_prefix, FINISH + ns_prefix + _END, limit, backwards=True)
+        return self.read_tasks([split_index_key(key)[0] for key, _ in found.rows])
+
     def list_postponed(self, ns_prefix: bytes, now_us: int, offset_us: int, limit: int) -> list[bytes]:
         """Return the keys of the next tasks to become due. Those with a priority or a lane are omitted."""
         indexes = ((DUE + ns_prefix, now_us), (AT_TIME + ns_prefix, now_us + offset_us))

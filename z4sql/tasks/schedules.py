@@ -731,7 +731,7 @@ class ScheduleCommands:
         if times and (schedule.last_us or 0) > times[0] and tasks[0].unique_key:
             # The previous task may be waiting for a future time that came from a wrong clock.
             tasks[0].on_existing = "replace"
-        command = self._builder.create_tasks(tasks, occurrence=occurrence)
+        command = self._builder.create_tasks(tasks, occurrence=occurrence, creators=[schedule.name])
         for problem in command.invalid.values():
             raise problem
         assert command.data is not None

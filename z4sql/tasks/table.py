@@ -479,7 +479,7 @@ class TaskTable:
                 then stays reserved until the task's unique_for period is over.
             is_replaced: True if another task takes over this task's ID.
         """
-        self.revoked.add(task_key, record, "the task was deleted")
+        self.revoked.add(task_key, record, "deleted", "the task was deleted")
         delete = self._batch.delete
         delete(TASK + task_key)
         self._records[task_key] = None

@@ -96,9 +96,9 @@ def test_explain_describes_the_consumers_of_a_due_task() -> None:
     leaving = ConnectedConsumer("b", 1, 5, True)
     ready = ConnectedConsumer("c", 0, 9, False)
     assert explain_with() == "no consumer of 'emails' is connected."
-    assert explain_with(full) == "1 consumer of 'emails' is connected but at the prefetch limit (8 leased)."
+    assert explain_with(full) == "1 consumer of 'emails' is connected but all its slots are busy (8 leased)."
     assert explain_with(full, leaving) == (
-        "2 consumers of 'emails' are connected but at the prefetch limit (9 leased)."
+        "2 consumers of 'emails' are connected but all their slots are busy (9 leased)."
     )
     assert explain_with(leaving) == "1 consumer of 'emails' is connected but draining."
     assert explain_with(full, ready) == (

@@ -308,7 +308,7 @@ async def test_value_that_a_column_cannot_have_gives_a_warning(server: Server) -
 
 
 def test_enumerations_have_the_values_that_the_peer_reports() -> None:
-    assert set(ENUMERATIONS["members", "state"]) == set(Readiness)
+    assert set(ENUMERATIONS["members", "state"]) >= set(Readiness)
     section = Path("docs/reference/changes.md").read_text().partition("\n### ")[0]
     documented = re.findall(r"`(\w+)`", " ".join(re.findall(r"^\| ([^|]+)", section, re.MULTILINE)))
     assert set(documented) == {"kind", *ENUMERATIONS["changes", "kind"]}

@@ -17,6 +17,7 @@ from z4sql.sql.scan.record_columns import (
     join_key_suffixes,
 )
 from z4sql.tasks.clock_steps import ClockSteps
+from z4sql.tasks.events import EventKind, append_event
 from z4sql.tasks.keys import TASK, encode_suffix, namespace_prefix
 from z4sql.tasks.record import (
     FLAG_BY_CLOCK,
@@ -36,6 +37,17 @@ INSTANT = st.integers(-(1 << 62), 1 << 62)
 INSTANT_OR_NONE = st.one_of(st.just(NONE), INSTANT)
 TEXT = st.text(max_size=20).map(str.encode)
 BYTES = st.binary(max_size=20)
+EVENTS = st.lists(
+    st.builds(
+        append_event,
+        st.just(b""),
+        st.sampled_from(EventKind),
+        st.just(1),
+        st.just(0),
+        st.text("é/\0", max_size=20).map(str.encode),
+    ),
+    max_size=3,
+).map(b"".join)
 EXTRAS: list[dict[int, bytes]] = [
     {},
     {Extra.PRIORITY: b"\3"},
@@ -52,7 +64,7 @@ def _task(draw: st.DrawFn) -> tuple[bytes, bytes, bytes | None]:
     at, origin = draw(INSTANT), draw(st.none() | INSTANT)
     metadata = draw(TEXT.filter(bool))
     texts = [metadata, draw(TEXT), draw(TEXT), draw(TEXT)]
-    events, payload, apart = draw(BYTES), draw(BYTES), draw(st.booleans())
+    events, payload, apart = draw(EVENTS), draw(BYTES), draw(st.booleans())
     header = Header(
         version=RECORD_VERSION,
         state=draw(st.sampled_from(list(State))),
@@ -103,7 +115,7 @@ def test_row_by_row_decoding_matches_bulk_decoding(
     assert few.states.equals(bulk.states)
     for name, kind in TYPES.items():
         if name == "failures":
-            continue  # It would decode the random events.
+            continue  # It would convert the random times.
         if name == "payload" and few.has_external_payloads:
             continue
         one, other = few.column(name), bulk.column(name)

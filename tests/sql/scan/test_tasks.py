@@ -19,7 +19,7 @@ from tests.tasks.life_history import NAMESPACES, History
 from tests.tasks.stores import CREATED_US, add_tasks, open_machine
 from tests.tasks.task_log import opened
 from z4sql.access.users import Grant
-from z4sql.proto.fields import TASK_FIELDS, FieldType
+from z4sql.proto.fields import TASK_FIELDS, Extra, FieldType
 from z4sql.sql.catalog.z4_tables import LANES, SCHEDULES
 from z4sql.sql.context import ResourceLimits, StatementContext
 from z4sql.sql.errors import Interrupted, LimitExceeded, SqlError, TimedOut
@@ -165,8 +165,9 @@ def test_variable_length_record_fields_are_decoded_separately(machine: TaskMachi
         record = bytes(header) + b"{}" + owner + error + request + b"v" * (number * 3) + b"p" * (number * 7)
         batch.put(TASK + namespace_prefix(b"n") + encode_suffix(number, 1), record)
     store.write(batch)
-    # The column `failures` would decode the made-up events.
-    found = rows(TaskSource(store), ScanRequest(whole("n"), tuple(set(EVERY) - {"failures"})))
+    # These columns would decode the events, which are arbitrary bytes here.
+    derived = {"failures", *(row.column for row in TASK_FIELDS if row.extra is Extra.DERIVED)}
+    found = rows(TaskSource(store), ScanRequest(whole("n"), tuple(set(EVERY) - derived)))
     for number, (state, row) in enumerate(zip(State, found, strict=True)):
         assert row["state"] == state.name.lower()
         assert (row["attempts"], row["lease_until"], row["last_attempt_at"]) == (number, instant(3), None)

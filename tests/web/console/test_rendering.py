@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
@@ -307,6 +308,8 @@ def test_long_names_and_recent_history_are_legible_and_mistakes_are_visible(
     expect(page.get_by_text("The chart omits 2 later tasks.")).to_be_visible()
     expect(rows(page).first).to_contain_text("to:bo")
     expect(rows(page).first).not_to_contain_text("z4_note")
+    rows(page).first.get_by_role("link").first.click()
+    expect(page.locator("main")).to_contain_text(f"Producer host{socket.gethostname()}")
     open_view(page, "#/")
     cell = page.locator(".name-cell", has_text=name)
     expect(cell.locator("> *")).to_have_count(2, timeout=HANG_TIMEOUT_S * 1000)

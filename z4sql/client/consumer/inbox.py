@@ -8,11 +8,12 @@ from collections.abc import Sequence
 from datetime import timedelta
 from itertools import chain
 
-from z4sql.client.consumer.leases import Delivery, LeaseTable
+from z4sql.client.consumer.leases import Delivery, LeaseTable, TimedOut
 from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.consumer.stalls import STALL_S
 from z4sql.client.model import Task
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.failures import ErrorKind, classify_error
 
 
 class Inbox:
@@ -58,7 +59,9 @@ class Inbox:
         Any of them that are still buffered are released to the cluster.
         """
         for revocation in revocations:
-            self._leases.revoke(revocation.lease_token, revocation.reason)
+            reason = revocation.reason
+            is_timeout = (revocation.kind or classify_error(reason)) == ErrorKind.TIMED_OUT
+            self._leases.revoke(revocation.lease_token, TimedOut(reason) if is_timeout else reason)
         queues, self.queues = self.queues, {}
         for delivery in chain(*queues.values()):
             self._append(delivery)

@@ -16,13 +16,11 @@ from z4sql.client.model import Task, encode_result, to_lease_ms, to_ms
 from z4sql.client.serialization.equality import is_plain
 from z4sql.client.worker_log import log
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.failures import NO_REPORT, FailureReport
+from z4sql.proto.failures import ERROR_KINDS, NO_REPORT, ErrorKind, FailureReport
 from z4sql.proto.fields import MAX_PROGRESS_BYTES, find_step_name_problem
 
 INTERRUPTED: Final = PublicText("the handler was stopped because its lease could not be confirmed")
 """The reason that a worker reports when it snoozes a task because the task's lease could not be confirmed."""
-TIMED_OUT: Final = "the attempt timed out"
-"""The start of the error of an attempt that exceeded its timeout."""
 _ENDED: Final = "the lease has ended"
 _FIRST_SAFE_FRACTION: Final = 0.8
 """The fraction of a lease's duration that the consumer relies on before the first extension.
@@ -37,6 +35,12 @@ _TIMER_SLACK_S: Final = 0.002
 """The extra delay added to timers, in seconds, because some event loops round timers down to a
 millisecond.
 """
+
+
+class TimedOut(str):
+    """The reason for stopping an attempt that has exceeded its timeout."""
+
+    __slots__ = ()
 
 
 class Delivery:
@@ -132,6 +136,7 @@ class Delivery:
         log: str = "",
         error_type: str = "",
         fingerprint: str = "",
+        error_kind: str = "",
     ) -> Outcome:
         """Fail this attempt. The task is retried unless it has used all of its attempts.
 
@@ -142,6 +147,7 @@ class Delivery:
             log: The attempt's log. Its last 2,048 bytes are stored (default: empty).
             error_type: The class of the error (default: the start of an `error` like ``Type: message``).
             fingerprint: Any string that identifies the cause (default: derived from the other arguments).
+            error_kind: ``failed``, ``timed_out`` or ``worker_lost`` (default: ``failed``).
 
         Returns:
             Whether the change was applied. See `Outcome`.
@@ -151,11 +157,18 @@ class Delivery:
             RuntimeError: The task is already settled.
         """
         return await self._settle(
-            self._build_nack(error, delay, FailureReport(traceback, log, error_type, fingerprint))
+            self._build_nack(error, delay, FailureReport(traceback, log, error_type, fingerprint, error_kind))
         )
 
     async def dead(
-        self, error: str, *, traceback: str = "", log: str = "", error_type: str = "", fingerprint: str = ""
+        self,
+        error: str,
+        *,
+        traceback: str = "",
+        log: str = "",
+        error_type: str = "",
+        fingerprint: str = "",
+        error_kind: str = "",
     ) -> Outcome:
         """Fail the task permanently. It is stored in the state ``dead`` and is not retried.
 
@@ -165,6 +178,7 @@ class Delivery:
             log: The attempt's log. Its last 2,048 bytes are stored (default: empty).
             error_type: The class of the error (default: the start of an `error` like ``Type: message``).
             fingerprint: Any string that identifies the cause (default: derived from the other arguments).
+            error_kind: ``failed``, ``timed_out`` or ``worker_lost`` (default: ``failed``).
 
         Returns:
             Whether the change was applied. See `Outcome`.
@@ -173,7 +187,9 @@ class Delivery:
             RuntimeError: The task is already settled.
         """
         return await self._settle(
-            self._build_nack(error, None, FailureReport(traceback, log, error_type, fingerprint), dead=True)
+            self._build_nack(
+                error, None, FailureReport(traceback, log, error_type, fingerprint, error_kind), dead=True
+            )
         )
 
     async def release(self) -> Outcome:
@@ -308,7 +324,10 @@ class Delivery:
     ) -> pb.Nack:
         delay_ms = None if delay is None else to_ms(delay, "delay", MAX_DELAY_S * 1_000)
         text = format_error(error)
+        if report.error_kind not in ("", *ERROR_KINDS):
+            raise invalid("error_kind", f"must be one of {', '.join(ERROR_KINDS)}, got {report.error_kind!r}")
         details: dict[str, Any] = report.truncate()._asdict()
+        details["error_kind"] = report.error_kind or ErrorKind.FAILED
         return pb.Nack(
             lease_token=self.token, error=text, delay_ms=delay_ms, dead=dead, snooze=snooze, **details
         )
@@ -331,7 +350,7 @@ def _check_step_name(name: str) -> None:
 
 def format_timeout(timeout: timedelta) -> str:
     """Return the error message for an attempt that exceeded `timeout`. The leader uses the same text."""
-    return f"{TIMED_OUT} after {timeout.total_seconds():g} s"
+    return TimedOut(f"the attempt timed out after {timeout.total_seconds():g} s")
 
 
 def encode_progress(progress: object) -> str:

@@ -24,7 +24,7 @@ from datetime import timedelta
 from types import AsyncGeneratorType, GeneratorType
 from typing import Any, Final, ParamSpec, TypeVar, cast
 
-from z4sql.client.consumer.leases import TIMED_OUT, Delivery, encode_progress
+from z4sql.client.consumer.leases import Delivery, TimedOut, encode_progress
 from z4sql.client.consumer.progress import ProgressSink
 from z4sql.client.errors import PublicText
 from z4sql.client.hook_checks import is_async, is_generator
@@ -233,7 +233,7 @@ class Attempt:
     def is_interrupted(self, error: BaseException | None) -> bool:
         """Return True if a timeout or a cancellation overrides the handler's value, or its `error`."""
         has_failed = error is not None and (self.is_stopped or isinstance(error, asyncio.CancelledError))
-        is_overdue = self.cancel_reason.startswith(TIMED_OUT)
+        is_overdue = isinstance(self.cancel_reason, TimedOut)
         return self.has_seen_cancellation or is_overdue or (bool(self.cancel_reason) and has_failed)
 
     def _end(self) -> None:

@@ -21,7 +21,7 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Final, ParamSpec, Protocol, TypeVar
 
-from z4sql.client.consumer.leases import INTERRUPTED, TIMED_OUT, format_timeout
+from z4sql.client.consumer.leases import INTERRUPTED, TimedOut, format_timeout
 from z4sql.client.errors import Dead, InvalidArgument, PublicText, Snooze, format_error
 from z4sql.client.model import Task, encode_result
 from z4sql.client.worker_log import log
@@ -89,7 +89,6 @@ class HandlerRun:
         self._pid = os.getpid()
         self._child = process
         self._running: asyncio.Task[tuple[object, BaseException | None]] | None = None
-        self.has_timed_out = False
         self.report = NO_REPORT
         """The details of the handler's exception, which is valid once `ended` is done."""
         if attempt.timeout is not None:
@@ -129,7 +128,7 @@ class HandlerRun:
     def _interrupt(self, reason: str) -> None:
         self.cancel(reason)
         # Either the leader or the worker notices a timeout first.
-        if reason.startswith(TIMED_OUT):
+        if isinstance(reason, TimedOut):
             log.error("handler_timed_out task=%s: %s", self._task.id, reason)
 
     def _decide(self) -> None:
@@ -145,7 +144,6 @@ class HandlerRun:
         self._decide()
         if not self.attempt.cancel_reason and not self.ended.done():
             assert self.attempt.timeout is not None
-            self.has_timed_out = True
             self._interrupt(format_timeout(self.attempt.timeout))
 
     @property
@@ -216,7 +214,7 @@ class HandlerRun:
 
     def _find_span_error(self, error: BaseException | None) -> BaseException | None:
         """Return the error of the attempt, or None if it has succeeded, was postponed or was canceled."""
-        if self.attempt.cancel_reason.startswith(TIMED_OUT):
+        if isinstance(self.attempt.cancel_reason, TimedOut):
             return TimeoutError(self.attempt.cancel_reason)
         if error is None or self.attempt.is_interrupted(error):
             return None

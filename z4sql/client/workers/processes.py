@@ -50,6 +50,7 @@ from z4sql.client.workers.lifespans import EXIT_TIMEOUT_S, LifespanRun
 from z4sql.client.workers.programs import Program
 from z4sql.client.workers.steps import NewStep, resolve_with
 from z4sql.client.workers.tracing import continue_trace, export_trace_context
+from z4sql.proto.failures import ErrorKind, FailureReport
 
 if TYPE_CHECKING:
     from multiprocessing.connection import Connection
@@ -82,6 +83,9 @@ def check_fork_support() -> None:
 
 class ProcessExited(FailedAttempt):
     """The handler's process exited before the handler finished."""
+
+    z4_report = FailureReport(error_kind=ErrorKind.WORKER_LOST)
+    """See `REPORT`."""
 
 
 class ProcessStartFailed(RuntimeError):

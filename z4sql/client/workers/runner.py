@@ -19,7 +19,7 @@ from functools import partial
 from typing import Final
 
 from z4sql.client.consumer.consumer import Consumer
-from z4sql.client.consumer.leases import TIMED_OUT, Delivery, LeaseRenewer
+from z4sql.client.consumer.leases import Delivery, LeaseRenewer, TimedOut
 from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.consumer.progress import ProgressReporter
 from z4sql.client.errors import Dead, Retry, Snooze, Z4Error, format_error
@@ -43,6 +43,8 @@ from z4sql.client.workers.prefetch import PrefetchBuffer
 from z4sql.client.workers.process_pool import ProcessPool
 from z4sql.client.workers.processes import ProcessCall
 from z4sql.client.workers.steps import Sleep, StepWriter
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.failures import ErrorKind, FailureReport
 
 BURST_IDLE_S: Final = 2.0
 """How long a worker with ``burst`` waits for another task, in seconds."""
@@ -285,6 +287,9 @@ class HandlerRunner:
         """Stop waiting for `run`, and replace its slot unless too many runs are abandoned."""
         waiting = asyncio.create_task(self._settle_abandoned(delivery, run, renewer))
         self._abandoned[run] = waiting
+        if isinstance(run.attempt.cancel_reason, TimedOut) and (lines := _format_log(run)):
+            # The run may never end, and a nack would let the next task of its group start.
+            delivery.leases.outbox.submit(pb.Extension(lease_token=delivery.token, log=lines))
         lost_count = self.abandoned_count - self._health.max_abandoned
         if lost_count <= 0:
             self._consumer.resize(1)
@@ -323,8 +328,13 @@ async def wait_until_idle(runners: Sequence[HandlerRunner]) -> None:
 
 async def _fail_interrupted(delivery: Delivery, run: HandlerRun, reason: str) -> None:
     """Nack a run that was stopped. Its cause is `reason`, regardless of how the handler reacted."""
-    lines = run.attempt.log.format() if run.attempt.log and run.attempt.stores_traceback else ""
-    await delivery.nack(reason, traceback=run.report.traceback, log=lines)
+    kind = ErrorKind.TIMED_OUT if isinstance(reason, TimedOut) else ErrorKind.FAILED
+    await delivery.nack(reason, traceback=run.report.traceback, log=_format_log(run), error_kind=kind)
+
+
+def _format_log(run: HandlerRun) -> str:
+    log = run.attempt.log if run.attempt.stores_traceback else None
+    return FailureReport(log=log.format()).truncate().log if log else ""
 
 
 def _log_outcome(delivery: Delivery, outcome: str, started_s: float) -> None:
@@ -353,14 +363,14 @@ async def _settle(delivery: Delivery, run: HandlerRun, fault: str = "") -> str:
     Returns:
         The outcome to log.
     """
-    if run.has_timed_out or fault:
+    if isinstance(run.attempt.cancel_reason, TimedOut) or fault:
         await _fail_interrupted(delivery, run, fault or run.attempt.cancel_reason)
         return "failed" if fault else "timed_out"
     if not run.ended.done() or run.is_interrupted:
         # If the lease is still valid, the interruption must not cost the task an attempt.
         await delivery.snooze(timedelta(0), run.attempt.cancel_reason)
         _log_if_dead(delivery, run.attempt.cancel_reason)
-        return "timed_out" if delivery.revocation.startswith(TIMED_OUT) else "interrupted"
+        return "interrupted"
     error = run.ended.result()
     if error is None:
         outcome = await delivery.ack(run.result)

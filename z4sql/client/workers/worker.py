@@ -29,7 +29,7 @@ from z4sql.client.forks import check_threads
 from z4sql.client.hook_checks import check_call, check_manager_factory, check_middleware, is_generator
 from z4sql.client.loops import find_running_loop
 from z4sql.client.model import MAX_UINT32, Task, to_ms, to_timedelta
-from z4sql.client.origins import build_worker_name
+from z4sql.client.origins import build_worker_name, declare_release
 from z4sql.client.worker_log import log
 from z4sql.client.workers.async_middleware import async_handler_loop
 from z4sql.client.workers.attempts import Middleware, WrappedHandler
@@ -172,6 +172,7 @@ class Worker:
         self._endpoints = endpoints
         self._name = name
         self._release = release
+        declare_release(release)
         self._grace_s = grace_s
         self._cleanup_s = cleanup_s
         self._timeout_s = timeout_s

@@ -13,11 +13,12 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from celery._state import get_current_worker_task  # noqa: PLC2701 - It has no public equivalent.
+from celery.exceptions import WorkerLostError
 from celery.signals import task_failure, task_retry
 
 from z4sql.client.errors import format_error
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.failures import NO_REPORT, FailureReport
+from z4sql.proto.failures import NO_REPORT, ErrorKind, FailureReport
 
 if TYPE_CHECKING:
     from z4sql.client.workers.attempt_logs import AttemptLog
@@ -38,7 +39,8 @@ class Failure(NamedTuple):
     @classmethod
     def describe(cls, error: BaseException, report: FailureReport = NO_REPORT) -> Failure:
         text = f"{type(error).__name__}: {format_error(error)}".removesuffix(": ")
-        return cls(text.encode()[:_MAX_ERROR_BYTES].decode(errors="ignore"), report)
+        kind = ErrorKind.WORKER_LOST if isinstance(error, WorkerLostError) else ErrorKind.FAILED
+        return cls(text.encode()[:_MAX_ERROR_BYTES].decode(errors="ignore"), report).mark(kind)
 
     @classmethod
     def capture(
@@ -49,8 +51,13 @@ class Failure(NamedTuple):
 
         return cls.describe(error, report_failure(error, request.get(_LOG), callers))
 
+    def mark(self, kind: ErrorKind, suffix: str = "") -> Failure:
+        """Return this failure with a kind, and with a note for people at the end of its text."""
+        return Failure(self.error + suffix, self.report._replace(error_kind=kind))
+
     def build_nack(self, lease_token: int, *, delay_ms: int | None = None, dead: bool = False) -> pb.Nack:
         details: dict[str, Any] = self.report.truncate()._asdict()
+        details["error_kind"] = self.report.error_kind or ErrorKind.FAILED
         return pb.Nack(lease_token=lease_token, error=self.error, delay_ms=delay_ms, dead=dead, **details)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final
@@ -17,17 +16,14 @@ from kombu.utils.functional import maybe_list
 
 from z4sql.client.errors import QuotaExceeded, Z4Error
 from z4sql.contrib.celery import envelopes, revocations
-from z4sql.contrib.celery.backend import DROPPED, SUCCESS_DROPPED, Backend
+from z4sql.contrib.celery.backend import SUCCESS_DROPPED, Backend
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.contrib.celery.fencing import is_readable
 from z4sql.contrib.celery.later_runs import LaterRuns
-from z4sql.contrib.celery.message import DISCARDED, UNREGISTERED, read_worker_revocation
+from z4sql.contrib.celery.message import DISCARDED, read_worker_revocation
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.failures import ErrorKind, classify_error
 
-_TIMED_OUT: Final = "the attempt timed out"
-_LOST_WORKER: Final = re.compile(
-    "WorkerLostError|the task was interrupted|the (worker|consumer) disconn|the lease "
-)
 _MEMBERSHIP: Final = ("chord", "group_id", "group_index")
 
 _log = logging.getLogger(__name__)
@@ -42,6 +38,7 @@ class FinalResult:
         self._backend = app.backend if self._type is None else self._type.backend
         self._state = states.FAILURE if task.state in ("dead", "done") else states.REVOKED
         self._reason = task.result.decode(errors="replace") if task.state == "done" else task.last_error
+        self._kind = classify_error(self._reason, "" if task.state == "done" else task.error_kind)
         self._revocation = read_worker_revocation(task)
 
     @classmethod
@@ -94,7 +91,7 @@ class FinalResult:
         for options in _list_links(request):
             if options.get("task_id") not in shared:
                 self._fail_link(options, error)
-        if self._state == states.FAILURE and self._reason.endswith(DROPPED):
+        if self._state == states.FAILURE and self._kind is ErrorKind.CELERY_DROPPED:
             return  # Celery has logged the failure, and called the errbacks.
         # Error trackers learn of a lost worker's task only from this record. Old tasks must not flood them.
         level = logging.ERROR if self._state == states.FAILURE and calls_errbacks else logging.INFO
@@ -125,11 +122,12 @@ class FinalResult:
             return exceptions.BackendError(reason)
         if self._state == states.REVOKED:
             return exceptions.TaskRevokedError(self._revocation or f"{self._task.state} in z4")
-        if reason.startswith(UNREGISTERED) and self._type is None:
+        if self._kind is ErrorKind.CELERY_UNREGISTERED and self._type is None:
             return exceptions.NotRegistered(self._request.task)
-        if _TIMED_OUT in reason:
+        if self._kind is ErrorKind.TIMED_OUT:
             return exceptions.TimeLimitExceeded(reason)
-        if _LOST_WORKER.match(reason):
+        # The kind of a dropped result does not reveal its cause, but the name of Celery's exception does.
+        if self._kind is ErrorKind.WORKER_LOST or reason.partition(":")[0] == "WorkerLostError":
             return exceptions.WorkerLostError(reason)
         return exceptions.TaskError(reason)
 

@@ -20,7 +20,7 @@ from z4sql.contrib.celery import large_values, revocations
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.contrib.celery.failures import Failure
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.failures import CELERY_STARTED
+from z4sql.proto.failures import CELERY_STARTED, ErrorKind
 from z4sql.proto.fields import AUTOMATIC_PREFIX
 from z4sql.proto.rpcs import Rpc
 
@@ -166,7 +166,11 @@ class Leases:
             for token, lease in self._leases.items():
                 lease.expires_s = 0
                 if lease.is_last_run:
-                    self.settle(pb.Nack(lease_token=token, error=_INTERRUPTED, dead=True))
+                    self.settle(
+                        pb.Nack(
+                            lease_token=token, error=_INTERRUPTED, dead=True, error_kind=ErrorKind.WORKER_LOST
+                        )
+                    )
                 else:
                     self.settle(pb.Nack(lease_token=token, release=True))
             self._is_closed = True

@@ -16,35 +16,40 @@ from z4sql.contrib.celery.envelopes import Envelope, has_expired
 from z4sql.contrib.celery.failures import Failure
 from z4sql.contrib.celery.leases import Cancel, Lease, Leases, Settlement
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.failures import CELERY_RETRIED
+from z4sql.proto.failures import CELERY_RETRIED, ErrorKind, classify_error
 
 LEASE: Final = "z4_lease"
 """The key for the `Lease` in a kombu message dictionary. Broadcast messages have none."""
 REVOKED: Final = "TaskRevokedError: "
 DISCARDED: Final = " (no result from Celery)"
-"""The end of an exception for which Celery has stored no result."""
-UNREGISTERED: Final = "the worker has not registered the task"
+"""The end of an exception for which Celery has stored no result. Workers of release 0.5.0 rely on it."""
 _EXCEPTION: Final = re.compile(r"(?!requeued$|Reject\b)\w+(: |$)")
 """Matches an error that Celery reports itself. The errors of z4 and of this package are sentences."""
 
 
 def needs_result(task: pb.Task) -> bool:
     """Return True if `task` has ended, and Celery has not stored its result and failed its canvas."""
-    error, kinds = task.last_error, [event.kind for event in task.events[-2:]]
+    kind, events = (
+        classify_error(task.last_error, task.error_kind),
+        [event.kind for event in task.events[-2:]],
+    )
     if "task" not in task.metadata:
         return False
     if task.state == "done":
-        return task.result.endswith(DROPPED.encode())
+        return classify_error(task.result.decode(errors="replace")) is ErrorKind.CELERY_DROPPED
     if task.state == "dead":
-        return error.endswith((DISCARDED, DROPPED)) or not _EXCEPTION.match(error)
-    is_retried = error.endswith(CELERY_RETRIED) and kinds == ["nacked", "canceled"]
+        return kind is not ErrorKind.CELERY_RECORDED
+    is_retried = kind is ErrorKind.CELERY_RETRIED and events == ["nacked", "canceled"]
     return task.state in ("canceled", "expired") and not is_retried
 
 
 def read_worker_revocation(task: pb.Task) -> str:
     """Return Celery's reason if a worker has revoked `task`, or else an empty string."""
     kinds = [event.kind for event in task.events[-2:]]
-    if task.last_error.startswith(REVOKED) and kinds == ["nacked", "canceled"]:
+    if classify_error(task.last_error, task.error_kind) is ErrorKind.CELERY_REVOKED and kinds == [
+        "nacked",
+        "canceled",
+    ]:
         return task.last_error.removeprefix(REVOKED).partition(" ")[0]
     return ""
 
@@ -105,10 +110,13 @@ class DeliveredMessage(virtual.Message):
             failure = _mark_as_discarded(self.failure or Failure("requeued"))
             self._leases.settle(failure.build_nack(self.lease.token, delay_ms=0))
             return
-        error = "the consumer rejected the message; see its log"
+        failure = Failure("the consumer rejected the message; see its log")
         if "task" in self.headers and not self.is_received:
-            error = f"{UNREGISTERED} {self.headers['task']!r}, or the message is invalid"
-        self.failure = self.failure or Failure(error)
+            error = (
+                f"the worker has not registered the task {self.headers['task']!r}, or the message is invalid"
+            )
+            failure = Failure(error).mark(ErrorKind.CELERY_UNREGISTERED)
+        self.failure = self.failure or failure
         self.finish()
 
     def release(self) -> None:
@@ -146,13 +154,19 @@ class DeliveredMessage(virtual.Message):
             revocation = f"expired at {headers['expires']}"
         settlement: Settlement = pb.Ack(lease_token=token)
         if revocation:
-            settlement = Cancel(token, Failure(REVOKED + revocation), revoked_id=str(headers.get("id")))
+            settlement = Cancel(
+                token,
+                Failure(REVOKED + revocation).mark(ErrorKind.CELERY_REVOKED),
+                revoked_id=str(headers.get("id")),
+            )
         elif self.failure is not None:
             failure = self.failure
             if self.is_retried:
-                failure = failure._replace(error=failure.error + CELERY_RETRIED)
+                failure = failure.mark(ErrorKind.CELERY_RETRIED, CELERY_RETRIED)
             elif self.is_dropped and self.is_recorded:
-                failure = failure._replace(error=failure.error + DROPPED)
+                failure = failure.mark(ErrorKind.CELERY_DROPPED, DROPPED)
+            elif self.is_recorded:
+                failure = failure.mark(ErrorKind.CELERY_RECORDED)
             if self.is_expected and self.is_recorded:
                 note = failure.error.encode() if self.is_dropped else b""
                 settlement = pb.Ack(lease_token=token, error=failure.error, result=note)

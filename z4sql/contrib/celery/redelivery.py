@@ -18,6 +18,10 @@ _ENDINGS: Final = ("redriven", "lease_expired", "nacked")
 _CLOCK_TOLERANCE: Final = timedelta(seconds=1)
 
 
+class InterruptedRun(ValueError):
+    """The task has started without ``acks_late``, so it must not run again."""
+
+
 def open_delivery(cluster: Cluster, task: pb.Task) -> Envelope:
     """Return the message of a leased task.
 
@@ -42,7 +46,7 @@ def open_delivery(cluster: Cluster, task: pb.Task) -> Envelope:
     # A lost worker does not always use up an attempt, so only the history shows what happened.
     endings = [event.kind for event in events if event.kind in _ENDINGS]
     if was_started and endings[-1:] != ["redriven"]:
-        raise ValueError(
+        raise InterruptedRun(
             f"the task was interrupted while it was running ({task.last_error}); "
             "set acks_late to run such tasks again"
         )

@@ -32,8 +32,9 @@ from z4sql.contrib.celery.leases import Leases
 from z4sql.contrib.celery.message import LEASE, DeliveredMessage
 from z4sql.contrib.celery.options import KOMBU_OPTIONS, warn_about_ignored, warn_once
 from z4sql.contrib.celery.prefetcher import MAX_TASKS, Prefetcher
-from z4sql.contrib.celery.redelivery import open_delivery
+from z4sql.contrib.celery.redelivery import InterruptedRun, open_delivery
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.failures import ErrorKind, classify_error
 from z4sql.proto.rpcs import Rpc
 from z4sql.versions import RELEASE
 
@@ -358,7 +359,11 @@ class Channel(virtual.Channel):
                 self.leases.settle(pb.Nack(lease_token=token, release=True))
                 continue
             except (ValueError, Z4Error) as error:
-                self.leases.settle(pb.Nack(lease_token=token, error=str(error), dead=True))
+                kind = ErrorKind.FAILED
+                if isinstance(error, InterruptedRun):
+                    kind = classify_error(task.last_error, task.error_kind)
+                    kind = kind if kind is ErrorKind.TIMED_OUT else ErrorKind.WORKER_LOST
+                self.leases.settle(pb.Nack(lease_token=token, error=str(error), dead=True, error_kind=kind))
                 continue
             if task.progress:
                 # The task must not look started if this worker is lost while the task is only prefetched.

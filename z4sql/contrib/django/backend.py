@@ -248,9 +248,9 @@ class Z4Backend(BaseTaskBackend):
             Snooze: This version of the code cannot run the task, so it is left for another worker.
             Dead: The task's last allowed attempt has failed or timed out.
         """
-        from z4sql.client.consumer.leases import TIMED_OUT
         from z4sql.client.workers.deploys import postpone_incompatible
         from z4sql.client.workers.failures import FailedTask
+        from z4sql.proto.failures import ErrorKind, classify_error
 
         try:
             result = self._load_result(stored)
@@ -259,7 +259,10 @@ class Z4Backend(BaseTaskBackend):
             path = stored.metadata.get("task", "")
             raise postpone_incompatible(stored, f"{path}: {type(error).__name__}: {error}") from error
         # The leader retries an attempt that timed out, because it does not know MAX_ATTEMPTS.
-        if stored.attempts > self._max_attempts and stored.last_error.startswith(TIMED_OUT):
+        if (
+            stored.attempts > self._max_attempts
+            and classify_error(stored.last_error, stored.error_kind) is ErrorKind.TIMED_OUT
+        ):
             self._finish(result, TaskResultStatus.FAILED)
             raise FailedTask(stored.last_error)
         try:

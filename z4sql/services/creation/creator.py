@@ -43,6 +43,7 @@ from z4sql.services.creation.forwarder import (
     CreateResult,
     Forwarder,
     QueuedCreate,
+    encode_creators,
 )
 from z4sql.services.creation.responses import (
     BatchResponse,
@@ -93,6 +94,7 @@ class _PendingTask:
     done: CreateCallback
     client: str
     position: Position | None
+    creators: Sequence[str]
     batch_id: ClassVar[str] = ""
     with_etags: ClassVar[bool] = True
     is_single: ClassVar[bool] = True
@@ -130,6 +132,8 @@ class _PendingBatch:
     """The `time.monotonic` time until which the batch may be forwarded, or None if it must not be."""
     client: str
     position: Position | None
+    creators: Sequence[str]
+    """The creator of all tasks, or of each task. See `z4sql.tasks.events`."""
 
     def encode(self) -> bytes:
         return self.data
@@ -179,6 +183,8 @@ class Creator:
         done: CreateCallback,
         client: str = "",
         position: Position | None = None,
+        *,
+        creator: str = "",
     ) -> QueuedCreate | None:
         """Create one task, locally on the leader or by forwarding the request from a follower.
 
@@ -188,6 +194,7 @@ class Creator:
             done: Called once with the result, possibly before this method returns.
             client: The name of the client, which takes turns with other clients.
             position: The request's position in its stream, or None for a unary call.
+            creator: The creator to store with the task.
 
         Returns:
             For a unary call on a follower, the queued request, which can be withdrawn. Otherwise, None.
@@ -197,12 +204,13 @@ class Creator:
         """
         if len(data) > _MAX_TASK_BYTES:
             raise _too_large(request)
-        check_version(Rpc.CREATE_TASK, request, self._builder.cluster_version())
-        pending = _PendingTask(data, request, done, client, position)
+        check_version(Rpc.CREATE_TASK, request, version := self._builder.cluster_version())
+        creator = creator if version >= 7 else ""
+        pending = _PendingTask(data, request, done, client, position, (creator,))
         pipelined = position is not None
         if not self._forwarding.is_ready_leader:
             if not pipelined:
-                return self._forwarder.add(data, done, client)
+                return self._forwarder.add(data, done, client, creator)
             self._divert(pending, was_attempted=False)
             return None
         self._reports.check_disk_space()
@@ -219,6 +227,8 @@ class Creator:
         forward_s: float | None,
         client: str = "",
         position: Position | None = None,
+        *,
+        creator: str = "",
     ) -> None:
         """Execute a batch, locally on the leader or by forwarding it from a follower.
 
@@ -229,14 +239,18 @@ class Creator:
                 forwarded, which is never forwarded a second time.
             client: The name of the client, which takes turns with other clients.
             position: The batch's position in its stream, or None for a unary call.
+            creator: The creator to store with the tasks. A forwarded batch contains its creators instead.
 
         Raises:
             CallError: If the batch is rejected immediately. In that case, `done` is not called.
         """
         request = parse(pb.CreateTasksRequest, data)
-        check_version(Rpc.CREATE_TASKS, request, self._builder.cluster_version())
+        check_version(Rpc.CREATE_TASKS, request, version := self._builder.cluster_version())
         _check_batch(request, len(data))
         tasks, batch_id = request.tasks, request.request_id
+        if len(request.creators) not in ((0, 1, len(tasks)) if forward_s is None else (0,)):
+            raise invalid("creators", "can only be set by a peer")
+        creators = (request.creators[:] or [""]) if forward_s is None else [creator if version >= 7 else ""]
         is_single = (
             len(tasks) == 1
             and len(data) <= _MAX_TASK_BYTES
@@ -244,7 +258,7 @@ class Creator:
         )
         deadline_s = None if forward_s is None else time.monotonic() + forward_s
         batch = _PendingBatch(
-            data, tasks, done, batch_id, request.with_etags, is_single, deadline_s, client, position
+            data, tasks, done, batch_id, request.with_etags, is_single, deadline_s, client, position, creators
         )
         if not self._forwarding.is_ready_leader:
             self._retry_or_fail(batch, NotLeader())
@@ -295,7 +309,12 @@ class Creator:
         batch = first if len(group) == 1 and isinstance(first, _PendingBatch) else None
         if batch is not None:
             command = build_command(
-                self._builder, batch.data, batch.tasks, batch.batch_id, with_etags=batch.with_etags
+                self._builder,
+                batch.data,
+                batch.tasks,
+                batch.batch_id,
+                with_etags=batch.with_etags,
+                creators=batch.creators,
             )
         else:
             batch_ids = [*map(_get_batch_id, group)]
@@ -306,6 +325,7 @@ class Creator:
                 (pending.tasks[0] for pending in group),
                 with_etags=any(map(_needs_etags, group)),
                 batch_ids=batch_ids if any(batch_ids) else (),
+                creators=[pending.creators[0] for pending in group],
             )
         cost_us = 0
         if batch is not None and not batch.is_single and command.data is not None:
@@ -384,7 +404,7 @@ class Creator:
     def _forward_task(self, task: _PendingTask, *, was_attempted: bool) -> None:
         done = _wrap_for_retry(task.done) if was_attempted else task.done
         try:
-            self._forwarder.add(task.data, done, task.client)
+            self._forwarder.add(task.data, done, task.client, task.creators[0])
         except CallError as problem:
             done(problem)
 
@@ -393,7 +413,7 @@ class Creator:
         assert deadline_s is not None
 
         async def send() -> LeaderResponse:
-            data = batch.data
+            data = batch.data + encode_creators(batch.creators)
             if not batch.batch_id:
                 # The ID makes resending safe. It is random because identical batches are distinct requests.
                 data += pb.CreateTasksRequest(request_id=uuid.uuid4().hex).SerializeToString()
@@ -503,6 +523,7 @@ def build_command(
     *,
     with_etags: bool,
     batch_ids: Sequence[str] = (),
+    creators: Sequence[str] = (),
 ) -> CreateCommand:
     """Build the log command that creates a batch of tasks.
 
@@ -510,9 +531,13 @@ def build_command(
     `CommandBuilder.create_tasks` for the other arguments.
     """
     return builder.create_accelerated(
-        batch, request_id, with_etags=with_etags, batch_ids=batch_ids
+        batch, request_id, with_etags=with_etags, batch_ids=batch_ids, creators=creators
     ) or builder.create_tasks(
-        [new_task(task) for task in tasks], request_id, with_etags=with_etags, batch_ids=batch_ids
+        [new_task(task) for task in tasks],
+        request_id,
+        with_etags=with_etags,
+        batch_ids=batch_ids,
+        creators=creators,
     )
 
 

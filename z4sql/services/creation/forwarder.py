@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import uuid
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -73,6 +73,7 @@ class QueuedCreate:
     data: bytes
     """The encoded CreateTaskRequest."""
     done: CreateCallback
+    creator: str
     is_sent: bool = False
     is_withdrawn: bool = False
 
@@ -102,7 +103,7 @@ class Forwarder:
         self._in_flight: dict[asyncio.Task[None], set[str]] = {}
         """The clients of each batch in flight."""
 
-    def add(self, request: bytes, done: CreateCallback, client: str = "") -> QueuedCreate:
+    def add(self, request: bytes, done: CreateCallback, client: str = "", creator: str = "") -> QueuedCreate:
         """Queue one encoded CreateTaskRequest. `done` is called once with its result.
 
         Raises:
@@ -110,7 +111,7 @@ class Forwarder:
         """
         if not self._buffer.acquire(get_tenant(client), _MAX_QUEUED_BYTES, len(request) + _OVERHEAD_BYTES):
             raise buffer_full()
-        waiting = QueuedCreate(request, done)
+        waiting = QueuedCreate(request, done, creator)
         self._queues.setdefault(client, deque()).append(waiting)
         self._pump()
         return waiting
@@ -217,6 +218,7 @@ class Forwarder:
                 item.is_sent = True
 
         request = batch_request(uuid.uuid4().hex, [item.data for item in batch])
+        request += encode_creators([item.creator for item in batch])
         try:
             data, address = await self.send(request, on_leader=begin)
             results = pb.CreateTasksResponse.FromString(data).results
@@ -247,6 +249,11 @@ def _outcome(result: pb.CreateTaskResult, forwarded_to: str) -> CreateResult | C
     if not result.status:
         return CreateResult(result.task_id, forwarded_to, result.etag)
     return CallError(_CODES[result.status], result.message, reason=result.reason, field=result.field)
+
+
+def encode_creators(creators: Sequence[str]) -> bytes:
+    """Return the bytes to append to a forwarded CreateTasksRequest, so that the leader stores `creators`."""
+    return pb.CreateTasksRequest(creators=creators).SerializeToString() if any(creators) else b""
 
 
 def batch_request(request_id: str, requests: list[bytes]) -> bytes:

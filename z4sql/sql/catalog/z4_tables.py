@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
+from z4sql.proto.failures import ERROR_KINDS
 from z4sql.proto.fields import SETTINGS, TASK_FIELDS, FieldType
 from z4sql.sql.catalog.definitions import read_tables
 from z4sql.sql.values.types import ColumnDefinition, Kind
@@ -36,6 +37,7 @@ ENUMERATIONS: Final[dict[tuple[str, str], tuple[str, ...]]] = {
         (table, "state"): STATE_NAMES
         for table in ("tasks", "archived_tasks", "task_failures", "task_steps", "task_explanations")
     },
+    **{(table, "error_kind"): ERROR_KINDS for table in ("tasks", "archived_tasks")},
     ("task_events", "kind"): EVENT_NAMES,
     ("changes", "kind"): KINDS,
     ("alerts", "kind"): ("peer", "late", "failing", "dead", "note"),
@@ -46,7 +48,7 @@ ENUMERATIONS: Final[dict[tuple[str, str], tuple[str, ...]]] = {
     ("members", "role"): ("leader", "follower", "learner", "reader"),
     ("members", "state"): (
         *("starting", "joining", "repairing", "leaderless", "ready", "damaged", "draining", "stopping"),
-        "removed",
+        *("removed", "stalled"),
     ),
 }
 """The values of the enumerated columns, by table and column."""

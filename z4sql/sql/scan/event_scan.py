@@ -70,11 +70,14 @@ class _Events:
             at = at + EVENT.size + octets[at + EVENT.size - 1]
             at, ends = at[at < ends], ends[at < ends]
         starts = np.sort(np.concatenate(found))
-        self._rows = pa.array(np.searchsorted(bounds, starts, "right") - 1)
-        self._headers = octets[starts[:, None] + np.arange(EVENT.size)].view(_HEADER)[:, 0]
+        headers = octets[starts[:, None] + np.arange(EVENT.size)].view(_HEADER)[:, 0]
+        # The entry that stores the creator is not a second creation.
+        is_event = (headers["kind"] != EventKind.CREATED) | (headers["length"] == 0)
+        self._rows = pa.array(np.searchsorted(bounds, starts[is_event], "right") - 1)
+        self._headers = headers[is_event]
         edges = pa.py_buffer(np.append(starts, bounds[-1]))
         events = pa.Array.from_buffers(pa.binary(), len(starts), [None, edges, data])
-        self._details = pc.binary_replace_slice(events, 0, EVENT.size, b"").cast(pa.string())
+        self._details = pc.binary_replace_slice(events, 0, EVENT.size, b"").filter(is_event).cast(pa.string())
 
     def build_batch(self, schema: pa.Schema) -> pa.RecordBatch:
         return pa.RecordBatch.from_arrays(list(map(self._build_column, schema.names)), schema=schema)

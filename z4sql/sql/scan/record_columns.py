@@ -33,6 +33,15 @@ from z4sql.sql.planner.requests import (
 from z4sql.tasks.attempts.failures import Failure, read_failures, read_fingerprint
 from z4sql.tasks.attempts.steps import Step, read_steps
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
+from z4sql.tasks.events import (
+    CREATOR_FIELDS,
+    EVENT,
+    LEASE_KINDS,
+    EventKind,
+    read_derived_fields,
+    split_creator,
+    split_worker,
+)
 from z4sql.tasks.keys import BIAS, ID_CHARACTERS, SUFFIX_BYTES, decode_suffix, format_id, format_ids
 from z4sql.tasks.model import BatchResult
 from z4sql.tasks.record import (
@@ -92,6 +101,7 @@ _LIST_COLUMNS: Final = (*_RECORD_COLUMNS, "error_fingerprint", *LISTS)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 _EXTRAS: Final = {row.column: row for row in TASK_FIELDS}
+_DERIVED: Final = frozenset(row.column for row in TASK_FIELDS if row.extra is Extra.DERIVED)
 _EXTRA_TYPES: Final = {FieldType.INTEGER: pa.uint64(), FieldType.BYTES: pa.binary_view()}
 FAILURE_ROWS: Final = "failure rows"
 """The internal column that lists a task's rows of ``task_failures``, without the largest values.
@@ -301,7 +311,7 @@ class Rows:
             case _ if name in _LIST_COLUMNS:
                 return self._list_column(name)
             case _ if name in _EXTRAS:
-                return self._extra(name)
+                return self._derive(name) if name in _DERIVED else self._extra(name)
             case _:
                 timestamps_us = self._timestamps(name)
                 return pa.array(timestamps_us, mask=timestamps_us == NONE).view(_TIMESTAMP)
@@ -393,6 +403,34 @@ class Rows:
             for row in np.flatnonzero(self._header["flags"] & FLAG_LARGE_RESULT).tolist():
                 values[row] = Record(data[self._starts[row] : self._ends[row]]).result
         return pa.array(values, TYPES[name])
+
+    def _derive(self, name: str) -> pa.Array:
+        """Return a column that describes the creator or the worker, decoding each distinct one once."""
+        details, split = (
+            (self._creators, split_creator) if name in CREATOR_FIELDS else (self._workers, split_worker)
+        )
+        values = [split(detail).get(name) or None for detail in details.dictionary.to_pylist()]
+        return pa.array(values, pa.string()).take(details.indices).cast(TYPES[name])
+
+    @cached_property
+    def _creators(self) -> pa.DictionaryArray:
+        return self._find_last_details((EventKind.CREATED,))
+
+    @cached_property
+    def _workers(self) -> pa.DictionaryArray:
+        return self._find_last_details(LEASE_KINDS)
+
+    def _find_last_details(self, kinds: Sequence[int]) -> pa.DictionaryArray:
+        """Return the detail of each task's last event of one of `kinds`, or an empty string."""
+        octets, at = np.frombuffer(self._data, np.uint8), self._events_at()
+        starts, lengths, ends = at.copy(), np.zeros(self.count, np.int64), at + self._header["events_length"]
+        # Each pass examines the next event of every task that has one.
+        while len(rows := np.flatnonzero(at < ends)):
+            found = rows[np.isin(octets[at[rows]], kinds)]
+            starts[found], lengths[found] = at[found] + EVENT.size, octets[at[found] + EVENT.size - 1]
+            at[rows] += octets[at[rows] + EVENT.size - 1].astype(np.int64) + EVENT.size
+        details = self._views(pa.string_view(), starts, lengths, self._data, None)
+        return details.cast(pa.string()).dictionary_encode()
 
     def _slice_listing_records(self) -> Iterator[tuple[int, bytes]]:
         """Yield the row and the record of each task that may have failures or steps."""
@@ -603,6 +641,8 @@ class SmallRowBatch:
                 return [record.result or None for record in self._records]
             case _ if name in _LIST_COLUMNS:
                 return [_read_list_column(name, data, self._clock) for _, data in self._items]
+            case _ if name in _DERIVED:
+                return [fields.get(name) or None for fields in self._derived]
             case _ if name in _EXTRAS:
                 extra = _EXTRAS[name].extra
                 return _convert_extras(name, [record.extras.get(extra) for record in self._records])
@@ -614,6 +654,10 @@ class SmallRowBatch:
             case _:
                 timestamps_us = [getattr(record, f"{name}_us") for record in self._records]
                 return [None if us == NONE else us for us in timestamps_us]
+
+    @cached_property
+    def _derived(self) -> list[dict[str, str]]:
+        return [read_derived_fields(record.events) for record in self._records]
 
     @cached_property
     def _original_deliver_at(self) -> Sequence[int]:

@@ -325,14 +325,16 @@ class Step(_message.Message):
     def __init__(self, name: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
 
 class Failure(_message.Message):
-    __slots__ = ("fingerprint", "error_type", "log")
+    __slots__ = ("fingerprint", "error_type", "log", "kind")
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     ERROR_TYPE_FIELD_NUMBER: _ClassVar[int]
     LOG_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
     fingerprint: str
     error_type: str
     log: str
-    def __init__(self, fingerprint: _Optional[str] = ..., error_type: _Optional[str] = ..., log: _Optional[str] = ...) -> None: ...
+    kind: str
+    def __init__(self, fingerprint: _Optional[str] = ..., error_type: _Optional[str] = ..., log: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class AttemptEnd(_message.Message):
     __slots__ = ("traceback", "interruptions", "is_refunded", "is_revoked")
@@ -347,16 +349,20 @@ class AttemptEnd(_message.Message):
     def __init__(self, traceback: _Optional[bytes] = ..., interruptions: _Optional[bytes] = ..., is_refunded: _Optional[bool] = ..., is_revoked: _Optional[bool] = ...) -> None: ...
 
 class RevokedLease(_message.Message):
-    __slots__ = ("task_key", "order", "until_us", "reason")
+    __slots__ = ("task_key", "order", "until_us", "reason", "kind", "at_us")
     TASK_KEY_FIELD_NUMBER: _ClassVar[int]
     ORDER_FIELD_NUMBER: _ClassVar[int]
     UNTIL_US_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    AT_US_FIELD_NUMBER: _ClassVar[int]
     task_key: bytes
     order: bytes
     until_us: int
     reason: str
-    def __init__(self, task_key: _Optional[bytes] = ..., order: _Optional[bytes] = ..., until_us: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
+    kind: str
+    at_us: int
+    def __init__(self, task_key: _Optional[bytes] = ..., order: _Optional[bytes] = ..., until_us: _Optional[int] = ..., reason: _Optional[str] = ..., kind: _Optional[str] = ..., at_us: _Optional[int] = ...) -> None: ...
 
 class ChangeTask(_message.Message):
     __slots__ = ("id_key", "kind", "etag", "deliver_at_us", "metadata", "payload", "unique_key", "discard_steps", "force")

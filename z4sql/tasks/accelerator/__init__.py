@@ -53,6 +53,9 @@ class Loops(Protocol):
         Return None if any task is invalid or unsupported, in which case the caller must use the Python code.
         """
 
+    def add_creator(self, data: bytes, entry: bytes, /) -> bytes | None:
+        """See `z4sql.tasks.record.add_creator`."""
+
     def apply_lease(  # noqa: PLR0917 - keyword arguments would double the cost of the call
         self,
         data: bytes,

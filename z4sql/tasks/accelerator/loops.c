@@ -509,7 +509,8 @@ FUNCTION(encode_new_tasks) {
     while (tasks && in.rest.size && !in.failed) {
         switch (take_varint(&in)) {
             case BYTES(1): take_bytes(&in); break;   /* The caller handles request_id */
-            case NUMBER(3): take_varint(&in); break; /* and with_etags. */
+            case NUMBER(3): take_varint(&in); break; /* and with_etags, */
+            case BYTES(4): take_bytes(&in); break;   /* and creators. */
             case BYTES(2): {
                 PyObject *task = encode_new_task(take_bytes(&in), stamp_us, offset_us);
                 in.failed |= task == Py_None;
@@ -523,6 +524,20 @@ FUNCTION(encode_new_tasks) {
     if (!tasks || !in.failed) return tasks;
     Py_DECREF(tasks);
     Py_RETURN_NONE;
+}
+
+FUNCTION(add_creator) {
+    ARGUMENTS("bb");
+    Record record;
+    Span data = args[0].bytes, entry = args[1].bytes;
+    if (!parse_record(data, &record) || record.events.size) Py_RETURN_NONE;
+    record.header.events_length = entry.size;
+    NEW_WRITER(out);
+    put(&out, (Span){(uint8_t *)&record.header, sizeof(Header)});
+    put(&out, (Span){data.data + sizeof(Header), data.size - sizeof(Header) - record.payload.size});
+    put(&out, entry);
+    put(&out, record.payload);
+    return finish(&out);
 }
 
 FUNCTION(apply_lease) {
@@ -617,7 +632,7 @@ FUNCTION(describe_format) {
 
 #define EXPORT(name) {#name, (PyCFunction)(void (*)(void))name, METH_FASTCALL, NULL}
 static PyMethodDef functions[] = {
-    EXPORT(encode_new_tasks), EXPORT(apply_lease), EXPORT(apply_ack), EXPORT(encode_task),
+    EXPORT(encode_new_tasks), EXPORT(add_creator), EXPORT(apply_lease), EXPORT(apply_ack), EXPORT(encode_task),
     EXPORT(format_id), EXPORT(varint), EXPORT(describe_format), {NULL, NULL, 0, NULL},
 };
 static PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_loops", .m_methods = functions};

@@ -71,8 +71,25 @@ def add_failure(record: Record, error: bytes, traceback: bytes, details: pb.Fail
     elif len(failures) >= MAX_FAILURES:
         del failures[min(list(failures.values())[1:], key=lambda failure: failure.last_at_us).fingerprint]
     failures[new.fingerprint] = new
+    record.extras.pop(Extra.ERROR_KIND, None)
+    if details.kind:
+        record.extras[Extra.ERROR_KIND] = details.kind.encode()
     record.extras[Extra.ERROR_FINGERPRINT] = new.fingerprint.encode()
     record.extras[Extra.FAILURES] = b"".join(_encode(one, error, traceback) for one in failures.values())
+
+
+def amend_failure(record: Record, failed_at_us: int, traceback: bytes, log: str) -> None:
+    """Add the traceback and the log that a worker reports after the leader has failed its attempt."""
+    failures = _decode(record)
+    for at, failure in enumerate(failures):
+        if failure.first_at_us == failed_at_us:
+            failures[at] = failure._replace(
+                traceback=traceback.decode() or failure.traceback, log=log or failure.log
+            )
+    if traceback and failed_at_us == max(failure.last_at_us for failure in failures):
+        record.extras[Extra.TRACEBACK] = traceback
+    traceback = record.extras.get(Extra.TRACEBACK, b"")
+    record.extras[Extra.FAILURES] = b"".join(_encode(one, record.last_error, traceback) for one in failures)
 
 
 def read_failures(record: Record, clock: ClockSteps) -> tuple[Failure, ...]:

@@ -32,6 +32,8 @@ class RevokedLeases:
 
         Below cluster version 4, canceling a task ends its lease instead.
         """
+        self.has_kinds = False
+        """True if a revoked lease stores its kind, which it does since cluster version 7."""
         self._lanes = lanes
         self._grants = grants
         self._new: set[int] = set()
@@ -48,10 +50,11 @@ class RevokedLeases:
         """Use ``batch`` for all further writes."""
         self._batch = batch
 
-    def add(self, task_key: bytes, record: Record, reason: str) -> None:
+    def add(self, task_key: bytes, record: Record, kind: str, reason: str, at_us: int = 0) -> None:
         """Record a task's lease as revoked, if the task is leased.
 
-        Call this before the lease fields of ``record`` are cleared.
+        Call this before the lease fields of ``record`` are cleared. ``at_us`` is the time of the failure
+        that a timeout stores.
         """
         if record.state != State.LEASED:
             return
@@ -61,6 +64,8 @@ class RevokedLeases:
         lease = self.leases[record.lease_token] = pb.RevokedLease(
             task_key=task_key, order=record.order, until_us=record.lease_until_us, reason=reason
         )
+        if self.has_kinds:
+            lease.kind, lease.at_us = kind, at_us
         self._batch.put(REVOKED + record.lease_token.to_bytes(8), lease.SerializeToString())
         self._new.add(record.lease_token)
         self.counts[task_key[:-SUFFIX_BYTES]] += 1

@@ -77,12 +77,22 @@ const ATTEMPT_OUTCOMES = {
   lease_expired: ["late", "timed out: the lease expired"],
 };
 
+const ORIGIN_LABELS = {
+  schedule: "Schedule",
+  createdBy: "Created by",
+  producerHost: "Producer host",
+  producerProcess: "Producer process",
+  producerRelease: "Producer release",
+  worker: "Worker",
+  workerRelease: "Worker release",
+};
 // The fields of a task that have their own place on the page. Every other field is listed as an option.
 const PLACED_FIELDS = [
   ...["id", "namespace", "state", "metadata", "payload", "payloadText", "attempts", "events", "etag", "requestId"],
   ...["deliverAt", "createdAt", "expireAt", "finishedAt", "lastRetry", "nextAttemptAt", "leaseOwner", "leaseUntil"],
   ...["lastError", "traceback", "blockedBy", "result", "resultText", "progress", "lastAttemptAt", "latenessMs"],
-  ...["errorFingerprint", "failures", "lastStep", "steps", "taskName", "arguments"],
+  ...["errorFingerprint", "failures", "lastStep", "steps", "taskName", "arguments", "blockerKind", "errorKind"],
+  ...Object.keys(ORIGIN_LABELS),
 ];
 const SEARCHABLE_FIELDS = ["group", "limitKey", "uniqueKey", "batch", "afterBatch"];
 
@@ -709,6 +719,9 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
               fact("Created", parseTimestamp(task.createdAt)),
               fact("Expires", parseTimestamp(task.expireAt)),
               fact("Finished", parseTimestamp(task.finishedAt)),
+              ...Object.entries(ORIGIN_LABELS).map(
+                ([name, label]) => task[name] && [h("dt", {}, label), h("dd", {}, task[name])],
+              ),
               ...listOptions(task).map(([label, value, isSearchable]) =>
                 isSearchable ? searchableFact(label, value) : [h("dt", {}, label), h("dd", {}, value)],
               ),

@@ -1,0 +1,74 @@
+"""Tests that an attempt stores its log if it times out, and that the kind of an error is not its text."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.waiting import HANG_TIMEOUT_S, wait_for
+from z4sql.client import Task, Worker
+from z4sql.proto.failures import ErrorKind, classify_error
+from z4sql.testing import TestCluster
+
+pytestmark = pytest.mark.system
+TIMEOUT_S = 1.0
+
+
+@pytest.fixture
+def logger(tmp_path: Path) -> Iterator[logging.Logger]:
+    logger, handler = logging.getLogger("exports"), logging.FileHandler(tmp_path / "log")
+    logger.addHandler(handler)
+    logger.propagate = False
+    yield logger
+    logger.removeHandler(handler)
+    handler.close()
+
+
+def test_attempt_that_the_leader_times_out_stores_its_log(
+    cluster: TestCluster, logger: logging.Logger
+) -> None:
+    client, worker, unblocked = cluster.client, Worker(cluster.address), threading.Event()
+
+    @worker.handler("overdue.coroutine")
+    async def export(task: Task) -> None:
+        logger.warning("Exporting 412 documents")
+        await asyncio.Event().wait()
+
+    @worker.handler("overdue.thread")
+    def hang(task: Task) -> None:
+        logger.warning("Exporting 412 documents")
+        unblocked.wait(2 * HANG_TIMEOUT_S)
+
+    keys = []
+    for name in ("overdue.coroutine", "overdue.thread"):
+        client.namespaces.set(name, attempt_timeout=TIMEOUT_S, max_attempts=1)
+        keys.append((name, client.create(name)))
+    thread = threading.Thread(target=worker.run)
+    thread.start()
+    try:
+        wait_for(lambda: all("412" in str(client.get(*key).failures) for key in keys), "the logs")
+        coroutine, hung = (client.get(*key) for key in keys)
+    finally:
+        unblocked.set()
+        worker.stop()
+        thread.join()
+    for task in (coroutine, hung):
+        (failure,) = task.failures
+        assert (task.state, task.error_kind, failure.error_type) == ("dead", "timed_out", "Timeout")
+        assert failure.occurrences == 1
+    assert "await asyncio.Event().wait()" in coroutine.traceback == coroutine.failures[0].traceback
+
+
+def test_error_that_resembles_a_message_of_z4_is_an_ordinary_failure(cluster: TestCluster) -> None:
+    client, text = cluster.client, "the lease expired on the flat"
+    task_id = client.create("tenancy")
+    with client.consume("tenancy", limit=1) as tasks:
+        next(iter(tasks)).dead(text)
+    task = client.get("tenancy", task_id)
+    assert (classify_error(text, task.error_kind), task.failures[0].error_type) == (ErrorKind.FAILED, "")
+    assert classify_error(text) is ErrorKind.WORKER_LOST

@@ -13,6 +13,17 @@ RANDOM_WORLDS = "raftcore/sim/test_seeds.py::test_every_seed_is_safe_and_converg
 
 A document may not cite this test as the only evidence for a specific guarantee.
 """
+VERIFICATION_PAGE = TESTS.parent / "docs" / "verification.md"
+_LABEL = r"(?:<sup>\w+</sup>)?"
+_CLIENT_TARGETS = {
+    "apps/": "apps",
+    "deploy/kubernetes/": "kubernetes",
+    "deploy/test_compose.py": "compose",
+    "engines/": "engines",
+    "platforms/": "wine",
+    "sql/clients/": "clients",
+}
+"""The targets of the tests that are marked ``client``, by the start of their path."""
 
 
 def validate_test_names(cell: str) -> None:
@@ -38,11 +49,47 @@ def validate_test_names(cell: str) -> None:
 
 
 def is_run_every_time(name: str) -> bool:
-    """Return True if the named test runs in CI, and not only in a long run."""
-    path, _, function = name.partition("::")
-    return not path.endswith(".py") or not any(
-        function in find_marked(TESTS / path, marker) for marker in ("long", "scenario")
-    )
+    """Return True unless the named test runs only with the scenarios or the further seeds."""
+    return find_target(name) not in ("long", "scenarios")
+
+
+def find_target(name: str) -> str:
+    """Return NAME if ``make test-NAME`` runs a test's first case, or "" if ``make test`` does."""
+    file, _, function = name.partition("::")
+    if not file.endswith(".py"):
+        return ""
+    path = TESTS / file
+
+    def is_marked(marker: str) -> bool:
+        marked = find_marked(path, marker)
+        return function in marked if function else marked == names_of(path)
+
+    if is_marked("client"):
+        return next(target for start, target in _CLIENT_TARGETS.items() if file.startswith(start))
+    for marker, target in (
+        ("scenario", "scenarios"),
+        ("long", "long"),
+        ("end_to_end", ""),
+        ("system", "system"),
+    ):
+        if is_marked(marker):
+            return target
+    return ""
+
+
+def remove_labels(text: str) -> str:
+    """Return `text` without the labels that `label_tests` adds."""
+    return re.sub(f"`{_LABEL}", "`", text)
+
+
+def label_tests(text: str) -> str:
+    """Return `text` with the target of each cited test as a superscript, unless that is ``make test``."""
+
+    def label(cited: re.Match[str]) -> str:
+        target = find_target(cited[1].removeprefix("tests/"))
+        return f"{cited[0]}<sup>{target}</sup>" if target else cited[0]
+
+    return re.sub(r"`([\w/]*test_\w+\.py(?:::\w+)?)`", label, remove_labels(text))
 
 
 @cache
@@ -59,7 +106,8 @@ def find_marked(path: Path, marker: str) -> frozenset[str]:
     return frozenset(
         node.name
         for node in _functions(path)
-        if is_module_marked or marker in map(ast.unparse, node.decorator_list)
+        if node.name.startswith("test_")
+        and (is_module_marked or marker in map(ast.unparse, node.decorator_list))
     )
 
 
@@ -69,6 +117,7 @@ def read_module_markers(source: str) -> list[str]:
     return re.findall(r"pytest\.mark\.\w+", assignment[0]) if assignment else []
 
 
+@cache
 def _functions(path: Path) -> list[ast.FunctionDef | ast.AsyncFunctionDef]:
     tree = ast.parse(path.read_text())
     return [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]

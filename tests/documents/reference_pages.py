@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.documents.command_lines import build_parsers
+from tests.documents.named_tests import VERIFICATION_PAGE, label_tests
 from tests.documents.pages import DOCS, ROOT
 from tests.documents.python_reference import render_python
 from z4sql.cli.base.parser import create_common_flags
@@ -329,3 +330,4 @@ GENERATED_PAGES = {
 if __name__ == "__main__":
     for page in GENERATED_PAGES:
         (DOCS / page).write_text(render_page(page), encoding="utf-8")
+    VERIFICATION_PAGE.write_text(label_tests(VERIFICATION_PAGE.read_text(encoding="utf-8")), encoding="utf-8")

@@ -7,13 +7,22 @@ from pathlib import Path
 
 import pytest
 
-from tests.documents.named_tests import TESTS, find_marked, is_run_every_time, names_of, validate_test_names
+from tests.documents.named_tests import (
+    TESTS,
+    VERIFICATION_PAGE,
+    find_marked,
+    find_target,
+    is_run_every_time,
+    label_tests,
+    names_of,
+    remove_labels,
+    validate_test_names,
+)
 
 pytestmark = pytest.mark.fast
 
 DOCS = TESTS.parent / "docs"
-PAGE = DOCS / "verification.md"
-TEXT = PAGE.read_text()
+TEXT = remove_labels(VERIFICATION_PAGE.read_text())
 KILLS = "system/test_kills.py"
 THESIS = "The Raft thesis, rule by rule"
 THESIS_SECTIONS = {"3.3", "3.4", "3.5", "3.6", "3.7", "3.8", "3.10", "4.1", "4.2", "4.3", "5.1", "6.4"}
@@ -38,6 +47,11 @@ def test_every_cited_test_exists() -> None:
         if not path.is_file() or (function and function not in names_of(path)):
             missing.append(f"{file}::{function}")
     assert missing == []
+
+
+def test_every_cited_test_is_labeled_with_its_target() -> None:
+    assert VERIFICATION_PAGE.read_text() == label_tests(TEXT), "run `make reference`"
+    assert find_target(f"{KILLS}::test_acknowledged_writes_survive_100_rounds_of_random_kills") == "scenarios"
 
 
 def test_make_test_runs_an_end_to_end_test_of_each_guarantee_and_interface() -> None:
@@ -68,7 +82,7 @@ def test_every_guarantee_has_a_test_that_ci_runs() -> None:
 
 def test_no_other_page_cites_tests() -> None:
     # The Celery reference names tests from Celery's own suite, to explain where z4 differs.
-    pages = [page for page in DOCS.rglob("*.md") if page != PAGE and page.name != "celery.md"]
+    pages = [page for page in DOCS.rglob("*.md") if page != VERIFICATION_PAGE and page.name != "celery.md"]
     assert len(pages) > 30
     citing = [str(page) for page in pages if re.search(r"::test_|`test_\w+`", page.read_text())]
     assert citing == [], "move the test IDs to docs/verification.md"

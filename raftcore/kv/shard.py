@@ -6,7 +6,6 @@ Writes go through the leader's log. Reads wait for the host's read barrier, so a
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing, contextmanager
 from pathlib import Path
@@ -58,14 +57,14 @@ class LeaderClock:
     """The clock for key and lease expiry, which advances only while the store has a working leader.
 
     It pauses from the loss of a leader until `GRACE_US` after the next election, and for `GRACE_US` after the
-    leader itself has stalled. This gives live clients time to reconnect and renew their leases. It does not
-    depend on wall-clock time.
+    leader itself has stalled. This gives live clients time to reconnect and renew their leases. It measures
+    cluster time, whose rate a wrong clock on this host cannot change.
     """
 
     GRACE_US = 3_000_000
     _STALL_US = 1_000_000
 
-    def __init__(self, clock_us: Callable[[], int] = lambda: time.monotonic_ns() // 1000) -> None:
+    def __init__(self, clock_us: Callable[[], int]) -> None:
         self._clock_us = clock_us
         self._led_us = 0
         self._counted_us = 0
@@ -89,7 +88,8 @@ class LeaderClock:
         call this several times per second, because a longer gap counts as a stall and pauses the clock.
         """
         clock_us = self._clock_us()
-        if clock_us - self._counted_us > self._STALL_US:
+        # Cluster time goes back when a jump of this host's clock is corrected.
+        if not -self.GRACE_US - self._STALL_US <= clock_us - self._counted_us <= self._STALL_US:
             self._counted_us = clock_us + self.GRACE_US
         elapsed_us = max(0, clock_us - self._counted_us)
         self._counted_us += elapsed_us
@@ -113,7 +113,7 @@ class KvShard:
         self._host = host
         self._shard = shard
         self._max_bytes = max_bytes
-        self._time = LeaderClock()
+        self._time = LeaderClock(host.time.now_us)
         self._leadership = (raft.Term(0), False)
         self._watches = Watches(self.state)
         self._sweeping: asyncio.Task[None] | None = None

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from raftcore.host.cluster_time import ClusterTime
 from raftcore.kv import shard, watches
 from raftcore.kv._pb import kv_pb2 as pb
 from raftcore.kv.errors import Full
@@ -403,6 +404,22 @@ def test_lease_time_pauses_during_elections_and_leader_stalls() -> None:
     led_time.begin()
     assert after(0.1, applied_us=7_000_000) == 7
     assert after(0.1, applied_us=7_500_000) == 7.5
+    # This host's clock jumps by two days, and the jump is then corrected.
+    assert [after(172_800), after(-172_800), *(after(1) for _ in range(4))] == [7.5] * 5 + [8.5]
+
+
+async def test_keys_expire_by_cluster_time_instead_of_the_local_clock(tmp_path: Path, monkeypatch) -> None:
+    cluster_us = 0
+    monkeypatch.setattr(LeaderClock, "GRACE_US", 0)
+    monkeypatch.setattr(ClusterTime, "now_us", lambda _: cluster_us)
+    async with serving(tmp_path) as store:
+        await put(store, b"own", b"v", ttl_ms=1)
+        await asyncio.sleep(0.5)
+        assert await store.get(b"own", 10) is not None
+        cluster_us += 1_000
+        async with asyncio.timeout(HANG_TIMEOUT_S):
+            while await store.get(b"own", 10) is not None:
+                await asyncio.sleep(0.01)
 
 
 # -- size limit

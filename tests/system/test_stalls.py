@@ -143,6 +143,7 @@ def test_cluster_continues_and_reports_the_reason_when_the_leader_disk_hangs(
             wait_for(lambda: reason in str(query(leader, "SELECT * FROM alerts")), "the alert")
             wait_for(lambda: query(victim, "SELECT z4_lag_ms() > 0") == [(1,)], "the lag of SQL")
             assert z4t.main(["-t", victim.service_address, "status"]) == 1
+            assert z4t.main(["-t", victim.service_address, "health"]) != 0
             assert f"{victim.name} IS STALLED: {reason}" in capsys.readouterr().out
             with grpc.insecure_channel(leader.service_address) as channel:
                 request = pb.MoveLeaderRequest(member_id=victim.name).SerializeToString()

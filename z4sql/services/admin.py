@@ -82,7 +82,9 @@ class Admin:
         methods.add(Rpc.REGISTER_MEMBER, self.register_member)
 
     async def check_health(self, request: pb.CheckHealthRequest, _context: Context) -> pb.Status:
-        """Handle CheckHealth, which fails with INTERNAL if this peer knows of no leader."""
+        """Handle CheckHealth, which fails with INTERNAL if this peer is stalled or knows of no leader."""
+        if stall := self._host.stall:
+            raise CallError(StatusCode.INTERNAL, f"peer is stalled: {stall}", reason="PEER_STALLED")
         if self._host.leader() is None:
             # Clients of the original Go API expect this status code.
             raise CallError(StatusCode.INTERNAL, "peer has no leader", reason=NO_LEADER)

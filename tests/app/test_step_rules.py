@@ -222,7 +222,8 @@ def test_changed_steps_postpone_the_task_until_they_are_declared(
 
     (task := capture(body, encrypt=encrypt)).run()
     with pytest.raises(
-        Snooze, match=rf"compatible worker.*stored steps.*before '{skipped}'.*allow_step_changes"
+        Snooze,
+        match=rf"compatible worker.*stored steps.*before '{skipped}'.*only renamed.*allow_step_changes",
     ):
         task.run()
     assert (effects, task.to_task().attempts) == (["a", "b"], 0)

@@ -309,10 +309,11 @@ class StepRunner:
             if key not in self._exempt:
                 unsigned = key.rpartition(" #")[0]
                 skipped = unsigned if self._sign_sleep(unsigned) == key else key
+                # A stored reason is truncated, so the warning precedes the remedy.
                 problem = (
-                    f"a resumed task must pass its stored steps first, but the new step {name!r} comes "
-                    f"before {skipped!r}. Make every decision inside a step. If a deploy has changed these "
-                    f"steps, name them in allow_step_changes; {name!r} then runs, even if it was only renamed"
+                    f"a resumed task must pass its stored steps first, but {name!r} comes before "
+                    f"{skipped!r}. Make decisions inside steps. To run the new step, even if it was only "
+                    "renamed, use allow_step_changes"
                 )
                 self._end_if(postpone_incompatible(self._attempt.task, problem))
 

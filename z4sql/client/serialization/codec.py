@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from pydantic import PydanticSchemaGenerationError, PydanticUserError, TypeAdapter, ValidationError
 
-from z4sql.client.serialization.annotations import get_class, list_alternatives, walk
+from z4sql.client.serialization.annotations import get_class, is_record, list_alternatives, walk
 from z4sql.client.serialization.equality import (
     Path,
     ValueChanged,
@@ -38,6 +38,8 @@ from z4sql.client.serialization.tags import (
 
 _SCALARS: Final = (str, int, float, bool, NoneType)
 _COLLECTIONS: Final = (Iterable, Sequence, list, tuple, set, frozenset)
+_USE_WRAPPER: Final = ". To annotate a lambda or a library's function, call it from your own function"
+_MAPPINGS: Final = (Any, Mapping, dict)
 
 
 class Codec:
@@ -94,7 +96,8 @@ class Codec:
                 is_kept = isinstance(value, tuple) and (tuple in classes or type(value) is not tuple)
                 value = value if is_kept else list(value)
             value = _resolve_lazy(value, ())
-            check_conversion(value, valid := self._settle(self._adapter.validate_python(value)))
+            check = check_equal if self._has_class_or_mapping else check_conversion
+            check(value, valid := self._settle(self._adapter.validate_python(value)))
             with suppress(ValueError):
                 return self._encode_valid(valid, by_alias=True)
             # A model cannot read the key that it writes for a field with only a ``serialization_alias``.
@@ -216,13 +219,22 @@ class Codec:
         return repr(self._adapter.core_schema)
 
     @cached_property
+    def _has_class_or_mapping(self) -> bool:
+        """True if a union allows a record and a mapping, so that converting a mapping would be a guess."""
+        unions = ([*map(get_class, kinds)] for kinds in walk(self._annotation))
+        return any(
+            any(map(is_record, kinds)) and any(kind in _MAPPINGS for kind in kinds) for kinds in unions
+        )
+
+    @cached_property
     def _is_lazy(self) -> bool:
         return "'type': 'generator'" in self._schema_text
 
     def _explain(self, error: Exception, is_confidential: bool, *, is_sender: bool) -> ValueError:
         """Return the error for a rejected value. It has no cause, because pydantic's errors quote values."""
         if isinstance(error, ValueChanged):
-            return ValueError(error.describe(self._name, is_confidential))
+            needs_wrapper = self._annotation is Any and self._name == "value"
+            return ValueError(error.describe(self._name, is_confidential) + _USE_WRAPPER * needs_wrapper)
         if is_confidential:
             return ValueError(
                 "it does not match its annotation; the details are omitted because the value is encrypted"

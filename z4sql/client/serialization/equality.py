@@ -52,6 +52,8 @@ _STANDARD: Final = frozenset(
     }
 )
 """The types as which the instances of their subclasses may arrive."""
+_ANNOTATED_BASES: Final = (UUID, Decimal, datetime)
+"""The types whose subclasses from drivers are not valid annotations themselves."""
 _NANOSECONDS: Final = re.compile(r"[.,]\d{6}0*[1-9]")
 _encode_json: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode
 
@@ -95,17 +97,19 @@ def check_equal(before: Any, after: Any, path: Path = ()) -> None:
     """Raise `ValueChanged` for the first part of `before` that is different in `after`."""
     if before is after:
         return
-    kind, name = type(after), type(before).__name__
+    kind = type(after)
     # pydantic validates neither defaults nor the fields of a dataclass, so ``price: float = 0`` has an int.
     if type(before) is int and kind in (float, Decimal) and before == after:
         return
     if isinstance(before, Iterator):
         raise ValueChanged(path, "is an iterator, which can be read only once. Annotate it as a list")
     if type(before) is not kind and not (kind in _STANDARD and isinstance(before, kind)):
+        name = next((base for base in _ANNOTATED_BASES if isinstance(before, base)), type(before)).__name__
         place = " in a TypedDict or a model" if path and path[-1].startswith(("['", '["')) else ""
         raise ValueChanged(path, f"would arrive as {kind.__name__}. Annotate it as {name} alone{place}")
     if isinstance(before, datetime | time) and identify_zone(before) != identify_zone(after):
-        raise ValueChanged(path, "would lose its time zone. Use a fixed offset, or a datetime with ZoneInfo")
+        remedy = "Use a fixed offset, or a datetime with ZoneInfo in an annotation that does not allow str"
+        raise ValueChanged(path, f"would lose its time zone. {remedy}")
     parts, other_parts = _list_parts(before, path), _list_parts(after, path)
     if isinstance(before, Set) and len(before) == len(after):
         # NaN, and a time that the clocks repeat, do not compare equal to their copies.
@@ -143,6 +147,8 @@ def check_conversion(given: Any, valid: Any, path: Path = ()) -> None:
     elif _is_collection(given) and isinstance(valid, Set) and len(given) == len(valid):
         check_equal(set(given), set(valid), path)
     elif not _is_same_scalar(given, valid):
+        if type(given) is type(valid):
+            raise ValueChanged(path, "would be changed by its annotation. For Base64Bytes, pass base64")
         raise ValueChanged(
             path,
             f"may lose content in the conversion from {type(given).__name__} to {type(valid).__name__}. "

@@ -256,7 +256,7 @@ def _add_redrive(commands: Commands, example: str) -> None:
 def add_force_flag(parser: argparse.ArgumentParser) -> None:
     """Add ``--force`` to a command that deletes tasks."""
     parser.add_argument(
-        "--force", action="store_true", help="also delete Celery tasks that have no result yet"
+        "--force", action="store_true", help="also delete tasks that await a Celery result or an on_dead hook"
     )
 
 

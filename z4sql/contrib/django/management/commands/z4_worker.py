@@ -77,7 +77,7 @@ class Command(BaseCommand):
         add = parser.add_argument
         add("queues", nargs="*", help="queues to run (default: all queues of the backend)")
         add("--backend", default="default", help="alias of the backend in TASKS (default: default)")
-        add("--concurrency", type=int, default=4, help="tasks that run concurrently (default: 4)")
+        add("-c", "--concurrency", type=int, default=4, help="tasks that run concurrently (default: 4)")
         add("--processes", action="store_true", help="run tasks in child processes instead of threads")
         add("--reload", action="store_true", help="restart when the code changes")
         add_worker_arguments(parser)

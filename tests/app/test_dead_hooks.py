@@ -22,6 +22,7 @@ from z4sql.client import AccessDenied, Dead, NotFound, PreconditionFailed
 from z4sql.testing import TestCluster
 
 DAY = date(2030, 1, 2)
+ATTEMPT_TIMEOUT_S = 1
 KEYS = {"key": b"k" * 32}
 
 
@@ -35,7 +36,7 @@ async def test_hook_runs_once_for_each_cause_and_for_no_other_ending(cluster: Te
         seen.append((dead.id, dead.error))
         return object()
 
-    @app.task(max_attempts=1, timeout=1, on_dead=record)
+    @app.task(max_attempts=1, timeout=ATTEMPT_TIMEOUT_S, on_dead=record)
     async def act(cause: str, day: date = DAY) -> str:
         if cause == "timeout":
             await asyncio.Event().wait()

@@ -395,6 +395,7 @@ async def test_incompatible_and_unserved_tasks_are_visible_in_sql_and_alerts() -
             assert "1 waiting task" in alerts["shop.removed"] and "a schedule" in alerts["shop.scheduled"]
             await until(lambda: "'language'" in str(query(incompatible)))
             assert "'language'" in str(query("SELECT incompatibility FROM consumers"))
+            await until(lambda: query("SELECT tasks FROM alerts WHERE error LIKE '%language%'") == ((None,),))
             assert re.findall(r"shop\.\w+", str(query(unserved))) == [
                 "shop.removed",
                 "shop.scheduled",

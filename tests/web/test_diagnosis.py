@@ -8,7 +8,7 @@ import re
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from datetime import UTC, datetime, timedelta
 from http.client import HTTPConnection
 from pathlib import Path
@@ -330,18 +330,55 @@ def test_release_that_was_running_when_a_key_was_revoked_is_not_blamed(cluster: 
     assert "identical" not in text
 
 
-def test_leftover_worker_and_duplicate_are_named_for_a_task_that_succeeded(
+def test_outage_is_counted_separately_from_an_earlier_failure_with_its_cause(cluster: TestCluster) -> None:
+    client = cluster.client
+    (first,) = settle(client, "blip", "web:1/old", 1, "HTTP 401")
+    text = explain(cluster.sql_port, "blip", first)
+    assert "No stored task of blip has succeeded." in text and "Their" not in text and "among" not in text
+    settle(client, "blip", "web:1/old", 5)
+    settle(client, "blip", "web:2/new", 2)
+    start, *_, last = settle(client, "blip", "web:2/new", 4, "HTTP 401")
+    text = explain(cluster.sql_port, "blip", last)
+    assert "last success, by release: old (5 succeeded, 1 failed), new (2 succeeded, 0 failed)." in text
+    found = re.search(r"attempts since (\S+) have all failed, by release: new \(0 succeeded, 4 failed", text)
+    assert found and datetime.fromisoformat(found[1]) == client.get("blip", start).finished_at
+    assert re.search(r"blip last succeeded at .*, on web:2 with release new\.", text)
+
+
+def test_outage_that_exceeds_the_window_is_incomplete_and_has_the_last_success(cluster: TestCluster) -> None:
+    settle(cluster.client, "outage", "web:1/v1", 1)
+    *_, last = settle(cluster.client, "outage", "web:2/v1", 210, "HTTP 401")
+    text = explain(cluster.sql_port, "outage", last)
+    assert "or earlier. The counts are incomplete: they cover the 201 tasks of outage" in text
+    assert re.search(r"outage last succeeded at .*, on web:1 with release v1\.", text)
+
+
+def test_releases_are_counted_only_for_connected_workers(cluster: TestCluster) -> None:
+    client, port = cluster.client, cluster.sql_port
+    (stale,), (usual,) = settle(client, "deploy", "a:1/old", 1), settle(client, "deploy", "b:1/new", 1)
+    with ExitStack() as stack:
+
+        def connect(*names: str) -> None:
+            for name in names:
+                stack.enter_context(client.consume("deploy", name=name))
+            wait_for(lambda: {one.name for one in client.namespaces.consumers("deploy")} >= set(names))
+
+        wait_for(lambda: not client.namespaces.consumers("deploy"), "the workers to disconnect")
+        connect("b:1/new")
+        assert "Its latest attempt ran on" not in explain(port, "deploy", usual)
+        connect("c:1/new", "d:1/new", "a:1/old", "e:1/old")
+        assert "by release: new (3 workers), old (2 workers)." in explain(port, "deploy", stale)
+
+
+def test_duplicate_is_named_for_a_task_that_succeeded(
     cluster: TestCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client, port = cluster.client, cluster.sql_port
-    (usual,), _ = settle(client, "prices", "a:1/new", 1), settle(client, "prices", "b:1/new", 1)
-    (stale,) = settle(client, "prices", "c:1/old", 1)
-    assert "have a different release: new (2 workers)." in explain(port, "prices", stale)
-    assert "different release" not in explain(port, "prices", usual)
+    *_, original = settle(client, "prices", "a:1", 3)
     monkeypatch.setattr("z4sql.client.origins._release", "v 2")
-    copy = client.create("prices", payload=client.get("prices", stale).payload)
-    client.create("prices", payload=client.get("prices", stale).payload, metadata={"task": "other"})
-    text = explain(port, "prices", stale)
+    copy = client.create("prices", payload=client.get("prices", original).payload)
+    client.create("prices", payload=client.get("prices", original).payload, metadata={"task": "other"})
+    text = explain(port, "prices", original)
     assert "1 other task has identical stored arguments, among the 4 tasks of prices" in text
     assert re.search(rf"task {copy} .*\[{os.getpid()}\] on {socket.gethostname()} with release v 2\.", text)
 
@@ -400,6 +437,8 @@ def test_creator_is_that_of_the_first_request_or_of_the_replacement_or_the_sched
     assert [client.get("again", one).producer_release for one in ids[:2]] == ["first", "second"]
     client.schedule("again", name="nightly", every=HOUR, overlap="all")
     client.schedules.run_now("again", "nightly")
+    manual = next(task.id for task in client.list("again") if task.schedule)
+    assert explain(cluster.sql_port, "again", manual).count("It was created") == 1
     cluster.clock.advance(hours=1)
     wait_for(lambda: sum(task.schedule == "nightly" for task in client.list("again")) >= 2, "both runs")
 

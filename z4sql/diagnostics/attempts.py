@@ -108,7 +108,9 @@ def describe_worker(worker: str) -> str:
 
 
 def _describe_extent(task: Task, failure: Failure, extent: Extent) -> str:
-    count, cause = sum(extent.states.values()), f"the same cause (fingerprint {failure.fingerprint})"
+    # Timeouts share a fingerprint, whatever the attempts were waiting for.
+    shared = "a timeout" if failure.error_type == "Timeout" else "the same cause"
+    count, cause = sum(extent.states.values()), f"{shared} (fingerprint {failure.fingerprint})"
     text = f"No other {'examined ' * bool(extent.examined)}task of {task.namespace!r} had {cause}."
     if count:
         others = f"{'At least ' * bool(extent.examined)}{format_count(count, 'other task')}"

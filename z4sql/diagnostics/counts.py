@@ -4,20 +4,18 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
 from z4sql.diagnostics.attempts import describe_worker, format_count
 from z4sql.diagnostics.evidence import Evidence, Namesakes, Outcome, Window
 from z4sql.diagnostics.related import describe_creator, get_name
-from z4sql.times import describe_time, format_duration, format_timestamp
+from z4sql.times import describe_time, format_timestamp
 
 if TYPE_CHECKING:
     from z4sql.client.model import Task
 
 _MAX_LISTED: Final = 5
-_CONCURRENT: Final = timedelta(hours=1)
-"""The distance from a task's attempt within which the workers of other attempts are compared with its own."""
 
 
 def explain_counts(task: Task, evidence: Evidence, workers: Collection[str], now: datetime) -> Iterator[str]:
@@ -28,20 +26,22 @@ def explain_counts(task: Task, evidence: Evidence, workers: Collection[str], now
             f"{format_count(count, 'other task')} {'waits' if count == 1 else 'wait'} for the same reason, "
             f"among {_describe_window(window, 'scheduled task', repr(task.namespace))}."
         )
+    yield from _count_releases(task, workers)
     if (namesakes := evidence.namesakes) is None:
         return
-    among = f"among {_describe_window(namesakes.window, 'task', get_name(task))}"
+    examined = _describe_window(namesakes.window, "task", get_name(task))
     if first_at := namesakes.first_failure_at:
-        yield f"The cause of its latest failure first occurred at {format_timestamp(first_at)}, {among}."
-        for label, is_before in (("before", True), ("since", False)):
-            if outcomes := [one for one in namesakes.outcomes if (one.at < first_at) == is_before]:
-                releases, hosts = _tally(outcomes, _get_release), _tally(outcomes, _get_host)
-                yield f"Their attempts {label} then, by release: {releases}. By host: {hosts}."
         yield _describe_last_success(get_name(task), namesakes, now)
-    yield from _compare_releases(task, namesakes.outcomes, workers)
+        if namesakes.window.tasks > 1:
+            start = f"The cause of its latest failure first occurred at {format_timestamp(first_at)}"
+            if namesakes.is_complete:
+                yield f"{start}, among {examined}."
+            else:
+                yield f"{start} or earlier. The counts are incomplete: they cover {examined}."
+            yield from _count_outcomes(namesakes.outcomes, first_at)
     if count := namesakes.duplicates:
         verb = "has" if count == 1 else "have"
-        yield f"{format_count(count, 'other task')} {verb} identical stored arguments, {among}."
+        yield f"{format_count(count, 'other task')} {verb} identical stored arguments, among {examined}."
     for other in namesakes.cited_duplicates:
         yield (
             f"One is task {other.id} of {other.namespace!r}, which is {other.state} and was created at "
@@ -51,7 +51,27 @@ def explain_counts(task: Task, evidence: Evidence, workers: Collection[str], now
 
 def _describe_window(window: Window, noun: str, owner: str) -> str:
     start, end = map(format_timestamp, (window.start, window.end))
-    return f"the {format_count(window.tasks, noun)} of {owner} due from {start} to {end}"
+    due = f"at {start}" if start == end else f"from {start} to {end}"
+    return f"the {format_count(window.tasks, noun)} of {owner} due {due}"
+
+
+def _count_outcomes(outcomes: Sequence[Outcome], first_at: datetime) -> Iterator[str]:
+    """Yield the counts before and since the first failure.
+
+    Failures after the last success are counted separately, because the first failure may have been transient.
+    """
+    since = [one for one in outcomes if one.at >= first_at]
+    periods = {"before then": [one for one in outcomes if one.at < first_at]}
+    success_at = max((one.at for one in since if one.is_success), default=None)
+    if success_at and (failures := [one for one in since if one.at > success_at]):
+        periods["from then until their last success"] = [one for one in since if one.at <= success_at]
+        periods[f"since {format_timestamp(min(one.at for one in failures))} have all failed"] = failures
+    else:
+        periods["since then"] = since
+    for label, period in periods.items():
+        if period:
+            releases, hosts = _tally(period, _get_release), _tally(period, _get_host)
+            yield f"Their attempts {label}, by release: {releases}. By host: {hosts}."
 
 
 def _get_release(worker: str) -> str:
@@ -67,29 +87,29 @@ def _tally(outcomes: Sequence[Outcome], get_key: Callable[[str], str]) -> str:
     counts = Counter((get_key(one.worker), one.is_success) for one in outcomes)
     keys = sorted({key for key, _ in counts}, key=lambda key: (-counts[key, False], -counts[key, True], key))
     parts = [f"{key} ({counts[key, True]:,} succeeded, {counts[key, False]:,} failed)" for key in keys]
-    return ", ".join(parts[:_MAX_LISTED]) + f" and {len(keys) - _MAX_LISTED} more" * (len(keys) > _MAX_LISTED)
+    return _join(parts)
+
+
+def _join(parts: Sequence[str]) -> str:
+    omitted = len(parts) - _MAX_LISTED
+    return ", ".join(parts[:_MAX_LISTED]) + f" and {omitted} more" * (omitted > 0)
 
 
 def _describe_last_success(name: str, namesakes: Namesakes, now: datetime) -> str:
-    at = describe_time(namesakes.last_success_at, now)
+    if last := namesakes.last_success:
+        where = f", on {describe_worker(last.worker)}" if last.worker else ""
+        return f"{name} last succeeded at {describe_time(last.at, now)}{where}."
     if namesakes.is_last_success_known:
-        return f"{name} last succeeded at {at}." if at else f"No stored task of {name} has succeeded."
-    return f"The last success among those tasks was at {at}." if at else "None of those tasks has succeeded."
+        return f"No stored task of {name} has succeeded."
+    return f"The search for a success of {name} is incomplete: the most recently finished tasks include none."
 
 
-def _compare_releases(task: Task, outcomes: Sequence[Outcome], connected: Collection[str]) -> Iterator[str]:
-    if not (task.worker and (started_at := task.last_attempt_at)):
-        return
-    others = {one.worker for one in outcomes if abs(one.at - started_at) <= _CONCURRENT}
-    where = f"ran {get_name(task)} within {format_duration(_CONCURRENT)} of that attempt"
-    if task.worker in connected and len(connected) > 1:
-        others, where = set(connected), f"are connected to {task.namespace!r}"
-    releases = Counter(map(_get_release, others - {task.worker}))
-    if releases and _get_release(task.worker) not in releases:
-        counts = (
-            f"{one} ({format_count(count, 'worker')})" for one, count in releases.most_common(_MAX_LISTED)
-        )
+def _count_releases(task: Task, connected: Collection[str]) -> Iterator[str]:
+    """Yield the releases of the connected workers if any differs from that of the task's worker."""
+    releases = Counter(map(_get_release, sorted(connected)))
+    if task.worker and releases.keys() - {_get_release(task.worker)}:
+        parts = [f"{one} ({format_count(count, 'worker')})" for one, count in releases.most_common()]
         yield (
-            f"Its latest attempt ran on {describe_worker(task.worker)}. The other workers that {where} have "
-            f"a different release: {', '.join(counts)}."
+            f"Its latest attempt ran on {describe_worker(task.worker)}. The workers that are now connected "
+            f"to {task.namespace!r} are, by release: {_join(parts)}."
         )

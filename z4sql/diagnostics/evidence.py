@@ -53,17 +53,19 @@ class Namesakes:
     Attributes:
         window: The examined tasks, including the explained one.
         outcomes: The ends of their attempts.
+        is_complete: Whether the window has all stored tasks with the name.
         first_failure_at: When the cause of the explained task's latest failure first occurred among them.
-        last_success_at: The latest success that was found.
-        is_last_success_known: Whether no stored task with the name has succeeded later.
+        last_success: The latest success with the name, if a bounded search of finished tasks found it.
+        is_last_success_known: Whether that search found a success or covered all tasks.
         duplicates: The number of other tasks that have identical stored arguments.
         cited_duplicates: The nearest of those tasks.
     """
 
     window: Window
     outcomes: Sequence[Outcome]
+    is_complete: bool
     first_failure_at: datetime | None = None
-    last_success_at: datetime | None = None
+    last_success: Outcome | None = None
     is_last_success_known: bool = False
     duplicates: int = 0
     cited_duplicates: Sequence[Task] = ()

@@ -30,7 +30,7 @@ _VERBS: Final = {
     "run_now": "made due immediately",
     "updated": "updated",
     "redriven": "redriven",
-    "schedule_run": "created by a manual run of its schedule",
+    "schedule_run": "requested as a manual run of its schedule",
 }
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
@@ -121,7 +121,7 @@ class EvidenceReader:
         self._queued: dict[bytes, _Queued | None] = {}
         self._namesakes: dict[bytes, _Namesake] = {}
         self._wait_reasons: dict[bytes, tuple[str, bytes] | None] = {}
-        self._last_finished: dict[str, list[SampledTask]] = {}
+        self._last_successes: dict[str, tuple[Iterator[SampledTask], dict[str, Outcome]]] = {}
         self._evidence = Evidence()
 
     def read(self, namespace: str, task_id: str) -> Task | None:
@@ -353,15 +353,19 @@ class EvidenceReader:
         if own not in found:
             return None
         facts = Namesakes(
-            _build_window(rows), [outcome for one in found.values() for outcome in one.outcomes]
+            _build_window(rows),
+            [outcome for one in found.values() for outcome in one.outcomes],
+            is_complete=sample.is_complete and len(rows) == len(candidates),
         )
         if cause := task.error_fingerprint:
             times_us = [
                 one.first_failures_us[cause] for one in found.values() if cause in one.first_failures_us
             ]
             facts.first_failure_at = min(map(_to_datetime, times_us), default=None)
-            self._find_last_success(
-                task, facts, is_complete=sample.is_complete and len(rows) == len(candidates)
+            facts.last_success = self._find_last_success(task)
+            facts.is_last_success_known = (
+                facts.last_success is not None
+                or sum(self.reader.counts(task.namespace).values()) <= _SMALL_NAMESPACE_TASKS
             )
         # The tries of one Celery task are not duplicates of each other.
         celery_id = is_celery(task) and task.metadata["task_id"]
@@ -394,19 +398,18 @@ class EvidenceReader:
             self._namesakes[key] = _Namesake(task, arguments, outcomes, failures)
         return self._namesakes[key]
 
-    def _find_last_success(self, task: Task, facts: Namesakes, *, is_complete: bool) -> None:
-        """Set the last success. If tasks were not examined, the latest to finish may still reveal it."""
-        times = [one.at for one in facts.outcomes if one.is_success]
-        if not is_complete and task.namespace not in self._last_finished:
-            latest = self._sampler.read_last_finished(_to_prefix(task.namespace), _MAX_FINISHED)
-            self._last_finished[task.namespace] = [one for one in latest if one.record.state == State.DONE]
-        latest_times = [
-            _to_datetime(self.clock.to_wall_clock(one.record.finished_at_us))
-            for one in self._last_finished.get(task.namespace, ())
-            if one.name == get_name(task)
-        ]
-        facts.last_success_at = max(times + latest_times, default=None)
-        facts.is_last_success_known = is_complete or bool(latest_times)
+    def _find_last_success(self, task: Task) -> Outcome | None:
+        """Search the most recently finished tasks. The tasks of one request share the search."""
+        if task.namespace not in self._last_successes:
+            latest = self._sampler.read_last_finished(_to_prefix(task.namespace), _SMALL_NAMESPACE_TASKS)
+            self._last_successes[task.namespace] = latest, {}
+        (latest, found), name = self._last_successes[task.namespace], get_name(task)
+        while name not in found and (one := next(latest, None)):
+            if one.record.state == State.DONE and one.name not in found:
+                at = _to_datetime(self.clock.to_wall_clock(one.record.finished_at_us))
+                workers = list_workers(decode_events(one.record.events))
+                found[one.name] = Outcome(at, next(filter(None, reversed(workers)), ""), is_success=True)
+        return found.get(name)
 
     def _count_same_wait(self, task: Task) -> tuple[int, Window] | None:
         scheduled, own = State.SCHEDULED, _to_key(task)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import cached_property
 from typing import Final, NamedTuple
 
@@ -63,10 +63,11 @@ class TaskSampler:
         """Return the keys and finish times of the first tasks that finished after a monotonic time."""
         return self._list_indexed(FINISH + ns_prefix, from_us, limit)
 
-    def read_last_finished(self, ns_prefix: bytes, limit: int) -> list[SampledTask]:
-        """Return the tasks that finished most recently."""
-        found = self._read(FINISH + ns_prefix, FINISH + ns_prefix + _END, limit, backwards=True)
-        return self.read_tasks([split_index_key(key)[0] for key, _ in found.rows])
+    def read_last_finished(self, ns_prefix: bytes, limit: int) -> Iterator[SampledTask]:
+        """Yield up to ``limit`` finished tasks, starting with the latest. They are read on demand."""
+        rows = self._read(FINISH + ns_prefix, FINISH + ns_prefix + _END, limit, backwards=True).rows
+        for at in range(0, len(rows), _ROWS_PER_STEP):
+            yield from self.read_tasks([split_index_key(key)[0] for key, _ in rows[at : at + _ROWS_PER_STEP]])
 
     def list_postponed(self, ns_prefix: bytes, now_us: int, offset_us: int, limit: int) -> list[bytes]:
         """Return the keys of the next tasks to become due. Those with a priority or a lane are omitted."""

@@ -288,7 +288,7 @@ def session(request: pytest.FixtureRequest, incidents: Incidents) -> Investigati
 
 def test_guide_has_no_untested_statements() -> None:
     counts = {question: len(statements) for question, statements in STATEMENTS.items()}
-    assert counts == dict.fromkeys(range(1, 11), 1) | {4: 2}
+    assert counts == dict.fromkeys(range(1, 11), 1) | {4: 2, 6: 2}
 
 
 def test_first_statement_explains_the_tasks_of_a_customer(session: Investigation) -> None:

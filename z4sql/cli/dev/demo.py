@@ -42,6 +42,8 @@ _UNBOUNDED_QUERIES = (
 )
 _EXPLAIN_FAILURE = r"""SELECT arguments, explanation FROM recent_tasks
 WHERE '{email}' MEMBER OF (argument_values) AND state = 'dead' LIMIT 1\G"""
+_MAX_RESULT_LINES = 10
+"""The length to which a result is shortened, so that the demo fits on two screens."""
 HISTORICAL_NAMESPACES = ("EWR", "JFK", "LGA", "welcome_emails")
 """Namespaces with historical tasks, which exist to be queried and must not be delivered."""
 
@@ -217,7 +219,11 @@ def _run_queries(port: int, loaded: int, email: str) -> None:
 def _show_statement(cursor: Cursor, statement: str, *, expected: str) -> None:
     print("mysql>", statement.replace("\n", "\n       "))
     output = run_statement(cursor, statement)
-    for line in output.splitlines():
+    lines = output.splitlines()
+    if len(lines) > _MAX_RESULT_LINES:
+        # The last line of an explanation is its remedy.
+        lines[_MAX_RESULT_LINES - 2 : -1] = ["..."]
+    for line in lines:
         print(textwrap.fill(line, _SCREEN_COLUMNS, break_on_hyphens=False))
     if expected not in output:
         raise DemoFailed(f"the result of the last statement lacks {expected!r}")

@@ -8,7 +8,7 @@ import os
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
@@ -52,6 +52,11 @@ NAMESPACES = ("hung", "failing", "lost", "imports", "batches", "brief", "limited
 
 def addresses_of(cluster: FaultyCluster) -> list[str]:
     return [peer.service_address for peer in cluster.members]
+
+
+def omit_derived_fields(tasks: Iterable[Task]) -> list[Task]:
+    """Clear the fields that this release derives from stored data, which the previous one omitted."""
+    return [replace(task, worker="", worker_release="", schedule="", blocker_kind="") for task in tasks]
 
 
 @contextmanager
@@ -213,7 +218,7 @@ def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
                 assert wait_for_task(client, namespace, "done").attempts == 1
             assert "timed out" in wait_for_task(client, "hung", "dead").last_error
             typed.wait_for_handovers()
-            assert typed.wait_for_sleepers() == sleepers
+            assert omit_derived_fields(typed.wait_for_sleepers()) == sleepers
             typed.finish()
         assert [path.read_text() for path in starts] == ["started\n"] * 2
         assert check(cluster.leader().service_address, HANG_TIMEOUT_S) == EQUAL
@@ -311,7 +316,9 @@ def read_state(cluster: FaultyCluster) -> dict[str, object]:
     state: dict[str, object] = {}
     with Client(addresses_of(cluster), timeout_s=HANG_TIMEOUT_S) as client:
         for name in NAMESPACES:
-            state[f"tasks of {name}"] = [client.get(name, task.id) for task in client.list(name)]
+            state[f"tasks of {name}"] = omit_derived_fields(
+                client.get(name, task.id) for task in client.list(name)
+            )
             # Each peer refreshes the number of due tasks in the background.
             state[f"settings of {name}"] = replace(client.namespaces.get(name), due_tasks=0)
         state["limit"] = client.namespaces.limit("limited", "key")

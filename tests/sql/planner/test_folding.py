@@ -101,6 +101,11 @@ def test_random_value_or_looser_collation_is_not_a_bound(condition: str) -> None
         ranges(f"SELECT id FROM tasks WHERE namespace {condition} AND {DAY}")
 
 
+def test_negated_list_of_namespaces_is_not_a_bound() -> None:
+    with pytest.raises(Unbounded):
+        ranges(f"SELECT id FROM tasks WHERE NOT FIND_IN_SET(namespace, 'a,b') AND {DAY}")
+
+
 def test_null_namespace_yields_no_ranges() -> None:
     for none in ("NULLIF('a', 'A')", "CONCAT('a', NULL)", "COALESCE(NULL, NULL)", "LOWER(NULL)"):
         assert ranges(f"SELECT id FROM tasks WHERE namespace = {none} AND {DAY}") == []

@@ -423,7 +423,7 @@ async def test_peer_is_ready_once_it_has_caught_up_with_leader() -> None:
         """A fake `Host` for `Health`: a follower that has not applied all of the leader's log."""
 
         lacks = True
-        log_damage = ""
+        log_damage = stall = ""
         newcomers = frozenset[str]()
         config = SimpleNamespace(name="peer1")
         heard: Callable[[ReplicaStatus], None]

@@ -64,6 +64,8 @@ def sleep(name: str) -> None:
 @contextmanager
 def recording() -> Iterator[None]:
     record("start")
+    # Otherwise, the worker would postpone a task whose step the server has lost, which would hide that bug.
+    current_attempt().allow_step_changes("a", "b", "c")
     try:
         yield
     finally:

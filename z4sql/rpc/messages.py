@@ -29,7 +29,7 @@ from z4sql.tasks._pb.command_pb2 import RevokedLease
 from z4sql.tasks.attempts.failures import Failure, read_failures, read_fingerprint
 from z4sql.tasks.attempts.steps import Step, read_steps
 from z4sql.tasks.clock_steps import ClockSteps
-from z4sql.tasks.events import EVENT_NAMES
+from z4sql.tasks.events import EVENT_NAMES, read_derived_fields
 from z4sql.tasks.keys import BIAS, SUFFIX_BYTES, TIME_BYTES
 from z4sql.tasks.model import INVALID_NANOS_US, BatchResult, Task
 from z4sql.tasks.namespaces import NamespaceSettings
@@ -301,13 +301,11 @@ def encode_repeated(field_number: int, messages: Sequence[bytes]) -> bytes:
     return _length(field_number << 3 | 2).join((b"", *messages))
 
 
-def encode_failures(data: bytes, clock: ClockSteps) -> bytes:
-    """Encode the failures in the record `data` as fields that can be appended to `encode_task`'s result."""
-    header = read_header(data)
-    if not (header.last_error_length or header.flags & FLAG_EXTRAS):
-        return b""
+def encode_history(data: bytes, clock: ClockSteps) -> bytes:
+    """Encode a record's creator, worker and failures, to be appended to `encode_task`'s result."""
     record = Record(data)
-    message = pb.Task(error_fingerprint=read_fingerprint(record))
+    derived: dict[str, Any] = read_derived_fields(record.events)
+    message = pb.Task(error_fingerprint=read_fingerprint(record), **derived)
     for failure in read_failures(record, clock):
         message.failures.add(**_convert_item(failure))
     return message.SerializeToString()

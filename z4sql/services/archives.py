@@ -15,7 +15,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError, invalid, namespace_not_found
 from z4sql.rpc.forwarding import time_left_s
-from z4sql.rpc.messages import encode_failures, encode_task, varint
+from z4sql.rpc.messages import encode_history, encode_task, varint
 from z4sql.rpc.methods import Context, Methods, require_open
 from z4sql.rpc.paging import page_limit
 from z4sql.rpc.time_slices import TimeSliced
@@ -94,7 +94,7 @@ class Archives:
 
         All tasks in a page finished on the same UTC day. The tasks are encoded directly from their stored
         records, in the same way as tasks that are delivered to a consumer. They therefore do not include
-        their event history, but their failures are added.
+        their event history, but their creator, worker and failures are added.
         """
         limit = page_limit(request.page_size, _PAGE_SIZE)
         reader = require_open(self._state.reader())
@@ -114,7 +114,7 @@ class Archives:
                 end = None
                 break
             task = encode_task(Delivery(item.task_id, item.task_key, item.record, item.payload, 0, clock))
-            task += encode_failures(item.record, clock)
+            task += encode_history(item.record, clock)
             parts += (_TASKS_TAG, varint(len(task)), task)
             after, day = item.position, task_day
         rest = pb.ReadFinishedResponse(after=after if end is None else end, is_end=end is not None)

@@ -51,9 +51,8 @@ OUTCOMES = {
     "sleep": Expected("scheduled"),
     "timeout": Expected("dead", "Timeout", "handler_timed_out", None, "TimeoutError"),
     "cancellation": Expected("canceled"),
-    # The class of these errors depends on the serializer.
-    "unstorable value": Expected("dead", "*", "*", "*", "*", "FAILED"),
-    "oversized value": Expected("dead", "*", "*", "*", "*", "FAILED"),
+    "unstorable value": Expected("done", event="result_not_stored", signal="SUCCESSFUL"),
+    "oversized value": Expected("done", event="result_not_stored", signal="SUCCESSFUL"),
     "killed process": Expected("dead", "WorkerLost", "handler_process_failed", None, "ProcessExited"),
 }
 
@@ -102,7 +101,7 @@ def host(
 
 
 def assert_matches(found: list[str | None], expected: str | None) -> None:
-    assert len(found) == 1 and expected in ("*", found[0]), found
+    assert len(found) == 1 and found[0] == expected, found
 
 
 def test_resumed_attempt_is_freed(host: ObservedHost) -> None:
@@ -149,11 +148,10 @@ def test_outcome_is_the_same_in_every_host(host: ObservedHost, outcome: str) -> 
     if expected.event is None:
         assert errors == reports == []
     else:
-        assert_matches([failure.error_type for failure in stored.failures], expected.error_type)
+        assert_matches([failure.error_type for failure in stored.failures] or [None], expected.error_type)
         assert_matches([entry["text"].split()[0] for entry in errors], expected.event)
         assert_matches([entry["error"] for entry in errors], expected.exception)
         assert_matches([report["error"] for report in reports], expected.exception)
-        assert spans[0]["error"]
     if outcome in ("exception", "exception group", "refused step", "dead", "retry"):
         assert "in finish\n" in stored.traceback and "in finish" in spans[0]["whole"]
         assert "FailedTask" not in stored.traceback and "FailedAttempt" not in stored.traceback

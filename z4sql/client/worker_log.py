@@ -84,15 +84,19 @@ class _WorkerLog(logging.LoggerAdapter[logging.Logger]):
 
 def _write(queue: deque[Callable[[], object]], changed: threading.Condition) -> None:
     while True:
-        with changed:
-            changed.wait_for(lambda: queue)
-            job = queue.popleft()
-        try:
-            job()
-        except BaseException:
-            with suppress(BaseException):  # Writing to stderr may fail too.
-                traceback.print_exc()
-        del job
+        _run_next(queue, changed)
+
+
+def _run_next(queue: deque[Callable[[], object]], changed: threading.Condition) -> None:
+    """Run one job in its own frame, because a frame retains the variables that a log handler has read."""
+    with changed:
+        changed.wait_for(lambda: queue)
+        job = queue.popleft()
+    try:
+        job()
+    except BaseException:
+        with suppress(BaseException):  # Writing to stderr may fail too.
+            traceback.print_exc()
 
 
 log: Final = _WorkerLog(logging.getLogger("z4.worker"))

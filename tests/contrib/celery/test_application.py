@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 import socket
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -14,7 +15,7 @@ from typing import Any
 import kombu
 import pymysql
 import pytest
-from celery import Celery, chord
+from celery import Celery, chord, version_info
 from celery.result import AsyncResult
 
 from tests.contrib.celery.application import (
@@ -72,6 +73,8 @@ def ping(app: Celery) -> Any:
 @pytest.mark.end_to_end
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "solo"])
 def test_application_runs_on_each_pool(cluster: TestCluster, shop: Shop, tmp_path: Path, pool: str) -> None:
+    if pool == "prefork" and sys.platform == "darwin" and version_info < (5, 7):
+        pytest.skip("Celery's prefork pool needs Celery 5.7 on macOS")
     # These tasks are sent and revoked while no worker is running.
     log = tmp_path / "records"
     tomorrow = add.apply_async((1, 1), countdown=86_400)

@@ -270,7 +270,8 @@ def test_charts_adapt_their_bars_to_a_few_minutes_of_data(browser: Browser) -> N
         for address in ("#/", "#/namespaces/recent", "#/tasks", "#/tasks?q=recent"):
             open_view(page, address)
             expect(page.locator(".hit-area"), address).to_have_text([re.compile(": 1 due")] * 5)
-        cluster.client.create("recent", delay=300 * MINUTE)
+        # A chart may omit a fifth of the tasks, so one distant task would not widen it.
+        cluster.client.create_many([NewTask("recent", delay=300 * MINUTE)] * 2)
         for address in ("#/namespaces/recent", "#/"):
             open_view(page, address)
             expect(page.locator("main"), address).to_contain_text("tasks per 10 min")

@@ -111,7 +111,6 @@ STANDARD_INTERNALS = {
     "subprocess": ("_args_from_interpreter_flags",),
     "sys": ("_current_frames",),
     "threading": ("_SHUTTING_DOWN",),
-    "typing:Protocol": ("_is_protocol",),
 }
 """The undocumented names of the standard library that the client uses, by the object that defines them."""
 DOCUMENTED_NAMES = {"_asdict", "_exit", "_field_defaults", "_fields", "_make", "_replace"}

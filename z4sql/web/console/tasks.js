@@ -121,7 +121,8 @@ async function fetchPage(search, query, limit = PAGE_SIZE, options = {}) {
 let longTimeoutHash = "";
 // Count the matching tasks by time slot and state. The chart spans only the matching tasks if the time range is open,
 // or if they would fill only a few of its bars. `uncharted` is the number of later tasks that it omits.
-export async function fetchCounts({ where, params, from, to }) {
+// If the caller has all matching tasks, passing their due times as `times` saves a query.
+export async function fetchCounts({ where, params, from, to }, times = []) {
   const options = longTimeoutHash === location.hash ? { timeout_ms: LONG_TIMEOUT_MS, max_age_ms: 60_000 } : {};
   if (from === EARLIEST || to === LATEST) {
     const [{ earliest, latest }] = await queryRows(
@@ -129,7 +130,7 @@ export async function fetchCounts({ where, params, from, to }) {
       params,
       options,
     );
-    if (!earliest) return { counts: [], chart: null };
+    if (!earliest) return { counts: [], chart: null, uncharted: 0 };
     const [first, last] = [earliest, latest].map(parseTimestamp),
       margin_ms = Math.max(MIN_CHART_MARGIN_MS, (last - first) / 20);
     [from, to] = [first - margin_ms, last + margin_ms];
@@ -141,8 +142,12 @@ export async function fetchCounts({ where, params, from, to }) {
       params,
       options,
     );
-    return { counts, step_s, chart: barsFromRows(counts, start, end, step_s) };
+    return { counts, step_s, chart: barsFromRows(counts, start, end, step_s), uncharted: 0 };
   };
+  const slot_ms = chooseStep_s(from, to, MAX_BARS) * 1000,
+    [firstSlot, lastSlot] = [Math.min(...times), Math.max(...times)].map((at) => Math.floor(at / slot_ms));
+  if (times.length && slot_ms > 60_000 && lastSlot - firstSlot < MAX_ZOOMED_BARS)
+    return count(firstSlot * slot_ms, (lastSlot + 1) * slot_ms);
   const whole = await count(from, to),
     sum = (rows) => rows.reduce((total, { n }) => total + n, 0),
     past = whole.counts.filter(({ slot }) => slot * whole.step_s * 1000 <= Date.now());
@@ -379,10 +384,12 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
   }
   if (activeAnchor) list.ahead = activeAnchor.ahead;
   const similar = list.results.length ? null : await findSimilarNamespaces(filters.ns);
+  const more = list.results.length > PAGE_SIZE,
+    isComplete = !(more || list.stopped || list.ahead || filters.state || pageQuery.has("before")),
+    times = isComplete ? list.results.map((task) => +parseTimestamp(task.deliver_at)) : [];
   // The count runs last, so that the search does not use up its short timeout.
-  const counted = canCount ? await fetchCounts(parts[0]).catch(() => null) : null,
+  const counted = canCount ? await fetchCounts(parts[0], times).catch(() => null) : null,
     { counts = null, chart, uncharted } = counted ?? {},
-    more = list.results.length > PAGE_SIZE,
     results = list.results.slice(0, PAGE_SIZE),
     newCount = await newer;
   if (!activeAnchor)

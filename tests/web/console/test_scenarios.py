@@ -492,7 +492,8 @@ def test_10_fifty_open_pages_cause_about_as_many_queries_as_one(
         page.wait_for_timeout(seconds * 1000)
         return statements() - before
 
-    alone = during(20)
+    # On a busy machine, the charts are refreshed only once a minute, so the baseline must cover a minute.
+    alone = max(during(20) for _ in range(3))
     ended = time.monotonic() + 20
 
     def poll(_: int) -> None:

@@ -510,19 +510,23 @@ for begin in (in_process, lambda: Client(sys.argv[1]), lambda: AsyncClient(sys.a
 
 
 PROGRAM = """
-import asyncio, sys, time
+import asyncio, os, sys, time
 from z4sql.client import Worker
 worker = Worker(sys.argv[1], grace_s=float(sys.argv[2]))
 
+def report(event, task):
+    # One write, because the pieces that `print` writes in two threads can interleave.
+    os.write(1, f"{event} {task.id}\\n".encode())
+
 @worker.handler("drained", concurrency=2)
 async def slow(task):
-    print("began", task.id, flush=True)
+    report("began", task)
     await asyncio.sleep(float(task.payload))
-    print("ended", task.id, flush=True)
+    report("ended", task)
 
 @worker.handler("drained-threads", concurrency=1)
 def stuck(task):
-    print("began", task.id, flush=True)
+    report("began", task)
     time.sleep(600)
 
 worker.run()

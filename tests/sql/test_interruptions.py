@@ -32,15 +32,17 @@ _BOTH = " AND ".join(f"{one}.namespace = 'many' AND {one}.deliver_at > '2022-01-
 MILLION = f"SELECT a.id, b.id, a.metadata, b.deliver_at FROM tasks a, tasks b WHERE {_BOTH}"
 
 _ONE = "namespace = 'many' AND deliver_at > '2022-01-01'"
+_BILLION = (
+    "SELECT MAX(CONCAT(a.id, b.id, c.id)) FROM tasks a, tasks b, tasks c"
+    f" WHERE {_BOTH} AND c.namespace = 'many' AND c.deliver_at > '2022-01-01'"
+)
 SLOW = {
-    "planning": f"SELECT COUNT(*) FROM tasks WHERE {_ONE} AND id NOT IN ("
+    "planning": f"{_BILLION} AND a.id NOT IN ("
     + ", ".join(f"'{number:026}'" for number in range(24_000))
     + ")",
-    "aggregating": MILLION.replace(
-        "a.id, b.id, a.metadata, b.deliver_at", "COUNT(DISTINCT CONCAT(a.id, b.id))"
-    ),
+    "aggregating": _BILLION,
 }
-"""Statements that take a long time to produce their first row."""
+"""Statements that need minutes for their first row, so that they cannot finish before they are stopped."""
 
 Connection: TypeAlias = "pymysql.Connection[pymysql.cursors.SSCursor]"
 

@@ -61,6 +61,7 @@ nav:
       - Use a framework:
           - how-to/run-celery-on-z4.md
           - how-to/run-django-tasks-on-z4.md
+          - how-to/run-tasks-from-flask.md
           - how-to/run-airflow-on-z4.md
       - Create tasks:
           - how-to/create-and-change-tasks.md

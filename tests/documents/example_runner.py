@@ -112,7 +112,9 @@ class Workers:
 
 def create_module(guide: Page) -> ModuleType:
     """Create the module of a guide's examples, and register it under each module name in the guide."""
-    module = sys.modules["guide"] = module_from_spec(ModuleSpec("guide", None, is_package=True))
+    spec = ModuleSpec("guide", None, origin=str(guide.path), is_package=True)
+    spec.has_location = True  # Flask derives its directories from the module's file.
+    module = sys.modules["guide"] = module_from_spec(spec)
     paths = re.findall(r"(?<![\w./-])(\w[\w/]*)\.py\b", guide.text)
     targets = re.findall(r"z4-worker (\w[\w.]*)", guide.text)
     for name in [path.replace("/", ".") for path in paths] + targets:

@@ -142,7 +142,7 @@ class CompiledQuery:
         Call this if the planner chose the namespaces to scan from ``rows``, so that planning and execution
         see the same namespaces.
 
-        This also disables caching of the compiled query and of its result.
+        This also disables caching of the compiled query.
         """
         self.namespaces = rows
         self.keeps = False

@@ -202,7 +202,7 @@ def build_metadata(n: int) -> dict[str, str]:
 
 
 async def create_tasks(endpoint: str, source: Iterator[NewTask]) -> None:
-    async with AsyncClient(endpoint, timeout_s=60) as client:
+    async with AsyncClient(endpoint, rpc_timeout=60) as client:
 
         async def create_batches() -> None:
             while batch := [task for _, task in zip(range(500), source, strict=False)]:

@@ -82,7 +82,7 @@ class Balancer:
 async def main(name: str, endpoints: str) -> None:
     balancer = Balancer(name)
     async with (
-        AsyncClient(endpoints.split(","), timeout_s=60) as client,
+        AsyncClient(endpoints.split(","), rpc_timeout=60) as client,
         client.keys.mirror("flows/", balancer.on_change) as flows,
         asyncio.TaskGroup() as tasks,
     ):

@@ -111,7 +111,7 @@ def lagging_followers(request: pytest.FixtureRequest) -> Iterator[None]:
 @pytest.fixture(scope="session")
 def shared_peer() -> Iterator[TestCluster]:
     """Provide one peer without SQL to all modules of a test process. Tests use it through `cluster`."""
-    with TestCluster(timeout_s=HANG_TIMEOUT_S, sql=False) as started:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S, sql=False) as started:
         yield started
 
 

@@ -12,7 +12,7 @@ import pytest
 pytestmark = pytest.mark.fast
 
 TESTS = Path(__file__).parent
-PARAMETERS = {"timeout", "timeout_s", "connect_timeout", "read_timeout"}
+PARAMETERS = {"timeout", "timeout_s", "rpc_timeout", "connect_timeout", "read_timeout"}
 POSITIONS = {
     "asyncio.timeout": 0,
     "asyncio.wait_for": 1,
@@ -85,7 +85,7 @@ def test_tests_have_no_literal_timeouts() -> None:
 @pytest.mark.parametrize(
     "template",
     [
-        "Client(address, timeout_s={})",
+        "Client(address, rpc_timeout={})",
         "subprocess.run(command, timeout={})",
         "asyncio.timeout({})",
         "asyncio.wait_for(reader.read(), {})",

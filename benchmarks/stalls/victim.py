@@ -21,7 +21,7 @@ _WRITES = (
 
 async def run(addresses: list[str]) -> None:
     writes = cycle(product(_WRITES, map(Caller, addresses)))
-    async with AsyncClient(addresses, timeout_s=120) as client, client.consume("victim") as consumer:
+    async with AsyncClient(addresses, rpc_timeout=120) as client, client.consume("victim") as consumer:
         while True:
             line, waits_s = asyncio.create_task(asyncio.to_thread(sys.stdin.readline)), list[float]()
             while not line.done():

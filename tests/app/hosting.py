@@ -85,7 +85,7 @@ class Host:
         )
 
     def wait(self, task: tuple[str, str]) -> Any:
-        return json.loads(self.client.wait(*task, timeout_s=HANG_TIMEOUT_S) or "null")
+        return json.loads(self.client.wait(*task, timeout=HANG_TIMEOUT_S) or "null")
 
     def call(self, function: str, /, **arguments: object) -> Any:
         return self.wait(self.enqueue(function, **arguments))

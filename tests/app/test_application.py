@@ -150,7 +150,7 @@ def test_command_reloads_changed_code_and_stops_on_sigterm(
     cluster: TestCluster, client: Client, tmp_path: Path
 ) -> None:
     def run_task() -> bytes:
-        return client.wait("reloaded.version", client.create("reloaded.version"), timeout_s=HANG_TIMEOUT_S)
+        return client.wait("reloaded.version", client.create("reloaded.version"), timeout=HANG_TIMEOUT_S)
 
     (tmp_path / "jobs.py").write_text(MODULE.format(version="first"))
     command = [sys.executable, "-P", "-m", "z4sql.app", "jobs:app", "--reload"]

@@ -178,7 +178,7 @@ async def test_no_public_coroutine_blocks_the_loop_or_uses_its_executor(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "token").write_text(TOKENS["root"])
-    settings = {"token": TokenFile(tmp_path / "token"), "tls": Tls(secured.ca), "timeout_s": HANG_TIMEOUT_S}
+    settings = {"token": TokenFile(tmp_path / "token"), "tls": Tls(secured.ca), "rpc_timeout": HANG_TIMEOUT_S}
     app, client = build_app(secured.address, **settings), AsyncClient(secured.address, **settings)
     calls = list_app_calls(app) | list_client_calls(client)
     assert {"TaskFunction.enqueue_async", "TaskHandle.wait_async", "AsyncKeys.list"} < calls.keys()
@@ -197,7 +197,7 @@ async def test_new_client_and_its_streams_read_no_file_on_the_loop(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("Z4_TOKEN_FILE", str(tmp_path / "token"))
-    create = partial(AsyncClient, secured.address, tls=Tls(secured.ca), timeout_s=HANG_TIMEOUT_S)
+    create = partial(AsyncClient, secured.address, tls=Tls(secured.ca), rpc_timeout=HANG_TIMEOUT_S)
     with forbid_blocking():
         client = create()
         with pytest.raises(InvalidArgument, match="No such file"):
@@ -227,8 +227,8 @@ async def test_hundreds_of_calls_end_at_their_own_deadlines_in_an_outage(
 ) -> None:
     """No call may need a second timeout, or wait for the thread in which a lookup or a read hangs."""
     timeout_s, released = 3, threading.Event()
-    settings: dict[str, Any] = {"timeout_s": timeout_s}
-    monkeypatch.setitem(AsyncClient.cancel_batch.__kwdefaults__, "timeout_s", timeout_s)
+    settings: dict[str, Any] = {"rpc_timeout": timeout_s}
+    monkeypatch.setitem(AsyncClient.cancel_batch.__kwdefaults__, "timeout", timeout_s)
 
     def resolve() -> NoReturn:
         released.wait()
@@ -261,7 +261,7 @@ async def test_hundreds_of_calls_end_at_their_own_deadlines_in_an_outage(
 
 
 async def test_call_finishes_while_hundreds_of_others_wait(proxy: BreakingProxy) -> None:
-    app = build_app(proxy.address, timeout_s=HANG_TIMEOUT_S)
+    app = build_app(proxy.address, rpc_timeout=HANG_TIMEOUT_S)
     function = app.task(name="idle")(lambda: None)
     with forbid_blocking():
         handle = await function.enqueue_async()
@@ -277,21 +277,21 @@ async def test_call_finishes_while_hundreds_of_others_wait(proxy: BreakingProxy)
 
 
 async def test_wait_ends_at_its_timeout_if_the_peer_freezes(proxy: BreakingProxy) -> None:
-    app = build_app(proxy.address, timeout_s=10 * HANG_TIMEOUT_S)
+    app = build_app(proxy.address, rpc_timeout=10 * HANG_TIMEOUT_S)
     handle = await app.task(name="idle")(lambda: None).enqueue_async()
     proxy.drops_all = True
     async with (
         asyncio.timeout(HANG_TIMEOUT_S),
-        AsyncClient(proxy.address, timeout_s=10 * HANG_TIMEOUT_S) as client,
+        AsyncClient(proxy.address, rpc_timeout=10 * HANG_TIMEOUT_S) as client,
     ):
-        waits = handle.wait_async(0), client.wait(handle.namespace, handle.id, timeout_s=0)
+        waits = handle.wait_async(0), client.wait(handle.namespace, handle.id, timeout=0)
         errors = await asyncio.gather(*waits, return_exceptions=True)
     assert [type(error) for error in errors] == [WaitTimeout] * 2
     app.client.close()
 
 
 async def test_canceled_enqueue_is_not_sent_later(proxy: BreakingProxy, cluster: TestCluster) -> None:
-    app = build_app(proxy.address, timeout_s=HANG_TIMEOUT_S)
+    app = build_app(proxy.address, rpc_timeout=HANG_TIMEOUT_S)
     function = app.task(name="canceled")(lambda number: None)
     await function.enqueue_async(0)
     calls = [asyncio.create_task(function.enqueue_async(number)) for number in range(1, 7)]
@@ -307,7 +307,7 @@ async def test_canceled_enqueue_is_not_sent_later(proxy: BreakingProxy, cluster:
 async def test_enqueue_creates_one_task_if_its_response_is_lost(
     proxy: BreakingProxy, cluster: TestCluster
 ) -> None:
-    app = build_app(proxy.address, timeout_s=HANG_TIMEOUT_S)
+    app = build_app(proxy.address, rpc_timeout=HANG_TIMEOUT_S)
     function = app.task(name="lost")(lambda: None)
     first = await function.enqueue_async()
     proxy.drops_responses = True
@@ -320,7 +320,7 @@ async def test_enqueue_creates_one_task_if_its_response_is_lost(
 
 
 async def test_closing_the_client_ends_async_calls(proxy: BreakingProxy) -> None:
-    app = build_app(proxy.address, timeout_s=HANG_TIMEOUT_S)
+    app = build_app(proxy.address, rpc_timeout=HANG_TIMEOUT_S)
     function = app.task(name="idle")(lambda: None)
     waiting = asyncio.create_task((await function.enqueue_async()).wait_async())
     await until(lambda: b"/WaitTask" in proxy.received)
@@ -331,7 +331,7 @@ async def test_closing_the_client_ends_async_calls(proxy: BreakingProxy) -> None
 
 
 def test_loops_threads_and_forks_share_an_application(cluster: TestCluster) -> None:
-    app = build_app(cluster.address, timeout_s=HANG_TIMEOUT_S)
+    app = build_app(cluster.address, rpc_timeout=HANG_TIMEOUT_S)
     function = app.task(name="shared")(lambda: None)
 
     async def use(reason: str) -> None:

@@ -71,7 +71,7 @@ class Guide:
 
 @pytest.fixture(scope="module")
 def peer() -> Iterator[TestCluster]:
-    with TestCluster(timeout_s=HANG_TIMEOUT_S, sql=False) as started:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S, sql=False) as started:
         yield started
 
 

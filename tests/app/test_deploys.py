@@ -363,7 +363,7 @@ def test_prepared_task_is_validated_at_once_and_unaffected_by_later_changes() ->
 async def test_incompatible_and_unserved_tasks_are_visible_in_sql_and_alerts() -> None:
     guide = (Path(__file__).parents[2] / "docs/how-to/deploy-task-code.md").read_text()
     incompatible, unserved = re.findall(r"```sql\n(.*?)```", guide, re.DOTALL)
-    with TestCluster(timeout_s=HANG_TIMEOUT_S) as cluster:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as cluster:
         app, client = App("shop", cluster.address), cluster.client
 
         @app.task

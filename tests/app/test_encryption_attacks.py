@@ -51,7 +51,7 @@ def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         (peer,) = cluster.peers
         peer.environment = {"Z4_ACCESS_FILE": str(users)}
         peer.start()
-        with Client(peer.service_address, token=TOKENS["owner"], timeout_s=HANG_TIMEOUT_S) as client:
+        with Client(peer.service_address, token=TOKENS["owner"], rpc_timeout=HANG_TIMEOUT_S) as client:
             client.create("ready")
         yield peer.service_address
 

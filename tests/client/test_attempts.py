@@ -118,7 +118,7 @@ async def test_lease_call_returns_when_a_held_task_is_canceled(cluster: TestClus
 @pytest.fixture
 def private_cluster() -> Iterator[TestCluster]:
     """Provide a cluster whose clock the test may advance."""
-    with TestCluster(timeout_s=HANG_TIMEOUT_S, sql=False) as started:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S, sql=False) as started:
         yield started
 
 
@@ -146,7 +146,7 @@ async def test_polled_attempts_count_from_their_reported_starts(private_cluster:
         response = await client._connection.call(Rpc.SETTLE, settle, pb.SettleResponse, 50)
         assert [item.status for item in response.settled] == [0, 0, 0]
         with pytest.raises(TaskFailed, match="timed out after 60 s"):
-            await client.wait("reported", ids[2], timeout_s=HANG_TIMEOUT_S)
+            await client.wait("reported", ids[2], timeout=HANG_TIMEOUT_S)
         for task_id in ids:
             waited = (await client.get("reported", task_id)).last_attempt_at - leased_at
             assert timedelta(minutes=8) <= waited < timedelta(minutes=10)

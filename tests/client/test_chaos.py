@@ -73,7 +73,7 @@ async def test_outcomes_are_correct_and_all_tasks_finish_when_the_connection_bre
     async with (
         cluster.async_client() as direct,
         BreakingProxy(cluster.address) as proxy,
-        AsyncClient(proxy.address, timeout_s=EXPIRING_TIMEOUT_S) as proxied,
+        AsyncClient(proxy.address, rpc_timeout=EXPIRING_TIMEOUT_S) as proxied,
     ):
         pin(proxied, proxy)
         await direct.namespaces.set(

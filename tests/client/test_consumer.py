@@ -152,13 +152,13 @@ async def test_errors_identify_invalid_arguments_and_unreachable_endpoints(clien
         client.consume("x", prefetch=0)
     with pytest.raises(ValueError, match="limit: must not be negative"):
         client.consume("x", limit=-1)
-    async with AsyncClient("127.0.0.1:1", timeout_s=0.3) as unreachable:
+    async with AsyncClient("127.0.0.1:1", rpc_timeout=0.3) as unreachable:
         for call_method in (unreachable.consume("x").__aenter__, partial(unreachable.get, "x", "0" * 26)):
             with pytest.raises(Unavailable, match=r"no response from 127\.0\.0\.1:1 within 0.3 s"):
                 await call_method()
         with pytest.raises(Unavailable, match="z4 dev"):
             await unreachable.create("x")
-    async with AsyncClient("nowhere.invalid:1", timeout_s=EXPIRING_TIMEOUT_S) as unreachable:
+    async with AsyncClient("nowhere.invalid:1", rpc_timeout=EXPIRING_TIMEOUT_S) as unreachable:
         # Nothing was sent, so the error must not be `OutcomeUnknown`.
         with pytest.raises(Unavailable, match="(resolving|resolution failed for) nowhere.invalid"):
             await unreachable.create("x")
@@ -357,14 +357,14 @@ async def test_ack_times_out_as_unknown_when_its_response_is_lost(
     task_id = await client.create("deaf")
     async with (
         BreakingProxy(cluster.address) as proxy,
-        AsyncClient(proxy.address, timeout_s=HANG_TIMEOUT_S) as proxied,
+        AsyncClient(proxy.address, rpc_timeout=HANG_TIMEOUT_S) as proxied,
     ):
         pin(proxied, proxy)
         async with proxied.consume("deaf") as deliveries:
             delivery = await anext(deliveries)
             proxy.drops_responses = True
             acking = asyncio.create_task(delivery.ack())
-            await client.wait("deaf", task_id, timeout_s=HANG_TIMEOUT_S)
+            await client.wait("deaf", task_id, timeout=HANG_TIMEOUT_S)
             # Shorten the timeout only now, so that it does not limit connecting or applying the ack.
             deliveries._outbox._timeout_s = 0.1
             async with asyncio.timeout(HANG_TIMEOUT_S):
@@ -381,7 +381,7 @@ async def test_timed_out_ack_is_resent_until_it_is_applied(cluster: TestCluster,
     task_id = await client.create("unheard")
     async with (
         BreakingProxy(cluster.address) as proxy,
-        AsyncClient(proxy.address, timeout_s=HANG_TIMEOUT_S) as proxied,
+        AsyncClient(proxy.address, rpc_timeout=HANG_TIMEOUT_S) as proxied,
     ):
         pin(proxied, proxy)
         async with proxied.consume("unheard") as deliveries:

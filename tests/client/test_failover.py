@@ -68,7 +68,7 @@ def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, 
         await asyncio.sleep(0.05)
 
     thread = threading.Thread(target=worker.run)
-    with Client(addresses(cluster), timeout_s=HANG_TIMEOUT_S) as client:
+    with Client(addresses(cluster), rpc_timeout=HANG_TIMEOUT_S) as client:
         ids = client.create_many([NewTask(namespace) for _ in range(count)])
         lost = leader(cluster)
         ticks = client.schedule(f"ticks-{mode}", every=timedelta(seconds=1), overlap="all")
@@ -93,7 +93,7 @@ def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, 
 
 async def test_acks_in_flight_are_confirmed_across_a_failover(cluster: LocalCluster) -> None:
     count = 500
-    async with AsyncClient(addresses(cluster), timeout_s=HANG_TIMEOUT_S) as client:
+    async with AsyncClient(addresses(cluster), rpc_timeout=HANG_TIMEOUT_S) as client:
         created = await client.create_many([NewTask("acks") for _ in range(count)])
         outcomes: dict[str, Outcome] = {}
         async with client.consume("acks", prefetch=count, lease=timedelta(minutes=10), limit=count) as tasks:
@@ -122,7 +122,7 @@ async def test_acks_in_flight_are_confirmed_across_a_failover(cluster: LocalClus
 
 
 async def test_client_abandons_a_hung_leader_before_the_connection_times_out(cluster: LocalCluster) -> None:
-    async with AsyncClient(addresses(cluster), timeout_s=HANG_TIMEOUT_S) as client:
+    async with AsyncClient(addresses(cluster), rpc_timeout=HANG_TIMEOUT_S) as client:
         await client.create_many([NewTask("hung") for _ in range(20)])
         async with client.consume("hung", lease=timedelta(minutes=10), limit=20) as tasks:
             held = [delivery async for delivery in tasks]

@@ -56,7 +56,7 @@ def test_a_client_works_in_parent_and_child_while_other_threads_use_it(cluster: 
     _run(
         cluster,
         """
-client = Client(sys.argv[1], timeout_s=60)
+client = Client(sys.argv[1], rpc_timeout=60)
 stopping, made, problems = threading.Event(), [], []
 
 def write():
@@ -70,7 +70,7 @@ def use():
     client.create("forked")
     assert client.namespaces.get("forked").name == "forked"
     store.set("forked", "1")
-    with Client(sys.argv[1], timeout_s=60) as another:
+    with Client(sys.argv[1], rpc_timeout=60) as another:
         another.create("forked")
     forked(lambda: client.create("forked"))
     client.close()
@@ -120,7 +120,7 @@ def handle(task):
     forked(lambda: time.sleep(0.05))
     handled.set()
 
-client = Client(sys.argv[1], timeout_s=60)
+client = Client(sys.argv[1], rpc_timeout=60)
 client.create("concurrent")
 running = threading.Thread(target=worker.run, daemon=True)
 running.start()
@@ -139,7 +139,7 @@ def test_consumer_continues_in_the_parent_and_raises_in_the_child(cluster: TestC
     _run(
         cluster,
         """
-client = Client(sys.argv[1], timeout_s=60)
+client = Client(sys.argv[1], rpc_timeout=60)
 client.create("eaten")
 with client.consume("eaten") as tasks:
     deliveries = iter(tasks)
@@ -176,9 +176,9 @@ async def use(clients):
         await client.close()
 
 async def main():
-    async with AsyncClient(sys.argv[1], timeout_s=30) as client:
+    async with AsyncClient(sys.argv[1], rpc_timeout=30) as client:
         await client.create("looped")
-        forked(lambda: asyncio.run(use([client, AsyncClient(sys.argv[1], timeout_s=30)])))
+        forked(lambda: asyncio.run(use([client, AsyncClient(sys.argv[1], rpc_timeout=30)])))
         await client.create("looped")
         assert len([task async for task in client.list("looped")]) == 12
 
@@ -200,7 +200,7 @@ import grpc
 
 channel = grpc.insecure_channel(sys.argv[1])
 channel.unary_unary("/z4.Admin/GetClusterInfo")(b"", timeout=60)
-client = Client(sys.argv[1], timeout_s=30)
+client = Client(sys.argv[1], rpc_timeout=30)
 client.create("shared")
 
 def use():
@@ -222,7 +222,7 @@ def test_child_opens_streams_if_the_parent_made_only_unary_calls(cluster: TestCl
     _run(
         cluster,
         """
-client = Client(sys.argv[1], timeout_s=30)
+client = Client(sys.argv[1], rpc_timeout=30)
 client.create("unary")
 assert len(os.listdir("/proc/self/task")) == 1
 forked(lambda: next(client.keys.watch()))
@@ -234,7 +234,7 @@ def test_clients_survive_event_loop_changes_and_clean_up_when_discarded(cluster:
     _run(
         cluster,
         """
-shared = AsyncClient(sys.argv[1], timeout_s=60)
+shared = AsyncClient(sys.argv[1], rpc_timeout=60)
 
 async def make():
     return await shared.create("loops")
@@ -256,13 +256,13 @@ assert "another event loop" in asyncio.run(create_in_both_loops())
 
 # These clients are never closed.
 for _ in range(3):
-    next(Client(sys.argv[1], timeout_s=60).keys.watch())
+    next(Client(sys.argv[1], rpc_timeout=60).keys.watch())
 deadline = time.monotonic() + 30
 while any(thread.name == "z4-client" for thread in threading.enumerate()):
     assert time.monotonic() < deadline, threading.enumerate()
     time.sleep(0.01)
 
-client = Client(sys.argv[1], timeout_s=60)
+client = Client(sys.argv[1], rpc_timeout=60)
 errors = []
 
 def follow(key, value):
@@ -283,7 +283,7 @@ class Owner:
         client.close()
 
 def opened():
-    with Client(sys.argv[1], timeout_s=60) as own:
+    with Client(sys.argv[1], rpc_timeout=60) as own:
         next(own.keys.watch())
         yield own
 

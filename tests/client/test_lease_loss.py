@@ -60,7 +60,7 @@ async def test_key_lease_is_lost_before_a_rival_acquires_the_lock(
 ) -> None:
     ttl = timedelta(seconds=5)  # The lease must not expire before the lock is set.
     async with (
-        AsyncClient(proxy.address, timeout_s=HANG_TIMEOUT_S) as holder,
+        AsyncClient(proxy.address, rpc_timeout=HANG_TIMEOUT_S) as holder,
         holder.keys.lease(ttl=ttl) as lease,
     ):
         await holder.keys.set("lock", "holder", lease=lease.name, expected_version=0)
@@ -97,7 +97,7 @@ async def test_delivery_is_lost_before_a_rival_receives_the_task(
     namespace = f"consumer-{lease.seconds}-{fault}"
     await rival.create(namespace)
     async with (
-        AsyncClient(proxy.address, timeout_s=HANG_TIMEOUT_S) as holder,
+        AsyncClient(proxy.address, rpc_timeout=HANG_TIMEOUT_S) as holder,
         holder.consume(namespace, lease=lease) as held,
     ):
         delivery = await anext(held)
@@ -221,5 +221,5 @@ async def test_connected_worker_keeps_its_leases_across_a_stall_and_a_reconnect(
         await asyncio.sleep(2)
         proxy.disconnect_all()
         for name, task_id in ids.items():
-            await rival.wait(name, task_id, timeout_s=HANG_TIMEOUT_S)
+            await rival.wait(name, task_id, timeout=HANG_TIMEOUT_S)
     assert calls == [1, 1]

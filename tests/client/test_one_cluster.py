@@ -57,12 +57,12 @@ def peers(
 
 
 def cluster_id(peer: PeerProcess) -> str:
-    with Client(peer.service_address, timeout_s=HANG_TIMEOUT_S) as client:
+    with Client(peer.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
         return client.cluster_info().cluster_id
 
 
 async def payloads(peer: PeerProcess, namespace: str) -> list[bytes]:
-    async with AsyncClient(peer.service_address, timeout_s=HANG_TIMEOUT_S) as client:
+    async with AsyncClient(peer.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
         return [task.payload async for task in client.list(namespace, with_payload=True)]
 
 
@@ -77,11 +77,11 @@ async def test_calls_stay_at_the_endpoint_when_the_advertised_address_leads_else
     own_peer, other = peers
     namespace = f"tunnel-{drops_all}"
     monkeypatch.setenv("Z4_TOKEN", TOKEN)
-    async with AsyncClient(other.service_address, timeout_s=HANG_TIMEOUT_S) as client:
+    async with AsyncClient(other.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
         await client.create(namespace, payload=b"other")
     async with BreakingProxy(other.service_address, get_advertised_address(own_peer)) as elsewhere:
         elsewhere.drops_all = drops_all
-        async with AsyncClient(own_peer.service_address, timeout_s=HANG_TIMEOUT_S, token=TOKEN) as client:
+        async with AsyncClient(own_peer.service_address, rpc_timeout=HANG_TIMEOUT_S, token=TOKEN) as client:
             await client.create(namespace, payload=b"ours")
             async with asyncio.timeout(HANG_TIMEOUT_S):
                 while not elsewhere.received:
@@ -106,7 +106,7 @@ async def test_endpoints_of_two_clusters_are_an_error_that_names_both(
     monkeypatch.setattr("z4sql.cli.base.connection.RESPONSE_TIMEOUT_S", 30.0)
     endpoints = [peer.service_address for peer in peers]
     names = [*endpoints, *map(cluster_id, peers)]
-    async with AsyncClient(endpoints, timeout_s=HANG_TIMEOUT_S) as client:
+    async with AsyncClient(endpoints, rpc_timeout=HANG_TIMEOUT_S) as client:
         for call in (
             client.create("mixed"),
             client.keys.get("mixed"),
@@ -129,7 +129,7 @@ async def test_client_rejects_a_cluster_that_takes_over_one_of_its_endpoints(
     async with (
         BreakingProxy(own_peer.service_address) as first,
         BreakingProxy(own_peer.service_address) as second,
-        AsyncClient([first.address, second.address], timeout_s=HANG_TIMEOUT_S) as client,
+        AsyncClient([first.address, second.address], rpc_timeout=HANG_TIMEOUT_S) as client,
     ):
         await client.create("takeover", payload=b"before")
         request = pb.CreateTaskRequest(namespace="takeover")
@@ -153,11 +153,11 @@ async def test_consumer_abandons_its_leases_when_all_endpoints_move_to_a_new_clu
     """
     with two_clusters(tmp_path) as (old, new):
         for peer in (old, new):
-            async with AsyncClient(peer.service_address, timeout_s=HANG_TIMEOUT_S) as client:
+            async with AsyncClient(peer.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
                 await client.create("moved", payload=peer.name.encode())
         async with (
             BreakingProxy(old.service_address) as proxy,
-            AsyncClient(proxy.address, timeout_s=HANG_TIMEOUT_S) as client,
+            AsyncClient(proxy.address, rpc_timeout=HANG_TIMEOUT_S) as client,
             client.consume("moved") as deliveries,
             asyncio.timeout(HANG_TIMEOUT_S),
         ):
@@ -196,7 +196,7 @@ async def test_client_follows_a_restored_cluster_when_an_endpoint_is_down(tmp_pa
         peer.start()
         local.wait_healthy(peer)
         async with AsyncClient(
-            [peer.service_address, absent.service_address], timeout_s=HANG_TIMEOUT_S
+            [peer.service_address, absent.service_address], rpc_timeout=HANG_TIMEOUT_S
         ) as client:
             task_id = await client.create("restored")
             before = (await client.cluster_info()).cluster_id
@@ -214,12 +214,12 @@ async def test_client_of_a_follower_moves_to_the_verified_leader(tmp_path: Path)
     with LocalCluster(tmp_path, free_ports(2), sql=False) as local:
         await asyncio.to_thread(local.form)
         async with AsyncClient(
-            [peer.service_address for peer in local.peers], timeout_s=HANG_TIMEOUT_S
+            [peer.service_address for peer in local.peers], rpc_timeout=HANG_TIMEOUT_S
         ) as client:
             leader = (await client.cluster_info()).leader_service_address
         (follower,) = {peer.service_address for peer in local.peers} - {leader}
         async with (
-            AsyncClient(follower, timeout_s=HANG_TIMEOUT_S) as client,
+            AsyncClient(follower, rpc_timeout=HANG_TIMEOUT_S) as client,
             client.consume("direct") as deliveries,
             asyncio.timeout(HANG_TIMEOUT_S),
         ):

@@ -29,7 +29,7 @@ ROOT = Path(__file__).resolve().parents[2]
 def wait_for_outcome(client: Client, namespace: str, task_id: str) -> str:
     """Wait for a task to finish, and return its result or, if it failed, its state and error."""
     try:
-        return client.wait(namespace, task_id, timeout_s=HANG_TIMEOUT_S).decode()
+        return client.wait(namespace, task_id, timeout=HANG_TIMEOUT_S).decode()
     except TaskFailed as problem:
         return f"{problem.state}: {problem.last_error}"
 

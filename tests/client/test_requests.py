@@ -297,7 +297,7 @@ def test_every_call_raises_closed_after_the_client_is_closed(recwarn: pytest.War
 
 
 def test_unresolvable_endpoints_and_invalid_client_options_raise_clear_errors() -> None:
-    with Client("nobody.invalid:6355", timeout_s=0.9) as client:
+    with Client("nobody.invalid:6355", rpc_timeout=0.9) as client:
         for invoke in (
             lambda: client.create("n"),
             lambda: client.namespaces.pause("n"),
@@ -309,8 +309,8 @@ def test_unresolvable_endpoints_and_invalid_client_options_raise_clear_errors() 
         with pytest.raises(ValueError, match=re.escape(repr(impossible))):
             Client(impossible)
     for no_time in (0, -1, float("nan"), None, "5"):
-        with pytest.raises(ValueError, match=f"timeout_s.* got {no_time!r}"):
-            Client(timeout_s=no_time)  # type: ignore[arg-type]
+        with pytest.raises(ValueError, match=f"rpc_timeout.* got {no_time!r}"):
+            Client(rpc_timeout=no_time)  # type: ignore[arg-type]
     with Client() as client, pytest.raises(TypeError, match="cannot pickle a Client"):
         pickle.dumps(client)
 

@@ -69,7 +69,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
             with (
                 suppress(Unavailable),
                 Client(
-                    peer.service_address, timeout_s=EXPIRING_TIMEOUT_S, token=TOKENS["root"], tls=Tls(ca)
+                    peer.service_address, rpc_timeout=EXPIRING_TIMEOUT_S, token=TOKENS["root"], tls=Tls(ca)
                 ) as client,
             ):
                 return bool(client.cluster_info().leader_service_address)
@@ -94,12 +94,12 @@ async def test_clients_read_the_environment_unless_arguments_override_it(
     monkeypatch.setenv("Z4_ENDPOINT", f"127.0.0.1:1, {secured.address}")
     monkeypatch.setenv("Z4_TLS_CA_FILE", str(secured.ca))
     monkeypatch.setenv("Z4_TOKEN_FILE", str(tmp_path / "token"))
-    async with AsyncClient(timeout_s=HANG_TIMEOUT_S) as async_client:
+    async with AsyncClient(rpc_timeout=HANG_TIMEOUT_S) as async_client:
         await async_client.create("environment")
     monkeypatch.setenv("Z4_TOKEN", TOKENS["consumer"])
-    with Client(timeout_s=HANG_TIMEOUT_S) as client, pytest.raises(AccessDenied, check=_lacks_role):
+    with Client(rpc_timeout=HANG_TIMEOUT_S) as client, pytest.raises(AccessDenied, check=_lacks_role):
         client.create("environment")
-    with Client(timeout_s=HANG_TIMEOUT_S, token=TOKENS["producer"]) as client:
+    with Client(rpc_timeout=HANG_TIMEOUT_S, token=TOKENS["producer"]) as client:
         client.create("environment")
 
 
@@ -120,7 +120,7 @@ async def test_client_reloads_a_replaced_ca_certificate(secured: Secured, tmp_pa
     create_certificates(tmp_path, ["another"], ["localhost"])
     ca = tmp_path / "ca.crt"
     async with AsyncClient(
-        secured.address, timeout_s=HANG_TIMEOUT_S, token=TOKENS["root"], tls=Tls(ca)
+        secured.address, rpc_timeout=HANG_TIMEOUT_S, token=TOKENS["root"], tls=Tls(ca)
     ) as client:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.5):
@@ -143,7 +143,7 @@ async def test_consumer_reconnects_with_the_new_token_from_its_file(
     file.write_text(f"{former}\n")
     tls = Tls(secured.ca)
     async with (
-        AsyncClient(secured.address, timeout_s=HANG_TIMEOUT_S, token=TokenFile(file), tls=tls) as client,
+        AsyncClient(secured.address, rpc_timeout=HANG_TIMEOUT_S, token=TokenFile(file), tls=tls) as client,
         client.consume("renewed", limit=1) as deliveries,
     ):
         file.write_text(f"{new}\n")
@@ -153,7 +153,7 @@ async def test_consumer_reconnects_with_the_new_token_from_its_file(
         async with asyncio.timeout(HANG_TIMEOUT_S):
             await ended.wait()
         async with AsyncClient(
-            secured.address, timeout_s=HANG_TIMEOUT_S, token=TOKENS["root"], tls=tls
+            secured.address, rpc_timeout=HANG_TIMEOUT_S, token=TOKENS["root"], tls=tls
         ) as root:
             await root.create("renewed")
         async for delivery in deliveries:

@@ -38,7 +38,7 @@ HOUR = timedelta(hours=1)
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[TestCluster]:
-    with TestCluster(timeout_s=HANG_TIMEOUT_S) as started:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as started:
         yield started
 
 
@@ -117,7 +117,7 @@ def test_unique_key_selects_latest_task_that_took_it(cluster: TestCluster, name:
     assert client.reschedule(name, unique_key="k", deliver_at=later).id == first
     assert client.update(name, unique_key="k", payload=b"new").payload == b"new"
     with pytest.raises(WaitTimeout):
-        client.wait(name, unique_key="k", timeout_s=0.01)
+        client.wait(name, unique_key="k", timeout=0.01)
     assert client.cancel(name, unique_key="k", request_id="once").id == first
     with pytest.raises(PreconditionFailed):
         client.run_now(name, unique_key="k")
@@ -206,12 +206,12 @@ def test_every_kind_of_handler_reports_progress_and_never_loses_a_result(
             for kind in ("thread", "async", "process"):
                 for source, result in stored.items():
                     assert (
-                        client.wait(kind, client.create(kind, payload=source), timeout_s=HANG_TIMEOUT_S)
+                        client.wait(kind, client.create(kind, payload=source), timeout=HANG_TIMEOUT_S)
                         == result
                     )
                 for source in (b"object()", b"bytes(65537)", b"float('nan')"):
                     with pytest.raises(TaskFailed) as failure:
-                        client.wait(kind, client.create(kind, payload=source), timeout_s=HANG_TIMEOUT_S)
+                        client.wait(kind, client.create(kind, payload=source), timeout=HANG_TIMEOUT_S)
                     assert failure.value.state == "dead"
         finally:
             worker.terminate()
@@ -237,7 +237,7 @@ def test_bulk_change_continues_or_reports_how_far_it_got(cluster: TestCluster, n
     assert client.change_tasks(name, "cancel", task_ids=ids[:600]) == 600
     # If the machine is so busy that the request is never sent, the error is Unavailable.
     with pytest.raises((OutcomeUnknown, Unavailable)) as interrupted:
-        client.change_tasks(name, "purge", timeout_s=0.02)
+        client.change_tasks(name, "purge", timeout=0.02)
     changed = getattr(interrupted.value, "changed", 0)
     assert changed <= 6_000 - sum(client.namespaces.get(name).tasks.values())
     assert client.namespaces.delete(name) <= 6_000 - changed

@@ -61,7 +61,9 @@ async def test_timeout_includes_the_search_and_the_wait_for_other_creates(
 ) -> None:
     timeout_s = 2
     with ExitStack() as stack:
-        client = kind([stack.enter_context(failing_address(failure)) for _ in range(3)], timeout_s=timeout_s)
+        client = kind(
+            [stack.enter_context(failing_address(failure)) for _ in range(3)], rpc_timeout=timeout_s
+        )
         errors = await fail_concurrently(client, timeout_s)
         await close(client)
     for error in errors:
@@ -76,7 +78,7 @@ async def test_timeout_applies_when_a_connected_peer_freezes(
     monkeypatch.setattr(Discovery, "addresses", property(lambda self: self.endpoints))
     timeout_s = 4
     async with BreakingProxy(cluster.address) as proxy:
-        client = kind(proxy.address, timeout_s=timeout_s)
+        client = kind(proxy.address, rpc_timeout=timeout_s)
         await create(client)
         proxy.drops_all = True
         errors = await fail_concurrently(client, timeout_s)

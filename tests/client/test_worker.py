@@ -118,7 +118,7 @@ def test_wait_returns_the_handler_result(cluster: TestCluster) -> None:
     contents = (b"text", b"later", b"long", b"other", b"dead")
     ids = {content: client.create("results", payload=content) for content in contents}
     with pytest.raises(WaitTimeout, match="scheduled"):
-        client.wait("results", ids[b"text"], timeout_s=0.05)
+        client.wait("results", ids[b"text"], timeout=0.05)
     with running(worker):
         results = [client.wait("results", ids[content]) for content in contents[:-1]]
         with pytest.raises(TaskFailed, match="no such address") as ended:
@@ -128,7 +128,7 @@ def test_wait_returns_the_handler_result(cluster: TestCluster) -> None:
     assert [task.attempts for task in snoozed] == [1] * 3
     assert client.get("results", ids[b"later"]).attempts == 1
     with pytest.raises(NotFound):
-        client.wait("results", ids[b"text"][:-1] + "Z", timeout_s=0.05)
+        client.wait("results", ids[b"text"][:-1] + "Z", timeout=0.05)
 
 
 def test_sync_handlers_run_concurrently_in_threads(cluster: TestCluster) -> None:

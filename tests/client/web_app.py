@@ -12,7 +12,7 @@ from z4sql.client import AsyncClient, Client
 HANG_TIMEOUT_S = 120  # This program cannot import `tests.waiting`.
 
 NAMESPACE = os.environ["NAMESPACE"]
-client, async_client = Client(timeout_s=HANG_TIMEOUT_S), AsyncClient(timeout_s=HANG_TIMEOUT_S)
+client, async_client = Client(rpc_timeout=HANG_TIMEOUT_S), AsyncClient(rpc_timeout=HANG_TIMEOUT_S)
 # With preloading, the workers inherit this call's connection.
 client.create(NAMESPACE)
 

@@ -27,7 +27,7 @@ PYTHON = os.environ.get("Z4_DJANGO_PYTHON", sys.executable)
 def test_project_runs_tasks_with_results_signals_and_transactions(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], flags: tuple[str, ...]
 ) -> None:
-    with TestCluster(timeout_s=HANG_TIMEOUT_S, sql=False) as cluster:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S, sql=False) as cluster:
         environment = os.environ | {
             "Z4_ENDPOINT": cluster.address,
             "DJANGO_SETTINGS_MODULE": "settings",

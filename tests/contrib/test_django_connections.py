@@ -65,7 +65,7 @@ class Project:
             )
             for action in actions
         ]
-        return [json.loads(self.client.wait(namespace, task_id, timeout_s=HANG_TIMEOUT_S)) for task_id in ids]
+        return [json.loads(self.client.wait(namespace, task_id, timeout=HANG_TIMEOUT_S)) for task_id in ids]
 
 
 @pytest.fixture(scope="module")

@@ -107,7 +107,7 @@ def test_steps_of_the_previous_release_run_or_stay_intact(
         client.run_now(*key)
     with run_worker(cluster.address, *command, **old):
         for key, path in paths.items():
-            client.wait(*key, timeout_s=HANG_TIMEOUT_S)
+            client.wait(*key, timeout=HANG_TIMEOUT_S)
             assert read_runs(path) in (["primary", "fallback"], ["primary", "last"])
             client.delete(*key)
 
@@ -116,7 +116,7 @@ def test_step_costs_one_commit(cluster: TestCluster) -> None:  # noqa: F811
     def count_commits(steps: int) -> int:
         before = cluster.client.cluster_info().commit_index
         task_id = cluster.client.create("steps.count", payload=json.dumps({"steps": steps}).encode())
-        cluster.client.wait("steps.count", task_id, timeout_s=HANG_TIMEOUT_S)
+        cluster.client.wait("steps.count", task_id, timeout=HANG_TIMEOUT_S)
         return cluster.client.cluster_info().commit_index - before
 
     with run_worker(cluster.address, *TYPED):

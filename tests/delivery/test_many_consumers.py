@@ -65,7 +65,9 @@ class Crowd:
                 if number % CONSUMERS_PER_CLIENT == 0:
                     index = number // CONSUMERS_PER_CLIENT % len(self._addresses)
                     addresses = self._addresses[index:] + self._addresses[:index]
-                    client = await stack.enter_async_context(AsyncClient(addresses, timeout_s=HANG_TIMEOUT_S))
+                    client = await stack.enter_async_context(
+                        AsyncClient(addresses, rpc_timeout=HANG_TIMEOUT_S)
+                    )
                 running.append(asyncio.create_task(self._consume(client, number, namespace)))
             try:
                 yield
@@ -103,7 +105,7 @@ async def share(cluster: LocalCluster, number: int) -> None:
     addresses = [peer.service_address for peer in cluster.peers]
     before, memory, idle = elections(cluster), resident_mib(leader.pid), IdleProcess()
     crowd = Crowd(addresses, [namespace] * number)
-    async with AsyncClient(addresses, timeout_s=HANG_TIMEOUT_S) as client, crowd.consuming():
+    async with AsyncClient(addresses, rpc_timeout=HANG_TIMEOUT_S) as client, crowd.consuming():
         await until(
             lambda: read_metrics(leader.ports.metrics)["z4_consumers"] == number, f"{number} consumers"
         )
@@ -132,7 +134,7 @@ async def run_concurrently(cluster: LocalCluster, number: int) -> None:
     namespaces = [f"own-{number}-{position}" for position in range(number)]
     crowd = Crowd(addresses, [*namespaces, *namespaces])
     per_namespace = 6
-    async with AsyncClient(addresses, timeout_s=HANG_TIMEOUT_S) as client, crowd.consuming():
+    async with AsyncClient(addresses, rpc_timeout=HANG_TIMEOUT_S) as client, crowd.consuming():
         await until(
             lambda: read_metrics(leader.ports.metrics)["z4_consumers"] == 2 * number,
             f"{2 * number} consumers",

@@ -74,7 +74,7 @@ def check_calls(client: Client) -> None:
     with raises(QuotaExceeded):
         client.update(f"{NAMESPACE}.bytes", task_id, payload=bytes(10_000))
     for endpoint in ("127.0.0.1:1", "nowhere.invalid:1"):
-        with Client(endpoint, timeout_s=0.5) as unreachable, raises(Unavailable):
+        with Client(endpoint, rpc_timeout=0.5) as unreachable, raises(Unavailable):
             unreachable.create(NAMESPACE)
 
 
@@ -140,11 +140,11 @@ def check_worker(client: Client) -> None:
         ]:
             namespace = f"{NAMESPACE}.{kind}"
             assert (
-                client.wait(namespace, client.create(namespace, payload=payload), timeout_s=HANG_TIMEOUT_S)
+                client.wait(namespace, client.create(namespace, payload=payload), timeout=HANG_TIMEOUT_S)
                 == result
             )
             with raises(TaskFailed):
-                client.wait(namespace, client.create(namespace, payload=b"dead"), timeout_s=HANG_TIMEOUT_S)
+                client.wait(namespace, client.create(namespace, payload=b"dead"), timeout=HANG_TIMEOUT_S)
     finally:
         worker.stop()
         running.join()
@@ -171,7 +171,7 @@ def check_typed_task() -> None:
 
 async def check_consumer() -> None:
     namespace = f"{NAMESPACE}.consumer"
-    async with AsyncClient(ADDRESS, timeout_s=HANG_TIMEOUT_S) as client:
+    async with AsyncClient(ADDRESS, rpc_timeout=HANG_TIMEOUT_S) as client:
         created = await client.create_many([NewTask(namespace)] * 50)
         async with client.consume(namespace, prefetch=7, limit=50) as deliveries:
             async for delivery in deliveries:
@@ -187,7 +187,7 @@ async def check_consumer() -> None:
 
 if __name__ == "__main__":
     sys.path.append(os.path.dirname(__file__))  # The interpreter runs in isolated mode.
-    with Client(ADDRESS, timeout_s=HANG_TIMEOUT_S) as shared:
+    with Client(ADDRESS, rpc_timeout=HANG_TIMEOUT_S) as shared:
         for check in (check_calls, check_invalid_arguments, check_fork, check_worker):
             check(shared)
     check_typed_task()

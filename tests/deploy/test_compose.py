@@ -110,7 +110,9 @@ def test_tasks_survive_a_leader_kill_and_a_restart_of_all_containers(containers:
     stopped = threading.Event()
 
     def produce() -> None:
-        with Client([f"127.0.0.1:{port}" for port, _ in PORTS.values()], timeout_s=HANG_TIMEOUT_S) as client:
+        with Client(
+            [f"127.0.0.1:{port}" for port, _ in PORTS.values()], rpc_timeout=HANG_TIMEOUT_S
+        ) as client:
             while not stopped.wait(0.01):
                 created.append(client.create("compose", deliver_at=DELIVER_AT))
 

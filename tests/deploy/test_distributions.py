@@ -49,7 +49,7 @@ import contextlib, sys, time, urllib.request, pymysql, z4sql
 from z4sql.testing import TestCluster
 
 assert z4sql.__file__.startswith(sys.prefix)
-with TestCluster(timeout_s=60) as cluster:
+with TestCluster(rpc_timeout=60) as cluster:
     cluster.client.create("mail")
     assert b"<html" in urllib.request.urlopen(f"http://{cluster.address}/", timeout=60).read()
     for _ in range(600):

@@ -87,7 +87,7 @@ def examples(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Examples]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("z4sql.testing.cluster.without_settings", lambda _: environment | archive)
         with (
-            TestCluster(timeout_s=HANG_TIMEOUT_S) as cluster,
+            TestCluster(rpc_timeout=HANG_TIMEOUT_S) as cluster,
             subprocess.Popen(
                 [sys.executable, "-m", "tests.documents.example_runner"],
                 cwd=ROOT,

@@ -188,7 +188,7 @@ class Deployment:
 @contextmanager
 def run_deployment(*archives: Archive) -> Iterator[Deployment]:
     """Start and populate two clusters, and write the same finished tasks to each of `archives`."""
-    with TestCluster(timeout_s=_TIMEOUT_S) as eu, TestCluster(timeout_s=_TIMEOUT_S) as us:
+    with TestCluster(rpc_timeout=_TIMEOUT_S) as eu, TestCluster(rpc_timeout=_TIMEOUT_S) as us:
         deployment = Deployment({"eu": eu, "us": us}, archives)
         deployment.populate()
         yield deployment

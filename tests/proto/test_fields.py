@@ -45,7 +45,7 @@ BOUNDS = "deliver_at BETWEEN '2020-01-01' AND '2100-01-01'"
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[TestCluster]:
-    with TestCluster(timeout_s=HANG_TIMEOUT_S) as started:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as started:
         wait_for(lambda: is_serving_sql(started), "the SQL port")
         yield started
 

@@ -194,7 +194,7 @@ def test_maximum_size_tasks_can_be_created_concurrently(
     else:
 
         async def create_all() -> None:
-            async with AsyncClient(peers.at(role).service_address, timeout_s=HANG_TIMEOUT_S) as client:
+            async with AsyncClient(peers.at(role).service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
                 await asyncio.gather(*(client.create(namespace, payload=payload) for _ in range(number)))
 
         asyncio.run(create_all())
@@ -204,7 +204,7 @@ def test_maximum_size_tasks_can_be_created_concurrently(
 
 def test_client_creates_batch_larger_than_one_message(peers: Peers, namespace: str) -> None:
     async def create_many() -> None:
-        async with AsyncClient(peers.follower.service_address, timeout_s=HANG_TIMEOUT_S) as client:
+        async with AsyncClient(peers.follower.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
             tasks = [NewTask(namespace, payload=b"x" * LARGE)] * 20
             tasks[9] = NewTask(namespace, payload=b"x" * (LARGE + 1))
             created = await client.create_many(tasks)

@@ -28,7 +28,7 @@ def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 @pytest.fixture
 def follower(peers: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> str:
     """Return the address of a follower, with which all clients stay as they can after an election."""
-    with Client(peers.peers[0].service_address, timeout_s=HANG_TIMEOUT_S) as client:
+    with Client(peers.peers[0].service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
         leader = wait_for(lambda: client.cluster_info().leader_id)
     address = next(peer.service_address for peer in peers.peers if peer.name != leader)
     find_leader = BlockingConnection.leader
@@ -43,7 +43,7 @@ def follower(peers: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> str:
 
 @pytest.fixture
 def client(follower: str) -> Iterator[Client]:
-    with Client(follower, timeout_s=HANG_TIMEOUT_S) as client:
+    with Client(follower, rpc_timeout=HANG_TIMEOUT_S) as client:
         yield client
 
 

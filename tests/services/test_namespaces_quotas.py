@@ -55,7 +55,7 @@ def start_peer(directory: Path, *, sql: bool) -> Iterator[PeerProcess]:
 
 
 def connect(peer: PeerProcess, user: str) -> Client:
-    return Client(peer.service_address, token=TOKENS[user], timeout_s=HANG_TIMEOUT_S)
+    return Client(peer.service_address, token=TOKENS[user], rpc_timeout=HANG_TIMEOUT_S)
 
 
 def post(peer: PeerProcess, user: str, path: str, body: object = None) -> tuple[int, str]:

@@ -53,7 +53,7 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
         cluster.form()
         (peer,) = cluster.peers
         start = datetime(2023, 1, 1, tzinfo=UTC)
-        with Client(peer.service_address, timeout_s=HANG_TIMEOUT_S) as client:
+        with Client(peer.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
             client.create_many(
                 NewTask("many", deliver_at=start + timedelta(seconds=number), metadata={"n": str(number)})
                 for number in range(TASKS)

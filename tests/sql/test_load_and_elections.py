@@ -52,7 +52,7 @@ HEAVY = [
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     with LocalCluster(tmp_path, free_ports(3)) as cluster:
         cluster.form()
-        with Client([peer.service_address for peer in cluster.peers], timeout_s=HANG_TIMEOUT_S) as client:
+        with Client([peer.service_address for peer in cluster.peers], rpc_timeout=HANG_TIMEOUT_S) as client:
             start = datetime(2023, 1, 1, tzinfo=UTC)
             client.create_many(
                 NewTask("many", deliver_at=start + timedelta(seconds=n), metadata={"n": str(n)})
@@ -126,7 +126,7 @@ def test_heavy_queries_and_floods_cause_no_election(
         attacker.start()
     created = 0
     try:
-        with Client([peer.service_address for peer in cluster.peers], timeout_s=HANG_TIMEOUT_S) as client:
+        with Client([peer.service_address for peer in cluster.peers], rpc_timeout=HANG_TIMEOUT_S) as client:
             until_s, flooded = time.monotonic() + load_s, {peer.ports.sql for peer in cluster.peers}
             while time.monotonic() < until_s or "3024" not in outcomes or not flooded <= set(sent):
                 assert time.monotonic() < until_s + 60, f"{created} created, {outcomes}, {set(sent)}"

@@ -122,7 +122,7 @@ class Writer:
 
     def _run(self) -> None:
         try:
-            with Client(self._addresses, timeout_s=self._attempt_s) as client:
+            with Client(self._addresses, rpc_timeout=self._attempt_s) as client:
                 while not self._stopping.is_set():
                     self._write(client)
                     self._stopping.wait(self._pause_s)

@@ -49,7 +49,7 @@ class Fleet:
         subprocess.run(
             [sys.executable, "-c", program], env=self._build_environment(self._address), check=True
         )
-        with Client(self._address, timeout_s=HANG_TIMEOUT_S) as client, self.connect_celery() as celery:
+        with Client(self._address, rpc_timeout=HANG_TIMEOUT_S) as client, self.connect_celery() as celery:
             for kind in ("typed", "plain", "typescript"):
                 client.create(f"{self._name}.{kind}", payload=b'{"number": 21}')
             return str(celery.send_task("double", (21,)).id)
@@ -83,7 +83,7 @@ class Fleet:
             assert self._processes[kind].poll() is None and "dead" not in states, self.read_log(kind)
             return states == {"done"}
 
-        with Client(self._address, timeout_s=HANG_TIMEOUT_S) as client:
+        with Client(self._address, rpc_timeout=HANG_TIMEOUT_S) as client:
             for kind in _COMMANDS:
                 wait_for(lambda kind=kind: is_done(kind), f"the {kind} worker (see {self._directory})")
 

@@ -65,7 +65,7 @@ class Actors:
     async def client(self, generator: random.Random) -> AsyncIterator[AsyncClient]:
         """Open a dedicated client that tries the peers in a random order."""
         addresses = generator.sample(self._addresses, len(self._addresses))
-        async with AsyncClient(addresses, timeout_s=_CLIENT_TIMEOUT_S) as client:
+        async with AsyncClient(addresses, rpc_timeout=_CLIENT_TIMEOUT_S) as client:
             yield client
 
     async def produce(self, name: str) -> None:

@@ -183,7 +183,7 @@ async def run(
     addresses = [peer.service_address for peer in cluster.members]
     actors = Actors(addresses, "ledger", MAX_ATTEMPTS, seed)
     history = actors.history
-    async with AsyncClient(addresses, timeout_s=HANG_TIMEOUT_S) as client:
+    async with AsyncClient(addresses, rpc_timeout=HANG_TIMEOUT_S) as client:
         await client.namespaces.set(
             "ledger",
             max_attempts=MAX_ATTEMPTS,

@@ -80,7 +80,7 @@ class DistantCluster(FaultyCluster):
             }
 
     def connect(self, peer: FaultyPeer) -> Client:
-        return Client(peer.service_address, tls=Tls(ca_file=self.ca_file), timeout_s=HANG_TIMEOUT_S)
+        return Client(peer.service_address, tls=Tls(ca_file=self.ca_file), rpc_timeout=HANG_TIMEOUT_S)
 
     def run_z4t(self, peer: FaultyPeer, *arguments: str) -> int:
         return z4t.main(["-t", peer.service_address, "--ca", str(self.ca_file), "-timeout", "1m", *arguments])

@@ -54,7 +54,7 @@ def start_peer(directory: Path, location: str) -> Iterator[PeerProcess]:
 
 def archive_three_tasks(peer: PeerProcess, location: str, kind: str) -> list[str]:
     """Archive a done, a dead and a canceled task of the same user, and return their IDs."""
-    with Client(peer.service_address, timeout_s=HANG_TIMEOUT_S) as client:
+    with Client(peer.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
         client.namespaces.set(NAMESPACE, ack_deadline=timedelta(hours=1))
         client.create(NAMESPACE, metadata=METADATA, payload=b"Hi", priority=3, group="g", batch="b")
         with client.consume(NAMESPACE) as tasks:

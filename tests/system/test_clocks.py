@@ -66,7 +66,7 @@ def form(cluster: FaultyCluster, directory: Path) -> dict[str, WrongClock]:
 
 
 def connect(cluster: FaultyCluster) -> Client:
-    return Client([peer.service_address for peer in cluster.members], timeout_s=HANG_TIMEOUT_S)
+    return Client([peer.service_address for peer in cluster.members], rpc_timeout=HANG_TIMEOUT_S)
 
 
 def lease(cluster: FaultyCluster, namespace: str) -> int:
@@ -96,7 +96,7 @@ def measure_delay_s(client: Client, delay_s: float) -> float:
     """Return the real time after which a task with the given delay is delivered, and complete the task."""
     started_s = time.monotonic()
     client.create("probe", delay=delay_s)
-    with client.consume("probe", limit=1, timeout=HANG_TIMEOUT_S) as deliveries:
+    with client.consume("probe", limit=1, attempt_timeout=HANG_TIMEOUT_S) as deliveries:
         delivery = next(iter(deliveries))
         elapsed_s = time.monotonic() - started_s
         delivery.ack()

@@ -56,7 +56,7 @@ def lost_manifest(log: Path, _: int) -> None:
 
 
 def write(cluster: FaultyCluster, peers: list[FaultyPeer], count: int) -> None:
-    with Client([peer.service_address for peer in peers], timeout_s=HANG_TIMEOUT_S) as client:
+    with Client([peer.service_address for peer in peers], rpc_timeout=HANG_TIMEOUT_S) as client:
         cluster.ledger.write(client, count)
 
 
@@ -111,7 +111,7 @@ def test_damaged_follower_and_lagging_peer_wait_for_the_leader(
         cluster.wait_healthy(lagging, leaderless=True)
         with (
             Client(
-                [damaged.service_address, lagging.service_address], timeout_s=EXPIRING_TIMEOUT_S
+                [damaged.service_address, lagging.service_address], rpc_timeout=EXPIRING_TIMEOUT_S
             ) as client,
             pytest.raises((Unavailable, OutcomeUnknown)),
         ):

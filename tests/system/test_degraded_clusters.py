@@ -46,7 +46,7 @@ def test_new_workers_drain_a_cluster_with_low_disks(tmp_path: Path, directory: P
         cluster.form()
         address = cluster.members[0].service_address
         fleet = Fleet("disks", directory, address)
-        with Client(address, timeout_s=HANG_TIMEOUT_S) as client, fleet.connect_celery() as celery:
+        with Client(address, rpc_timeout=HANG_TIMEOUT_S) as client, fleet.connect_celery() as celery:
             results = [celery.AsyncResult(fleet.enqueue()), celery.send_task("double", (-1,))]
             restart(cluster, Z4_DISK_RESERVE="1000000GB")
             wait_for(lambda: "creates_rejected" in cluster.leader().log_text(), "low disks")
@@ -74,7 +74,7 @@ def test_new_workers_drain_exhausted_quotas_with_the_smallest_memory_budget(
         address = cluster.members[0].service_address
         fleet = Fleet("quotas", directory, address)
         fleet.enqueue()
-        with Client(address, timeout_s=HANG_TIMEOUT_S) as client:
+        with Client(address, rpc_timeout=HANG_TIMEOUT_S) as client:
             client.quotas.set(
                 "quotas.*", max_tasks=0, max_bytes=0, max_records=0, max_keys=0, max_key_bytes=0
             )
@@ -95,7 +95,7 @@ def test_new_workers_run_during_an_upgrade_while_a_peer_is_down(tmp_path: Path, 
         fleet.enqueue()
         with (
             LoadBalancer([peer.ports.service for peer in reversed(cluster.members)]) as balancer,
-            Client(balancer.address, timeout_s=HANG_TIMEOUT_S) as client,
+            Client(balancer.address, rpc_timeout=HANG_TIMEOUT_S) as client,
         ):
             # The client probes the new peer. Its next connection leads to the old one.
             client.cluster_info()

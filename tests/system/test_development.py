@@ -150,7 +150,7 @@ def test_reader_serves_queries_and_does_not_delay_writes(cluster: Running, tmp_p
     assert "is valid" in cluster.z4t("backup", "verify", copy)
     os.kill(cluster.pid(READER), signal.SIGSTOP)
     try:
-        with Client(cluster.peers[cluster.leader()].service_address, timeout_s=HANG_TIMEOUT_S) as client:
+        with Client(cluster.peers[cluster.leader()].service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
             for _ in range(20):
                 client.create("read")
     finally:
@@ -217,7 +217,7 @@ def test_leader_with_a_grpc_fault_still_serves_forwarded_calls(cluster: Running)
     cluster.z4t("fault", "grpc", "off", cluster.leader())
     try:
         with Client(
-            [peer.service_address for peer in cluster.peers.values()], timeout_s=HANG_TIMEOUT_S
+            [peer.service_address for peer in cluster.peers.values()], rpc_timeout=HANG_TIMEOUT_S
         ) as client:
             client.create("passed")
             client.keys.set("passed", "on")

@@ -41,7 +41,7 @@ def test_key_is_written_when_the_leader_is_killed_as_the_first_peer_becomes_read
         leader.kill()
         assert [len(shard.member_ids) for shard in info.shards] == [3, 3, 3]
         survivors = cluster.others(leader)
-        with Client([peer.service_address for peer in survivors], timeout_s=HANG_TIMEOUT_S) as client:
+        with Client([peer.service_address for peer in survivors], rpc_timeout=HANG_TIMEOUT_S) as client:
             client.keys.set("key", b"value")
 
         # The cluster stays degraded, which must not keep a restarted peer from becoming ready.

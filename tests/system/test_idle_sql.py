@@ -94,7 +94,7 @@ def test_index_survives_a_restart_while_idle_and_the_statement_limits_apply(tmp_
                 with error:
                     return json.load(error)["message"]
 
-        with Client(peer.service_address, timeout_s=HANG_TIMEOUT_S) as client:
+        with Client(peer.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
             for first in range(0, 4_000, 1_000):
                 client.create_many([NewTask("n", payload=b'"user%d"' % (first + n)) for n in range(1_000)])
             wait_for(lambda: run(search) == [[1]])

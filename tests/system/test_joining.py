@@ -59,7 +59,7 @@ def test_removed_peer_rejects_requests_and_rejoins_with_empty_directories(
         third.stop()
         shutil.rmtree(third.directory)
         (third.ports,) = free_ports(1)
-        with Client([first.service_address, second.service_address], timeout_s=HANG_TIMEOUT_S) as client:
+        with Client([first.service_address, second.service_address], rpc_timeout=HANG_TIMEOUT_S) as client:
             third.start()
             # Writes must keep succeeding while the peer rejoins.
             wait_for(

@@ -28,7 +28,7 @@ KEYS = 8
 def use(endpoints: Sequence[str], number: int, history: list[Operation], is_over: Event) -> None:
     """Set and get random keys until `is_over` is set, and append each operation to `history`."""
     dice, values = Random(number), count(1)
-    with Client(endpoints, timeout_s=HANG_TIMEOUT_S) as client:
+    with Client(endpoints, rpc_timeout=HANG_TIMEOUT_S) as client:
         while not is_over.is_set():
             key, value = str(dice.randrange(KEYS)), f"{number}.{next(values)}"
             kind = dice.choice((CallKind.READ, CallKind.WRITE))

@@ -63,7 +63,7 @@ def balancers(cluster: LocalCluster, directory: Path) -> Iterator[list[Balancer]
 def test_balancers_share_flows_without_loss_when_a_peer_or_balancer_is_killed(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(3), sql=False) as cluster:
         cluster.form()
-        with Client([peer.service_address for peer in cluster.peers], timeout_s=HANG_TIMEOUT_S) as client:
+        with Client([peer.service_address for peer in cluster.peers], rpc_timeout=HANG_TIMEOUT_S) as client:
             client.keys.set("ready", "1")
             with balancers(cluster, tmp_path) as (first, second):
                 wait_for(lambda: len(first.read_reports()) > 8 and len(second.read_reports()) > 8, "flows")

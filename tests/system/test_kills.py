@@ -83,7 +83,7 @@ def scripted_run(
     victim.start()
     cluster.wait_healthy(victim)
     endpoints = [peer.service_address for peer in cluster.members]
-    with Client(endpoints, timeout_s=EXPIRING_TIMEOUT_S) as client:
+    with Client(endpoints, rpc_timeout=EXPIRING_TIMEOUT_S) as client:
         while acknowledged_count < SCRIPT_WRITES:
             if not victim.is_running():
                 return

@@ -124,7 +124,7 @@ def test_unready_peer_reports_reason_and_remedy_while_the_condition_lasts(site: 
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_new_client_of_each_transport_leaves_an_unusable_peer(site: Site, fault: str) -> None:
     def use_http(address: str) -> None:
-        with Client(address, timeout_s=HANG_TIMEOUT_S) as client:
+        with Client(address, rpc_timeout=HANG_TIMEOUT_S) as client:
             assert client.cluster_info().server_id == site.peers["follower"].name
             client.create("blocking")
 
@@ -135,7 +135,7 @@ async def test_new_client_of_each_transport_leaves_an_unusable_peer(site: Site, 
         await connection.close()
 
     async def use_grpc(address: str) -> None:
-        async with AsyncClient(address, timeout_s=HANG_TIMEOUT_S) as client, client.consume(fault) as tasks:
+        async with AsyncClient(address, rpc_timeout=HANG_TIMEOUT_S) as client, client.consume(fault) as tasks:
             await client.create(fault)
             assert await (await anext(tasks)).ack() is Outcome.DONE
 
@@ -151,7 +151,7 @@ async def test_new_client_of_each_transport_leaves_an_unusable_peer(site: Site, 
 def test_threads_share_a_client_while_new_connections_fail(site: Site) -> None:
     with (
         LoadBalancer(site.list_ports("follower", *STATES[:3], "follower")) as balancer,
-        Client(balancer.address, timeout_s=HANG_TIMEOUT_S) as client,
+        Client(balancer.address, rpc_timeout=HANG_TIMEOUT_S) as client,
         ThreadPoolExecutor(8) as threads,
     ):
         versions = set(threads.map(lambda number: client.keys.set(f"thread/{number}", ""), range(200)))
@@ -175,8 +175,8 @@ def test_wait_and_watch_leave_a_peer_that_becomes_partitioned(site: Site) -> Non
     site.heal(peer)
     with (
         LoadBalancer(site.list_ports("leaderless", "follower")) as balancer,
-        Client(balancer.address, timeout_s=HANG_TIMEOUT_S) as client,
-        Client(site.leader.service_address, timeout_s=HANG_TIMEOUT_S) as direct,
+        Client(balancer.address, rpc_timeout=HANG_TIMEOUT_S) as client,
+        Client(site.leader.service_address, rpc_timeout=HANG_TIMEOUT_S) as direct,
         LoadBalancer(site.list_ports("leaderless", "follower")) as second,
         Client(second.address) as watcher,
     ):
@@ -189,7 +189,7 @@ def test_wait_and_watch_leave_a_peer_that_becomes_partitioned(site: Site) -> Non
             assert list(keys) == ["watched"]
         direct.cancel("awaited", task.id)
         with pytest.raises(TaskFailed):
-            client.wait("awaited", task.id, timeout_s=HANG_TIMEOUT_S)
+            client.wait("awaited", task.id, timeout=HANG_TIMEOUT_S)
 
 
 def test_workers_start_and_continue_when_their_peer_fails(site: Site, tmp_path: Path) -> None:

@@ -71,7 +71,7 @@ def test_long_tasks_run_once_through_a_rolling_restart(tmp_path: Path) -> None:
     try:
         cluster.form()
         with (
-            Client(addresses, timeout_s=HANG_TIMEOUT_S) as client,
+            Client(addresses, rpc_timeout=HANG_TIMEOUT_S) as client,
             create_app(url) as app,
             run_python_worker(addresses, tmp_path),
             run_worker(url, tmp_path / "celery.log", "--pool=threads", "--without-mingle", lease_s=LEASE_S),

@@ -66,7 +66,7 @@ def write_until_cut(peers: list[PeerProcess]) -> int:
     cut = [len(events(peer, "log_compacted")) for peer in peers]
     created = 0
     deadline_s = time.monotonic() + HANG_TIMEOUT_S
-    with Client([peer.service_address for peer in peers], timeout_s=HANG_TIMEOUT_S) as client:
+    with Client([peer.service_address for peer in peers], rpc_timeout=HANG_TIMEOUT_S) as client:
         # Write more data than the connections can buffer for a suspended peer.
         while created < 40 or any(
             len(events(peer, "log_compacted")) < before + 3 for peer, before in zip(peers, cut, strict=True)

@@ -56,7 +56,7 @@ def test_tenants_are_isolated_with_data_from_release_0_2_0(tmp_path: Path) -> No
         environment = os.environ | {"PYTHONPATH": str(source_of("0.3.0", tmp_path)), "PYTHONSAFEPATH": "1"}
         version = int(subprocess.check_output([sys.executable, "-c", WRITER, *endpoints], env=environment))
         first = create_batch(cluster.leader(), "a_jobs").task_id
-        with Client(endpoints, timeout_s=HANG_TIMEOUT_S) as client:
+        with Client(endpoints, rpc_timeout=HANG_TIMEOUT_S) as client:
             for release in RELEASES[2:]:
                 source = ROOT if release is RELEASES[-1] else source_of(release.name, tmp_path)
                 for peer in cluster.members:

@@ -110,7 +110,7 @@ def get(peer: FaultyPeer, path: str, body: str | None = None) -> tuple[int, str]
 def test_creates_are_rejected_until_a_purge_when_a_majority_is_low_on_disk(cluster: SmallCluster) -> None:
     first, second, third = cluster.members
     later = datetime(2100, 1, 1, tzinfo=UTC)
-    with Client([peer.service_address for peer in cluster.members], timeout_s=HANG_TIMEOUT_S) as client:
+    with Client([peer.service_address for peer in cluster.members], rpc_timeout=HANG_TIMEOUT_S) as client:
         cluster.ledger.write(client, 20)
         # More data would already fill the disks, given the stores' temporary files.
         for _ in range(10):

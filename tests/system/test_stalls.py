@@ -77,7 +77,7 @@ def stalled(peer: FaultyPeer, fault: str, delay_ms: int = 0) -> Iterator[None]:
 @contextmanager
 def working(address: str, namespace: str) -> Iterator[Client]:
     """Ack the tasks of `namespace` in a thread, and yield its client, which is given only `address`."""
-    with Client(address, timeout_s=HANG_TIMEOUT_S) as client, client.consume(namespace) as consumer:
+    with Client(address, rpc_timeout=HANG_TIMEOUT_S) as client, client.consume(namespace) as consumer:
 
         def work() -> None:
             for delivery in consumer:
@@ -94,7 +94,7 @@ def working(address: str, namespace: str) -> Iterator[Client]:
 
 
 def run_task(client: Client, namespace: str) -> None:
-    client.wait(namespace, client.create(namespace), timeout_s=HANG_TIMEOUT_S)
+    client.wait(namespace, client.create(namespace), timeout=HANG_TIMEOUT_S)
 
 
 def read_leaders(peer: FaultyPeer) -> dict[str, str]:
@@ -167,7 +167,7 @@ def test_transfer_finishes_the_queued_releases(cluster: FaultyCluster) -> None:
     start = pb.ConsumeStart(namespaces=["released"], lease_ms=_HOUR_MS)
     requests.put(pb.ConsumeRequest(start=start, credit=count).SerializeToString())
     with (
-        Client(leader.service_address, timeout_s=HANG_TIMEOUT_S) as client,
+        Client(leader.service_address, rpc_timeout=HANG_TIMEOUT_S) as client,
         grpc.insecure_channel(leader.service_address) as channel,
     ):
 
@@ -207,7 +207,7 @@ def test_cluster_continues_when_the_leader_cannot_apply_or_write(cluster: Faulty
 @pytest.mark.scenario
 def test_idle_leader_gives_up_every_shard_when_its_key_value_store_stalls(cluster: FaultyCluster) -> None:
     victim = cluster.leader()
-    with Client(victim.service_address, timeout_s=HANG_TIMEOUT_S) as client, stalled(victim, "keys"):
+    with Client(victim.service_address, rpc_timeout=HANG_TIMEOUT_S) as client, stalled(victim, "keys"):
         client.keys.set("stalled", "value")
         wait_stalled(victim)
         leader = cluster.leader(cluster.others(victim))
@@ -219,7 +219,7 @@ def test_stalled_follower_forwards_writes_and_ends_its_reads(cluster: FaultyClus
     leader = cluster.leader()
     victim, term = cluster.others(leader)[0], read_term(leader)
     with (
-        Client(leader.service_address, timeout_s=HANG_TIMEOUT_S) as client,
+        Client(leader.service_address, rpc_timeout=HANG_TIMEOUT_S) as client,
         ThreadPoolExecutor(1) as pool,
         grpc.insecure_channel(victim.service_address) as channel,
     ):
@@ -267,7 +267,7 @@ def test_single_peer_waits_for_its_disk_and_reports_the_reason(tmp_path: Path) -
         (peer,) = cluster.members
         term = read_term(peer)
         wait_for(lambda: "sql_replica_idle" in peer.log_text(), "an idle SQL replica")
-        with Client(peer.service_address, timeout_s=EXPIRING_TIMEOUT_S) as client:
+        with Client(peer.service_address, rpc_timeout=EXPIRING_TIMEOUT_S) as client:
             cluster.ledger.write(client, 1)
             with stalled(peer, "syncs"):
                 with raises_api_error(OutcomeUnknown, "OUTCOME_UNKNOWN"):

@@ -232,7 +232,9 @@ def test_standby_replaces_all_voters_and_keeps_a_prefix_of_the_writes(
         assert worker.poll() is None
 
         standby.kill()
-        with Client([peer.service_address for peer in regions.spares], timeout_s=HANG_TIMEOUT_S) as remaining:
+        with Client(
+            [peer.service_address for peer in regions.spares], rpc_timeout=HANG_TIMEOUT_S
+        ) as remaining:
             remaining.create("mail")
             assert all(exists(remaining, write) for write in surviving + after)
 

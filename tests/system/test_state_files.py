@@ -54,7 +54,7 @@ def payload_bytes(peer: FaultyPeer, namespace: str) -> object:
 def fill(cluster: FaultyCluster) -> None:
     """Write so many tasks and keys that a peer uses a child process to verify the resulting files."""
     random = Random(1)
-    with Client([peer.service_address for peer in cluster.members], timeout_s=HANG_TIMEOUT_S) as client:
+    with Client([peer.service_address for peer in cluster.members], rpc_timeout=HANG_TIMEOUT_S) as client:
         client.create_many(NewTask("bulk", payload=random.randbytes(2000)) for _ in range(400))
         for number in range(20):
             client.keys.set(f"key{number}", random.randbytes(10_000))
@@ -110,7 +110,7 @@ def test_single_peer_reports_damage_and_never_propagates_it(
         assert table.name in wait_for(reported, "the damage in z4t status")
         assert z4t.main(["-t", peer.service_address, "backup", "/dev/null"]) != 0
         assert table.name in capsys.readouterr().err
-        with Client([peer.service_address], timeout_s=HANG_TIMEOUT_S) as client:
+        with Client([peer.service_address], rpc_timeout=HANG_TIMEOUT_S) as client:
             cluster.ledger.write(client, 1)
         assert table.read_bytes() == contents[table.name]
 
@@ -155,7 +155,7 @@ def test_peers_restore_every_shard_under_load(tmp_path: Path) -> None:
 def test_halted_peer_is_not_ready_and_waits_for_a_healthy_one(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path) as cluster:
         cluster.form()
-        with Client([peer.service_address for peer in cluster.members], timeout_s=HANG_TIMEOUT_S) as client:
+        with Client([peer.service_address for peer in cluster.members], rpc_timeout=HANG_TIMEOUT_S) as client:
             cluster.ledger.write(client, 20)
         for peer in cluster.members:
             peer.stop()
@@ -179,7 +179,7 @@ def test_peer_restores_shards_whose_directories_are_missing(tmp_path: Path) -> N
         for peer in cluster.members:
             peer.environment["Z4_REWRITE_INTERVAL"] = "2s"
         cluster.form()
-        with Client([peer.service_address for peer in cluster.members], timeout_s=HANG_TIMEOUT_S) as client:
+        with Client([peer.service_address for peer in cluster.members], rpc_timeout=HANG_TIMEOUT_S) as client:
             cluster.ledger.write(client, 20)
             client.keys.set("key", b"value")
         peer = cluster.members[2]
@@ -209,7 +209,7 @@ def test_consumer_receives_every_task_when_the_leader_reads_a_damaged_block(tmp_
         random = Random(1)
         missing = {random.randbytes(2000) for _ in range(400)}
         with (
-            Client([peer.service_address for peer in cluster.members], timeout_s=HANG_TIMEOUT_S) as client,
+            Client([peer.service_address for peer in cluster.members], rpc_timeout=HANG_TIMEOUT_S) as client,
             client.consume("bulk") as deliveries,
         ):
             for delivery in deliveries:
@@ -240,7 +240,7 @@ def test_removed_payload_is_erased_from_all_files_of_an_idle_cluster(tmp_path: P
     removed, retained = Random(1).randbytes(300), Random(2).randbytes(300)
     with FaultyCluster(tmp_path, count, sql=True) as cluster:
         cluster.form()
-        with Client([peer.service_address for peer in cluster.members], timeout_s=HANG_TIMEOUT_S) as client:
+        with Client([peer.service_address for peer in cluster.members], rpc_timeout=HANG_TIMEOUT_S) as client:
             task_id, _ = client.create_many(NewTask("mail", payload=each) for each in (removed, retained))
             for peer in cluster.members:
                 wait_for(lambda peer=peer: payload_bytes(peer, "mail") == 600 or None, "the SQL copy")

@@ -97,7 +97,7 @@ def test_connections_to_peers_ignore_proxy_variables(
 
     assert pb.ClusterInfo.FromString(asyncio.run(passed_on())).server_id == peer.name
     assert z4t.main(["-t", peer.service_address, "health"]) == 0
-    with Client(peer.service_address, token=FORMER, timeout_s=HANG_TIMEOUT_S) as client:
+    with Client(peer.service_address, token=FORMER, rpc_timeout=HANG_TIMEOUT_S) as client:
         assert client.create("direct")
 
 

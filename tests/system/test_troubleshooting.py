@@ -262,7 +262,7 @@ def incidents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Incidents]:
         original.form()
         address = peers["original"].service_address
         with (
-            Client(address, token=TOKEN, timeout_s=HANG_TIMEOUT_S) as client,
+            Client(address, token=TOKEN, rpc_timeout=HANG_TIMEOUT_S) as client,
             pytest.MonkeyPatch.context() as patch,
         ):
             patch.setenv("Z4_TOKEN", TOKEN)
@@ -360,7 +360,7 @@ def test_task_names_have_failure_rates_and_run_times(session: Investigation) -> 
         (str(count), "0", "0.0000"),
         ("1", "0", None),
     ]
-    with Client(session.peer.service_address, token=TOKEN, timeout_s=HANG_TIMEOUT_S) as client:
+    with Client(session.peer.service_address, token=TOKEN, rpc_timeout=HANG_TIMEOUT_S) as client:
         tasks = client.list(shop.checkout_namespace, task_name=shop.checkout_name)
         times_ms = [(task.finished_at - task.last_attempt_at) / SECOND * 1000 for task in tasks]
     expected = median(times_ms), quantiles(times_ms, n=20, method="inclusive")[-1]

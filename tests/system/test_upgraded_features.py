@@ -92,8 +92,8 @@ class Load:
                 self._stopped.set()
             for producer in self._producers:
                 producer.result()
-            with Client(self._addresses, timeout_s=HANG_TIMEOUT_S) as client:
-                results = {key: client.wait("load", key, timeout_s=HANG_TIMEOUT_S) for key in self._created}
+            with Client(self._addresses, rpc_timeout=HANG_TIMEOUT_S) as client:
+                results = {key: client.wait("load", key, timeout=HANG_TIMEOUT_S) for key in self._created}
                 assert results == self._created
                 assert all(client.get("load", key).last_step == "decode" for key in results)
                 assert {task.id for task in client.list("load")} == results.keys()
@@ -115,13 +115,13 @@ class Load:
         return current_attempt().step("decode", task.payload.decode).encode()
 
     def _produce(self) -> None:
-        with Client(self._addresses, timeout_s=HANG_TIMEOUT_S) as client:
+        with Client(self._addresses, rpc_timeout=HANG_TIMEOUT_S) as client:
             while not self._stopped.wait(0.1):
                 payload = b"blocking %d" % len(self._created)
                 self._created[client.create("load", payload=payload, limit_key="key")] = payload
 
     async def _produce_async(self) -> None:
-        async with AsyncClient(self._addresses, timeout_s=HANG_TIMEOUT_S) as client:
+        async with AsyncClient(self._addresses, rpc_timeout=HANG_TIMEOUT_S) as client:
             while not self._stopped.is_set():
                 payload = b"async %d" % len(self._created)
                 self._created[await client.create("load", payload=payload)] = payload
@@ -131,7 +131,7 @@ class Load:
 def check_options(cluster: FaultyCluster) -> None:
     """Check that the peers of both releases accept the previous release's options."""
     for count, address in enumerate(addresses_of(cluster), start=1):
-        with Client(address, timeout_s=HANG_TIMEOUT_S) as client:
+        with Client(address, rpc_timeout=HANG_TIMEOUT_S) as client:
             assert client.quotas.set("accepted*", max_keys=count).max_keys == count
             assert list(client.list("load", linearizable=True))
 
@@ -179,7 +179,7 @@ def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
         cluster.form()
         load = Load(addresses_of(cluster))
         with (
-            Client(addresses_of(cluster), timeout_s=HANG_TIMEOUT_S) as client,
+            Client(addresses_of(cluster), rpc_timeout=HANG_TIMEOUT_S) as client,
             load.run(),
             run_python_worker(addresses_of(cluster), tmp_path),
             run_old_worker(cluster, source, tmp_path),
@@ -314,7 +314,7 @@ def read_state(cluster: FaultyCluster) -> dict[str, object]:
     """Return the tasks, settings and schedule history of `NAMESPACES`, once all replicas are equal."""
     assert check(cluster.leader().service_address, HANG_TIMEOUT_S) == EQUAL
     state: dict[str, object] = {}
-    with Client(addresses_of(cluster), timeout_s=HANG_TIMEOUT_S) as client:
+    with Client(addresses_of(cluster), rpc_timeout=HANG_TIMEOUT_S) as client:
         for name in NAMESPACES:
             state[f"tasks of {name}"] = omit_derived_fields(
                 client.get(name, task.id) for task in client.list(name)
@@ -328,7 +328,7 @@ def read_state(cluster: FaultyCluster) -> dict[str, object]:
 
 
 def finish_open_batch(cluster: FaultyCluster) -> None:
-    with Client(addresses_of(cluster), timeout_s=HANG_TIMEOUT_S) as client:
+    with Client(addresses_of(cluster), rpc_timeout=HANG_TIMEOUT_S) as client:
         assert client.get("failing", unique_key="key").state == "dead"
         client.cancel("batches", unique_key="last member")
         with client.consume("batches", limit=1) as deliveries:
@@ -353,7 +353,7 @@ def test_stored_features_survive_an_upgrade_a_failover_and_a_restore(tmp_path: P
         for peer in cluster.members:
             run_source(peer, source_of(LAST, tmp_path))
         cluster.form()
-        with Client(addresses_of(cluster), timeout_s=HANG_TIMEOUT_S) as client:
+        with Client(addresses_of(cluster), rpc_timeout=HANG_TIMEOUT_S) as client:
             use_worker_features(client, addresses_of(cluster))
             lose_worker(client, cluster.leader().service_address)
             use_limits_and_schedules(client, cluster.leader())

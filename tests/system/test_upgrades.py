@@ -140,7 +140,7 @@ def test_retried_create_runs_once_when_a_worker_waits_and_the_leader_is_killed(t
                     retries.run(during=partial(kill_and_restart, cluster, cluster.leader()))
                 task_ids = [task.id for task in client.list(NAMESPACE)]
                 for task_id in task_ids:
-                    client.wait(NAMESPACE, task_id, timeout_s=HANG_TIMEOUT_S)
+                    client.wait(NAMESPACE, task_id, timeout=HANG_TIMEOUT_S)
         finally:
             worker.stop()
             thread.join()

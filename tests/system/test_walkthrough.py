@@ -339,7 +339,7 @@ def test_failover_completes_within_two_seconds_and_the_old_leader_rejoins(cluste
     with within(2.0, "a failover"):
         leader.kill()
         for peer in survivors:
-            with Client(peer.service_address, timeout_s=HANG_TIMEOUT_S) as client:
+            with Client(peer.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
                 ids.append(client.create("failover"))
     new_leader = leader_of(cluster, survivors)
     leader.start()
@@ -357,7 +357,7 @@ def test_writes_fail_without_a_quorum_and_resume_automatically(cluster: LocalClu
         peer.kill()
     with (
         within(8, "a write that cannot be done"),
-        Client(leader.service_address, timeout_s=EXPIRING_TIMEOUT_S) as client,
+        Client(leader.service_address, rpc_timeout=EXPIRING_TIMEOUT_S) as client,
         pytest.raises(Exception) as ended,
     ):
         client.create("minority", request_id="first")
@@ -366,7 +366,7 @@ def test_writes_fail_without_a_quorum_and_resume_automatically(cluster: LocalClu
         peer.start()
     for peer in others:
         cluster.wait_healthy(peer)
-    with Client([peer.service_address for peer in cluster.peers], timeout_s=HANG_TIMEOUT_S) as client:
+    with Client([peer.service_address for peer in cluster.peers], rpc_timeout=HANG_TIMEOUT_S) as client:
         client.create("minority", request_id="first")
         client.create("minority", request_id="second")
     assert count(leader, "minority") == 2

@@ -60,7 +60,7 @@ def test_testing_cluster_and_handler_processes_ignore_the_working_directory(
         subprocess.Popen([sys.executable, application / "main.py", cluster.address]) as worker,
     ):
         try:
-            assert cluster.client.wait("n", cluster.client.create("n"), timeout_s=HANG_TIMEOUT_S) == b"hello"
+            assert cluster.client.wait("n", cluster.client.create("n"), timeout=HANG_TIMEOUT_S) == b"hello"
         finally:
             worker.terminate()
     assert not imported.exists()

@@ -52,7 +52,7 @@ def explain(port: int, namespace: str, task_id: str, user: str = "root", passwor
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[TestCluster]:
-    with TestCluster(timeout_s=HANG_TIMEOUT_S) as started:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as started:
         wait_for(lambda: is_serving_sql(started.sql_port), "the SQL port")
         yield started
 
@@ -232,7 +232,7 @@ def test_author_is_authenticated_through_a_follower_and_diagnosis_works_without_
         def select(sql: str, user: str = "ada") -> list[tuple[Any, ...]]:
             return query(port, sql, user, "pw")
 
-        with Client(first.service_address, token=TOKENS["root"], timeout_s=HANG_TIMEOUT_S) as client:
+        with Client(first.service_address, token=TOKENS["root"], rpc_timeout=HANG_TIMEOUT_S) as client:
             client.namespaces.pause("b.secret")
             other = client.create("b.secret")
             ids = [client.create("a.mail", deliver_at=datetime.now(UTC) - HOUR) for _ in range(3)]
@@ -277,7 +277,7 @@ def test_outage_after_a_crash_starts_at_the_last_write(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(1)) as peers:
         (peer,) = peers.peers
         peers.start_joining()
-        with Client(peer.service_address, timeout_s=HANG_TIMEOUT_S) as client:
+        with Client(peer.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
             before = datetime.now(UTC)
             client.create("mail")
         peer.kill()

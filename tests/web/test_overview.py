@@ -163,7 +163,7 @@ async def test_overview_is_incomplete_until_charts_are_loaded(
 
 
 def test_sleep_neither_hides_a_failure_nor_counts_as_lateness() -> None:
-    with TestCluster(timeout_s=HANG_TIMEOUT_S) as cluster:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as cluster:
         client = cluster.client
         for namespace, sleep in (("long", timedelta(days=14)), ("short", timedelta(hours=1))):
             client.namespaces.set(namespace, min_backoff=timedelta(hours=1))

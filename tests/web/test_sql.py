@@ -248,7 +248,7 @@ def test_concurrent_overview_requests_share_sql_queries(port: int) -> None:
 
 def test_overview_agrees_with_sql_and_prometheus(port: int) -> None:
     number, dead = 300, 12
-    with Client(f"127.0.0.1:{port}", token=CONSUMER, timeout_s=HANG_TIMEOUT_S) as client:
+    with Client(f"127.0.0.1:{port}", token=CONSUMER, rpc_timeout=HANG_TIMEOUT_S) as client:
         # One due time puts all tasks into the same slot of the charts.
         client.create_many([NewTask("mail_done", datetime.now(UTC))] * number)
         with client.consume("mail_done", limit=number) as deliveries:
@@ -286,7 +286,7 @@ def test_overview_reports_errors_when_many_namespaces_are_overdue(port: int) -> 
         return content["overdue"] >= 25 and "no such host" in {item["example"] for item in content["errors"]}
 
     an_hour_ago = datetime.now(UTC) - timedelta(hours=1)
-    with Client(f"127.0.0.1:{port}", token=CONSUMER, timeout_s=HANG_TIMEOUT_S) as client:
+    with Client(f"127.0.0.1:{port}", token=CONSUMER, rpc_timeout=HANG_TIMEOUT_S) as client:
         client.create_many([NewTask(f"mail_{n}", deliver_at=an_hour_ago) for n in range(25)])
         client.create("mail_lost")
         with client.consume("mail_lost", limit=1) as deliveries:

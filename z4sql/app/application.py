@@ -299,7 +299,7 @@ class App:
         apply_policies: bool = True,
         signals: bool = False,
         dedicated_loop: bool = False,
-        timeout: timedelta | float | None = None,  # noqa: ASYNC109
+        timeout: timedelta | float | None = None,
         lease: timedelta | float | None = None,
         import_path: str = "",
         **options: Unpack[WorkerOptions],

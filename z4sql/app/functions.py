@@ -124,7 +124,7 @@ class TaskHandle(Generic[ResultT]):
         """
         return run_blocking(self._wait(_to_seconds(timeout), is_blocking=True))
 
-    async def wait_async(self, timeout: timedelta | float | None = None) -> ResultT:  # noqa: ASYNC109
+    async def wait_async(self, timeout: timedelta | float | None = None) -> ResultT:
         """Return the function's return value once the task is done. This is the async form of `wait`."""
         return await self._wait(_to_seconds(timeout), is_blocking=False)
 

@@ -35,6 +35,7 @@ from z4sql.client.model import (
     set_timestamp,
     to_lease_ms,
     to_ms,
+    to_timeout_s,
 )
 from z4sql.client.namespaces import AsyncNamespaces
 from z4sql.client.origins import add_origin, build_worker_name
@@ -73,7 +74,7 @@ class AsyncClient:
         self,
         endpoints: str | Sequence[str] | None = None,
         *,
-        timeout_s: float = 10.0,
+        rpc_timeout: timedelta | float = 10.0,
         token: str | TokenFile | None = None,
         tls: Tls | Literal[False] | None = None,
     ) -> None:
@@ -85,7 +86,7 @@ class AsyncClient:
         Args:
             endpoints: The ``HOST:PORT`` addresses of one or more peers (default: ``Z4_ENDPOINT``, or else
                 ``127.0.0.1:6355``).
-            timeout_s: The timeout of each call in seconds, including its retries (default: 10).
+            rpc_timeout: The timeout of each call, including its retries (default: 10 seconds).
             token: The access token (default: ``Z4_TOKEN``, or else the file ``Z4_TOKEN_FILE``, or else none).
                 It requires `tls` unless the endpoints are loopback addresses.
             tls: The TLS configuration, or False for plaintext (default: TLS with the CA certificate in
@@ -96,9 +97,10 @@ class AsyncClient:
                 plaintext.
             OSError: A TLS file cannot be read.
         """
+        timeout_s = rpc_timeout.total_seconds() if isinstance(rpc_timeout, timedelta) else rpc_timeout
         value: object = timeout_s
         if not isinstance(value, Real) or not timeout_s > 0:
-            raise ValueError(f"timeout_s: must be a positive number of seconds, got {timeout_s!r}")
+            raise ValueError(f"rpc_timeout: must be a positive duration, got {rpc_timeout!r}")
         self._timeout_s = timeout_s
         self._connection = self._create_connection(resolve_endpoints(endpoints), Access.resolve(token, tls))
         self._sender = BatchSender(self._connection, timeout_s)
@@ -364,7 +366,12 @@ class AsyncClient:
         return Task.from_message(await self._connection.call(Rpc.GET_TASK, request, pb.Task, self._timeout_s))
 
     async def wait(
-        self, namespace: str, task_id: str = "", *, unique_key: str = "", timeout_s: float | None = None
+        self,
+        namespace: str,
+        task_id: str = "",
+        *,
+        unique_key: str = "",
+        timeout: timedelta | float | None = None,
     ) -> bytes:
         """Wait until a task is done, and return its result.
 
@@ -372,19 +379,19 @@ class AsyncClient:
             namespace: The namespace of the task.
             task_id: The ID of the task.
             unique_key: Instead of `task_id`, selects the task that took this unique key most recently.
-            timeout_s: The maximum time to wait, in seconds (default: no limit). If the cluster does not
-                respond, the call takes up to 2 s longer.
+            timeout: The maximum time to wait (default: no limit). If the cluster does not respond, the call
+                takes up to 2 s longer.
 
         Returns:
             The result that the worker stored, which may be empty.
 
         Raises:
             TaskFailed: The task finished in a state other than ``done``.
-            WaitTimeout: The task did not finish within `timeout_s`.
+            WaitTimeout: The task did not finish within `timeout`.
             Unavailable: The cluster was unreachable for longer than the client's timeout. Wait again.
             NotFound: The task does not exist, for example because its retention has expired.
         """
-        timeout_s = math.inf if timeout_s is None else timeout_s
+        timeout_s = to_timeout_s(timeout)
         limit_s = time.monotonic() + max(timeout_s, 0.0) + WAIT_GRACE_S
         return await self._wait(namespace, task_id, unique_key, timeout_s, limit_s)
 
@@ -670,7 +677,7 @@ class AsyncClient:
         discard_steps: bool = False,
         force: bool = False,
         dry_run: bool = False,
-        timeout_s: float | None = None,
+        timeout: timedelta | float | None = None,
     ) -> int:
         """Change many tasks. The change is applied in steps, and the call is not retried automatically.
 
@@ -686,7 +693,7 @@ class AsyncClient:
             discard_steps: Whether a redrive deletes the steps of the tasks (default: False).
             force: Whether to delete Celery tasks that have no result yet (default: False).
             dry_run: Whether to count the tasks without changing them (default: False).
-            timeout_s: The total timeout in seconds. By default, the call continues while it makes progress.
+            timeout: The total timeout. By default, the call continues while it makes progress.
 
         Returns:
             The number of tasks that were changed, or that would be changed in a dry run.
@@ -710,7 +717,7 @@ class AsyncClient:
             allow_partial=True,
         )
         _set_range(request, deliver_from, deliver_to)
-        bulk = BulkCall(self._timeout_s, timeout_s)
+        bulk = BulkCall(self._timeout_s, None if timeout is None else to_timeout_s(timeout))
         while True:
             with bulk.next_part() as part_timeout_s:
                 response = await self._connection.call(
@@ -722,7 +729,12 @@ class AsyncClient:
             request.page_token = response.next_page_token
 
     async def cancel_batch(
-        self, namespace: str, batch: str, *, cancel_callbacks: bool = False, timeout_s: float = 600.0
+        self,
+        namespace: str,
+        batch: str,
+        *,
+        cancel_callbacks: bool = False,
+        timeout: timedelta | float = 600.0,
     ) -> int:
         """Cancel all scheduled and running members of a batch. The call is safe to repeat.
 
@@ -731,7 +743,7 @@ class AsyncClient:
             batch: The name of the batch.
             cancel_callbacks: Whether to cancel the waiting callbacks too. By default, they start, and their
                 `Task.batch_result` counts the canceled members.
-            timeout_s: The total timeout in seconds (default: 600).
+            timeout: The total timeout (default: 10 minutes).
 
         Returns:
             The number of canceled tasks, which is 0 if the batch has finished or does not exist. If the call
@@ -744,7 +756,7 @@ class AsyncClient:
             pb.CancelBatchRequest, namespace=namespace, batch=batch, cancel_callbacks=cancel_callbacks
         )
         response = await self._connection.call(
-            Rpc.CANCEL_BATCH, request, pb.CancelBatchResponse, timeout_s, is_long_running=True
+            Rpc.CANCEL_BATCH, request, pb.CancelBatchResponse, to_timeout_s(timeout), is_long_running=True
         )
         return response.canceled
 
@@ -757,7 +769,7 @@ class AsyncClient:
         limit: int | None = None,
         name: str = "",
         report_start: bool = False,
-        timeout: timedelta | float | None = None,
+        attempt_timeout: timedelta | float | None = None,
     ) -> Consumer:
         """Create a consumer that receives due tasks.
 
@@ -771,8 +783,8 @@ class AsyncClient:
             name: The name that is recorded as the lease owner of each task (default: ``HOST:PID``).
             report_start: Whether the caller calls `Delivery.report_start` for each task (default:
                 False). If True, a lease that expires before that call does not count as an attempt.
-            timeout: The time after which the leader fails an attempt and revokes its lease (default: the
-                namespace's). It counts from the delivery, or from `Delivery.report_start` if that is used.
+            attempt_timeout: The time after which the leader fails an attempt and revokes its lease (default:
+                the namespace's). It counts from the delivery, or from the report of its start.
 
         Returns:
             A consumer to use with ``async with`` and ``async for``. It connects when its context is entered.
@@ -791,7 +803,11 @@ class AsyncClient:
             consumer=name or build_worker_name(),
             lease_ms=0 if lease is None else to_lease_ms(lease),
             report_start=report_start,
-            timeout_ms=0 if timeout is None else max(1, to_ms(timeout, "timeout", MAX_UINT32)),
+            timeout_ms=(
+                0
+                if attempt_timeout is None
+                else max(1, to_ms(attempt_timeout, "attempt_timeout", MAX_UINT32))
+            ),
         )
         return Consumer(self._get_grpc(), start, Credit(prefetch, limit), self._timeout_s)
 

@@ -80,7 +80,7 @@ class _InlineClient(AsyncClient):
         """Return a client with the same settings whose unary methods suspend. `close` also closes it."""
         access, discovery = self._connection.access, self._connection.discovery
         client = _LoopsClient(
-            discovery.endpoints, timeout_s=self._timeout_s, token=access.token, tls=access.tls or False
+            discovery.endpoints, rpc_timeout=self._timeout_s, token=access.token, tls=access.tls or False
         )
         client._connection.discovery.cluster_id = discovery.cluster_id
         self._loop_clients.append(client)
@@ -127,7 +127,7 @@ class Client(Blocking[AsyncClient]):
         self,
         endpoints: str | Sequence[str] | None = None,
         *,
-        timeout_s: float = 10.0,
+        rpc_timeout: timedelta | float = 10.0,
         token: str | TokenFile | None = None,
         tls: Tls | Literal[False] | None = None,
     ) -> None:
@@ -136,7 +136,7 @@ class Client(Blocking[AsyncClient]):
         Args:
             endpoints: The ``HOST:PORT`` addresses of one or more peers (default: ``Z4_ENDPOINT``, or else
                 ``127.0.0.1:6355``).
-            timeout_s: The timeout of each call in seconds, including its retries (default: 10).
+            rpc_timeout: The timeout of each call, including its retries (default: 10 seconds).
             token: The access token (default: ``Z4_TOKEN``, or else the file ``Z4_TOKEN_FILE``, or else none).
                 It requires `tls` unless the endpoints are loopback addresses.
             tls: The TLS configuration, or False for plaintext (default: TLS with the CA certificate in
@@ -147,7 +147,7 @@ class Client(Blocking[AsyncClient]):
                 plaintext.
             OSError: A TLS file cannot be read.
         """
-        inner, runner = _InlineClient(endpoints, timeout_s=timeout_s, token=token, tls=tls), Runner()
+        inner, runner = _InlineClient(endpoints, rpc_timeout=rpc_timeout, token=token, tls=tls), Runner()
         super().__init__(inner, runner)
         self._inline = inner
         self._connection = inner._connection
@@ -203,7 +203,7 @@ class Client(Blocking[AsyncClient]):
         limit: int | None = None,
         name: str = "",
         report_start: bool = False,
-        timeout: timedelta | float | None = None,
+        attempt_timeout: timedelta | float | None = None,
     ) -> BlockingConsumer:
         """Create a consumer that receives due tasks.
 
@@ -217,8 +217,8 @@ class Client(Blocking[AsyncClient]):
             name: The name that is recorded as the lease owner of each task (default: ``HOST:PID``).
             report_start: Whether the caller calls `BlockingDelivery.report_start` for each task (default:
                 False). If True, a lease that expires before that call does not count as an attempt.
-            timeout: The time after which the leader fails an attempt and revokes its lease (default: the
-                namespace's). It counts from the delivery, or from the report of its start.
+            attempt_timeout: The time after which the leader fails an attempt and revokes its lease (default:
+                the namespace's). It counts from the delivery, or from the report of its start.
 
         Returns:
             A consumer to use with ``with`` and ``for``. It connects when its context is entered.
@@ -239,7 +239,7 @@ class Client(Blocking[AsyncClient]):
                 limit=limit,
                 name=name,
                 report_start=report_start,
-                timeout=timeout,
+                attempt_timeout=attempt_timeout,
             )
 
         return BlockingConsumer(thread.wait(create_inner()), thread)

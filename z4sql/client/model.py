@@ -7,6 +7,7 @@ timedelta or a number of seconds.
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -617,6 +618,18 @@ def to_timedelta(duration: timedelta | float, field_name: str) -> timedelta:
         return timedelta(seconds=value)
     except (OverflowError, ValueError):
         raise invalid(field_name, f"{value} is not a valid number of seconds") from None
+
+
+def to_timeout_s(timeout: timedelta | float | None) -> float:
+    """Return the argument ``timeout`` of a call in seconds. None and infinity both mean no limit.
+
+    Raises:
+        InvalidArgument: `timeout` is NaN, or is too large for a timedelta.
+        TypeError: `timeout` is neither a timedelta nor a number.
+    """
+    if timeout is None or timeout == math.inf:
+        return math.inf
+    return to_timedelta(timeout, "timeout").total_seconds()
 
 
 def to_lease_ms(duration: timedelta | float) -> int:

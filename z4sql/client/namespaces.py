@@ -22,6 +22,7 @@ from z4sql.client.model import (
     encode_duration,
     encode_limit,
     set_timestamp,
+    to_timeout_s,
 )
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import SETTINGS
@@ -223,13 +224,15 @@ class AsyncNamespaces:
     async def _list_limits(self, request: pb.ListLimitsRequest) -> pb.ListLimitsResponse:
         return await self._connection.call(Rpc.LIST_LIMITS, request, pb.ListLimitsResponse, self._timeout_s)
 
-    async def delete(self, name: str, *, force: bool = False, timeout_s: float | None = None) -> int:
+    async def delete(
+        self, name: str, *, force: bool = False, timeout: timedelta | float | None = None
+    ) -> int:
         """Delete a namespace with its tasks, schedules and settings.
 
         Args:
             name: The namespace.
             force: Whether to delete Celery tasks that have no result yet (default: False).
-            timeout_s: The total timeout in seconds. By default, the call continues while it makes progress.
+            timeout: The total timeout. By default, the call continues while it makes progress.
 
         Returns:
             The number of deleted tasks.
@@ -242,7 +245,7 @@ class AsyncNamespaces:
         request = build_message(
             pb.DeleteNamespaceRequest, _ARGUMENT_NAMES, namespace=name, allow_partial=True, force=force
         )
-        bulk = BulkCall(self._timeout_s, timeout_s)
+        bulk = BulkCall(self._timeout_s, None if timeout is None else to_timeout_s(timeout))
         while True:
             with bulk.next_part() as part_timeout_s:
                 response = await self._connection.call(

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from datetime import timedelta
 from pathlib import Path
 from types import TracebackType
 from typing import IO, Final, Self
@@ -46,15 +47,15 @@ class TestCluster:
     __test__ = False
     """Prevents pytest from collecting this class because of its name."""
 
-    def __init__(self, *, timeout_s: float = 10.0, sql: bool = True) -> None:
+    def __init__(self, *, rpc_timeout: timedelta | float = 10.0, sql: bool = True) -> None:
         """Create the temporary directory. The peer starts with `start` or when the context is entered.
 
         Args:
-            timeout_s: The call timeout of `client` and `async_client`, in seconds (default: 10).
+            rpc_timeout: The call timeout of `client` and `async_client` (default: 10 seconds).
             sql: Whether to start the SQL process (default: True). Tests that run no queries start faster
                 without it.
         """
-        self._timeout_s = timeout_s
+        self._rpc_timeout = rpc_timeout
         self._sql = sql
         self._directory = Path(tempfile.mkdtemp(prefix="z4-test-"))
         self._process: subprocess.Popen[bytes] | None = None
@@ -96,12 +97,12 @@ class TestCluster:
     def client(self) -> Client:
         """A blocking client, which is created on first use and closed with the cluster."""
         if self._client is None:
-            self._client = Client(self.address, timeout_s=self._timeout_s, token="", tls=False)
+            self._client = Client(self.address, rpc_timeout=self._rpc_timeout, token="", tls=False)
         return self._client
 
     def async_client(self) -> AsyncClient:
         """Return a new asyncio client for the cluster. The caller must close it."""
-        return AsyncClient(self.address, timeout_s=self._timeout_s, token="", tls=False)
+        return AsyncClient(self.address, rpc_timeout=self._rpc_timeout, token="", tls=False)
 
     def start(self) -> None:
         """Start the peer, and wait until it accepts calls.

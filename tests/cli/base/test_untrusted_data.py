@@ -24,7 +24,7 @@ HOSTILE = "\x1b]0;title\x07\x9b2J\x7f\r\u202e"
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[TestCluster]:
-    with TestCluster(timeout_s=HANG_TIMEOUT_S) as started:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as started:
         yield started
 
 

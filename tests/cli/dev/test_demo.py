@@ -24,7 +24,7 @@ def test_demo_stages_an_incident_on_an_existing_cluster() -> None:
 
     The demo runs this way in containers, where it may start before the peers.
     """
-    with TestCluster(timeout_s=HANG_TIMEOUT_S) as cluster:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as cluster:
         command = [sys.executable, "-m", "z4sql.cli.z4", "demo", "-t", cluster.address]
         demo = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
 

@@ -52,7 +52,7 @@ def test_dev_serves_the_printed_addresses_and_deletes_its_data(monkeypatch: pyte
     with _run_dev("--port", number, stop=signal.SIGHUP) as banner:
         assert banner["Endpoint"].endswith(f":{number}")
         monkeypatch.setenv("Z4_ENDPOINT", banner["Endpoint"].partition("=")[2])
-        with Client(timeout_s=HANG_TIMEOUT_S) as client:
+        with Client(rpc_timeout=HANG_TIMEOUT_S) as client:
             client.create("mail", payload=b'{"user": {"email": "a@b.c"}}')
         port = int(re.findall(r"-P (\d+)", banner["SQL"])[0])
         with pymysql.connect(host="127.0.0.1", port=port, user="root", database="z4") as connection:
@@ -66,7 +66,7 @@ def test_dev_serves_the_printed_addresses_and_deletes_its_data(monkeypatch: pyte
 def test_dev_keeps_its_data_directory_across_a_change_of_ports(tmp_path: Path) -> None:
     for count in (1, 2):
         with _run_dev("--data-dir", str(tmp_path)) as banner:
-            with Client(banner["Endpoint"].partition("=")[2], timeout_s=HANG_TIMEOUT_S) as client:
+            with Client(banner["Endpoint"].partition("=")[2], rpc_timeout=HANG_TIMEOUT_S) as client:
                 client.create("mail")
                 assert len(list(client.list("mail"))) == count
             second = subprocess.run(

@@ -77,7 +77,7 @@ class Hook(BaseHTTPRequestHandler):
 
 def ended(client: Client, task_id: str) -> str:
     try:
-        return client.wait("hooks", task_id, timeout_s=HANG_TIMEOUT_S).decode()
+        return client.wait("hooks", task_id, timeout=HANG_TIMEOUT_S).decode()
     except TaskFailed as problem:
         return f"{problem.state}: {problem.last_error}"
 

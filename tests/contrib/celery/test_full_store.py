@@ -40,7 +40,7 @@ def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 @pytest.fixture
 def client(address: str) -> Iterator[Client]:
-    with Client(address, timeout_s=HANG_TIMEOUT_S) as connected:
+    with Client(address, rpc_timeout=HANG_TIMEOUT_S) as connected:
         yield connected
         for key in list(connected.keys.list("")):
             connected.keys.delete(key.key)
@@ -125,7 +125,7 @@ def test_dropped_outcomes_outlast_retention_their_worker_and_the_leader(tmp_path
         peers.form()
         addresses, second = [peer.service_address for peer in peers.peers], timedelta(seconds=1)
         url = "z4://{}/shop?peer={}&peer={}&timeout={}".format(*addresses, HANG_TIMEOUT_S)
-        with create_app(url) as app, Client(addresses, timeout_s=HANG_TIMEOUT_S) as client:
+        with create_app(url) as app, Client(addresses, rpc_timeout=HANG_TIMEOUT_S) as client:
             client.namespaces.set("shop.celery", retention=second, dead_retention=second)
             callbacks = {}
             for name, (signature, _, _) in members.items():

@@ -291,7 +291,7 @@ def count_writes(cluster: Cluster) -> tuple[int, int]:
 @pytest.mark.parametrize("size", [20, 5_000])
 @pytest.mark.scenario_after(1)
 def test_waiting_chord_causes_no_writes(tmp_path: Path, size: int) -> None:
-    with TestCluster(timeout_s=HANG_TIMEOUT_S, sql=False) as cluster, (shop := Shop(cluster)).app:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S, sql=False) as cluster, (shop := Shop(cluster)).app:
         result = chord(echo.s(1).set(countdown=0 if number < 19 else 3600) for number in range(size))(
             total.s()
         )

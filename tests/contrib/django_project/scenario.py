@@ -227,7 +227,7 @@ def check_other_versions():
             time.sleep(0.05)
         assert cause in task.events[-1].detail and task.attempts == 0, task
         client.cancel("django.default", task_id)
-    assert client.wait("django.default", create("former.plus", args=[1, 2]), timeout_s=HANG_TIMEOUT_S) == b"3"
+    assert client.wait("django.default", create("former.plus", args=[1, 2]), timeout=HANG_TIMEOUT_S) == b"3"
     assert finish(jobs.decorated.enqueue("!")).return_value == "session!"
     assert finish(jobs.decorated.enqueue(1)).status == "FAILED"
 
@@ -248,7 +248,7 @@ def check_stored_names():
 def check_outage():
     backend, expect = task_backends["default"], TestCase()
     with (
-        Client("127.0.0.1:1", timeout_s=0.2) as unreachable,
+        Client("127.0.0.1:1", rpc_timeout=0.2) as unreachable,
         patch.object(type(backend), "client", unreachable),
         expect.assertLogs("z4.django") as log,
         expect.assertRaises(Z4Error),

@@ -77,7 +77,7 @@ passwords = ["{format_password_hashes(password_hashes(PASSWORD))}"]
         cluster.wait_sql(peer)
         ca_file = str(certificates / "ca.crt")
         with Client(
-            peer.service_address, timeout_s=HANG_TIMEOUT_S, token=token, tls=Tls(ca_file=ca_file)
+            peer.service_address, rpc_timeout=HANG_TIMEOUT_S, token=token, tls=Tls(ca_file=ca_file)
         ) as client:
             tasks = list(_tasks())
             for start in range(0, len(tasks), _BATCH):

@@ -63,7 +63,7 @@ def query(cluster: TestCluster, sql: str, *values: str) -> list[str]:
 @pytest.fixture(scope="module")
 def shop() -> Iterator[TestCluster]:
     """Yield a peer that has rows in every table and view."""
-    with TestCluster(timeout_s=TIMEOUT_MS / 1000) as cluster:
+    with TestCluster(rpc_timeout=TIMEOUT_MS / 1000) as cluster:
         app, finished = App("shop", cluster.address), threading.Event()
 
         @app.task(max_attempts=1)

@@ -76,7 +76,7 @@ def capture_webp(page: Page) -> bytes:
 
 def main() -> None:
     logging.basicConfig(level=logging.INFO, filename=os.devnull)
-    with TestCluster(timeout_s=120) as cluster:
+    with TestCluster(rpc_timeout=120) as cluster:
 
         def use_cluster_time(record: logging.LogRecord) -> bool:
             record.created = cluster.clock.now().timestamp()

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.system, pytest.mark.skipif(CHROMIUM is None, reason="C
 
 def test_find_and_task_page_fall_back_to_the_archive(tmp_path: Path) -> None:
     location = str(tmp_path / "archive")
-    with start_peer(tmp_path, location) as peer, Client(peer.service_address, timeout_s=60) as client:
+    with start_peer(tmp_path, location) as peer, Client(peer.service_address, rpc_timeout=60) as client:
         done, dead, _ = archive_three_tasks(peer, location, "parquet")
         for task_id in (done, dead):
             client.delete(NAMESPACE, task_id)

@@ -91,7 +91,7 @@ class Incident:
 
 @pytest.fixture(scope="module")
 def incident(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Incident]:
-    with TestCluster(timeout_s=60) as cluster:
+    with TestCluster(rpc_timeout=60) as cluster:
         incident = Incident(cluster, tmp_path_factory.mktemp("incident"))
         incident.stage()
         yield incident

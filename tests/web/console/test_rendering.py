@@ -25,7 +25,7 @@ VIEW_REQUESTS = re.compile(r"/v1/(sql|overview|explain|cluster)|/z4\.\w+/(?!GetC
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[TestCluster]:
-    with TestCluster(timeout_s=HANG_TIMEOUT_S) as cluster:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as cluster:
         client = cluster.client
         client.create_many([NewTask("mail", metadata={"to": "ada"}, payload=b"Hello")] * 2)
         with client.consume("mail", limit=2) as consumer:
@@ -265,7 +265,7 @@ def test_drag_over_a_chart_continues_after_a_refresh(page: Page) -> None:
 
 
 def test_charts_adapt_their_bars_to_a_few_minutes_of_data(browser: Browser) -> None:
-    with TestCluster(timeout_s=HANG_TIMEOUT_S) as cluster, open_console(browser, cluster) as page:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as cluster, open_console(browser, cluster) as page:
         cluster.client.create_many(NewTask("recent", delay=n * MINUTE) for n in range(5))
         for address in ("#/", "#/namespaces/recent", "#/tasks", "#/tasks?q=recent"):
             open_view(page, address)

@@ -74,7 +74,7 @@ class ConsoleCluster:
     def __init__(self, cluster: LocalCluster) -> None:
         self.cluster = cluster
         self.addresses = [peer.service_address for peer in cluster.peers]
-        self.client = Client(self.addresses, token=ADMIN, timeout_s=30)
+        self.client = Client(self.addresses, token=ADMIN, rpc_timeout=30)
 
     def send_http(self, path: str, body: object = None, *, token: str = ADMIN, peer: int = 0) -> HttpResponse:
         headers = {"authorization": f"Bearer {token}"}
@@ -561,7 +561,7 @@ def test_10_views_of_many_namespaces_need_little_cpu_and_two_round_trips(
     with LocalCluster(tmp_path, free_ports(1)) as cluster:
         cluster.form()
         (peer,) = cluster.peers
-        with Client([peer.service_address], timeout_s=60) as client:
+        with Client([peer.service_address], rpc_timeout=60) as client:
             user = {"user_id": "newuser@example.com"}
             client.create_many(
                 NewTask(f"n{n % 5000:04}", delay=timedelta(minutes=n % 50), metadata=user)
@@ -814,7 +814,7 @@ def test_settings_that_a_deploy_undoes_are_marked(
         with subprocess.Popen(command, cwd=tmp_path, env=environment) as worker:
             try:
                 task_id = env.client.create("coded.some", payload=b"{}")
-                env.client.wait("coded.some", task_id, timeout_s=HANG_TIMEOUT_S)
+                env.client.wait("coded.some", task_id, timeout=HANG_TIMEOUT_S)
             finally:
                 worker.terminate()
         # This read makes the console's peer catch up.

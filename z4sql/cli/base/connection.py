@@ -69,7 +69,10 @@ def get_client(options: argparse.Namespace) -> Client:
 
     access = read_access(options)
     client: Client = options.client or Client(
-        read_endpoints(options), timeout_s=options.timeout_s or TIMEOUT_S, token=access.token, tls=access.tls
+        read_endpoints(options),
+        rpc_timeout=options.timeout_s or TIMEOUT_S,
+        token=access.token,
+        tls=access.tls,
     )
     options.client = client
     return client
@@ -86,7 +89,7 @@ def create_async_client(options: argparse.Namespace, endpoints: list[str], timeo
 
     access = read_access(options)
     return AsyncClient(
-        endpoints, timeout_s=options.timeout_s or timeout_s, token=access.token, tls=access.tls
+        endpoints, rpc_timeout=options.timeout_s or timeout_s, token=access.token, tls=access.tls
     )
 
 

@@ -152,7 +152,7 @@ async def _load(endpoints: list[str]) -> int:
     """Create all demo tasks in batches, and return the number that the cluster acknowledged."""
     tasks = _all_tasks()
     started = time.monotonic()
-    async with AsyncClient(endpoints, timeout_s=120) as client:
+    async with AsyncClient(endpoints, rpc_timeout=120) as client:
         with Progress(*Progress.get_default_columns(), MofNCompleteColumn()) as progress:
             bar = progress.add_task("loading flights", total=count_flights() + len(_welcome_emails()))
 

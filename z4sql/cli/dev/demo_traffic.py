@@ -91,7 +91,7 @@ def start(endpoints: Sequence[str], historical_namespaces: Sequence[str] = ()) -
     _log.setLevel(logging.INFO)
     workers = {name: _Airline(endpoints, release) for name, release in _RELEASES.items()}
     airline = next(iter(workers.values()))
-    with Client(endpoints, timeout_s=120) as client:
+    with Client(endpoints, rpc_timeout=120) as client:
         with change_reason("These tasks are historical data for queries"):
             for namespace in historical_namespaces:
                 client.namespaces.pause(namespace)

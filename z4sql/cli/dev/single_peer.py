@@ -93,7 +93,7 @@ def _choose_ports(port: int | None, sql_port: int | None) -> PeerPorts:
 
 
 def _print_when_ready(ports: PeerPorts, banner: str) -> None:
-    with Client(f"127.0.0.1:{ports.service}", timeout_s=5 * _POLL_S, token="", tls=False) as client:
+    with Client(f"127.0.0.1:{ports.service}", rpc_timeout=5 * _POLL_S, token="", tls=False) as client:
         while True:
             with suppress(Z4Error):
                 if client.cluster_info().leader_id:

@@ -95,7 +95,7 @@ async def _run(options: argparse.Namespace, endpoints: list[str]) -> int:
             purge_timeout_s = _PURGE_TIMEOUT_S
         finally:
             if not options.keep:
-                await client.change_tasks(namespace, "purge", timeout_s=purge_timeout_s)
+                await client.change_tasks(namespace, "purge", timeout=purge_timeout_s)
     if options.output == "json":
         print_json(result)
     else:

@@ -201,7 +201,7 @@ async def _print_tasks(options: argparse.Namespace, namespaces: list[str], endpo
             lease=options.lease,
             limit=options.count,
             name=options.consumer,
-            timeout=options.attempt_timeout or None,
+            attempt_timeout=options.attempt_timeout or None,
         ) as deliveries,
     ):
 

@@ -374,7 +374,7 @@ def _delete(options: argparse.Namespace) -> None:
     with connect(options, needs_leader=True) as client:
         tasks = sum(client.namespaces.get(name, linearizable=True).tasks.values())
         confirm(f"delete {name!r} with {format_count(tasks, 'task')}?", yes=options.yes)
-        count = client.namespaces.delete(name, force=options.force, timeout_s=options.timeout_s or _DAY_S)
+        count = client.namespaces.delete(name, force=options.force, timeout=options.timeout_s or _DAY_S)
         if not name.endswith("*"):
             warn_if_declared(client, name)
     if options.output == "json":

@@ -389,7 +389,7 @@ def _wait(options: argparse.Namespace) -> None:
     namespace, ids = _select_tasks(options)
     with connect(options) as client:
         for task_id in ids:
-            result = client.wait(namespace, task_id, timeout_s=options.timeout_s)
+            result = client.wait(namespace, task_id, timeout=options.timeout_s)
             if options.output == "json":
                 print_json({"id": task_id, **bytes_json("result", result)}, lines=True)
             elif result:
@@ -557,7 +557,7 @@ def _cancel_batch(options: argparse.Namespace) -> None:
             read_namespace(options, options.name),
             options.batch,
             cancel_callbacks=options.cancel_callbacks,
-            timeout_s=options.timeout_s or _DAY.total_seconds(),
+            timeout=options.timeout_s or _DAY.total_seconds(),
         )
     if options.output == "json":
         print_json({"canceled": count})
@@ -626,7 +626,7 @@ def change_range(
             discard_steps=discard_steps,
             force=force,
             dry_run=dry_run,
-            timeout_s=options.timeout_s or _DAY.total_seconds(),
+            timeout=options.timeout_s or _DAY.total_seconds(),
         )
 
     if options.dry_run:

@@ -441,7 +441,7 @@ class Worker:
                         await stack.enter_async_context(health.serve(self._health_port))
                     client = await stack.enter_async_context(
                         AsyncClient(
-                            self._endpoints, timeout_s=self._timeout_s, token=self._token, tls=self._tls
+                            self._endpoints, rpc_timeout=self._timeout_s, token=self._token, tls=self._tls
                         )
                     )
                     pools = await self._start_up(stack, template, shutdown, health, context)
@@ -523,7 +523,7 @@ class Worker:
                     limit=registration.limit,
                     name=build_worker_name(self._name, self._release),
                     report_start=True,
-                    timeout=registration.function.timeout,
+                    attempt_timeout=registration.function.timeout,
                 )
                 runners.append(
                     HandlerRunner(

@@ -36,6 +36,7 @@ from z4sql.client.loops import call_in_thread, find_running_loop
 from z4sql.client.model import to_timedelta
 from z4sql.client.origins import add_origin
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import TaskState
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -105,7 +106,7 @@ class CapturedTask:
     def _reset(self, options: NewTask) -> None:
         """Start over with `options`, as a task does that is replaced through its unique key."""
         self.options = options
-        self.state = "scheduled"
+        self.state: TaskState = "scheduled"
         self.encoded_result = b""
         self.last_error = ""
         self._progress = _ProgressRecorder()

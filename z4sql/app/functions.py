@@ -22,6 +22,7 @@ from z4sql.client.model import encode_result, to_timedelta
 from z4sql.client.origins import find_origin
 from z4sql.client.serialization.results import report_unstorable
 from z4sql.client.serialization.serializer import Serializer
+from z4sql.proto.fields import OnExisting
 
 P = ParamSpec("P")
 CallT = TypeVar("CallT")
@@ -46,7 +47,7 @@ class EnqueueOptions(TypedDict, total=False):
     limit_key: str
     unique_key: str
     unique_for: timedelta | float
-    on_existing: str
+    on_existing: OnExisting
     batch: str
     after_batch: str
     scope: str

@@ -40,7 +40,7 @@ from z4sql.client import (
     change_reason,
 )
 from z4sql.client.origins import build_worker_name
-from z4sql.proto.fields import HOLD_KEY
+from z4sql.proto.fields import HOLD_KEY, CatchUp, Overlap
 
 CHECK_INTERVAL_S = 15.0
 """How often a worker reports which policies its code declares, and checks whether it must apply them."""
@@ -113,8 +113,8 @@ class TaskPolicy(TypedDict, total=False):
     every: timedelta | float
     time_zone: str
     jitter: timedelta | float
-    overlap: str
-    catch_up: str
+    overlap: Overlap
+    catch_up: CatchUp
     catch_up_within: timedelta | float
     expire_after: timedelta | float
 

@@ -69,6 +69,7 @@ if TYPE_CHECKING:
     from z4sql.client.workers.attempts import Attempt, current_attempt, is_lease_lost
     from z4sql.client.workers.tracing import current_traceparent
     from z4sql.client.workers.worker import Worker
+    from z4sql.proto.fields import BulkChange, CatchUp, OnExisting, Overlap, TaskState
 
 __all__ = [
     "AccessDenied",
@@ -77,6 +78,8 @@ __all__ = [
     "BatchResult",
     "BlockingConsumer",
     "BlockingDelivery",
+    "BulkChange",
+    "CatchUp",
     "Client",
     "Closed",
     "ClusterMismatch",
@@ -95,8 +98,10 @@ __all__ = [
     "Namespace",
     "NewTask",
     "NotFound",
+    "OnExisting",
     "Outcome",
     "OutcomeUnknown",
+    "Overlap",
     "Overloaded",
     "PreconditionFailed",
     "Quota",
@@ -109,6 +114,7 @@ __all__ = [
     "Task",
     "TaskEvent",
     "TaskFailed",
+    "TaskState",
     "Tls",
     "TokenFile",
     "Unavailable",

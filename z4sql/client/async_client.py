@@ -42,6 +42,7 @@ from z4sql.client.origins import add_origin, build_worker_name
 from z4sql.client.quotas import AsyncQuotas
 from z4sql.client.schedules import AsyncSchedules, Schedule
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import BulkChange, CatchUp, OnExisting, Overlap, TaskState
 from z4sql.proto.rpcs import Rpc
 
 if TYPE_CHECKING:
@@ -161,7 +162,7 @@ class AsyncClient:
         limit_key: str = "",
         unique_key: str = "",
         unique_for: timedelta | float | None = None,
-        on_existing: str = "skip",
+        on_existing: OnExisting = "skip",
         batch: str = "",
         after_batch: str = "",
         scope: str = "",
@@ -237,8 +238,8 @@ class AsyncClient:
         first_day: date | None = None,
         last_day: date | None = None,
         jitter: timedelta | float = timedelta(0),
-        overlap: str = "",
-        catch_up: str = "",
+        overlap: Overlap | None = None,
+        catch_up: CatchUp | None = None,
         catch_up_within: timedelta | float | None = None,
         metadata: Mapping[str, str] | None = None,
         payload: bytes = b"",
@@ -422,7 +423,7 @@ class AsyncClient:
             if task.state == "done":
                 return task.result
             if task.HasField("finished_at"):
-                raise TaskFailed(task.state, task.last_error)
+                raise TaskFailed(cast("TaskState", task.state), task.last_error)
             # Continue with the same task, even if another one takes over the key.
             task_id, unique_key = task.id, ""
             if time.monotonic() >= deadline_s:
@@ -436,7 +437,7 @@ class AsyncClient:
         *,
         deliver_from: datetime | None = None,
         deliver_to: datetime | None = None,
-        states: Sequence[str] = ALL,
+        states: Sequence[TaskState] | Literal["all"] = ALL,
         task_name: str | None = None,
         error_fingerprint: str | None = None,
         with_payload: bool = False,
@@ -666,12 +667,12 @@ class AsyncClient:
     async def change_tasks(
         self,
         namespace: str,
-        change: str,
+        change: BulkChange,
         *,
         deliver_from: datetime | None = None,
         deliver_to: datetime | None = None,
         task_ids: Sequence[str] = ALL,
-        states: Sequence[str] = ALL,
+        states: Sequence[TaskState] | Literal["all"] = ALL,
         task_name: str | None = None,
         error_fingerprint: str | None = None,
         discard_steps: bool = False,

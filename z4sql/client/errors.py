@@ -29,7 +29,10 @@ from __future__ import annotations
 
 from datetime import timedelta
 from enum import IntEnum
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from z4sql.proto.fields import TaskState
 
 MAX_DELAY_S: Final = 366 * 86_400
 """The maximum delay of a nack or snooze, in seconds."""
@@ -146,7 +149,7 @@ class TaskFailed(Z4Error):
         last_error: The error of the task's last failed attempt, or an empty string.
     """
 
-    def __init__(self, state: str, last_error: str) -> None:
+    def __init__(self, state: TaskState, last_error: str) -> None:
         super().__init__(f"the task finished in state {state}{last_error and f': {last_error}'}")
         self.state = state
         self.last_error = last_error

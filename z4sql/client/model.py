@@ -15,7 +15,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import compress, count
 from operator import attrgetter, ne
 from types import EllipsisType
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
@@ -36,6 +36,8 @@ from z4sql.proto.fields import (
     TASK_OPTIONS,
     Field,
     FieldType,
+    OnExisting,
+    TaskState,
     find_option_problem,
 )
 
@@ -98,7 +100,7 @@ class NewTask:
     limit_key: str = ""
     unique_key: str = ""
     unique_for: timedelta | float | None = None
-    on_existing: str = "skip"
+    on_existing: OnExisting = "skip"
     batch: str = ""
     after_batch: str = ""
     scope: str = ""
@@ -360,7 +362,7 @@ class Task:
     created_at: datetime
     metadata: dict[str, str]
     payload: bytes
-    state: str
+    state: TaskState
     attempts: int
     last_error: str
     last_attempt_at: datetime | None = None
@@ -425,7 +427,7 @@ class Task:
             created_at=to_datetime(message.created_at),
             metadata=dict(message.metadata),
             payload=message.payload,
-            state=message.state,
+            state=cast("TaskState", message.state),
             attempts=message.attempts,
             last_error=message.last_error,
             last_attempt_at=_get_optional_time(message, "last_retry"),

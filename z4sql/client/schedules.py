@@ -6,10 +6,12 @@ import uuid
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta
+from typing import Literal, cast
 
 from z4sql.client.connection import ClusterConnection
 from z4sql.client.model import build_message, to_datetime
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import CatchUp, Overlap, TaskState
 from z4sql.proto.rpcs import Rpc
 
 
@@ -29,7 +31,7 @@ class ScheduleOutcome:
     kind: str
     count: int
     task_id: str
-    task_state: str
+    task_state: TaskState | Literal[""]
 
 
 @dataclass(slots=True, frozen=True)
@@ -75,8 +77,8 @@ class Schedule:
     first_day: date | None
     last_day: date | None
     jitter: timedelta
-    overlap: str
-    catch_up: str
+    overlap: Overlap
+    catch_up: CatchUp
     catch_up_within: timedelta | None
     metadata: Mapping[str, str]
     payload: bytes
@@ -112,8 +114,8 @@ class Schedule:
             first_day=date.fromisoformat(message.first_day) if message.first_day else None,
             last_day=date.fromisoformat(message.last_day) if message.last_day else None,
             jitter=timedelta(milliseconds=message.jitter_ms),
-            overlap=message.overlap,
-            catch_up=message.catch_up,
+            overlap=cast("Overlap", message.overlap),
+            catch_up=cast("CatchUp", message.catch_up),
             catch_up_within=(
                 timedelta(milliseconds=message.catch_up_within_ms) if message.catch_up_within_ms else None
             ),
@@ -132,7 +134,13 @@ class Schedule:
             expire_after=timedelta(milliseconds=message.expire_after_ms) or None,
             skipped={cause: getattr(message.skipped, cause) for cause in causes},
             recent=tuple(
-                ScheduleOutcome(to_datetime(item.at), item.kind, item.count, item.task_id, item.task_state)
+                ScheduleOutcome(
+                    to_datetime(item.at),
+                    item.kind,
+                    item.count,
+                    item.task_id,
+                    cast("TaskState", item.task_state),
+                )
                 for item in message.recent
             ),
         )

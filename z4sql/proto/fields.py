@@ -15,7 +15,18 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from enum import IntEnum, StrEnum, auto, unique
 from functools import cached_property
-from typing import Any, Final
+from typing import Any, Final, Literal, TypeAlias, get_args
+
+TaskState: TypeAlias = Literal["scheduled", "leased", "done", "dead", "canceled", "expired"]
+"""The state of a task."""
+OnExisting: TypeAlias = Literal["skip", "replace", "refuse"]
+"""The behavior of a create if another task holds its unique key."""
+Overlap: TypeAlias = Literal["skip", "queue", "all"]
+"""The behavior of a schedule while an earlier task is unfinished."""
+CatchUp: TypeAlias = Literal["last", "none", "all"]
+"""The missed runs that a schedule creates after an outage."""
+BulkChange: TypeAlias = Literal["purge", "cancel", "run_now", "redrive"]
+"""A change that can be applied to many tasks in one call."""
 
 MAX_NAME_BYTES: Final = 255
 """The maximum size of a group name, a batch name, a limit key or a unique key, in bytes."""
@@ -240,8 +251,8 @@ def find_option_problem(task: Any) -> tuple[str, str] | None:
             return "unique_for_ms" if task.unique_for_ms else "on_existing", "requires unique_key"
         if not 0 <= task.unique_for_ms <= MAX_UNIQUE_FOR_MS:
             return "unique_for_ms", f"must be between 0 and 10 years, got {task.unique_for_ms} ms"
-        if task.on_existing not in ("", "skip", "replace", "refuse"):
-            return "on_existing", f"must be one of skip, replace, refuse, got {task.on_existing!r}"
+        if task.on_existing not in ("", *(valid := get_args(OnExisting))):
+            return "on_existing", f"must be one of {', '.join(valid)}, got {task.on_existing!r}"
     return None
 
 

@@ -20,13 +20,13 @@ from datetime import MAXYEAR, UTC, date, datetime, timedelta, tzinfo
 from difflib import get_close_matches
 from functools import cache, lru_cache
 from heapq import merge
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, get_args
 from zoneinfo import ZoneInfo, available_timezones
 
 from cronsim import CronSim, CronSimError
 
 from raftcore import Batch, Store, require
-from z4sql.proto.fields import SCHEDULE_OPTIONS
+from z4sql.proto.fields import SCHEDULE_OPTIONS, CatchUp, Overlap
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
@@ -52,8 +52,8 @@ MIN_EVERY_MS: Final = 1_000
 MAX_EVERY_MS: Final = 366 * 86_400_000
 MAX_JITTER_MS: Final = 86_400_000
 MAX_EXPIRE_AFTER_MS: Final = 366 * 86_400_000
-OVERLAPS: Final = ("skip", "queue", "all")
-CATCH_UPS: Final = ("last", "none", "all")
+OVERLAPS: Final = get_args(Overlap)
+CATCH_UPS: Final = get_args(CatchUp)
 SKIP_CAUSES: Final = ("running", "waiting", "missed", "superseded")
 """The reasons why a scheduled run can be skipped. Each names a counter in `pb.ScheduleHistory`."""
 CATCH_UP_WITHIN_MS: Final = 7 * 86_400_000

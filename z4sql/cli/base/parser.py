@@ -8,18 +8,18 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn, get_args
 
 from z4sql.cli.base.errors import USAGE, CommandError
 from z4sql.client.access import DEFAULT_ENDPOINT
-from z4sql.proto.fields import MAX_REASON_BYTES, Field
+from z4sql.proto.fields import MAX_REASON_BYTES, Field, TaskState
 from z4sql.times import parse_duration, parse_timestamp
 from z4sql.versions import RELEASE
 
 if TYPE_CHECKING:
     pass
 
-STATES: Final = ("scheduled", "leased", "done", "dead", "canceled", "expired")
+STATES: Final = get_args(TaskState)
 _MAX_COUNT: Final = 10**15
 _BAD_COMMAND: Final = re.compile(r"argument COMMAND: invalid choice: '(.*)' \(choose from (.*)\)", re.DOTALL)
 Commands = Any

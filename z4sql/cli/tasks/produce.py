@@ -11,13 +11,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 from difflib import get_close_matches
-from typing import IO, TYPE_CHECKING, Any, Final, TypeVar
+from typing import IO, TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from z4sql.cli.base.connection import create_async_client, order_endpoints
 from z4sql.cli.base.errors import FAILED, INTERRUPTED, OK, USAGE, CommandError
 from z4sql.cli.base.output import format_count, print_json
 from z4sql.cli.base.parser import Commands, add_command, parse_count_argument
-from z4sql.proto.fields import TASK_FIELDS, TASK_OPTIONS, FieldType, TaskField
+from z4sql.proto.fields import TASK_FIELDS, TASK_OPTIONS, FieldType, OnExisting, TaskField
 from z4sql.times import parse_duration, parse_timestamp
 
 if TYPE_CHECKING:
@@ -135,7 +135,7 @@ def read_line(text: bytes, namespace: str | None, now: datetime, *, allow_finish
         _read(fields, "request_id", str) or "",
         _read(fields, "expire_at", lambda at: parse_timestamp(at, now)),
         unique_for=_read(fields, "unique_for", parse_duration),
-        on_existing=_read(fields, "on_existing", str) or "skip",
+        on_existing=cast("OnExisting", _read(fields, "on_existing", str) or "skip"),
         **{
             row.attribute: _read_option(fields, row)
             for row in TASK_OPTIONS

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import asdict
 from datetime import UTC, date, datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, get_args
 
 from z4sql.cli.base.connection import connect
 from z4sql.cli.base.errors import USAGE, CommandError
@@ -22,7 +22,7 @@ from z4sql.cli.base.parser import (
 )
 from z4sql.cli.tasks.declarations import warn_if_declared
 from z4sql.cli.tasks.tasks import add_content_flags, parse_metadata_arguments, read_payload_argument
-from z4sql.proto.fields import SCHEDULE_OPTIONS
+from z4sql.proto.fields import SCHEDULE_OPTIONS, CatchUp, Overlap
 from z4sql.times import describe_time, format_duration, format_timestamp
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ def add(commands: Commands) -> None:
     create.add_argument(
         "--overlap",
         default="",
-        choices=("skip", "queue", "all"),
+        choices=get_args(Overlap),
         help="action if the previous task is unfinished: 'skip' creates no task, 'queue' makes the new task "
         "wait, and 'all' runs both concurrently (default: skip, unless --catch-up is 'all'; then queue, or "
         "all if the schedule has a group or limit key)",
@@ -95,7 +95,7 @@ def add(commands: Commands) -> None:
     create.add_argument(
         "--catch-up",
         default="",
-        choices=("last", "none", "all"),
+        choices=get_args(CatchUp),
         help="missed runs to create after an outage: 'last' creates only the most recent one, 'none' creates "
         "none, and 'all' creates each of them (default: last)",
     )

@@ -10,7 +10,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, get_args
 from urllib.parse import urlencode
 
 from z4sql.cli.base.connection import TIMEOUT_S, connect, get_connection
@@ -47,7 +47,7 @@ from z4sql.cli.base.parser import (
     read_task_references,
 )
 from z4sql.cli.base.terminal import data_stdout
-from z4sql.proto.fields import TASK_OPTIONS, FieldType, TaskField
+from z4sql.proto.fields import TASK_OPTIONS, BulkChange, FieldType, OnExisting, TaskField, TaskState
 
 if TYPE_CHECKING:
     from z4sql.client import Client, Task
@@ -109,7 +109,7 @@ def _add_task_commands(commands: Commands) -> None:
     )
     create.add_argument(
         "--on-existing",
-        choices=("skip", "replace", "refuse"),
+        choices=get_args(OnExisting),
         default="skip",
         help="action if another task holds the unique key: 'skip' prints that task's ID, 'replace' "
         "overwrites that task if it is waiting, and 'refuse' fails (default: skip)",
@@ -455,7 +455,7 @@ def _dead_groups(options: argparse.Namespace) -> None:
         print(f"no matching tasks in {namespace!r}", file=sys.stderr)
 
 
-def _print_list(options: argparse.Namespace, states: tuple[str, ...]) -> None:
+def _print_list(options: argparse.Namespace, states: tuple[TaskState, ...]) -> None:
     namespace = read_namespace(options, options.name)
     limit = None if options.all else options.limit
     with connect(options, needs_leader=options.linearizable) as client:
@@ -600,9 +600,9 @@ def change_range(
     options: argparse.Namespace,
     client: Client,
     namespace: str,
-    change: str,
+    change: BulkChange,
     *,
-    states: tuple[str, ...],
+    states: tuple[TaskState, ...],
     discard_steps: bool = False,
     force: bool = False,
 ) -> int:

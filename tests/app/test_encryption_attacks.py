@@ -25,7 +25,7 @@ from z4sql.app import App, TaskHandle
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, Dead, NewTask, Retry, Snooze, Task, current_attempt
-from z4sql.client.consumer.blocking import BlockingDelivery
+from z4sql.client.consumer.blocking import Delivery
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import INCOMPATIBLE_PREFIX
 
@@ -104,7 +104,7 @@ class Shop:
         return TaskHandle(namespace, task_id, self.app.store, self.send)
 
     @contextmanager
-    def intercept(self, handle: TaskHandle[Any]) -> Iterator[BlockingDelivery]:
+    def intercept(self, handle: TaskHandle[Any]) -> Iterator[Delivery]:
         with self.consumer.consume(handle.namespace, limit=1) as deliveries:
             delivery = next(iter(deliveries))
             assert delivery.task.id == handle.id
@@ -242,7 +242,7 @@ async def test_consumer_cannot_forge_or_move_steps_and_sleeps(shop: Shop) -> Non
     (donor,) = await shop.work(shop.transfer.enqueue(SECRET))
     source, target, review = donor.steps
     assert review.name.startswith("review #") and source.value.startswith("z4enc:2:")
-    forgeries: list[Callable[[BlockingDelivery], object]] = [
+    forgeries: list[Callable[[Delivery], object]] = [
         lambda delivery: delivery.store_step("target", '"eve"'),
         lambda delivery: delivery.store_step("target", ""),
         lambda delivery: delivery.store_step("unused", "1"),

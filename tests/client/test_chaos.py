@@ -15,7 +15,7 @@ import pytest
 from tests.client.breaking_proxy import BreakingProxy, pin
 from tests.samples import more_seeds
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S
-from z4sql.client import AsyncClient, Delivery, NewTask, Outcome
+from z4sql.client import AsyncClient, AsyncDelivery, NewTask, Outcome
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -33,7 +33,7 @@ def seeds() -> list[object]:
 
 
 async def settle(
-    delivery: Delivery,
+    delivery: AsyncDelivery,
     choice: random.Random,
     truth: dict[str, set[str]],
     denied: set[tuple[str, object, str]],

@@ -17,9 +17,9 @@ from tests.client.breaking_proxy import BreakingProxy, pin
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S
 from z4sql.client import (
     AsyncClient,
+    AsyncDelivery,
     Client,
     Closed,
-    Delivery,
     InvalidArgument,
     NewTask,
     NotFound,
@@ -334,7 +334,7 @@ async def test_lease_is_released_when_it_cannot_be_verified_after_a_reconnect(
     async def extend_without_response(*_: object) -> Outcome:
         return Outcome.UNKNOWN
 
-    monkeypatch.setattr(Delivery, "extend", extend_without_response)
+    monkeypatch.setattr(AsyncDelivery, "extend", extend_without_response)
     async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address) as proxied:
         pin(proxied, proxy)
         async with (

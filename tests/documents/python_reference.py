@@ -30,8 +30,8 @@ _INTERNAL = {
     "CapturedTask": "to_task",
     "CapturedTasks": "__init__",
     "Clock": "__init__",
-    "Consumer": "__init__",
-    "Delivery": "__init__ extension_sent_s renewer",
+    "AsyncConsumer": "__init__",
+    "AsyncDelivery": "__init__ extension_sent_s renewer",
     "Mirror": "__init__",
     "NewTask": "to_request",
     "TaskFunction": "authenticate decode_arguments decode_result handle handle_async has_default_scope "

@@ -26,7 +26,15 @@ from tests.system.ledger import (
     digest_result,
     now_us,
 )
-from z4sql.client import AsyncClient, Delivery, NotFound, PreconditionFailed, Task, UniqueKeyHeld, Z4Error
+from z4sql.client import (
+    AsyncClient,
+    AsyncDelivery,
+    NotFound,
+    PreconditionFailed,
+    Task,
+    UniqueKeyHeld,
+    Z4Error,
+)
 from z4sql.client import Outcome as Told
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -241,7 +249,7 @@ class Actors:
             if handling:
                 await asyncio.wait(handling)
 
-    def _record_delivery(self, name: str, delivery: Delivery) -> None:
+    def _record_delivery(self, name: str, delivery: AsyncDelivery) -> None:
         task = delivery.task
         assert task.last_attempt_at is not None and task.lease_until is not None, task
         waited_s = asyncio.get_running_loop().time() - delivery.received_s
@@ -312,7 +320,7 @@ class Actors:
                     handling.add(handled)
                     handled.add_done_callback(handling.discard)
 
-    async def _handle(self, name: str, delivery: Delivery, chance: float) -> None:
+    async def _handle(self, name: str, delivery: AsyncDelivery, chance: float) -> None:
         """Ack, nack, dead-letter, extend or abandon a delivered task.
 
         `chance` is a random number from 0 to 1 that selects the action.
@@ -344,7 +352,7 @@ class Actors:
                 await self._run_step(name, delivery, 1)
             await self._send_lease_request(name, delivery, LeaseAction.ACK)
 
-    async def _run_step(self, name: str, delivery: Delivery, skipped: int) -> None:
+    async def _run_step(self, name: str, delivery: AsyncDelivery, skipped: int) -> None:
         """Store one of the steps that the delivery lacks, after skipping the first `skipped` of them."""
         stored = {step.name for step in delivery.task.steps}
         missing = (step for number in itertools.count() if (step := f"step {number}") not in stored)
@@ -354,7 +362,7 @@ class Actors:
     async def _send_lease_request(
         self,
         name: str,
-        delivery: Delivery,
+        delivery: AsyncDelivery,
         action: LeaseAction,
         span: timedelta = timedelta(0),
         progress: str = "",
@@ -397,7 +405,7 @@ def _instant(at_us: int | None) -> datetime | None:
     return None if at_us is None else datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=at_us)
 
 
-class _UnaryDelivery(Delivery):
+class _UnaryDelivery(AsyncDelivery):
     """A task received from a `Lease` RPC, which is acked or nacked with unary RPCs instead of a stream."""
 
     outbox: _Outbox | None = None

@@ -1,6 +1,6 @@
 """Checks the steps and sleeps of typed tasks while workers freeze and die, and the leader is killed.
 
-`tests.system.ledger_checks` checks the same two rules for consumers that call `Delivery.store_step`.
+`tests.system.ledger_checks` checks the same two rules for consumers that call `AsyncDelivery.store_step`.
 """
 
 from __future__ import annotations

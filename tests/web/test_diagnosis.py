@@ -390,7 +390,9 @@ def test_waiting_task_has_the_changed_backoff_and_the_others_that_wait(cluster: 
         client.namespaces.set("backoff", min_backoff=4 * HOUR, max_backoff=4 * HOUR)
     with client.consume("backoff", limit=6) as tasks:
         for task in tasks:
-            task.nack("down") if task.task.id in ids[:2] else task.snooze(HOUR, "needs a parameter")
+            task.nack("down") if task.task.id in ids[:2] else task.snooze(
+                delay=HOUR, reason="needs a parameter"
+            )
     assert re.search(r"typo\): min_backoff_ms from \d+ to 14400000", explain(port, "backoff", ids[0]))
     assert "1 other task waits for the same reason, among the 6 " in explain(port, "backoff", ids[0])
     assert "3 other tasks wait for the same reason" in explain(port, "backoff", ids[2])

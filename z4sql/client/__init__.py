@@ -1,10 +1,10 @@
 """The Python client and worker for z4.
 
-`AsyncClient` and its blocking counterpart `Client` create, read and change tasks. `Consumer` receives due
-tasks as `Delivery` objects, and `Worker` runs handler functions on top of it. Errors that the cluster reports
-derive from `Z4Error`. Internally, every call goes through a `connection.ClusterConnection`, which finds the
-leader and retries. Names are imported on first use, so a program that only makes unary calls with `Client`
-loads neither gRPC nor the worker.
+`AsyncClient` and its blocking counterpart `Client` create, read and change tasks. `AsyncConsumer` receives
+due tasks as `AsyncDelivery` objects, and `Worker` runs handler functions on top of it. Errors that the
+cluster reports derive from `Z4Error`. Internally, every call goes through a `connection.ClusterConnection`,
+which finds the leader and retries. Names are imported on first use, so a program that only makes unary calls
+with `Client` loads neither gRPC nor the worker.
 
 This package is also distributed without the server, as ``z4sql-client``. It may therefore import only
 `z4sql.proto`, `z4sql.urls`, `z4sql.versions`, grpcio, protobuf, pydantic for typed values and, if it is
@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     from z4sql.client.access import Tls, TokenFile, change_reason
     from z4sql.client.async_client import AsyncClient
     from z4sql.client.client import Client
-    from z4sql.client.consumer.blocking import BlockingConsumer, BlockingDelivery
-    from z4sql.client.consumer.consumer import Consumer
-    from z4sql.client.consumer.leases import Delivery
+    from z4sql.client.consumer.blocking import Consumer, Delivery
+    from z4sql.client.consumer.consumer import AsyncConsumer
+    from z4sql.client.consumer.leases import AsyncDelivery
     from z4sql.client.consumer.outbox import Outcome
     from z4sql.client.errors import (
         AccessDenied,
@@ -74,10 +74,10 @@ if TYPE_CHECKING:
 __all__ = [
     "AccessDenied",
     "AsyncClient",
+    "AsyncConsumer",
+    "AsyncDelivery",
     "Attempt",
     "BatchResult",
-    "BlockingConsumer",
-    "BlockingDelivery",
     "BulkChange",
     "CatchUp",
     "Client",

@@ -46,7 +46,7 @@ from z4sql.proto.fields import BulkChange, CatchUp, OnExisting, Overlap, TaskSta
 from z4sql.proto.rpcs import Rpc
 
 if TYPE_CHECKING:
-    from z4sql.client.consumer.consumer import Consumer
+    from z4sql.client.consumer.consumer import AsyncConsumer
     from z4sql.client.grpc_connection import GrpcConnection
 
 _LONG_POLL_S: Final = 2.0
@@ -771,7 +771,7 @@ class AsyncClient:
         name: str = "",
         report_start: bool = False,
         attempt_timeout: timedelta | float | None = None,
-    ) -> Consumer:
+    ) -> AsyncConsumer:
         """Create a consumer that receives due tasks.
 
         Args:
@@ -782,7 +782,7 @@ class AsyncClient:
                 deadline).
             limit: The number of tasks after which iteration stops (default: no limit).
             name: The name that is recorded as the lease owner of each task (default: ``HOST:PID``).
-            report_start: Whether the caller calls `Delivery.report_start` for each task (default:
+            report_start: Whether the caller calls `AsyncDelivery.report_start` for each task (default:
                 False). If True, a lease that expires before that call does not count as an attempt.
             attempt_timeout: The time after which the leader fails an attempt and revokes its lease (default:
                 the namespace's). It counts from the delivery, or from the report of its start.
@@ -794,7 +794,7 @@ class AsyncClient:
             ValueError: `prefetch` or `limit` is out of range.
             InvalidArgument: `lease` is negative or too long.
         """
-        from z4sql.client.consumer.consumer import Consumer
+        from z4sql.client.consumer.consumer import AsyncConsumer
         from z4sql.client.consumer.credit import Credit
 
         start = build_message(
@@ -810,7 +810,7 @@ class AsyncClient:
                 else max(1, to_ms(attempt_timeout, "attempt_timeout", MAX_UINT32))
             ),
         )
-        return Consumer(self._get_grpc(), start, Credit(prefetch, limit), self._timeout_s)
+        return AsyncConsumer(self._get_grpc(), start, Credit(prefetch, limit), self._timeout_s)
 
     async def cluster_info(self) -> pb.ClusterInfo:
         """Return the members, the leader and the log positions that the responding peer reports."""

@@ -9,23 +9,12 @@ import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from concurrent.futures import CancelledError, Future
 from functools import wraps
-from typing import (
-    TYPE_CHECKING,
-    Any,
-    Concatenate,
-    Generic,
-    NoReturn,
-    ParamSpec,
-    TypeVar,
-)
+from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar
 from weakref import finalize
 
 from z4sql.client.errors import Closed
 from z4sql.client.forks import check_threads
 from z4sql.client.http_connection import run_blocking
-
-if TYPE_CHECKING:
-    pass
 
 A = TypeVar("A")
 P = ParamSpec("P")

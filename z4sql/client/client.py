@@ -36,8 +36,8 @@ from z4sql.client.schedules import AsyncSchedules
 from z4sql.proto import z4_pb2 as pb
 
 if TYPE_CHECKING:
-    from z4sql.client.consumer.blocking import BlockingConsumer
-    from z4sql.client.consumer.consumer import Consumer
+    from z4sql.client.consumer.blocking import Consumer
+    from z4sql.client.consumer.consumer import AsyncConsumer
     from z4sql.client.grpc_connection import GrpcConnection
 
 T = TypeVar("T")
@@ -151,13 +151,13 @@ class Client(Blocking[AsyncClient]):
         super().__init__(inner, runner)
         self._inline = inner
         self._connection = inner._connection
-        self.namespaces = BlockingNamespaces(self._inner.namespaces, runner)
+        self.namespaces = Namespaces(self._inner.namespaces, runner)
         """The methods that manage namespace settings and limits."""
-        self.quotas = BlockingQuotas(self._inner.quotas, runner)
+        self.quotas = Quotas(self._inner.quotas, runner)
         """The methods that manage the quotas of namespaces and namespace patterns."""
-        self.schedules = BlockingSchedules(self._inner.schedules, runner)
+        self.schedules = Schedules(self._inner.schedules, runner)
         """The methods that manage existing schedules. Use `schedule` to create a schedule."""
-        self.keys = BlockingKeys(self._inner.keys, inner)
+        self.keys = Keys(self._inner.keys, inner)
         """The methods that access the key-value store."""
 
     def __enter__(self) -> Self:
@@ -204,7 +204,7 @@ class Client(Blocking[AsyncClient]):
         name: str = "",
         report_start: bool = False,
         attempt_timeout: timedelta | float | None = None,
-    ) -> BlockingConsumer:
+    ) -> Consumer:
         """Create a consumer that receives due tasks.
 
         Args:
@@ -215,7 +215,7 @@ class Client(Blocking[AsyncClient]):
                 deadline).
             limit: The number of tasks after which iteration stops (default: no limit).
             name: The name that is recorded as the lease owner of each task (default: ``HOST:PID``).
-            report_start: Whether the caller calls `BlockingDelivery.report_start` for each task (default:
+            report_start: Whether the caller calls `Delivery.report_start` for each task (default:
                 False). If True, a lease that expires before that call does not count as an attempt.
             attempt_timeout: The time after which the leader fails an attempt and revokes its lease (default:
                 the namespace's). It counts from the delivery, or from the report of its start.
@@ -227,11 +227,11 @@ class Client(Blocking[AsyncClient]):
             ValueError: `prefetch` or `limit` is out of range.
             InvalidArgument: `lease` is negative or too long.
         """
-        from z4sql.client.consumer.blocking import BlockingConsumer
+        from z4sql.client.consumer.blocking import Consumer
 
         _, thread = self._inline.get_streaming()
 
-        async def create_inner() -> Consumer:
+        async def create_inner() -> AsyncConsumer:
             return self._inner.consume(
                 namespaces,
                 prefetch=prefetch,
@@ -242,10 +242,10 @@ class Client(Blocking[AsyncClient]):
                 attempt_timeout=attempt_timeout,
             )
 
-        return BlockingConsumer(thread.wait(create_inner()), thread)
+        return Consumer(thread.wait(create_inner()), thread)
 
 
-class BlockingNamespaces(Blocking[AsyncNamespaces]):
+class Namespaces(Blocking[AsyncNamespaces]):
     """The blocking version of `AsyncNamespaces`, available as ``client.namespaces``."""
 
     get = blocking_call(AsyncNamespaces.get)
@@ -260,7 +260,7 @@ class BlockingNamespaces(Blocking[AsyncNamespaces]):
     list = blocking_iterator(AsyncNamespaces.list)
 
 
-class BlockingQuotas(Blocking[AsyncQuotas]):
+class Quotas(Blocking[AsyncQuotas]):
     """The blocking version of `AsyncQuotas`, available as ``client.quotas``."""
 
     set = blocking_call(AsyncQuotas.set)
@@ -268,7 +268,7 @@ class BlockingQuotas(Blocking[AsyncQuotas]):
     list = blocking_iterator(AsyncQuotas.list)
 
 
-class BlockingSchedules(Blocking[AsyncSchedules]):
+class Schedules(Blocking[AsyncSchedules]):
     """The blocking version of `AsyncSchedules`, available as ``client.schedules``."""
 
     get = blocking_call(AsyncSchedules.get)
@@ -279,7 +279,7 @@ class BlockingSchedules(Blocking[AsyncSchedules]):
     delete = blocking_call(AsyncSchedules.delete)
 
 
-class BlockingKeys(Blocking[AsyncKeys]):
+class Keys(Blocking[AsyncKeys]):
     """The blocking version of `AsyncKeys`, available as ``client.keys``."""
 
     def __init__(self, inner: AsyncKeys, client: _InlineClient) -> None:
@@ -302,13 +302,13 @@ class BlockingKeys(Blocking[AsyncKeys]):
         keys, thread = self._get_streaming()
         return thread.iterate(keys.watch(prefix))
 
-    def in_shard(self, name: str) -> BlockingKeys:
+    def in_shard(self, name: str) -> Keys:
         """Return an object with the same methods that accesses the key-value store in another shard.
 
         Args:
             name: The name of a shard that was created with ``z4t shard create``.
         """
-        return BlockingKeys(self._inner.in_shard(name), self._client)
+        return Keys(self._inner.in_shard(name), self._client)
 
     def _get_streaming(self) -> tuple[AsyncKeys, LoopThread]:
         connection, thread = self._client.get_streaming()

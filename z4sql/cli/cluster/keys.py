@@ -18,7 +18,7 @@ from z4sql.cli.cluster.members import add_kv_raft_commands
 
 if TYPE_CHECKING:
     from z4sql.client import Key, KeyChange
-    from z4sql.client.client import BlockingKeys
+    from z4sql.client.client import Keys
 
 _SHARD: Final = "keys"
 """Name of the built-in key-value shard."""
@@ -101,7 +101,7 @@ def add(commands: Commands) -> None:
 
 
 @contextmanager
-def _open_store(options: argparse.Namespace) -> Iterator[BlockingKeys]:
+def _open_store(options: argparse.Namespace) -> Iterator[Keys]:
     with connect(options, needs_leader=True, shard=options.shard) as client:
         yield client.keys if options.shard == _SHARD else client.keys.in_shard(options.shard)
 

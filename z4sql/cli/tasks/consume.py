@@ -23,7 +23,7 @@ from z4sql.cli.base.parser import (
 if TYPE_CHECKING:
     import asyncio
 
-    from z4sql.client import Client, Delivery, Task
+    from z4sql.client import AsyncDelivery, Client, Task
 
 _PREFETCH = 100
 _GRACE = timedelta(seconds=30)
@@ -237,7 +237,7 @@ def _warn_about_new_namespaces(client: Client, namespaces: list[str]) -> None:
                 report(f"namespace {namespace!r} does not exist yet; waiting for its first task")
 
 
-async def _release_later(delivery: Delivery, finished: asyncio.Event) -> None:
+async def _release_later(delivery: AsyncDelivery, finished: asyncio.Event) -> None:
     """Release a task unchanged after a short delay, so that it is not redelivered immediately."""
     import asyncio
 

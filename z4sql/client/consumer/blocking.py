@@ -8,15 +8,15 @@ from types import TracebackType
 from typing import Self
 
 from z4sql.client.blocking import Blocking, LoopThread, blocking_call
-from z4sql.client.consumer.consumer import Consumer
-from z4sql.client.consumer.leases import Delivery
+from z4sql.client.consumer.consumer import AsyncConsumer
+from z4sql.client.consumer.leases import AsyncDelivery
 from z4sql.client.errors import Closed
 
 
-class BlockingDelivery(Blocking[Delivery]):
-    """The blocking version of `Delivery`: a leased task that must be settled exactly once."""
+class Delivery(Blocking[AsyncDelivery]):
+    """The blocking version of `AsyncDelivery`: a leased task that must be settled exactly once."""
 
-    def __init__(self, delivery: Delivery, thread: LoopThread) -> None:
+    def __init__(self, delivery: AsyncDelivery, thread: LoopThread) -> None:
         super().__init__(delivery, thread)
         self.task = delivery.task
         self.lost = delivery.lost
@@ -27,25 +27,25 @@ class BlockingDelivery(Blocking[Delivery]):
 
     @property
     def revocation(self) -> str:
-        """Why the task was taken from this consumer, or an empty string. See `Delivery.revocation`."""
+        """Why the task was taken from this consumer, or an empty string. See `AsyncDelivery.revocation`."""
         return self._inner.revocation
 
-    report_start = blocking_call(Delivery.report_start)
-    ack = blocking_call(Delivery.ack)
-    nack = blocking_call(Delivery.nack)
-    dead = blocking_call(Delivery.dead)
-    release = blocking_call(Delivery.release)
-    snooze = blocking_call(Delivery.snooze)
-    extend = blocking_call(Delivery.extend)
-    report_progress = blocking_call(Delivery.report_progress)
-    store_step = blocking_call(Delivery.store_step)
-    sleep = blocking_call(Delivery.sleep)
+    report_start = blocking_call(AsyncDelivery.report_start)
+    ack = blocking_call(AsyncDelivery.ack)
+    nack = blocking_call(AsyncDelivery.nack)
+    dead = blocking_call(AsyncDelivery.dead)
+    release = blocking_call(AsyncDelivery.release)
+    snooze = blocking_call(AsyncDelivery.snooze)
+    extend = blocking_call(AsyncDelivery.extend)
+    report_progress = blocking_call(AsyncDelivery.report_progress)
+    store_step = blocking_call(AsyncDelivery.store_step)
+    sleep = blocking_call(AsyncDelivery.sleep)
 
 
-class BlockingConsumer:
-    """The blocking version of `Consumer`: a context manager and an iterator of deliveries."""
+class Consumer:
+    """The blocking version of `AsyncConsumer`: a context manager and an iterator of deliveries."""
 
-    def __init__(self, consumer: Consumer, thread: LoopThread) -> None:
+    def __init__(self, consumer: AsyncConsumer, thread: LoopThread) -> None:
         self._consumer = consumer
         self._thread = thread
 
@@ -61,9 +61,9 @@ class BlockingConsumer:
     ) -> None:
         self.close()
 
-    def __iter__(self) -> Iterator[BlockingDelivery]:
+    def __iter__(self) -> Iterator[Delivery]:
         for delivery in self._thread.iterate(self._consumer):
-            yield BlockingDelivery(delivery, self._thread)
+            yield Delivery(delivery, self._thread)
 
     def drain(self) -> None:
         """Stop receiving new tasks.

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from typing import Final, Self
 
 from z4sql.client.consumer.credit import Credit
-from z4sql.client.consumer.leases import Delivery, LeaseTable
+from z4sql.client.consumer.leases import AsyncDelivery, LeaseTable
 from z4sql.client.consumer.outbox import Outbox, Outcome
 from z4sql.client.consumer.stalls import POLL_S
 from z4sql.client.consumer.stream import ConsumeStream
@@ -20,7 +20,7 @@ from z4sql.proto import z4_pb2 as pb
 _CLOSE_TIMEOUT_S: Final = 5.0
 
 
-class Consumer:
+class AsyncConsumer:
     """An async context manager and an async iterator of deliveries. `AsyncClient.consume` creates it.
 
     The consumer reconnects automatically. When the context exits, it closes its stream, and the cluster
@@ -105,10 +105,10 @@ class Consumer:
     async def __aexit__(self, *_exception: object) -> None:
         await self.close()
 
-    def __aiter__(self) -> AsyncIterator[Delivery]:
+    def __aiter__(self) -> AsyncIterator[AsyncDelivery]:
         return self
 
-    async def __anext__(self) -> Delivery:
+    async def __anext__(self) -> AsyncDelivery:
         """Return the next delivery. Iteration stops at the limit, or after `drain` or `close`.
 
         Raises:

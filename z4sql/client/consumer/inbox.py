@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from datetime import timedelta
 from itertools import chain
 
-from z4sql.client.consumer.leases import Delivery, LeaseTable, TimedOut
+from z4sql.client.consumer.leases import AsyncDelivery, LeaseTable, TimedOut
 from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.consumer.stalls import STALL_S
 from z4sql.client.model import Task
@@ -24,7 +24,7 @@ class Inbox:
 
     def __init__(self, leases: LeaseTable) -> None:
         """Create an empty inbox that records new deliveries in `leases`."""
-        self.queues: dict[str, deque[Delivery]] = {}
+        self.queues: dict[str, deque[AsyncDelivery]] = {}
         """The buffered deliveries by namespace. The first namespace is served next."""
         self.verifications: set[asyncio.Task[None]] = set()
         """The in-flight lease extensions that check whether the leases of buffered tasks are still valid."""
@@ -35,7 +35,7 @@ class Inbox:
         leases, now_s = self._leases, asyncio.get_running_loop().time()
         leases.outbox.credit.use(len(messages))
         for message in messages:
-            delivery = Delivery(leases, Task.from_message(message.task), message.lease_token, now_s)
+            delivery = AsyncDelivery(leases, Task.from_message(message.task), message.lease_token, now_s)
             leases.open[delivery.token] = delivery
             if now_s - leases.stalls.previous_tick_s > max(STALL_S, delivery.lease_s / 3):
                 # The response may have arrived during a stall, so the lease may already have ended.
@@ -44,7 +44,7 @@ class Inbox:
                 self._append(delivery)
         leases.changed.set()
 
-    def take(self) -> Delivery | None:
+    def take(self) -> AsyncDelivery | None:
         """Return the next delivery whose lease has not expired, or None if there is none."""
         while self.queues:
             delivery = self._pop()
@@ -76,13 +76,13 @@ class Inbox:
         while self.queues:
             self._leases.drop(self._pop())
 
-    def _append(self, delivery: Delivery) -> None:
+    def _append(self, delivery: AsyncDelivery) -> None:
         if delivery.revocation:
             self._leases.drop(delivery)
         else:
             self.queues.setdefault(delivery.task.namespace, deque()).append(delivery)
 
-    def _pop(self) -> Delivery:
+    def _pop(self) -> AsyncDelivery:
         namespace = next(iter(self.queues))
         queue = self.queues.pop(namespace)
         delivery = queue.popleft()
@@ -90,12 +90,12 @@ class Inbox:
             self.queues[namespace] = queue
         return delivery
 
-    def _start_verification(self, delivery: Delivery) -> None:
+    def _start_verification(self, delivery: AsyncDelivery) -> None:
         verification = asyncio.create_task(self._verify(delivery))
         self.verifications.add(verification)
         verification.add_done_callback(self._on_verified)
 
-    async def _verify(self, delivery: Delivery) -> None:
+    async def _verify(self, delivery: AsyncDelivery) -> None:
         match await delivery.extend(timedelta(seconds=delivery.lease_s)):
             case Outcome.DONE:
                 self._append(delivery)

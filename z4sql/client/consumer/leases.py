@@ -43,7 +43,7 @@ class TimedOut(str):
     __slots__ = ()
 
 
-class Delivery:
+class AsyncDelivery:
     """A leased task. Settle it exactly once, with `ack`, `nack`, `dead`, `release` or `snooze`.
 
     These methods and `extend` return an `Outcome`. They raise `RuntimeError` if the task is already settled.
@@ -90,7 +90,7 @@ class Delivery:
         """The object that extends the lease automatically, if there is one."""
 
     def __repr__(self) -> str:
-        return f"<Delivery {self.task.namespace}/{self.task.id} attempt {self.task.attempts}>"
+        return f"<AsyncDelivery {self.task.namespace}/{self.task.id} attempt {self.task.attempts}>"
 
     async def report_start(self) -> bool:
         """Report that work on the task is about to start.
@@ -203,7 +203,7 @@ class Delivery:
         """
         return await self._settle(pb.Nack(lease_token=self.token, release=True))
 
-    async def snooze(self, delay: timedelta | float | None = None, reason: str = "") -> Outcome:
+    async def snooze(self, *, delay: timedelta | float | None = None, reason: str = "") -> Outcome:
         """Postpone the task. The attempt does not count.
 
         Args:
@@ -377,7 +377,7 @@ class LeaseTable:
     def __init__(self, outbox: Outbox) -> None:
         """Create an empty table whose deliveries send their requests through `outbox`."""
         self.outbox = outbox
-        self.open: dict[int, Delivery] = {}
+        self.open: dict[int, AsyncDelivery] = {}
         """The deliveries by lease token."""
         self.stalls = StallDetector()
         self.session_loss = LeaseLoss(-math.inf)
@@ -387,11 +387,11 @@ class LeaseTable:
         self.changed = asyncio.Event()
         """Set when the consumer's iterator may have a delivery to return or a reason to stop."""
 
-    def is_open(self, delivery: Delivery) -> bool:
+    def is_open(self, delivery: AsyncDelivery) -> bool:
         """Return True if `delivery` is in the table."""
         return self.open.get(delivery.token) is delivery
 
-    def remove(self, delivery: Delivery) -> bool:
+    def remove(self, delivery: AsyncDelivery) -> bool:
         """Mark `delivery` as settled and free its prefetch slot. Return False if it is not tracked."""
         delivery.is_settled = True
         if not self.is_open(delivery):
@@ -402,7 +402,7 @@ class LeaseTable:
         self.outbox.wake.set()
         return True
 
-    def drop(self, delivery: Delivery) -> None:
+    def drop(self, delivery: AsyncDelivery) -> None:
         """Remove a delivery whose lease ended before work started.
 
         The delivery does not count toward the consumer's limit on received tasks.
@@ -412,7 +412,7 @@ class LeaseTable:
             self.outbox.submit(pb.Nack(lease_token=delivery.token, release=True))
         self.changed.set()
 
-    def release(self, delivery: Delivery) -> None:
+    def release(self, delivery: AsyncDelivery) -> None:
         """Drop a delivery that has not started, and return its task in case the lease is still valid."""
         if self.is_open(delivery) and not delivery.revocation:
             self.outbox.submit(pb.Nack(lease_token=delivery.token, release=True))
@@ -455,7 +455,7 @@ class LeaseHolder(Protocol):
 class LeaseRenewer:
     """Extends the lease of a delivery until `stop` is called, and reports when the lease is lost."""
 
-    def __init__(self, delivery: Delivery, holder: LeaseHolder) -> None:
+    def __init__(self, delivery: AsyncDelivery, holder: LeaseHolder) -> None:
         """Start extending the lease of `delivery` on behalf of `holder`."""
         self._delivery = delivery
         self._holder = holder

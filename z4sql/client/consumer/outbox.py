@@ -181,7 +181,7 @@ class Outbox:
                 # This is a late response to an earlier request that timed out.
                 return
             if settlement.dead and isinstance(request.message, pb.Nack):
-                request.message.dead = True  # `Delivery.is_dead` reads this.
+                request.message.dead = True  # `AsyncDelivery.is_dead` reads this.
             request.resolve(Outcome.DONE)
         elif settlement.status == _FAILED_PRECONDITION:
             is_uncertain = request.is_resent and not request.is_extension

@@ -6,7 +6,7 @@ import asyncio
 from contextlib import suppress
 from typing import Final, Protocol
 
-from z4sql.client.consumer.leases import Delivery
+from z4sql.client.consumer.leases import AsyncDelivery
 from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.errors import Z4Error
 from z4sql.client.worker_log import log
@@ -28,7 +28,7 @@ class ProgressSink(Protocol):
 class ProgressReporter:
     """Sends a task's most recent progress to the cluster. Create it on the consumer's event loop."""
 
-    def __init__(self, delivery: Delivery) -> None:
+    def __init__(self, delivery: AsyncDelivery) -> None:
         self._delivery = delivery
         self._loop = asyncio.get_running_loop()
         self._newest: str | None = None

@@ -24,7 +24,7 @@ from datetime import timedelta
 from types import AsyncGeneratorType, GeneratorType
 from typing import Any, Final, ParamSpec, TypeVar, cast
 
-from z4sql.client.consumer.leases import Delivery, TimedOut, encode_progress
+from z4sql.client.consumer.leases import AsyncDelivery, TimedOut, encode_progress
 from z4sql.client.consumer.progress import ProgressSink
 from z4sql.client.errors import PublicText
 from z4sql.client.hook_checks import is_async, is_generator
@@ -60,7 +60,7 @@ class Attempt:
         self,
         task: Task,
         timeout: timedelta | None = None,
-        delivery: Delivery | None = None,
+        delivery: AsyncDelivery | None = None,
         progress_sink: ProgressSink | None = None,
         step_sink: StepSink | None = None,
     ) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 
-from z4sql.client.consumer.leases import Delivery, LeaseRenewer
+from z4sql.client.consumer.leases import AsyncDelivery, LeaseRenewer
 from z4sql.client.lease_loss import lease_clock_s
 
 
@@ -13,13 +13,13 @@ class PrefetchBuffer:
     """A queue of deliveries that have not started, whose leases are renewed while they wait."""
 
     def __init__(self) -> None:
-        self._waiting: OrderedDict[Delivery, tuple[LeaseRenewer, float]] = OrderedDict()
+        self._waiting: OrderedDict[AsyncDelivery, tuple[LeaseRenewer, float]] = OrderedDict()
         """Each delivery's renewer, and the time at which its task expires, measured by `lease_clock_s`."""
 
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def add(self, delivery: Delivery) -> None:
+    def add(self, delivery: AsyncDelivery) -> None:
         """Queue a delivery. It is released if its lease is revoked or cannot be confirmed."""
         task, expires_s = delivery.task, math.inf
         if task.expire_at is not None and task.last_attempt_at is not None:
@@ -27,7 +27,7 @@ class PrefetchBuffer:
             expires_s = lease_clock_s() + (task.expire_at - task.last_attempt_at).total_seconds()
         self._waiting[delivery] = LeaseRenewer(delivery, _Waiter(self, delivery)), expires_s
 
-    def take(self) -> Delivery | None:
+    def take(self) -> AsyncDelivery | None:
         """Remove and return the oldest delivery that has a valid lease and has not expired, or None."""
         while self._waiting:
             delivery, (renewer, expires_s) = self._waiting.popitem(last=False)
@@ -37,7 +37,7 @@ class PrefetchBuffer:
             delivery.leases.release(delivery)
         return None
 
-    def release(self, delivery: Delivery) -> None:
+    def release(self, delivery: AsyncDelivery) -> None:
         """Return a waiting task to the cluster, without using an attempt."""
         renewer, _ = self._waiting.pop(delivery)
         renewer.stop()
@@ -52,7 +52,7 @@ class PrefetchBuffer:
 class _Waiter:
     """The holder of a waiting task's lease."""
 
-    def __init__(self, buffer: PrefetchBuffer, delivery: Delivery) -> None:
+    def __init__(self, buffer: PrefetchBuffer, delivery: AsyncDelivery) -> None:
         self._buffer = buffer
         self._delivery = delivery
 

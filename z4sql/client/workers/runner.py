@@ -18,8 +18,8 @@ from datetime import timedelta
 from functools import partial
 from typing import Final
 
-from z4sql.client.consumer.consumer import Consumer
-from z4sql.client.consumer.leases import Delivery, LeaseRenewer, TimedOut
+from z4sql.client.consumer.consumer import AsyncConsumer
+from z4sql.client.consumer.leases import AsyncDelivery, LeaseRenewer, TimedOut
 from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.consumer.progress import ProgressReporter
 from z4sql.client.errors import Dead, Retry, Snooze, Z4Error, format_error
@@ -75,7 +75,7 @@ class HandlerRunner:
     def __init__(
         self,
         registration: Registration,
-        consumer: Consumer,
+        consumer: AsyncConsumer,
         *,
         health: HealthMonitor,
         context: Context,
@@ -85,7 +85,7 @@ class HandlerRunner:
         self._consumer = consumer
         self._cleanup_s = cleanup_s
         self._running: set[asyncio.Task[None]] = set()
-        self._in_slots: dict[Delivery, ProcessCall | None] = {}
+        self._in_slots: dict[AsyncDelivery, ProcessCall | None] = {}
         """The deliveries whose handlers are starting or running, unless abandoned, and their processes."""
         self._prefetched = PrefetchBuffer()
         self._stopping = threading.Event()
@@ -155,18 +155,18 @@ class HandlerRunner:
         if change > 0:
             self._fill_slots()
 
-    def _start(self, delivery: Delivery) -> None:
+    def _start(self, delivery: AsyncDelivery) -> None:
         process = self._in_slots[delivery] = None if self._processes is None else self._processes.take()
         running = asyncio.create_task(self._run(delivery, process))
         self._running.add(running)
         running.add_done_callback(partial(self._on_done, delivery))
 
-    def _on_done(self, delivery: Delivery, running: asyncio.Task[None]) -> None:
+    def _on_done(self, delivery: AsyncDelivery, running: asyncio.Task[None]) -> None:
         self._running.discard(running)
         if delivery in self._in_slots:
             self._free_slot(delivery)
 
-    def _free_slot(self, delivery: Delivery) -> None:
+    def _free_slot(self, delivery: AsyncDelivery) -> None:
         if (process := self._in_slots.pop(delivery, None)) is not None and self._processes is not None:
             self._processes.release(process)
         self._fill_slots()
@@ -211,7 +211,7 @@ class HandlerRunner:
         if self._abandoned:
             await asyncio.wait(self._abandoned.values())
 
-    async def _run(self, delivery: Delivery, process: ProcessCall | None) -> None:
+    async def _run(self, delivery: AsyncDelivery, process: ProcessCall | None) -> None:
         try:
             await self._wait_for_loop(delivery)
             if not await delivery.report_start():
@@ -269,7 +269,7 @@ class HandlerRunner:
             self._runs.discard(run)
             _log_outcome(delivery, outcome, started_s)
 
-    async def _wait_for_loop(self, delivery: Delivery) -> None:
+    async def _wait_for_loop(self, delivery: AsyncDelivery) -> None:
         """Hold the task of an async handler while the loop is blocked, so that its timeout does not start."""
         clock = asyncio.get_running_loop().time
         while self._threads is None and self._health.probe.blocked_s and not delivery.revocation:
@@ -283,7 +283,7 @@ class HandlerRunner:
         is_at_fault = health.has_loop_failed and run.is_on_loop and health.blocker in (None, run.attempt)
         return health.failure if is_at_fault else ""
 
-    def _abandon(self, delivery: Delivery, run: HandlerRun, renewer: LeaseRenewer) -> None:
+    def _abandon(self, delivery: AsyncDelivery, run: HandlerRun, renewer: LeaseRenewer) -> None:
         """Stop waiting for `run`, and replace its slot unless too many runs are abandoned."""
         waiting = asyncio.create_task(self._settle_abandoned(delivery, run, renewer))
         self._abandoned[run] = waiting
@@ -303,7 +303,9 @@ class HandlerRunner:
                 ",".join(self._registration.namespaces),
             )
 
-    async def _settle_abandoned(self, delivery: Delivery, run: HandlerRun, renewer: LeaseRenewer) -> None:
+    async def _settle_abandoned(
+        self, delivery: AsyncDelivery, run: HandlerRun, renewer: LeaseRenewer
+    ) -> None:
         """Settle the task when `run` ends, or when this is canceled because the worker is stopping."""
         with enlarge_pools(), suppress(asyncio.CancelledError):
             await asyncio.wait([run.ended])
@@ -326,7 +328,7 @@ async def wait_until_idle(runners: Sequence[HandlerRunner]) -> None:
         idle_s, last_count = idle_s + _DRAIN_POLL_S if is_idle else 0.0, count
 
 
-async def _fail_interrupted(delivery: Delivery, run: HandlerRun, reason: str) -> None:
+async def _fail_interrupted(delivery: AsyncDelivery, run: HandlerRun, reason: str) -> None:
     """Nack a run that was stopped. Its cause is `reason`, regardless of how the handler reacted."""
     kind = ErrorKind.TIMED_OUT if isinstance(reason, TimedOut) else ErrorKind.FAILED
     await delivery.nack(reason, traceback=run.report.traceback, log=_format_log(run), error_kind=kind)
@@ -337,7 +339,7 @@ def _format_log(run: HandlerRun) -> str:
     return FailureReport(log=log.format()).truncate().log if log else ""
 
 
-def _log_outcome(delivery: Delivery, outcome: str, started_s: float) -> None:
+def _log_outcome(delivery: AsyncDelivery, outcome: str, started_s: float) -> None:
     """Log the end of an attempt. The error is omitted, because its text may contain the task's arguments."""
     level = logging.DEBUG if outcome == "done" else logging.INFO
     if log.isEnabledFor(level):
@@ -352,7 +354,7 @@ def _log_outcome(delivery: Delivery, outcome: str, started_s: float) -> None:
         )
 
 
-async def _settle(delivery: Delivery, run: HandlerRun, fault: str = "") -> str:
+async def _settle(delivery: AsyncDelivery, run: HandlerRun, fault: str = "") -> str:
     """Ack, nack or snooze `delivery` according to what its handler returned or raised.
 
     Args:
@@ -368,7 +370,7 @@ async def _settle(delivery: Delivery, run: HandlerRun, fault: str = "") -> str:
         return "failed" if fault else "timed_out"
     if not run.ended.done() or run.is_interrupted:
         # If the lease is still valid, the interruption must not cost the task an attempt.
-        await delivery.snooze(timedelta(0), run.attempt.cancel_reason)
+        await delivery.snooze(delay=timedelta(0), reason=run.attempt.cancel_reason)
         _log_if_dead(delivery, run.attempt.cancel_reason)
         return "interrupted"
     error = run.ended.result()
@@ -383,13 +385,13 @@ async def _settle(delivery: Delivery, run: HandlerRun, fault: str = "") -> str:
     return "dead" if delivery.is_dead else name
 
 
-def _log_if_dead(delivery: Delivery, reason: str) -> None:
+def _log_if_dead(delivery: AsyncDelivery, reason: str) -> None:
     """Report a task whose attempt was not logged as an error, but has exhausted its retries or snoozes."""
     if delivery.is_dead:
         log.error("task_dead task=%s: it has no attempts left: %s", delivery.task.id, reason)
 
 
-async def _settle_error(delivery: Delivery, run: HandlerRun, error: BaseException) -> str:
+async def _settle_error(delivery: AsyncDelivery, run: HandlerRun, error: BaseException) -> str:
     match verdict := find_verdict(error):
         case Dead():
             await delivery.dead(describe_error(verdict), **run.report._asdict())
@@ -402,7 +404,7 @@ async def _settle_error(delivery: Delivery, run: HandlerRun, error: BaseExceptio
             await delivery.sleep(verdict.name, verdict.after_s or 0)
             return "sleeping"
         case Snooze():
-            await delivery.snooze(get_verdict_delay(verdict), format_error(verdict))
+            await delivery.snooze(delay=get_verdict_delay(verdict), reason=format_error(verdict))
             return "snoozed"
         case _ if isinstance(error, asyncio.CancelledError):
             await delivery.nack(_CANCELLED, **run.report._asdict())

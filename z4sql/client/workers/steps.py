@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Final, NamedTuple, NoReturn, Protocol
 
-from z4sql.client.consumer.leases import INTERRUPTED, Delivery
+from z4sql.client.consumer.leases import INTERRUPTED, AsyncDelivery
 from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.errors import MAX_DELAY_S, Dead, HandlerVerdict, PublicText, Snooze, Z4Error, flatten_errors
 from z4sql.client.model import Task, to_timedelta
@@ -90,7 +90,7 @@ def resolve_with(verdict: HandlerVerdict | None) -> Future[HandlerVerdict | None
 class StepWriter:
     """The `StepSink` that stores steps in the cluster. Create it on the consumer's event loop."""
 
-    def __init__(self, delivery: Delivery, stopping: threading.Event) -> None:
+    def __init__(self, delivery: AsyncDelivery, stopping: threading.Event) -> None:
         self._delivery = delivery
         self._stopping = stopping
         self._loop = asyncio.get_running_loop()

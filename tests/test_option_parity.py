@@ -21,6 +21,7 @@ from z4sql.cli.tasks import export, produce
 from z4sql.cli.z4t import make_parser
 from z4sql.client import AsyncClient, Namespace, NewTask, Task, Worker
 from z4sql.client.namespaces import AsyncNamespaces
+from z4sql.client.schedules import AsyncSchedules
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import SCHEDULE_OPTIONS, SETTINGS, TASK_FIELDS, TASK_OPTIONS
 from z4sql.tasks._pb import command_pb2
@@ -121,8 +122,8 @@ def test_ways_to_create_tasks_offer_every_option() -> None:
 
 
 def test_schedules_offer_every_option() -> None:
-    check(CREATE, list_parameters(AsyncClient.schedule), SCHEDULE_NAMES, NOT_FOR_SCHEDULES)
-    check(list_parameters(AsyncClient.schedule), list_flags("schedule", "create"), {"name": "references"}, {})
+    check(CREATE, list_parameters(AsyncSchedules.set), SCHEDULE_NAMES, NOT_FOR_SCHEDULES)
+    check(list_parameters(AsyncSchedules.set), list_flags("schedule", "create"), {"name": "references"}, {})
 
 
 def test_exported_and_delivered_tasks_show_every_option() -> None:

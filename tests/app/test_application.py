@@ -80,12 +80,12 @@ def test_every_declared_option_reaches_the_cluster(cluster: TestCluster, client:
 @pytest.mark.filterwarnings("error::UserWarning")
 def test_client_warns_if_it_replaces_its_unnamed_schedule(client: Client) -> None:
     for _ in range(2):
-        client.schedule("reports", cron="0 9 * * MON")
+        client.schedules.set("reports", cron="0 9 * * MON")
     with pytest.warns(UserWarning, match="name="):
-        client.schedule("reports", cron="0 18 L * *")
+        client.schedules.set("reports", cron="0 18 L * *")
     client.schedules.delete("reports")
-    client.schedule("reports", every=3600)
-    client.schedule("reports", name="reports", every=7200)
+    client.schedules.set("reports", every=3600)
+    client.schedules.set("reports", name="reports", every=7200)
 
 
 app_in_child = App("kinds")

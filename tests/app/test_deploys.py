@@ -247,7 +247,7 @@ async def test_worker_serves_former_names_and_reports_removed_functions(
 
     old_id = client.create("renamed.before", payload=b'{"number": 1}')
     client.create("renamed.removed", delay=timedelta(days=30))
-    client.schedule("renamed.scheduled", cron="0 3 1 1 *")
+    client.schedules.set("renamed.scheduled", cron="0 3 1 1 *")
     client.create("renamed_too.job")
     async with working(app):
         assert await after.get_handle(old_id).wait_async(PATIENCE) == 1
@@ -386,7 +386,7 @@ async def test_incompatible_and_unserved_tasks_are_visible_in_sql_and_alerts() -
         client.create("shop.greet", payload=b'{"language": "de"}')
         client.create("shop.removed", delay=timedelta(days=30))
         client.create("polled.job", delay=timedelta(days=30))
-        client.schedule("shop.scheduled", cron="0 3 1 1 *")
+        client.schedules.set("shop.scheduled", cron="0 3 1 1 *")
         client.namespaces.set("shop.drained", max_attempts=1)
         async with working(app):
             await until(lambda: "unknown argument 'language'" in list_alerts().get("shop.greet", ""))

@@ -65,7 +65,7 @@ def test_old_workers_do_not_undo_a_deploy_but_take_over_after_a_rollback(
 ) -> None:
     old_code = {"report": {"cron": CRON, "max_attempts": 3, "rate_limit": 2}, "removed": {"cron": CRON}}
     new_code = {"report": {"cron": OTHER_CRON, "max_attempts": 4}, "added": {"cron": CRON}}
-    client.schedule("a.removed", name="by hand", cron=CRON)
+    client.schedules.set("a.removed", name="by hand", cron=CRON)
     start(**old_code)
     client.schedules.pause("a.report")
     new = start(**new_code)

@@ -293,7 +293,7 @@ def test_schedule_is_created_shown_paused_and_deleted(run: Run, client: Client) 
     code, out, _ = run("schedule", "pause", "reports")
     assert code == 0 and re.search(r"paused +yes", out) and "next at" not in out
     # Declaring the schedule again, as an application does at startup, leaves it paused.
-    assert client.schedule("reports", cron="0 10 * * MON").paused
+    assert client.schedules.set("reports", cron="0 10 * * MON").paused
     code, out, _ = run("schedule", "resume", "reports")
     assert re.search(r"next at +\S+T10:00:00Z", out)
     assert run("schedule", "delete", "reports")[0] == 0
@@ -313,7 +313,7 @@ def test_schedule_is_created_shown_paused_and_deleted(run: Run, client: Client) 
 
 
 def test_schedule_creates_a_task_at_each_occurrence(client: Client) -> None:
-    schedule = client.schedule("ticks", every=timedelta(seconds=1), payload=b"tick", overlap="all")
+    schedule = client.schedules.set("ticks", every=timedelta(seconds=1), payload=b"tick", overlap="all")
     with client.consume("ticks", limit=2) as tasks:
         times = []
         for delivery in tasks:
@@ -331,7 +331,7 @@ def test_namespaces_are_configured_by_pattern_and_deleted_permanently(run: Run, 
     client.create("shopping")
     found = {one.name: (one.max_attempts, one.max_concurrency) for one in client.namespaces.list()}
     assert (found["shop.eu"], found["shop.us"], found["shopping"]) == ((3, 7), (3, 7), (20, None))
-    client.schedule("shop.eu", every=timedelta(hours=1))
+    client.schedules.set("shop.eu", every=timedelta(hours=1))
     code, _, err = run("namespace", "delete", "shop.eu")
     assert code == 2 and "delete 'shop.eu' with 1 task?" in err
     code, out, _ = run("namespace", "delete", "shop.eu", "--yes")

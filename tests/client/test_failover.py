@@ -71,7 +71,7 @@ def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, 
     with Client(addresses(cluster), rpc_timeout=HANG_TIMEOUT_S) as client:
         ids = client.create_many([NewTask(namespace) for _ in range(count)])
         lost = leader(cluster)
-        ticks = client.schedule(f"ticks-{mode}", every=timedelta(seconds=1), overlap="all")
+        ticks = client.schedules.set(f"ticks-{mode}", every=timedelta(seconds=1), overlap="all")
         thread.start()
         try:
             wait_for(lambda: len(calls) >= count // 4, "a quarter of the handlers to start")

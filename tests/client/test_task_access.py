@@ -253,7 +253,7 @@ def test_responses_fit_the_default_limit_of_a_grpc_client(cluster: TestCluster, 
     client.create_many([NewTask(name, metadata=metadata)] * 400 + [NewTask(name, payload=megabyte)] * 5)
     for number in range(5):
         client.keys.set(f"{name}{number}", megabyte)
-        client.schedule(name, name=str(number), every=HOUR, payload=megabyte, metadata=metadata)
+        client.schedules.set(name, name=str(number), every=HOUR, payload=megabyte, metadata=metadata)
     with grpc.insecure_channel(cluster.address) as channel:
 
         def call(rpc: str, request: object) -> bytes:

@@ -49,7 +49,7 @@ def test_retention_passes_held_tasks_and_deletes_them_after_their_release(
 def test_rejected_deletion_of_a_namespace_changes_nothing() -> None:
     with TestCluster(sql=False) as cluster:
         z4 = cluster.client
-        z4.schedule("n", name="yearly", cron="0 0 1 6 *")
+        z4.schedules.set("n", name="yearly", cron="0 0 1 6 *")
         z4.create_many([client.NewTask("n")] * 600)
         for delay_s in (3_600, 0):
             held_id = z4.create("n", metadata={HOLD_KEY: ""}, delay=delay_s)

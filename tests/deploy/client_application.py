@@ -56,7 +56,7 @@ def check_calls(client: Client) -> None:
     assert client.update(NAMESPACE, task_id, payload=b"changed").state == "scheduled"
     assert client.cancel(NAMESPACE, task_id).state == "canceled"
     assert client.namespaces.set(NAMESPACE, max_attempts=3).max_attempts == 3
-    assert client.schedule(NAMESPACE, cron="0 0 1 1 *").name == NAMESPACE
+    assert client.schedules.set(NAMESPACE, cron="0 0 1 1 *").name == NAMESPACE
     client.keys.set(NAMESPACE, "value")
     assert client.keys.get(NAMESPACE).value == b"value"
 

@@ -12,7 +12,7 @@ from z4sql.proto.rpcs import Rpc
 
 EXPECTED = {
     "reference/python.md": [
-        "#### `AsyncClient.schedule`",
+        "#### `AsyncSchedules.set`",
         "- `cron`: ",
         "### `NewTask`",
         "### `TestCluster`",

@@ -170,7 +170,7 @@ def test_fields_are_rejected_before_their_cluster_version() -> None:
 @pytest.mark.parametrize("row", SCHEDULE_OPTIONS, ids=lambda row: row.name)
 def test_schedule_passes_option_to_its_tasks(cluster: TestCluster, row: TaskField) -> None:
     client, name = cluster.client, f"schedule_{row.name}"
-    schedule = client.schedule(name, cron="0 0 1 1 *", overlap="all", **choose_arguments(row))
+    schedule = client.schedules.set(name, cron="0 0 1 1 *", overlap="all", **choose_arguments(row))
     assert row.read(schedule) == choose_value(row)
     client.schedules.run_now(name)
     assert [list_options(task) for task in client.list(name)] == [{row.name: choose_value(row)}]

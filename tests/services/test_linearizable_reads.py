@@ -60,7 +60,7 @@ def set_limit(client: Client, number: int) -> None:
 
 
 def set_schedule(client: Client, number: int) -> None:
-    client.schedule("s", name="s", cron="0 0 1 1 *", metadata={"number": str(number)})
+    client.schedules.set("s", name="s", cron="0 0 1 1 *", metadata={"number": str(number)})
 
 
 def set_quota(client: Client, number: int) -> None:

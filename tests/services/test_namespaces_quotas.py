@@ -146,7 +146,7 @@ def test_every_create_call_reports_the_quota(peer: PeerProcess) -> None:
 def test_schedule_at_the_quota_is_reported_and_catches_up(peer: PeerProcess) -> None:
     with connect(peer, "root") as root, connect(peer, "a") as a:
         root.quotas.set("a_ticks", max_tasks=0)
-        a.schedule("a_ticks", every=timedelta(seconds=1), overlap="all")
+        a.schedules.set("a_ticks", every=timedelta(seconds=1), overlap="all")
         with pytest.raises(QuotaExceeded):
             a.schedules.run_now("a_ticks")
 
@@ -204,7 +204,7 @@ def test_key_quota_rejects_only_writes_that_enlarge_its_prefix(peer: PeerProcess
 
 def test_record_quota_rejects_every_way_to_add_a_record(peer: PeerProcess) -> None:
     with connect(peer, "root") as root, connect(peer, "a") as a:
-        a.schedule("a_rec.1", every=timedelta(days=1))
+        a.schedules.set("a_rec.1", every=timedelta(days=1))
         assert root.quotas.set("a_rec.*", max_records=2).used_records == 2
         for write in (
             lambda: a.create("a_rec.2"),
@@ -212,8 +212,8 @@ def test_record_quota_rejects_every_way_to_add_a_record(peer: PeerProcess) -> No
             lambda: a.create("a_rec.1", batch="b"),
             lambda: a.namespaces.set("a_rec.2", max_attempts=1),
             lambda: a.namespaces.set_limit("a_rec.1", "k", max_concurrency=1),
-            lambda: a.schedule("a_rec.1", name="second", every=timedelta(days=1)),
-            lambda: a.schedule("a_rec.1", every=timedelta(days=1), payload=bytes(5_000)),
+            lambda: a.schedules.set("a_rec.1", name="second", every=timedelta(days=1)),
+            lambda: a.schedules.set("a_rec.1", every=timedelta(days=1), payload=bytes(5_000)),
         ):
             with pytest.raises(QuotaExceeded) as caught:
                 write()

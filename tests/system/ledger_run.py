@@ -193,7 +193,7 @@ async def run(
         )
         await client.namespaces.set("ledger", max_concurrency_per_key=MAX_RUNNING_PER_KEY)
         every = timedelta(microseconds=OCCURRENCE_US)
-        schedule = await client.schedule(_SCHEDULED, every=every, overlap="all", catch_up="all")
+        schedule = await client.schedules.set(_SCHEDULED, every=every, overlap="all", catch_up="all")
         history.first_occurrence_us = timestamp_us(schedule.next_times[0])
         producing = [actors.produce(f"producer{n}") for n in range(3)] + [actors.cancel("canceler")]
         await _configure_timeouts(client, history)
@@ -233,7 +233,9 @@ async def _configure_timeouts(client: AsyncClient, history: History) -> None:
     short, long = timedelta(seconds=1), timedelta(days=1)
     await client.namespaces.set("retains_dead", retention=short, dead_retention=long)
     await client.namespaces.set("retains_done", retention=long, dead_retention=short)
-    schedule = await client.schedule(_SKIPPING, every=timedelta(microseconds=OCCURRENCE_US), overlap="skip")
+    schedule = await client.schedules.set(
+        _SKIPPING, every=timedelta(microseconds=OCCURRENCE_US), overlap="skip"
+    )
     history.first_skippable_us = timestamp_us(schedule.next_times[0])
 
 

@@ -297,7 +297,7 @@ def lose_worker(client: Client, address: str) -> None:
 
 def use_limits_and_schedules(client: Client, leader: FaultyPeer) -> None:
     """Set bursts, and check that a schedule counts its skipped occurrences."""
-    client.schedule("skipping", every=SECOND)
+    client.schedules.set("skipping", every=SECOND)
     assert client.namespaces.set("limited", rate_limit="6 per minute", burst=5, burst_per_key=3).burst == 5
     assert client.namespaces.set_limit("limited", "key", rate_limit=1, burst=4).burst == 4
 

@@ -170,7 +170,7 @@ def test_every_kind_of_change_is_recorded_once_and_survives_a_restart(cluster: T
         client.namespaces.set_limit("kinds.send", "key", max_concurrency=1)
         client.quotas.set("kinds.*", max_keys=100)
         for _ in range(2):
-            client.schedule("kinds.send", every=HOUR * 999, payload=b"secret")
+            client.schedules.set("kinds.send", every=HOUR * 999, payload=b"secret")
         for change in ("pause", "resume", "run_now", "delete"):
             getattr(client.schedules, change)("kinds.send")
     cluster.restart(crash=True)
@@ -437,7 +437,7 @@ def test_creator_is_that_of_the_first_request_or_of_the_replacement_or_the_sched
         ]
     assert ids[:2] == ids[2:]
     assert [client.get("again", one).producer_release for one in ids[:2]] == ["first", "second"]
-    client.schedule("again", name="nightly", every=HOUR, overlap="all")
+    client.schedules.set("again", name="nightly", every=HOUR, overlap="all")
     client.schedules.run_now("again", "nightly")
     manual = next(task.id for task in client.list("again") if task.schedule)
     assert explain(cluster.sql_port, "again", manual).count("It was created") == 1

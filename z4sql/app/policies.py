@@ -90,8 +90,8 @@ class TaskPolicy(TypedDict, total=False):
         every: An interval at which the function runs, instead of `cron` (default: none).
         time_zone: The time zone of `cron` (default: UTC).
         jitter: The maximum random delay of each scheduled run (default: none).
-        overlap: The behavior of the schedule while an earlier run is unfinished. See `AsyncClient.schedule`.
-        catch_up: The missed runs that the schedule creates after an outage. See `AsyncClient.schedule`.
+        overlap: The behavior of the schedule while an earlier run is unfinished. See `AsyncSchedules.set`.
+        catch_up: The missed runs that the schedule creates after an outage. See `AsyncSchedules.set`.
         catch_up_within: The maximum age of the missed runs that ``catch_up="all"`` creates (default: 7 days).
         expire_after: The time after which a scheduled run expires if it is still waiting (default: never).
     """
@@ -489,7 +489,7 @@ class PolicyReconciler:
             return
         options["payload"] = self._payloads.get(namespace, b"")
         metadata = {_OWNER_KEY: self._app_name} | (HOOK_HOLD if namespace in self._held else {})
-        after = self._client.schedule(namespace, name=namespace, metadata=metadata, **options)
+        after = self._client.schedules.set(namespace, name=namespace, metadata=metadata, **options)
         new = _describe_schedule(after)
         if before is None:
             _log.info("schedule_created namespace=%s new=%s", namespace, new)

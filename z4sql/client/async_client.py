@@ -10,9 +10,8 @@ from __future__ import annotations
 import math
 import time
 import uuid
-import warnings
 from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequence
-from datetime import date, datetime, timedelta
+from datetime import datetime, timedelta
 from numbers import Real
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, cast
@@ -40,9 +39,9 @@ from z4sql.client.model import (
 from z4sql.client.namespaces import AsyncNamespaces
 from z4sql.client.origins import add_origin, build_worker_name
 from z4sql.client.quotas import AsyncQuotas
-from z4sql.client.schedules import AsyncSchedules, Schedule
+from z4sql.client.schedules import AsyncSchedules
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.fields import BulkChange, CatchUp, OnExisting, Overlap, TaskState
+from z4sql.proto.fields import BulkChange, OnExisting, TaskState
 from z4sql.proto.rpcs import Rpc
 
 if TYPE_CHECKING:
@@ -106,14 +105,12 @@ class AsyncClient:
         self._connection = self._create_connection(resolve_endpoints(endpoints), Access.resolve(token, tls))
         self._sender = BatchSender(self._connection, timeout_s)
         self._batcher = Batcher(self._sender)
-        self._unnamed_schedules: dict[str, tuple[pb.Schedule, datetime]] = {}
-        """The definition and creation time of each unnamed schedule that this client has set."""
         self.namespaces = AsyncNamespaces(self._connection, timeout_s)
         """The methods that manage namespace settings and limits."""
         self.quotas = AsyncQuotas(self._connection, timeout_s)
         """The methods that manage the quotas of namespaces and namespace patterns."""
         self.schedules = AsyncSchedules(self._connection, timeout_s)
-        """The methods that manage existing schedules. Use `schedule` to create a schedule."""
+        """The methods that manage recurring schedules."""
         self.keys = AsyncKeys(self._connection, timeout_s)
         """The methods that access the key-value store."""
 
@@ -226,101 +223,6 @@ class AsyncClient:
             scope=scope,
         )
         return await self._add_to_batch(add_origin(task.to_request()))
-
-    async def schedule(
-        self,
-        namespace: str,
-        *,
-        name: str = "",
-        cron: str = "",
-        every: timedelta | float | None = None,
-        time_zone: str = "",
-        first_day: date | None = None,
-        last_day: date | None = None,
-        jitter: timedelta | float = timedelta(0),
-        overlap: Overlap | None = None,
-        catch_up: CatchUp | None = None,
-        catch_up_within: timedelta | float | None = None,
-        metadata: Mapping[str, str] | None = None,
-        payload: bytes = b"",
-        priority: int = 0,
-        group: str = "",
-        limit_key: str = "",
-        expire_after: timedelta | float | None = None,
-    ) -> Schedule:
-        """Create or update a recurring schedule. Pass either `cron` or `every`.
-
-        The call is idempotent, so it is safe to run at every application startup. An update resets each
-        omitted option to its default.
-
-        Args:
-            namespace: The namespace of the created tasks.
-            name: The name of the schedule within the namespace (default: the name of the namespace). If
-                one client gives an unnamed schedule two different definitions, it issues a `UserWarning`.
-            cron: A cron expression: minute, hour, day of the month, month and day of the week.
-            every: The interval between two tasks, from one second to one year.
-            time_zone: The zone of `cron`, `first_day` and `last_day`, such as ``Europe/Berlin`` (default:
-                UTC).
-            first_day: The first day on which the schedule runs (default: no limit).
-            last_day: The last day on which the schedule runs (default: no limit).
-            jitter: The maximum random delay that is added to each task (default: none).
-            overlap: The behavior while an earlier task is unfinished. ``skip`` creates no task, ``queue``
-                makes the new task wait, and ``all`` runs both concurrently. The default is ``skip``. If
-                `catch_up` is ``all``, the default is ``queue``, or ``all`` if there is a `group` or
-                `limit_key`.
-            catch_up: The missed runs to create after an outage: ``last`` (the default), ``none`` or ``all``.
-            catch_up_within: The maximum age of the missed runs that ``all`` creates (default: 7 days).
-            metadata: The metadata of each task (default: none).
-            payload: The payload of each task (default: empty).
-            priority: The priority of each task, from 0 (the default) to 9.
-            group: The group of each task (default: none).
-            limit_key: The limit key of each task (default: none).
-            expire_after: The time after its due time at which a waiting task expires (default: never).
-
-        Returns:
-            The stored schedule, including its next run times.
-
-        Raises:
-            InvalidArgument: An argument is invalid. The message names it. This includes a new setting that
-                cannot do what it appears to say, such as the cron expression ``*/90 * * * *``.
-        """
-        schedule = build_message(
-            pb.Schedule,
-            namespace=namespace,
-            name=name,
-            cron=cron,
-            every_ms=None if every is None else to_ms(every, "every"),
-            time_zone=time_zone,
-            first_day=None if first_day is None else first_day.isoformat(),
-            last_day=None if last_day is None else last_day.isoformat(),
-            jitter_ms=to_ms(jitter, "jitter"),
-            overlap=overlap,
-            catch_up=catch_up,
-            catch_up_within_ms=(
-                None if catch_up_within is None else to_ms(catch_up_within, "catch_up_within")
-            ),
-            metadata=metadata or {},
-            payload=payload,
-            priority=priority,
-            group=group,
-            limit_key=limit_key,
-            expire_after_ms=None if expire_after is None else to_ms(expire_after, "expire_after"),
-        )
-        request = pb.SetScheduleRequest(schedule=schedule)
-        stored = Schedule.from_message(
-            await self._connection.call(Rpc.SET_SCHEDULE, request, pb.Schedule, self._timeout_s)
-        )
-        if not name:
-            previous, created_at = self._unnamed_schedules.get(namespace, (schedule, None))
-            self._unnamed_schedules[namespace] = (schedule, stored.created_at)
-            # The creation time differs if the previous schedule was deleted.
-            if previous != schedule and created_at == stored.created_at:
-                warnings.warn(
-                    f"a second unnamed schedule of {namespace!r} has replaced the first. Give each one its "
-                    f"own name=, or pass name={namespace!r} to change this schedule deliberately",
-                    stacklevel=2,
-                )
-        return stored
 
     async def create_many(self, tasks: Iterable[NewTask]) -> Created:
         """Create a batch of tasks. Batches of a few hundred tasks are the most efficient.

@@ -156,7 +156,7 @@ class Client(Blocking[AsyncClient]):
         self.quotas = Quotas(self._inner.quotas, runner)
         """The methods that manage the quotas of namespaces and namespace patterns."""
         self.schedules = Schedules(self._inner.schedules, runner)
-        """The methods that manage existing schedules. Use `schedule` to create a schedule."""
+        """The methods that manage recurring schedules."""
         self.keys = Keys(self._inner.keys, inner)
         """The methods that access the key-value store."""
 
@@ -180,7 +180,6 @@ class Client(Blocking[AsyncClient]):
 
     create = blocking_call(AsyncClient.create)
     create_many = blocking_call(AsyncClient.create_many)
-    schedule = blocking_call(AsyncClient.schedule)
     get = blocking_call(AsyncClient.get)
     wait = blocking_call(AsyncClient.wait)
     list = blocking_iterator(AsyncClient.list)
@@ -271,6 +270,7 @@ class Quotas(Blocking[AsyncQuotas]):
 class Schedules(Blocking[AsyncSchedules]):
     """The blocking version of `AsyncSchedules`, available as ``client.schedules``."""
 
+    set = blocking_call(AsyncSchedules.set)
     get = blocking_call(AsyncSchedules.get)
     list = blocking_iterator(AsyncSchedules.list)
     pause = blocking_call(AsyncSchedules.pause)

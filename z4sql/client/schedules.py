@@ -1,15 +1,16 @@
-"""The `Schedule` data class, and the client methods that read, pause, resume, run and delete schedules."""
+"""The `Schedule` data class, and the client methods that manage schedules."""
 
 from __future__ import annotations
 
 import uuid
+import warnings
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta
 from typing import Literal, cast
 
 from z4sql.client.connection import ClusterConnection
-from z4sql.client.model import build_message, to_datetime
+from z4sql.client.model import build_message, to_datetime, to_ms
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import CatchUp, Overlap, TaskState
 from z4sql.proto.rpcs import Rpc
@@ -47,7 +48,7 @@ class Schedule:
         first_day: The first day on which the schedule runs, or None for no limit.
         last_day: The last day on which the schedule runs, or None for no limit.
         jitter: The maximum random delay that is added to each task.
-        overlap: The behavior while an earlier task is unfinished. See `AsyncClient.schedule`.
+        overlap: The behavior while an earlier task is unfinished. See `AsyncSchedules.set`.
         catch_up: The missed runs to create after an outage: ``last``, ``none`` or ``all``.
         catch_up_within: The maximum age of the missed runs that ``all`` creates, or None if it is not set.
         metadata: The metadata of each task.
@@ -147,15 +148,111 @@ class Schedule:
 
 
 class AsyncSchedules:
-    """The calls for existing schedules, available as ``client.schedules``.
+    """The schedule calls of a client, available as ``client.schedules``.
 
-    Use `AsyncClient.schedule` to create a schedule. If a name is omitted, it defaults to the name of the
-    namespace.
+    If a name is omitted, it defaults to the name of the namespace.
     """
 
     def __init__(self, connection: ClusterConnection, timeout_s: float) -> None:
         self._connection = connection
         self._timeout_s = timeout_s
+        self._unnamed: dict[str, tuple[pb.Schedule, datetime]] = {}
+        """The definition and creation time of each unnamed schedule that this client has set."""
+
+    async def set(
+        self,
+        namespace: str,
+        *,
+        name: str = "",
+        cron: str = "",
+        every: timedelta | float | None = None,
+        time_zone: str = "",
+        first_day: date | None = None,
+        last_day: date | None = None,
+        jitter: timedelta | float = timedelta(0),
+        overlap: Overlap | None = None,
+        catch_up: CatchUp | None = None,
+        catch_up_within: timedelta | float | None = None,
+        metadata: Mapping[str, str] | None = None,
+        payload: bytes = b"",
+        priority: int = 0,
+        group: str = "",
+        limit_key: str = "",
+        expire_after: timedelta | float | None = None,
+    ) -> Schedule:
+        """Create or update a recurring schedule. Pass either `cron` or `every`.
+
+        The call is idempotent, so it is safe to run at every application startup. An update resets each
+        omitted option to its default.
+
+        Args:
+            namespace: The namespace of the created tasks.
+            name: The name of the schedule within the namespace (default: the name of the namespace). If
+                one client gives an unnamed schedule two different definitions, it issues a `UserWarning`.
+            cron: A cron expression: minute, hour, day of the month, month and day of the week.
+            every: The interval between two tasks, from one second to one year.
+            time_zone: The zone of `cron`, `first_day` and `last_day`, such as ``Europe/Berlin`` (default:
+                UTC).
+            first_day: The first day on which the schedule runs (default: no limit).
+            last_day: The last day on which the schedule runs (default: no limit).
+            jitter: The maximum random delay that is added to each task (default: none).
+            overlap: The behavior while an earlier task is unfinished. ``skip`` creates no task, ``queue``
+                makes the new task wait, and ``all`` runs both concurrently. The default is ``skip``. If
+                `catch_up` is ``all``, the default is ``queue``, or ``all`` if there is a `group` or
+                `limit_key`.
+            catch_up: The missed runs to create after an outage: ``last`` (the default), ``none`` or ``all``.
+            catch_up_within: The maximum age of the missed runs that ``all`` creates (default: 7 days).
+            metadata: The metadata of each task (default: none).
+            payload: The payload of each task (default: empty).
+            priority: The priority of each task, from 0 (the default) to 9.
+            group: The group of each task (default: none).
+            limit_key: The limit key of each task (default: none).
+            expire_after: The time after its due time at which a waiting task expires (default: never).
+
+        Returns:
+            The stored schedule, including its next run times.
+
+        Raises:
+            InvalidArgument: An argument is invalid. The message names it. This includes a new setting that
+                cannot do what it appears to say, such as the cron expression ``*/90 * * * *``.
+        """
+        schedule = build_message(
+            pb.Schedule,
+            namespace=namespace,
+            name=name,
+            cron=cron,
+            every_ms=None if every is None else to_ms(every, "every"),
+            time_zone=time_zone,
+            first_day=None if first_day is None else first_day.isoformat(),
+            last_day=None if last_day is None else last_day.isoformat(),
+            jitter_ms=to_ms(jitter, "jitter"),
+            overlap=overlap,
+            catch_up=catch_up,
+            catch_up_within_ms=(
+                None if catch_up_within is None else to_ms(catch_up_within, "catch_up_within")
+            ),
+            metadata=metadata or {},
+            payload=payload,
+            priority=priority,
+            group=group,
+            limit_key=limit_key,
+            expire_after_ms=None if expire_after is None else to_ms(expire_after, "expire_after"),
+        )
+        request = pb.SetScheduleRequest(schedule=schedule)
+        stored = Schedule.from_message(
+            await self._connection.call(Rpc.SET_SCHEDULE, request, pb.Schedule, self._timeout_s)
+        )
+        if not name:
+            previous, created_at = self._unnamed.get(namespace, (schedule, None))
+            self._unnamed[namespace] = (schedule, stored.created_at)
+            # The creation time differs if the previous schedule was deleted.
+            if previous != schedule and created_at == stored.created_at:
+                warnings.warn(
+                    f"a second unnamed schedule of {namespace!r} has replaced the first. Give each one its "
+                    f"own name=, or pass name={namespace!r} to change this schedule deliberately",
+                    stacklevel=2,
+                )
+        return stored
 
     async def get(self, namespace: str, name: str = "", *, linearizable: bool = False) -> Schedule:
         """Return a schedule.

@@ -91,7 +91,7 @@ def shop() -> Iterator[TestCluster]:
         for name in NAMES[:3]:
             send_welcome.using(group=name).enqueue(f"{name}@example.com")
             export_orders.enqueue(f"{name}@example.com")
-            cluster.client.schedule("reports", name=name, cron="0 3 29 2 *")
+            cluster.client.schedules.set("reports", name=name, cron="0 3 29 2 *")
         command = [Path(sys.executable).with_name("z4t"), "quota", "set", "shop.*", "--max-tasks", "1000"]
         subprocess.run(command, env=os.environ | {"Z4_ENDPOINT": cluster.address}, check=True)
         thread = threading.Thread(target=asyncio.run, args=(work(),))

@@ -32,7 +32,7 @@ def cluster() -> Iterator[TestCluster]:
             for task in consumer:
                 task.dead("no such mailbox", traceback=MARKUP)
         client.create("mail", delay=3 * MINUTE)
-        client.schedule("mail", cron="0 0 1 1 *")
+        client.schedules.set("mail", cron="0 0 1 1 *")
         client.keys.set("greeting", "hello")
         yield cluster
 

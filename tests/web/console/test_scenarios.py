@@ -431,7 +431,7 @@ def test_06_readers_cannot_make_changes_and_teams_see_only_their_namespaces(
     for namespace in ("mail_news", "billing"):
         env.client.create(namespace, delay=HOUR)
     page = console.open(token=READER)
-    env.client.schedule("billing", cron="0 0 1 1 *")
+    env.client.schedules.set("billing", cron="0 0 1 1 *")
     env.client.namespaces.set_limit("billing", "acme", max_concurrency=0)
     changing = re.compile(
         "^(Run now|Cancel|Edit|Resch|Pause|Resume|Purge|Redrive|Send|Remove|Drain|Make leader|New|Delete)"
@@ -615,7 +615,7 @@ def test_10_views_of_many_namespaces_need_little_cpu_and_two_round_trips(
 def test_11_markup_is_escaped_in_every_view(env: ConsoleCluster, console: ConsoleBrowser) -> None:
     env.client.create(MARKUP, delay=HOUR, metadata={MARKUP: MARKUP}, payload=MARKUP.encode())
     env.client.keys.set(MARKUP, MARKUP)
-    env.client.schedule(MARKUP, cron="0 0 1 1 *")
+    env.client.schedules.set(MARKUP, cron="0 0 1 1 *")
     with env.run_worker(MARKUP, fail):
         page = console.open()
         for address in view_urls(env, MARKUP):
@@ -663,7 +663,7 @@ def test_13_views_support_keyboard_fit_screen_and_pass_axe_checks(
         pytest.skip("axe-core is not installed; run `make test-console` to install it")
     if not env.count("last_error <> ''", "welcome_emails"):
         env.fail("welcome_emails", 1)
-    env.client.schedule("welcome_emails", cron="0 0 1 1 *")
+    env.client.schedules.set("welcome_emails", cron="0 0 1 1 *")
     env.client.namespaces.set_limit("welcome_emails", "acme", max_concurrency=0)
     page = console.open(width=width, dark=dark)
     find(page, "newuser@example.com")
@@ -1166,7 +1166,7 @@ def test_long_names_and_errors_do_not_overflow_any_view(
             group="g" * 200,
             unique_key="u" * 200,
         )
-        env.client.schedule(LONG_NAME, name="s" * 200, cron="0 0 1 1 *")
+        env.client.schedules.set(LONG_NAME, name="s" * 200, cron="0 0 1 1 *")
 
         def work(_task: Task) -> None:
             raise ConnectionError("e" * 300)
@@ -1211,7 +1211,7 @@ class Proxy(BaseHTTPRequestHandler):
 def test_schedules_can_be_run_and_paused_from_namespace_view(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:
-    env.client.schedule("weekly", cron="0 9 * * MON", time_zone="Europe/Berlin")
+    env.client.schedules.set("weekly", cron="0 9 * * MON", time_zone="Europe/Berlin")
     page = console.open("#/namespaces/weekly")
     row = page.locator("section", has_text="Schedules").get_by_role("row", name="0 9 * * MON Europe/Berlin")
     row.get_by_role("button", name="Run now").click()
@@ -1226,7 +1226,7 @@ def test_schedules_can_be_run_and_paused_from_namespace_view(
 
 
 def test_view_on_a_follower_reloads_with_the_change(env: ConsoleCluster, console: ConsoleBrowser) -> None:
-    env.client.schedule("yearly", cron="0 9 1 1 *")
+    env.client.schedules.set("yearly", cron="0 9 1 1 *")
     leader = env.addresses.index(env.client.cluster_info().leader_service_address)
     page = console.open("#/namespaces/yearly", peer=leader - 1)
     row = page.locator("section", has_text="Schedules").get_by_role("row", name="0 9 1 1 *")
@@ -1249,7 +1249,7 @@ def test_view_on_a_follower_reloads_with_the_change(env: ConsoleCluster, console
 def test_skipped_runs_appear_in_the_schedules_view_the_overview_and_sql(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:
-    env.client.schedule("feeds", every=timedelta(seconds=1))
+    env.client.schedules.set("feeds", every=timedelta(seconds=1))
     page = console.open("#/schedules")
     row = page.get_by_role("row", name="feeds")
     expect(row).to_contain_text("skipped (waiting)")

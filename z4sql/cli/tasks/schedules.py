@@ -177,7 +177,7 @@ def _read_reference(options: argparse.Namespace) -> tuple[str, str]:
 def _create(options: argparse.Namespace) -> None:
     namespace, name = _read_reference(options)
     with connect(options, needs_leader=True) as client:
-        schedule = client.schedule(
+        schedule = client.schedules.set(
             namespace,
             name=name,
             cron=options.cron,

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from z4sql.client.access import Tls, TokenFile, change_reason
     from z4sql.client.async_client import AsyncClient
     from z4sql.client.client import Client
+    from z4sql.client.cluster_info import ClusterInfo, Member, Shard
     from z4sql.client.consumer.blocking import Consumer, Delivery
     from z4sql.client.consumer.consumer import AsyncConsumer
     from z4sql.client.consumer.leases import AsyncDelivery
@@ -82,6 +83,7 @@ __all__ = [
     "CatchUp",
     "Client",
     "Closed",
+    "ClusterInfo",
     "ClusterMismatch",
     "Conflict",
     "ConnectedConsumer",
@@ -94,6 +96,7 @@ __all__ = [
     "KeyChange",
     "KeyLease",
     "Limit",
+    "Member",
     "Mirror",
     "Namespace",
     "NewTask",
@@ -109,6 +112,7 @@ __all__ = [
     "Retry",
     "Schedule",
     "ScheduleOutcome",
+    "Shard",
     "Snooze",
     "Step",
     "Task",
@@ -131,7 +135,8 @@ __all__ = [
 ]
 
 _MODULES = (
-    *("errors", "access", "model", "origins", "keys", "quotas", "schedules", "async_client", "client"),
+    *("errors", "access", "model", "cluster_info", "origins", "keys", "quotas", "schedules"),
+    *("async_client", "client"),
     *(
         "workers.tracing",
         "consumer.blocking",

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, cast
 
 from z4sql.client.access import Access, Tls, TokenFile, resolve_endpoints
 from z4sql.client.batcher import Batcher, BatchSender, Created
+from z4sql.client.cluster_info import ClusterInfo
 from z4sql.client.connection import BulkCall, ClusterConnection
 from z4sql.client.errors import (
     TaskFailed,
@@ -714,10 +715,10 @@ class AsyncClient:
         )
         return AsyncConsumer(self._get_grpc(), start, Credit(prefetch, limit), self._timeout_s)
 
-    async def cluster_info(self) -> pb.ClusterInfo:
+    async def cluster_info(self) -> ClusterInfo:
         """Return the members, the leader and the log positions that the responding peer reports."""
-        return await self._connection.call(
-            Rpc.GET_CLUSTER_INFO, pb.GetClusterInfoRequest(), pb.ClusterInfo, self._timeout_s
+        return ClusterInfo._from_message(
+            await self._connection.call(Rpc.GET_CLUSTER_INFO, b"", pb.ClusterInfo, self._timeout_s)
         )
 
     async def _send_change(self, request: pb.ChangeTaskRequest) -> Task:

@@ -69,7 +69,9 @@ class _PicklableError(Exception):
 
 
 def _unpickle(error_class: type[_PicklableError], args: tuple[Any, ...]) -> _PicklableError:
-    return error_class.__new__(error_class, *args)
+    error = error_class.__new__(error_class)
+    error.args = args  # `OSError.__new__` would ignore them.
+    return error
 
 
 class Z4Error(_PicklableError):
@@ -137,7 +139,7 @@ class QuotaExceeded(Z4Error):
     """A write would exceed a quota. The message names the quota, its limit and its usage."""
 
 
-class WaitTimeout(Z4Error):
+class WaitTimeout(Z4Error, TimeoutError):
     """The task that `AsyncClient.wait` was waiting for did not finish within the timeout."""
 
 

@@ -88,18 +88,18 @@ class AsyncKeys:
         """
         return AsyncKeys(self._connection, self._timeout_s, name)
 
-    async def get(self, key: str, *, stale: bool = False) -> Key | None:
+    async def get(self, key: str, *, linearizable: bool = True) -> Key | None:
         """Read a key.
 
         Args:
             key: The key to read.
-            stale: If True, read the responding peer's local state, which may lag slightly. By default, the
-                read is linearizable.
+            linearizable: Whether to see every write that was confirmed before the call (default: True). If
+                False, the responding peer reads its local state, which may lag slightly.
 
         Returns:
             The key with its value and version, or None if it does not exist.
         """
-        request = build_message(pb.GetKeyRequest, key=key, stale=stale, shard=self._shard)
+        request = build_message(pb.GetKeyRequest, key=key, stale=not linearizable, shard=self._shard)
         try:
             message = await self._connection.call(Rpc.GET_KEY, request, pb.Key, self._timeout_s)
         except NotFound:
@@ -203,18 +203,19 @@ class AsyncKeys:
             request.conditions.append(build_message(pb.KeyCondition, key=key, expected_version=version))
         await self._write(Rpc.WRITE_KEYS, request)
 
-    async def list(self, prefix: str = "", *, stale: bool = False) -> AsyncIterator[Key]:
+    async def list(self, prefix: str = "", *, linearizable: bool = True) -> AsyncIterator[Key]:
         """Iterate over keys in sorted order. They are fetched in pages, so the result is not a snapshot.
 
         Args:
             prefix: The prefix of the keys to list (default: all keys).
-            stale: If True, read the responding peer's local state, which may lag slightly (default: False).
+            linearizable: Whether to see every write that was confirmed before the call (default: True). If
+                False, the responding peer reads its local state, which may lag slightly.
 
         Yields:
             Each key with its value and version.
         """
         request = build_message(
-            pb.ListKeysRequest, prefix=prefix, limit=_PAGE_SIZE, stale=stale, shard=self._shard
+            pb.ListKeysRequest, prefix=prefix, limit=_PAGE_SIZE, stale=not linearizable, shard=self._shard
         )
         while True:
             page = await self._connection.call(Rpc.LIST_KEYS, request, pb.ListKeysResponse, self._timeout_s)

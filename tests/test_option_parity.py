@@ -190,6 +190,6 @@ def test_other_workers_offer_every_option() -> None:
 def test_every_printed_field_can_be_exported_and_produced_again() -> None:
     fields = pb.Task.DESCRIPTOR.fields
     texts = {field.name: "x" for field in fields if field.type == field.TYPE_STRING}
-    printed = task_json(Task.from_message(pb.Task(**texts, batch_result=pb.BatchResult(done=1)))).keys()
+    printed = task_json(Task._from_message(pb.Task(**texts, batch_result=pb.BatchResult(done=1)))).keys()
     assert printed - set(export._CSV_COLUMNS) == set()
     assert printed - {*produce.FIELDS, *produce._OUTPUT_ONLY_FIELDS} == set()

@@ -104,7 +104,7 @@ def test_push_prints_only_the_origin_of_an_unreachable_endpoint(capsys: pytest.C
         origin, now = f"http://127.0.0.1:{failing.getsockname()[1]}", datetime.now(UTC)
         with pytest.raises(Snooze) as raised:
             create_endpoint(f"{origin}/services/SECRET").post(
-                Task.from_message(pb.Task(id="a", deliver_at=now, created_at=now))
+                Task._from_message(pb.Task(id="a", deliver_at=now, created_at=now))
             )
     printed = capsys.readouterr().err
     assert origin in printed and "SECRET" not in f"{printed}{raised.value}"
@@ -138,6 +138,6 @@ def test_push_does_not_store_credentials_that_the_endpoint_echoes(status: int, p
         endpoint = create_endpoint(f"http://127.0.0.1:{server.server_port}{path}")
         now = datetime.now(UTC)
         with pytest.raises(Retry) as raised:
-            endpoint.post(Task.from_message(pb.Task(id="a", deliver_at=now, created_at=now)))
+            endpoint.post(Task._from_message(pb.Task(id="a", deliver_at=now, created_at=now)))
     assert f"HTTP {status}: " in str(raised.value)
     assert "SIGNED" not in str(raised.value) and "OTHER" not in str(raised.value)

@@ -66,7 +66,7 @@ EXEMPT = {
     "TaskFunction.handle_async",
     "AsyncClient.close",
     "AsyncKeys.watch",
-    "AsyncKeys.watch_batches",
+    "AsyncKeys._watch_batches",
 }
 """The coroutines that are not unary calls. The test of a worker and its streams covers them."""
 

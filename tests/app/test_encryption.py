@@ -72,7 +72,7 @@ def build_echo(keys: dict[str, Any], encrypt: list[str], **options: Any) -> Any:
 
 
 def deliver(task: Any) -> Task:
-    return Task.from_message(pb.Task(namespace=task.namespace, payload=task.payload))
+    return Task._from_message(pb.Task(namespace=task.namespace, payload=task.payload))
 
 
 @example(secret={":types": None, "value": 1}, public=None, before=False, after=True)

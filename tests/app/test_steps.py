@@ -209,7 +209,7 @@ def test_step_that_outlives_its_timeout_counts_as_interrupted() -> None:
         def submit(self, step: NewStep | None) -> Any:
             return resolve_with(step and Snooze(0))
 
-    attempt = Attempt(Task.from_message(pb.Task()), step_sink=Sink())
+    attempt = Attempt(Task._from_message(pb.Task()), step_sink=Sink())
     with pytest.raises(Suspended):
         attempt.step("slow", attempt.cancel, "the attempt timed out")
     assert attempt.has_seen_cancellation
@@ -240,7 +240,7 @@ async def test_caught_cancellation_yields_no_result_and_no_step(case: str) -> No
     async def handle(_: Task) -> str:
         return await (catch() if case == "handler" else attempt.step_async("outer", catch))
 
-    attempt, context = Attempt(Task.from_message(pb.Task()), step_sink=Sink()), copy_context()
+    attempt, context = Attempt(Task._from_message(pb.Task()), step_sink=Sink()), copy_context()
     context.run(running_attempt.set, attempt)
     running = asyncio.create_task(
         context.run(WrappedHandler(handle, (), None), attempt.task), context=context

@@ -143,7 +143,7 @@ def capture_text(write: Callable[[], object]) -> str:
         return current_attempt().log.format()
 
     handler = WrappedHandler(handle, (), None, capture_log=True)
-    return copy_context().run(handler, Task.from_message(pb.Task()))
+    return copy_context().run(handler, Task._from_message(pb.Task()))
 
 
 def capture(write: Callable[[], object]) -> list[str]:

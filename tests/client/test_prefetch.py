@@ -81,10 +81,10 @@ def test_lease_is_renewed_on_uvloop_when_its_extension_is_already_due(cluster: T
             client.consume("prefetch.due", lease=600) as consumer,
         ):
             delivery, buffer = await anext(aiter(consumer)), PrefetchBuffer()
-            delivery.received_s = old_s = delivery.received_s - 300
+            delivery._received_s = old_s = delivery._received_s - 300
             buffer.add(delivery)
             async with asyncio.timeout(HANG_TIMEOUT_S):
-                while delivery.received_s == old_s:  # noqa: ASYNC110 - an extension sets no event
+                while delivery._received_s == old_s:  # noqa: ASYNC110 - an extension sets no event
                     await asyncio.sleep(0.01)
             buffer.release_all()
 

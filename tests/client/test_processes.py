@@ -40,11 +40,11 @@ def test_orphan_processes_of_handlers_are_reaped() -> None:
         process.send((HandlerKey(0, ["orphan"]), False))
         assert process.receive_report() == process.receive_report() == (b"", None)
         call = ProcessCall(processes, process)
-        orphan, template = call(Task.from_message(pb.Task())).decode().split()
+        orphan, template = call(Task._from_message(pb.Task())).decode().split()
         status = Path(f"/proc/{orphan}/status")
         assert f"PPid:\t{template}\n" in status.read_text()
         os.kill(int(orphan), signal.SIGKILL)
         wait_for(lambda: not status.exists())
-        assert call(Task.from_message(pb.Task())).split()[1] == template.encode(), (
+        assert call(Task._from_message(pb.Task())).split()[1] == template.encode(), (
             "the template process must survive"
         )

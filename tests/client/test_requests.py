@@ -37,7 +37,7 @@ from z4sql.proto import z4_pb2 as pb
 
 @given(st.timedeltas(timedelta(0), timedelta(days=3000)))
 def test_delay_is_sent_as_a_relative_time_and_rounded_up(delay: timedelta) -> None:
-    request = NewTask("n", delay=delay).to_request()
+    request = NewTask("n", delay=delay)._to_request()
     assert not request.HasField("deliver_at")
     sent = timedelta(seconds=request.tts_seconds, milliseconds=request.tts_ms)
     assert delay <= sent < delay + timedelta(milliseconds=1) and request.tts_ms < 1000
@@ -72,7 +72,7 @@ def test_invalid_task_error_names_the_field(
     fields: dict[str, Any], kind: type[Exception], field: str
 ) -> None:
     with pytest.raises(kind) as raised:
-        NewTask(**({"namespace": "n"} | fields)).to_request()
+        NewTask(**({"namespace": "n"} | fields))._to_request()
     assert str(raised.value).startswith(field)
     if kind is InvalidArgument:
         assert read_cause(raised.value) == ("INVALID_FIELD", field.partition(":")[0])
@@ -196,10 +196,10 @@ def test_batches_of_large_tasks_are_split_by_size() -> None:
 
     async def create() -> None:
         batcher = Batcher(SimpleNamespace(send=send, can_share_call=lambda *_: True))
-        request = NewTask("n", payload=bytes(1 << 20)).to_request()
+        request = NewTask("n", payload=bytes(1 << 20))._to_request()
         assert await asyncio.gather(*(batcher.add(request) for _ in range(40))) == ["t"] * 40
         with pytest.raises(InvalidArgument, check=lambda error: error.field == "payload"):
-            batcher.add(NewTask("n", payload=bytes(5 << 20)).to_request())
+            batcher.add(NewTask("n", payload=bytes(5 << 20))._to_request())
 
     _run(create())
     assert max(sizes) < 6 << 20 and len(sizes) <= 13, "batches must be split, but not into tiny ones"
@@ -216,7 +216,7 @@ def test_failed_batch_completes_all_of_its_futures(responses: int | None) -> Non
 
     async def create() -> None:
         batcher = Batcher(SimpleNamespace(send=send, can_share_call=lambda *_: True))
-        waiting = [batcher.add(NewTask("n").to_request()) for _ in range(4)]
+        waiting = [batcher.add(NewTask("n")._to_request()) for _ in range(4)]
         async with asyncio.timeout(HANG_TIMEOUT_S):
             outcomes = await asyncio.gather(*waiting, return_exceptions=True)
         # The first two tasks were sent immediately as separate batches, and the others as one batch.

@@ -68,13 +68,13 @@ def test_delayed_task_starts_a_new_trace_with_a_link(
 ) -> None:
     message = pb.Task(namespace="delayed", metadata={"traceparent": TRACEPARENT})
     message.created_at.seconds, message.deliver_at.seconds = 1, 1 + delay_s
-    tracing.HandlerSpan(Task.from_message(message), copy_context()).end(None)
+    tracing.HandlerSpan(Task._from_message(message), copy_context()).end(None)
     span = exporter.get_finished_spans()[-1]
     assert (span.context.trace_id == span.links[0].context.trace_id) == is_child
 
 
 def test_span_does_not_quote_a_secret(exporter: InMemorySpanExporter) -> None:
-    attempt, card = Attempt(Task.from_message(pb.Task(namespace="secret"))), "a card number"
+    attempt, card = Attempt(Task._from_message(pb.Task(namespace="secret"))), "a card number"
     attempt.conceal_failures()
 
     async def decline(_: Task) -> None:
@@ -170,8 +170,8 @@ def test_traceparent_reaches_the_handler_without_opentelemetry(
     assert spec is not None and spec.loader is not None
     alone = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(alone)
-    task, context = Task.from_message(pb.Task(metadata={"traceparent": TRACEPARENT})), copy_context()
+    task, context = Task._from_message(pb.Task(metadata={"traceparent": TRACEPARENT})), copy_context()
     alone.HandlerSpan(task, context).end(None)
     assert context.run(alone.current_traceparent.get) == TRACEPARENT
     for invalid in ("", "ff" + TRACEPARENT[2:], TRACEPARENT[:-1], TRACEPARENT.replace("0af7", "0AF7")):
-        assert alone.get_traceparent(Task.from_message(pb.Task(metadata={"traceparent": invalid}))) == ""
+        assert alone.get_traceparent(Task._from_message(pb.Task(metadata={"traceparent": invalid}))) == ""

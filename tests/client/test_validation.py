@@ -30,7 +30,7 @@ def test_client_and_server_reject_the_same_combinations_of_options() -> None:
     builder, rejected_fields = TaskLog().builder, set()
     for values in product(*CHOICES.values()):
         task = NewTask("a.n", **dict(zip(CHOICES, values, strict=True)))
-        batch = pb.CreateTasksRequest(tasks=[task.to_request()])
+        batch = pb.CreateTasksRequest(tasks=[task._to_request()])
         command = build_command(builder, batch.SerializeToString(), batch.tasks, with_etags=False)
         if not command.invalid:
             task.validate()

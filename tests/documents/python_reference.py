@@ -24,21 +24,14 @@ _CLIENT_PARTS = {
 }
 """The classes of the client's attributes, which are public although the package does not export them."""
 _INTERNAL = {
-    "AsyncKeys": "__init__ watch_batches",
-    "AsyncNamespaces": "__init__",
     "Attempt": "__init__ cancel conceal has_seen_cancellation is_interrupted is_stopped log step_cipher",
     "CapturedTask": "to_task",
     "CapturedTasks": "__init__",
     "Clock": "__init__",
-    "AsyncConsumer": "__init__",
-    "AsyncDelivery": "__init__ extension_sent_s renewer",
-    "Mirror": "__init__",
-    "NewTask": "to_request",
     "TaskFunction": "authenticate decode_arguments decode_result handle handle_async has_default_scope "
     "reencrypt serializer",
-    "Tls": "credentials fingerprint read_files ssl_context",
 }
-"""The members that only z4's own modules use, by class, in addition to every ``from_message``."""
+"""The members that only z4's own modules use, by class."""
 _SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Yields):\n((?:\n* {4}.*\n?)+)", re.MULTILINE)
 _SHOWN_DECORATORS = ("asynccontextmanager", "classmethod", "contextmanager", "staticmethod")
 _MAX_SIGNATURE_COLUMNS = 100
@@ -125,7 +118,7 @@ def _render_class(definition: ast.ClassDef) -> Iterator[str]:
                 attributes[name] = (attributes[name][0] if name in attributes else name, description)
     internal = _INTERNAL.get(definition.name, "").split()
     assert {*internal} <= {*methods, *attributes}, f"{definition.name} has lost a member of _INTERNAL"
-    for name in ("from_message", *internal):
+    for name in internal:
         methods.pop(name, None)
         attributes.pop(name, None)
     yield _render_docstring(docstring)

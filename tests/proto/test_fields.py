@@ -156,7 +156,7 @@ def test_option_above_its_limit_is_rejected(cluster: TestCluster, row: TaskField
 
 def test_fields_are_rejected_before_their_cluster_version() -> None:
     for row in TASK_OPTIONS:
-        request = NewTask("n", **choose_arguments(row)).to_request()
+        request = NewTask("n", **choose_arguments(row))._to_request()
         for version in (row.since - 1 if row.since else NEWEST, NEWEST):
             builder = CommandBuilder(lambda: 1, lambda: 1, lambda version=version: version)
             is_too_new = row.since > version

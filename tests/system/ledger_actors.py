@@ -252,7 +252,7 @@ class Actors:
     def _record_delivery(self, name: str, delivery: AsyncDelivery) -> None:
         task = delivery.task
         assert task.last_attempt_at is not None and task.lease_until is not None, task
-        waited_s = asyncio.get_running_loop().time() - delivery.received_s
+        waited_s = asyncio.get_running_loop().time() - delivery._received_s
         self.history.deliveries.append(
             Delivered(
                 consumer=name,
@@ -310,7 +310,7 @@ class Actors:
                 for message, is_done in sending:
                     is_done.set_result(statuses[message.lease_token] == 0)
                 for one in reply.deliveries:
-                    task = Task.from_message(one.task)
+                    task = Task._from_message(one.task)
                     delivery = _UnaryDelivery(client, held, task, one.lease_token, loop.time())
                     if generator.random() < 0.5:
                         delivery.outbox = outbox
@@ -415,7 +415,7 @@ class _UnaryDelivery(AsyncDelivery):
         self, client: AsyncClient, held: set[int], task: Task, token: int, received_s: float
     ) -> None:
         self._client, self._held = client, held
-        self.task, self.token, self.received_s = task, token, received_s
+        self.task, self.token, self._received_s = task, token, received_s
 
     async def extend(self, lease: timedelta | None = None) -> Told:
         return await self._extend((lease or LEASE) // timedelta(milliseconds=1))

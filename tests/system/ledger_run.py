@@ -298,7 +298,7 @@ def _tasks(peer: FaultyPeer, namespace: str) -> Iterator[Final]:
                 listing(request.SerializeToString(), timeout=HANG_TIMEOUT_S)
             )
             for task in page.tasks:
-                yield _final(Task.from_message(task))
+                yield _final(Task._from_message(task))
             request.page_token = page.next_page_token
             if not request.page_token:
                 return

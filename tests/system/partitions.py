@@ -114,7 +114,7 @@ def assert_rejected_in_time(peer: FaultyPeer, ledger: Ledger) -> None:
     # Use raw gRPC, because the client would follow the peer's redirect to the leader.
     with within(REJECTION_S + 1.0, "a refusal"), grpc.insecure_channel(peer.service_address) as channel:
         try:
-            data = task_of(request_id).to_request().SerializeToString()
+            data = task_of(request_id)._to_request().SerializeToString()
             channel.unary_unary("/z4.Collection/CreateTask")(data, timeout=REJECTION_S)
         except grpc.RpcError as error:
             assert error.code() in REJECTION_CODES, error

@@ -113,7 +113,7 @@ class CapturedTask:
         self.steps: list[Step] = []
         self._wake_at: datetime | None = None
         self._attempts = 0
-        request = add_origin(options.to_request())
+        request = add_origin(options._to_request())
         self._origin = {**request.origin, **request.metadata}
         self._created_at = datetime.now(UTC)
         self._batch_result: pb.BatchResult | None = None
@@ -191,14 +191,14 @@ class CapturedTask:
         message.deliver_at.FromDatetime(self._due_at)
         if self._batch_result is not None:
             message.batch_result.CopyFrom(self._batch_result)
-        requested = self.options.to_request().ListFields()
+        requested = self.options._to_request().ListFields()
         shared = pb.Task.DESCRIPTOR.fields_by_name
         message.MergeFrom(
             pb.Task(**{field.name: value for field, value in requested if field.name in shared})
         )
         message.metadata.update(self._origin)
         last_step = self.steps[-1].name if self.steps else ""
-        return replace(Task.from_message(message), steps=tuple(self.steps), last_step=last_step)
+        return replace(Task._from_message(message), steps=tuple(self.steps), last_step=last_step)
 
     @property
     def _due_at(self) -> datetime:

@@ -137,7 +137,7 @@ class _Wait:
         with suppress(Z4Error):
             connection = self._client._connection
             request = pb.GetTaskRequest(namespace=self._namespace, task_id=self._task_id)
-            task = Task.from_message(
+            task = Task._from_message(
                 await connection.call(Rpc.GET_TASK, request, pb.Task, self._call_timeout_s)
             )
             status = f"{task.state}: {task.blocked_by}" if task.blocked_by else task.state

@@ -171,7 +171,7 @@ class DeadTaskMonitor:
         for task in page.tasks:
             # Without the key, the task was enqueued before the hook was declared.
             if task.state == "dead" and HOLD_KEY in task.metadata:
-                await client.create(**to_arguments(hook.build_task(Task.from_message(task))))
+                await client.create(**to_arguments(hook.build_task(Task._from_message(task))))
         if page.tasks:
             confirmation = pb.ConfirmFinishedRequest(namespace=namespace, after=page.after)
             await call(Rpc.CONFIRM_FINISHED, confirmation, Empty, timeout_s)

@@ -221,7 +221,7 @@ class Archiver:
         with closing(self.destination.write(part)) as file:
             writer = ParquetWriter(file, self.destination.schema)
             while rows < MAX_ROWS and file.tell() < MAX_BYTES and (not page.tasks or _day(page) == day):
-                await asyncio.to_thread(writer.write, [Task.from_message(task) for task in page.tasks])
+                await asyncio.to_thread(writer.write, [Task._from_message(task) for task in page.tasks])
                 rows, after, is_end = rows + len(page.tasks), page.after, page.is_end
                 if is_end or time.monotonic() >= deadline_s:
                     break

@@ -63,7 +63,7 @@ class Tls:
     certificate_file: str | Path | None = None
     key_file: str | Path | None = None
 
-    def fingerprint(self) -> tuple[tuple[int, int, int], ...]:
+    def _fingerprint(self) -> tuple[tuple[int, int, int], ...]:
         """Return the inode, modification time and size of each file, to detect that one was replaced.
 
         Raises:
@@ -73,9 +73,9 @@ class Tls:
         found = [os.stat(file) for file in files if file is not None]
         return tuple((stat.st_ino, stat.st_mtime_ns, stat.st_size) for stat in found)
 
-    def ssl_context(self) -> ssl.SSLContext:
-        """Build an `ssl` context from the TLS files. This raises the same errors as `credentials`."""
-        ca, _, _ = self.read_files()
+    def _ssl_context(self) -> ssl.SSLContext:
+        """Build an `ssl` context from the TLS files. This raises the same errors as `_credentials`."""
+        ca, _, _ = self._read_files()
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         if ca is None:
             context.load_default_certs()
@@ -85,7 +85,7 @@ class Tls:
             context.load_cert_chain(self.certificate_file, self.key_file)
         return context
 
-    def credentials(self) -> Any:
+    def _credentials(self) -> Any:
         """Return gRPC channel credentials with the contents of the files.
 
         Raises:
@@ -94,12 +94,12 @@ class Tls:
         """
         import grpc
 
-        return grpc.ssl_channel_credentials(*self.read_files())
+        return grpc.ssl_channel_credentials(*self._read_files())
 
-    def read_files(self) -> tuple[bytes | None, bytes | None, bytes | None]:
+    def _read_files(self) -> tuple[bytes | None, bytes | None, bytes | None]:
         """Return the CA certificates, the private key and the client certificate from their files.
 
-        This method raises the same errors as `credentials`.
+        This method raises the same errors as `_credentials`.
         """
         if (self.certificate_file is None) != (self.key_file is None):
             raise ValueError("certificate_file and key_file must be set together")
@@ -187,7 +187,7 @@ class Access:
             self.token._load()
         self.check_endpoints(endpoints)
         if self.tls is not None:
-            self.tls.read_files()
+            self.tls._read_files()
 
     def check_endpoints(self, endpoints: Sequence[str]) -> None:
         """Apply the checks of `check_all` that read no file."""

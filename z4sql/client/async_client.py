@@ -223,7 +223,7 @@ class AsyncClient:
             after_batch=after_batch,
             scope=scope,
         )
-        return await self._add_to_batch(add_origin(task.to_request()))
+        return await self._add_to_batch(add_origin(task._to_request()))
 
     async def create_many(self, tasks: Iterable[NewTask]) -> Created:
         """Create a batch of tasks. Batches of a few hundred tasks are the most efficient.
@@ -243,7 +243,7 @@ class AsyncClient:
                 sent.
             Z4Error: The first call failed as a whole.
         """
-        return await self._sender.send_all([add_origin(task.to_request()) for task in tasks])
+        return await self._sender.send_all([add_origin(task._to_request()) for task in tasks])
 
     async def get(
         self, namespace: str, task_id: str = "", *, unique_key: str = "", linearizable: bool = False
@@ -267,7 +267,9 @@ class AsyncClient:
             unique_key=unique_key,
             linearizable=linearizable,
         )
-        return Task.from_message(await self._connection.call(Rpc.GET_TASK, request, pb.Task, self._timeout_s))
+        return Task._from_message(
+            await self._connection.call(Rpc.GET_TASK, request, pb.Task, self._timeout_s)
+        )
 
     async def wait(
         self,
@@ -383,7 +385,7 @@ class AsyncClient:
         while True:
             page = await self._connection.call(Rpc.LIST_TASKS, request, pb.ListTasksResponse, self._timeout_s)
             for message in page.tasks:
-                yield Task.from_message(message)
+                yield Task._from_message(message)
             if not page.next_page_token:
                 return
             request.page_token = page.next_page_token
@@ -725,7 +727,7 @@ class AsyncClient:
         response = await self._connection.call(
             Rpc.CHANGE_TASK, request, pb.ChangeTaskResponse, self._timeout_s
         )
-        return Task.from_message(response.task)
+        return Task._from_message(response.task)
 
 
 def _build_change(

@@ -63,7 +63,7 @@ class Key:
     lease: str = ""
 
     @classmethod
-    def from_message(cls, message: pb.Key) -> Key:
+    def _from_message(cls, message: pb.Key) -> Key:
         """Convert a protobuf message."""
         return cls(message.key, message.value, message.version, message.lease)
 
@@ -75,10 +75,10 @@ class AsyncKeys:
     """
 
     def __init__(self, connection: ClusterConnection, timeout_s: float, shard: str = "") -> None:
-        """Create a client for the key-value store in `shard`. An empty name selects the default store."""
         self._connection = connection
         self._timeout_s = timeout_s
         self._shard = shard
+        """The shard of the store. An empty name selects the default store."""
 
     def in_shard(self, name: str) -> AsyncKeys:
         """Return an object with the same methods that accesses the key-value store in another shard.
@@ -104,7 +104,7 @@ class AsyncKeys:
             message = await self._connection.call(Rpc.GET_KEY, request, pb.Key, self._timeout_s)
         except NotFound:
             return None
-        return Key.from_message(message)
+        return Key._from_message(message)
 
     async def set(
         self,
@@ -220,7 +220,7 @@ class AsyncKeys:
         while True:
             page = await self._connection.call(Rpc.LIST_KEYS, request, pb.ListKeysResponse, self._timeout_s)
             for key in page.keys:
-                yield Key.from_message(key)
+                yield Key._from_message(key)
             if not page.more:
                 return
             request.after = page.keys[-1].key
@@ -290,7 +290,7 @@ class AsyncKeys:
             Unavailable: The first response did not arrive within the client's timeout.
             Z4Error: The cluster rejected the watch.
         """
-        async with aclosing(self.watch_batches(prefix)) as response:
+        async with aclosing(self._watch_batches(prefix)) as response:
             async for changes, _ in response:
                 for change in changes:
                     yield change
@@ -310,7 +310,7 @@ class AsyncKeys:
         """
         return Mirror(self, prefix, on_change, self._timeout_s)
 
-    async def watch_batches(self, prefix: str) -> AsyncGenerator[tuple[Sequence[KeyChange], bool], None]:
+    async def _watch_batches(self, prefix: str) -> AsyncGenerator[tuple[Sequence[KeyChange], bool], None]:
         """Watch the keys with `prefix` like `watch`, but yield the changes of each response together.
 
         Yields:
@@ -404,7 +404,7 @@ class KeyLease:
             Z4Error: The cluster did not grant the lease.
         """
         await self._renew()
-        if self.lost.remaining_s() < self._ttl.total_seconds() / 2:
+        if self.lost._remaining_s() < self._ttl.total_seconds() / 2:
             # The first call was slow, for example because it waited for an election.
             await self._renew()
         self.lost.clear()
@@ -447,7 +447,7 @@ class KeyLease:
             # A deadline that has passed stays reported until the holder clears the event.
             self.lost.set()
         self._identity, self._sent_s = identity, sent_s
-        self.lost.deadline_s = sent_s + self._ttl.total_seconds() * SAFE_FRACTION
+        self.lost._deadline_s = sent_s + self._ttl.total_seconds() * SAFE_FRACTION
 
 
 class Mirror(Mapping[str, bytes]):
@@ -456,6 +456,9 @@ class Mirror(Mapping[str, bytes]):
     Use it as ``async with client.keys.mirror("flows/") as flows: flows["flows/1"]``. Changes that were
     written together become visible together, also during iteration. While the client is disconnected, the
     mapping retains the last known values.
+
+    The callback ``on_change`` runs after all changes of the same write are visible. If it raises, the mirror
+    stops and subsequent reads raise that error.
     """
 
     def __init__(
@@ -465,16 +468,6 @@ class Mirror(Mapping[str, bytes]):
         on_change: Callable[[str, bytes | None], None],
         timeout_s: float,
     ) -> None:
-        """Create a mirror that starts watching when its context is entered.
-
-        Args:
-            keys: The store to watch.
-            prefix: The prefix of the keys to mirror.
-            on_change: Called with each changed key and its value (None if it was removed), after all changes
-                of the same write are visible. If it raises, the mirror stops and subsequent reads raise that
-                error.
-            timeout_s: The timeout for loading the initial snapshot, in seconds.
-        """
         self._keys = keys
         self._prefix = prefix
         self._on_change = on_change
@@ -561,7 +554,7 @@ class Mirror(Mapping[str, bytes]):
 
     async def _watch(self) -> None:
         pending: list[KeyChange] = []
-        async with aclosing(self._keys.watch_batches(self._prefix)) as response:
+        async with aclosing(self._keys._watch_batches(self._prefix)) as response:
             async for changes, is_consistent in response:
                 if changes and changes[0].kind == "begin":
                     pending.clear()

@@ -105,7 +105,7 @@ class NewTask:
     after_batch: str = ""
     scope: str = ""
 
-    def to_request(self) -> pb.CreateTaskRequest:
+    def _to_request(self) -> pb.CreateTaskRequest:
         """Return the task as a protobuf request. Each error names the offending field.
 
         Raises:
@@ -155,7 +155,7 @@ class NewTask:
             ValueError: Both `deliver_at` and `delay` are set, or a time has no time zone.
             TypeError: A field has the wrong type.
         """
-        request = self.to_request()
+        request = self._to_request()
         metadata = json.dumps(dict(self.metadata), ensure_ascii=False)
         sizes = {
             "namespace": (self.namespace, MAX_NAME_BYTES),
@@ -250,7 +250,7 @@ class Failure:
     last_at: datetime
 
     @classmethod
-    def from_message(cls, message: pb.Failure) -> Failure:
+    def _from_message(cls, message: pb.Failure) -> Failure:
         """Convert a protobuf message."""
         values = {field.name: getattr(message, field.name) for field in message.DESCRIPTOR.fields}
         return cls(**values | {name: to_datetime(values[name]) for name in ("first_at", "last_at")})
@@ -275,7 +275,7 @@ class Step:
     wake_at: datetime | None = None
 
     @classmethod
-    def from_message(cls, message: pb.Step) -> Step:
+    def _from_message(cls, message: pb.Step) -> Step:
         """Convert a protobuf message."""
         wake_at = to_datetime(message.wake_at) if message.HasField("wake_at") else None
         return cls(message.name, message.value, message.attempt, to_datetime(message.finished_at), wake_at)
@@ -298,7 +298,7 @@ class BatchResult:
     expired: int
 
     @classmethod
-    def from_message(cls, message: pb.BatchResult) -> BatchResult:
+    def _from_message(cls, message: pb.BatchResult) -> BatchResult:
         """Convert a protobuf message."""
         return cls(message.done, message.dead, message.canceled, message.expired)
 
@@ -406,7 +406,7 @@ class Task:
         return self.created_at.timestamp() == 0
 
     @classmethod
-    def from_message(cls, message: pb.Task) -> Task:
+    def _from_message(cls, message: pb.Task) -> Task:
         """Convert a protobuf message."""
         optional = {}
         for name in compress(_FIELD_NAMES, _read_fields(message)):
@@ -415,11 +415,11 @@ class Task:
             if row.name in optional:
                 optional[row.attribute] = row.to_attribute(optional.pop(row.name))
         if "error_fingerprint" in optional:
-            optional["failures"] = tuple(map(Failure.from_message, message.failures))
+            optional["failures"] = tuple(map(Failure._from_message, message.failures))
         if "last_step" in optional:
-            optional["steps"] = tuple(map(Step.from_message, message.steps))
+            optional["steps"] = tuple(map(Step._from_message, message.steps))
         if message.HasField("batch_result"):
-            optional["batch_result"] = BatchResult.from_message(message.batch_result)
+            optional["batch_result"] = BatchResult._from_message(message.batch_result)
         return cls(
             id=message.id,
             namespace=message.namespace,
@@ -511,7 +511,7 @@ class Namespace:
         return self.paused and (self.paused_until is None or at < self.paused_until)
 
     @classmethod
-    def from_message(cls, message: pb.Namespace) -> Namespace:
+    def _from_message(cls, message: pb.Namespace) -> Namespace:
         """Convert a protobuf message."""
         settings: dict[str, Any] = {}
         for row in SETTINGS:
@@ -560,7 +560,7 @@ class Limit:
     burst: int | None = None
 
     @classmethod
-    def from_message(cls, message: pb.Limit) -> Limit:
+    def _from_message(cls, message: pb.Limit) -> Limit:
         """Convert a protobuf message."""
         return cls(
             message.namespace,

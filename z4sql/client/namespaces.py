@@ -35,7 +35,6 @@ class AsyncNamespaces:
     """The namespace calls of a client, available as ``client.namespaces``."""
 
     def __init__(self, connection: ClusterConnection, timeout_s: float) -> None:
-        """Create the namespace API on `connection`, with a timeout of `timeout_s` for each call."""
         self._connection = connection
         self._timeout_s = timeout_s
 
@@ -49,7 +48,7 @@ class AsyncNamespaces:
         Raises:
             NotFound: The namespace has never had a task or a setting.
         """
-        return Namespace.from_message(
+        return Namespace._from_message(
             await self._connection.call(
                 Rpc.GET_NAMESPACE,
                 build_message(
@@ -176,7 +175,7 @@ class AsyncNamespaces:
             pb.SetLimitRequest, _ARGUMENT_NAMES, namespace=name, limit_key=limit_key, **limits
         )
         response = await self._connection.call(Rpc.SET_LIMIT, request, pb.Limit, self._timeout_s)
-        return Limit.from_message(response)
+        return Limit._from_message(response)
 
     async def limit(self, name: str, limit_key: str, *, linearizable: bool = False) -> Limit:
         """Return the limits and usage of a limit key. An unused key has the namespace's defaults.
@@ -198,7 +197,7 @@ class AsyncNamespaces:
         )
         if not limit_key:
             raise invalid("limit_key", "must not be empty")
-        return Limit.from_message((await self._list_limits(request)).limits[0])
+        return Limit._from_message((await self._list_limits(request)).limits[0])
 
     async def limits(self, name: str, *, linearizable: bool = False) -> AsyncIterator[Limit]:
         """Iterate over the limit keys that have overrides or unfinished tasks.
@@ -216,7 +215,7 @@ class AsyncNamespaces:
         while True:
             page = await self._list_limits(request)
             for message in page.limits:
-                yield Limit.from_message(message)
+                yield Limit._from_message(message)
             request.page_token = page.next_page_token
             if not request.page_token:
                 return
@@ -314,14 +313,14 @@ class AsyncNamespaces:
                 self._timeout_s,
             )
             for message in page.namespaces:
-                yield Namespace.from_message(message)
+                yield Namespace._from_message(message)
             token = page.next_page_token
             if not token:
                 return
 
     async def _update(self, request: pb.UpdateNamespaceRequest) -> Namespace:
         request.request_id = uuid.uuid4().hex
-        return Namespace.from_message(
+        return Namespace._from_message(
             await self._connection.call(Rpc.UPDATE_NAMESPACE, request, pb.Namespace, self._timeout_s)
         )
 

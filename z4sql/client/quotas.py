@@ -48,7 +48,7 @@ class Quota:
     used_key_bytes: int = 0
 
     @classmethod
-    def from_message(cls, message: pb.Quota) -> Quota:
+    def _from_message(cls, message: pb.Quota) -> Quota:
         """Convert a protobuf message."""
         values: dict[str, Any] = {
             field.name: None if field.name.startswith("max_") else getattr(message, field.name)
@@ -101,7 +101,7 @@ class AsyncQuotas:
             max_keys=encode_limit(max_keys, "max_keys"),
             max_key_bytes=encode_limit(max_key_bytes, "max_key_bytes"),
         )
-        return Quota.from_message(
+        return Quota._from_message(
             await self._connection.call(Rpc.SET_QUOTA, request, pb.Quota, self._timeout_s)
         )
 
@@ -136,7 +136,7 @@ class AsyncQuotas:
                 Rpc.LIST_QUOTAS, request, pb.ListQuotasResponse, self._timeout_s
             )
             for message in page.quotas:
-                yield Quota.from_message(message)
+                yield Quota._from_message(message)
             if not page.next_page_token:
                 return
             request.page_token = page.next_page_token

@@ -103,7 +103,7 @@ class Schedule:
         return self.created_at.timestamp() == 0
 
     @classmethod
-    def from_message(cls, message: pb.Schedule) -> Schedule:
+    def _from_message(cls, message: pb.Schedule) -> Schedule:
         """Convert a protobuf message."""
         causes = pb.SkippedOccurrences.DESCRIPTOR.fields_by_name
         return cls(
@@ -239,7 +239,7 @@ class AsyncSchedules:
             expire_after_ms=None if expire_after is None else to_ms(expire_after, "expire_after"),
         )
         request = pb.SetScheduleRequest(schedule=schedule)
-        stored = Schedule.from_message(
+        stored = Schedule._from_message(
             await self._connection.call(Rpc.SET_SCHEDULE, request, pb.Schedule, self._timeout_s)
         )
         if not name:
@@ -268,7 +268,7 @@ class AsyncSchedules:
         request = build_message(
             pb.GetScheduleRequest, namespace=namespace, name=name, linearizable=linearizable
         )
-        return Schedule.from_message(
+        return Schedule._from_message(
             await self._connection.call(Rpc.GET_SCHEDULE, request, pb.Schedule, self._timeout_s)
         )
 
@@ -293,7 +293,7 @@ class AsyncSchedules:
                 Rpc.LIST_SCHEDULES, request, pb.ListSchedulesResponse, self._timeout_s
             )
             for message in page.schedules:
-                yield Schedule.from_message(message)
+                yield Schedule._from_message(message)
             if not page.next_page_token:
                 return
             request.page_token = page.next_page_token
@@ -311,7 +311,7 @@ class AsyncSchedules:
         Raises:
             NotFound: The schedule does not exist.
         """
-        return Schedule.from_message((await self._change(namespace, name, "pause")).schedule)
+        return Schedule._from_message((await self._change(namespace, name, "pause")).schedule)
 
     async def resume(self, namespace: str, name: str = "") -> Schedule:
         """Resume a paused schedule, starting with its next occurrence from now.
@@ -326,7 +326,7 @@ class AsyncSchedules:
         Raises:
             NotFound: The schedule does not exist.
         """
-        return Schedule.from_message((await self._change(namespace, name, "resume")).schedule)
+        return Schedule._from_message((await self._change(namespace, name, "resume")).schedule)
 
     async def run_now(self, namespace: str, name: str = "") -> str:
         """Create a task from a schedule immediately, in addition to its regular occurrences.

@@ -130,7 +130,7 @@ class EvidenceReader:
             return None
         request, now_us = pb.GetTaskRequest(namespace=namespace, task_id=task_id), _to_us(self.now)
         try:
-            return Task.from_message(
+            return Task._from_message(
                 task_message(read_task(self.reader, request, now_us, self._grant.allows))
             )
         except (CallError, InvalidTask):

@@ -135,7 +135,7 @@ def _read_namespace(reader: TaskReader, name: str) -> tuple[Namespace | None, li
     if settings is not None:
         message = namespace_message(name, settings, reader.clock())
         message.archive = archive.location if (archive := reader.archive(name)) else ""
-        namespace = Namespace.from_message(message)
+        namespace = Namespace._from_message(message)
         # A new namespace inherits the pause and the limits of the longest matching pattern.
         patterns = (name[:end] + "*" for end in range(len(name), -1, -1))
         for pattern in patterns:

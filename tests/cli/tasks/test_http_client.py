@@ -27,7 +27,7 @@ from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
 
-TASK = Task.from_message(pb.Task(id="a", deliver_at=datetime.now(UTC), created_at=datetime.now(UTC)))
+TASK = Task._from_message(pb.Task(id="a", deliver_at=datetime.now(UTC), created_at=datetime.now(UTC)))
 GZIP = {"content-encoding": "gzip"}
 RESPONSES = {
     "ok": (200, {}, b"thanks"),

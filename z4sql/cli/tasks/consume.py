@@ -242,7 +242,7 @@ async def _release_later(delivery: AsyncDelivery, finished: asyncio.Event) -> No
     import asyncio
 
     with suppress(TimeoutError):
-        await asyncio.wait_for(finished.wait(), min(_POLL_S, delivery.lease_s / 2))
+        await asyncio.wait_for(finished.wait(), min(_POLL_S, delivery.lease.total_seconds() / 2))
     await delivery.release()
 
 

@@ -30,16 +30,9 @@ class AsyncConsumer:
     def __init__(
         self, connection: GrpcConnection, start: pb.ConsumeStart, credit: Credit, timeout_s: float
     ) -> None:
-        """Create a consumer that connects when its context is entered.
-
-        Args:
-            connection: The connection to the cluster.
-            start: The namespaces and options of the stream.
-            credit: The limits on open leases and on the total number of deliveries.
-            timeout_s: The timeout for connecting and for each ack, nack and extension.
-        """
         self._connection = connection
         self._timeout_s = timeout_s
+        """The timeout for connecting and for each ack, nack and extension."""
         self._outbox = Outbox(credit, timeout_s)
         self._leases = LeaseTable(self._outbox)
         self._stream = ConsumeStream(connection, start, self._leases)
@@ -162,7 +155,7 @@ class AsyncConsumer:
             self._failure = (
                 error if isinstance(error, Z4Error) else Z4Error(f"{type(error).__name__}: {error}")
             )
-        self._leases.session_loss.deadline_s = -math.inf
+        self._leases.session_loss._deadline_s = -math.inf
         self._leases.changed.set()
         self._stream.started.set()
         self._outbox.is_closed = True

@@ -35,9 +35,9 @@ class Inbox:
         leases, now_s = self._leases, asyncio.get_running_loop().time()
         leases.outbox.credit.use(len(messages))
         for message in messages:
-            delivery = AsyncDelivery(leases, Task.from_message(message.task), message.lease_token, now_s)
+            delivery = AsyncDelivery(leases, Task._from_message(message.task), message.lease_token, now_s)
             leases.open[delivery.token] = delivery
-            if now_s - leases.stalls.previous_tick_s > max(STALL_S, delivery.lease_s / 3):
+            if now_s - leases.stalls.previous_tick_s > max(STALL_S, delivery._lease_s / 3):
                 # The response may have arrived during a stall, so the lease may already have ended.
                 self._start_verification(delivery)
             else:
@@ -48,7 +48,7 @@ class Inbox:
         """Return the next delivery whose lease has not expired, or None if there is none."""
         while self.queues:
             delivery = self._pop()
-            if asyncio.get_running_loop().time() < delivery.received_s + delivery.lease_s:
+            if asyncio.get_running_loop().time() < delivery._received_s + delivery._lease_s:
                 return delivery
             self._leases.drop(delivery)
         return None
@@ -96,7 +96,7 @@ class Inbox:
         verification.add_done_callback(self._on_verified)
 
     async def _verify(self, delivery: AsyncDelivery) -> None:
-        match await delivery.extend(timedelta(seconds=delivery.lease_s)):
+        match await delivery.extend(timedelta(seconds=delivery._lease_s)):
             case Outcome.DONE:
                 self._append(delivery)
                 self._leases.changed.set()

@@ -50,29 +50,28 @@ class AsyncDelivery:
     """
 
     __slots__ = (
-        *("extension_sent_s", "first_lease_s", "is_dead", "is_settled", "lease_s", "leases"),
-        *("lost", "received_s", "renewer", "revocation", "task", "token"),
+        *("_extension_sent_s", "_first_lease_s", "_lease_s", "_leases", "_received_s", "_renewer"),
+        *("is_dead", "is_settled", "lost", "revocation", "task", "token"),
     )
 
     def __init__(self, leases: LeaseTable, task: Task, token: int, received_s: float) -> None:
-        """Create the delivery of a received task. `leases` is the lease table of the receiving consumer."""
-        self.leases = leases
+        self._leases = leases
         self.task = task
         self.token = token
         """The unique identifier of this lease."""
-        self.lease_s = math.inf
-        """The duration of the lease, counted from `received_s`."""
+        self._lease_s = math.inf
+        """The duration of the lease, counted from `_received_s`."""
         if task.lease_until is not None and task.last_attempt_at is not None:
             # Both timestamps are the leader's, so clock skew does not affect the difference.
-            self.lease_s = (task.lease_until - task.last_attempt_at).total_seconds()
-        self.first_lease_s = self.lease_s
-        self.received_s = received_s
+            self._lease_s = (task.lease_until - task.last_attempt_at).total_seconds()
+        self._first_lease_s = self._lease_s
+        self._received_s = received_s
         """When the lease was received or last extended, on the event loop's clock."""
         self.is_settled = False
         """True once the task has been acked, nacked or otherwise returned to the cluster."""
         self.is_dead = False
         """True once a nack or a snooze has made the task dead, as it does if no attempts are left."""
-        self.lost = LeaseLoss(lease_clock_s() + self.lease_s * _FIRST_SAFE_FRACTION, leases.session_loss)
+        self.lost = LeaseLoss(lease_clock_s() + self._lease_s * _FIRST_SAFE_FRACTION, leases.session_loss)
         """An event that is set while the lease has ended or may have ended.
 
         The event is set before another consumer can receive the task. A confirmed `extend` clears it.
@@ -84,13 +83,18 @@ class AsyncDelivery:
         After a revocation, stop the work and then ack or nack the task. That call returns `Outcome.STALE`,
         but it frees the task's slot in its group and its concurrency limits.
         """
-        self.extension_sent_s = math.inf
+        self._extension_sent_s = math.inf
         """The time at which the oldest unconfirmed lease extension was sent, measured by `lease_clock_s`."""
-        self.renewer: LeaseRenewer | None = None
+        self._renewer: LeaseRenewer | None = None
         """The object that extends the lease automatically, if there is one."""
 
     def __repr__(self) -> str:
         return f"<AsyncDelivery {self.task.namespace}/{self.task.id} attempt {self.task.attempts}>"
+
+    @property
+    def lease(self) -> timedelta:
+        """The duration of the lease, counted from the delivery or from the last extension."""
+        return timedelta.max if self._lease_s == math.inf else timedelta(seconds=self._lease_s)
 
     async def report_start(self) -> bool:
         """Report that work on the task is about to start.
@@ -100,14 +104,14 @@ class AsyncDelivery:
         Returns:
             False if the lease has already ended. The caller must then skip the task.
         """
-        if not self.leases.is_open(self):
+        if not self._leases.is_open(self):
             return False
-        await self.leases.outbox.report_start(self.token)
+        await self._leases.outbox.report_start(self.token)
         # If this process has stalled, only an extension can show whether the lease is still valid.
         is_valid = not self.lost.is_set() or await self.extend() is not Outcome.STALE
         if is_valid and not self.revocation:
             return True
-        self.leases.drop(self)
+        self._leases.drop(self)
         return False
 
     async def ack(self, result: bytes | str = b"") -> Outcome:
@@ -292,23 +296,23 @@ class AsyncDelivery:
 
     @property
     def _current_lease_ms(self) -> int:
-        return 0 if self.lease_s == self.first_lease_s else round(self.lease_s * 1000)
+        return 0 if self._lease_s == self._first_lease_s else round(self._lease_s * 1000)
 
     async def _extend(self, lease_ms: int, **reported: Any) -> Outcome:
         self._check_unsettled()
-        if not self.leases.is_open(self):
+        if not self._leases.is_open(self):
             return Outcome.STALE
-        lease_s, requested_s = lease_ms / 1000 or self.first_lease_s, asyncio.get_running_loop().time()
+        lease_s, requested_s = lease_ms / 1000 or self._first_lease_s, asyncio.get_running_loop().time()
         # A late response to an extension that timed out looks like the response to this one.
-        sent_s = self.extension_sent_s = min(self.extension_sent_s, lease_clock_s())
+        sent_s = self._extension_sent_s = min(self._extension_sent_s, lease_clock_s())
         # An extension can also shorten the lease, even if its response is lost.
-        self.lost.deadline_s = min(self.lost.deadline_s, lease_clock_s() + lease_s * SAFE_FRACTION)
-        outcome = await self.leases.outbox.submit(
+        self.lost._deadline_s = min(self.lost._deadline_s, lease_clock_s() + lease_s * SAFE_FRACTION)
+        outcome = await self._leases.outbox.submit(
             pb.Extension(lease_token=self.token, lease_ms=lease_ms, **reported)
         )
         if outcome is Outcome.DONE:
-            self.received_s, self.lease_s = requested_s, lease_s
-            self.lost.deadline_s, self.extension_sent_s = sent_s + lease_s * SAFE_FRACTION, math.inf
+            self._received_s, self._lease_s = requested_s, lease_s
+            self.lost._deadline_s, self._extension_sent_s = sent_s + lease_s * SAFE_FRACTION, math.inf
         elif outcome is Outcome.STALE:
             self.lost.set()
         return outcome
@@ -338,7 +342,7 @@ class AsyncDelivery:
 
     async def _settle(self, message: pb.Ack | pb.Nack) -> Outcome:
         self._check_unsettled()
-        outcome = await self.leases.outbox.submit(message) if self.leases.remove(self) else Outcome.STALE
+        outcome = await self._leases.outbox.submit(message) if self._leases.remove(self) else Outcome.STALE
         self.is_dead = isinstance(message, pb.Nack) and message.dead and outcome is Outcome.DONE
         return outcome
 
@@ -423,14 +427,14 @@ class LeaseTable:
         if (delivery := self.open.get(token)) is not None:
             delivery.revocation = reason
             delivery.lost.set()
-            if delivery.renewer is not None:
-                delivery.renewer.end()
+            if delivery._renewer is not None:
+                delivery._renewer.end()
 
     def check(self) -> None:
         """Check each automatically renewed lease, and notify its holder if the lease may have expired."""
         for delivery in list(self.open.values()):
-            if delivery.renewer is not None:
-                delivery.renewer.check()
+            if delivery._renewer is not None:
+                delivery._renewer.check()
 
     def abandon(self) -> None:
         """Discard all leases after the client has switched to another cluster.
@@ -471,11 +475,11 @@ class LeaseRenewer:
         """
         self._late_s = -math.inf
         """The event loop time at which a blocked loop last caused a lease extension to be sent late."""
-        delivery.renewer = self
+        delivery._renewer = self
 
     def stop(self) -> None:
         """Stop extending the lease and reporting its loss."""
-        self._delivery.renewer = None
+        self._delivery._renewer = None
         self._timer.cancel()
 
     def end(self) -> None:
@@ -487,13 +491,13 @@ class LeaseRenewer:
 
     def check(self) -> None:
         """Notify the holder if the lease may have expired. The consumer also calls this periodically."""
-        if self._delivery.renewer is not self:
+        if self._delivery._renewer is not self:
             return
         if not self._delivery.lost.is_set():
             self._is_reported = False
             return
         self._extend()
-        leases = self._delivery.leases
+        leases = self._delivery._leases
         # After a stall, the leader's response is worth a short wait: it extends the leases of started tasks.
         is_recovering = leases.stalls.is_recovering(self._loop.time(), self._late_s)
         if not self._is_reported and not (
@@ -504,31 +508,31 @@ class LeaseRenewer:
             self._holder.on_lease_lost(INTERRUPTED)
 
     def _schedule_extension(self) -> asyncio.TimerHandle:
-        now_s, due_s = self._loop.time(), self._delivery.received_s + self._delivery.lease_s * _EXTEND_AT
+        now_s, due_s = self._loop.time(), self._delivery._received_s + self._delivery._lease_s * _EXTEND_AT
         self._extend_at_s = min(max(due_s, now_s), now_s + _MAX_TIMER_S)
         return self._loop.call_later(self._extend_at_s - now_s, self._extend)
 
     def _extend(self) -> None:
         if self._extending is not None or self._delivery.is_settled:
             return
-        if self._loop.time() - self._extend_at_s > self._delivery.lease_s * _EXTEND_AT:
+        if self._loop.time() - self._extend_at_s > self._delivery._lease_s * _EXTEND_AT:
             self._late_s = self._loop.time()
         self._timer.cancel()
         self._timer = self._loop.call_later(
-            min(self._delivery.lost.remaining_s() + _TIMER_SLACK_S, _MAX_TIMER_S), self.check
+            min(self._delivery.lost._remaining_s() + _TIMER_SLACK_S, _MAX_TIMER_S), self.check
         )
         self._extending = asyncio.create_task(self._extend_until_confirmed())
 
     async def _extend_until_confirmed(self) -> None:
-        while self._delivery.renewer is self and not self._delivery.is_settled:
+        while self._delivery._renewer is self and not self._delivery.is_settled:
             outcome = await self._delivery.extend()
-            if self._delivery.renewer is not self:
+            if self._delivery._renewer is not self:
                 return
             if outcome is Outcome.STALE:
                 self.end()
             elif outcome is Outcome.UNKNOWN:
                 await asyncio.sleep(_RETRY_S)
-            elif self._delivery.lost.deadline_s > lease_clock_s():
+            elif self._delivery.lost._deadline_s > lease_clock_s():
                 self._timer.cancel()
                 self._timer, self._extending = self._schedule_extension(), None
                 return

@@ -190,16 +190,16 @@ class GrpcTransport:
     def load_credentials(self) -> None:
         """Read the TLS files. This call blocks, and must precede the first request."""
         if self._tls is not None:
-            self._tls_fingerprint, self._pems = self._tls.fingerprint(), self._tls.read_files()
+            self._tls_fingerprint, self._pems = self._tls._fingerprint(), self._tls._read_files()
 
     async def reload_credentials(self, timeout_s: float) -> None:
         """Reload the TLS files if they have changed. If they are unusable, keep the old credentials."""
         if self._tls is None:
             return
         with suppress(OSError, ValueError):
-            fingerprint = await read_in_thread(timeout_s, self._tls.fingerprint)
+            fingerprint = await read_in_thread(timeout_s, self._tls._fingerprint)
             if fingerprint != self._tls_fingerprint:
-                self._pems = await read_in_thread(timeout_s, self._tls.read_files)
+                self._pems = await read_in_thread(timeout_s, self._tls._read_files)
                 self._tls_fingerprint = fingerprint
                 # An existing channel would reconnect with the credentials that it was created with.
                 await self._close_channels()
@@ -243,7 +243,7 @@ def dial_blocking(address: str, tls: Tls | None = None) -> grpc.Channel:
     """Return a blocking (non-asyncio) channel to `address`."""
     if tls is None:
         return grpc.insecure_channel(address, options=OPTIONS)
-    return grpc.secure_channel(address, tls.credentials(), options=OPTIONS)
+    return grpc.secure_channel(address, tls._credentials(), options=OPTIONS)
 
 
 def decode_failure(error: Any) -> AttemptFailed:

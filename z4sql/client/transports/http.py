@@ -324,9 +324,9 @@ class HttpTransport:
 
     def _load_context(self, tls: Tls) -> ssl.SSLContext:
         try:
-            fingerprint = tls.fingerprint()
+            fingerprint = tls._fingerprint()
             if self._context is None or self._context[0] != fingerprint:
-                self._context = fingerprint, tls.ssl_context()
+                self._context = fingerprint, tls._ssl_context()
         except (OSError, ValueError) as error:
             # While the files are being replaced, keep the old context.
             if self._context is None:

@@ -34,14 +34,14 @@ class PrefetchBuffer:
             renewer.stop()
             if not delivery.lost.is_set() and lease_clock_s() < expires_s:
                 return delivery
-            delivery.leases.release(delivery)
+            delivery._leases.release(delivery)
         return None
 
     def release(self, delivery: AsyncDelivery) -> None:
         """Return a waiting task to the cluster, without using an attempt."""
         renewer, _ = self._waiting.pop(delivery)
         renewer.stop()
-        delivery.leases.release(delivery)
+        delivery._leases.release(delivery)
 
     def release_all(self) -> None:
         """Return all waiting tasks to the cluster."""

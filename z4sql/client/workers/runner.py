@@ -141,7 +141,7 @@ class HandlerRunner:
             if self._has_free_slot():
                 self._start(delivery)
             elif self._stopping.is_set():
-                delivery.leases.release(delivery)
+                delivery._leases.release(delivery)
             else:
                 self._prefetched.add(delivery)
 
@@ -273,7 +273,7 @@ class HandlerRunner:
         """Hold the task of an async handler while the loop is blocked, so that its timeout does not start."""
         clock = asyncio.get_running_loop().time
         while self._threads is None and self._health.probe.blocked_s and not delivery.revocation:
-            if clock() - delivery.received_s > delivery.lease_s / 3:
+            if clock() - delivery._received_s > delivery._lease_s / 3:
                 await delivery.extend()
             await asyncio.sleep(CHECK_INTERVAL_S)
 
@@ -289,7 +289,7 @@ class HandlerRunner:
         self._abandoned[run] = waiting
         if isinstance(run.attempt.cancel_reason, TimedOut) and (lines := _format_log(run)):
             # The run may never end, and a nack would let the next task of its group start.
-            delivery.leases.outbox.submit(pb.Extension(lease_token=delivery.token, log=lines))
+            delivery._leases.outbox.submit(pb.Extension(lease_token=delivery.token, log=lines))
         lost_count = self.abandoned_count - self._health.max_abandoned
         if lost_count <= 0:
             self._consumer.resize(1)

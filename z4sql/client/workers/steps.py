@@ -112,7 +112,7 @@ class StepWriter:
     async def _send(self, step: NewStep | None) -> HandlerVerdict | None:
         """Store `step`. Without one, an extension confirms the lease."""
         delivery, outcome = self._delivery, Outcome.UNKNOWN
-        while not (delivery.is_settled or delivery.leases.outbox.is_closed):
+        while not (delivery.is_settled or delivery._leases.outbox.is_closed):
             try:
                 outcome = await (delivery.extend() if step is None else delivery.store_step(*step))
             except Z4Error as error:

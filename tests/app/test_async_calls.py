@@ -66,7 +66,6 @@ EXEMPT = {
     "TaskFunction.handle_async",
     "AsyncClient.close",
     "AsyncKeys.watch",
-    "AsyncKeys._watch_batches",
 }
 """The coroutines that are not unary calls. The test of a worker and its streams covers them."""
 

@@ -6,7 +6,7 @@ import argparse
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
-from z4sql.cli.base.connection import RESPONSE_TIMEOUT_S, connect, probe_each
+from z4sql.cli.base.connection import RESPONSE_TIMEOUT_S, TIMEOUT_S, connect, get_connection, probe_each
 from z4sql.cli.base.errors import FAILED, OK, UNAVAILABLE, CommandError
 from z4sql.cli.base.output import format_pause_state, print_json, print_table
 from z4sql.cli.base.parser import Commands, add_command
@@ -15,7 +15,7 @@ from z4sql.proto.rpcs import Rpc
 from z4sql.times import format_duration
 
 if TYPE_CHECKING:
-    from z4sql.client import Client, Namespace
+    from z4sql.client import Namespace
     from z4sql.proto import z4_pb2 as pb
 
 _REPAIRING = "repairing"
@@ -49,7 +49,7 @@ def _status(options: argparse.Namespace) -> int:
     from z4sql.client import Z4Error
 
     with connect(options) as client:
-        info = _fetch_cluster_info(options, client)
+        info = _fetch_cluster_info(options)
         # A peer that is waiting for a repair may have no state to list namespaces from.
         is_waiting = not info.leader_id and bool(_find_repairing_members(info))
         try:
@@ -90,8 +90,8 @@ def _status(options: argparse.Namespace) -> int:
 
 
 def _members(options: argparse.Namespace) -> None:
-    with connect(options) as client:
-        info = _fetch_cluster_info(options, client)
+    with connect(options):
+        info = _fetch_cluster_info(options)
     if options.output == "json":
         for member in info.members:
             print_json(_member_json(info, member), lines=True)
@@ -99,7 +99,7 @@ def _members(options: argparse.Namespace) -> None:
         _print_members(info, datetime.now(UTC))
 
 
-def _fetch_cluster_info(options: argparse.Namespace, client: Client) -> pb.ClusterInfo:
+def _fetch_cluster_info(options: argparse.Namespace) -> pb.ClusterInfo:
     """Return the leader's view of the members, which includes their last contact and replication lag.
 
     If there is no leader, return the view of the peer that responds.
@@ -108,7 +108,11 @@ def _fetch_cluster_info(options: argparse.Namespace, client: Client) -> pb.Clust
         CommandError: If the responding peer does not know the members, because it has just joined or is
             repairing its log.
     """
-    info = client.cluster_info()
+    from z4sql.client.http_connection import run_blocking
+    from z4sql.proto import z4_pb2 as pb
+
+    timeout_s = options.timeout_s or TIMEOUT_S
+    info = run_blocking(get_connection(options).call(Rpc.GET_CLUSTER_INFO, b"", pb.ClusterInfo, timeout_s))
     if not info.members and info.log_damage:
         raise CommandError(f"{info.server_id} IS REPAIRING ITS LOG: {info.log_damage}", UNAVAILABLE)
     if not info.members:

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 
 import pytest
 
 from z4sql.client import Closed, InvalidArgument, Z4Error
 from z4sql.client.access import Access
-from z4sql.client.http_connection import HttpConnection
+from z4sql.client.http_connection import BlockingConnection, run_blocking
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster
@@ -20,40 +19,45 @@ pytestmark = pytest.mark.system
 
 
 @pytest.fixture
-def connection(cluster: TestCluster) -> Iterator[HttpConnection]:
-    with closing(HttpConnection([free_address(), cluster.address], Access())) as opened:
-        yield opened
+def connection(cluster: TestCluster) -> Iterator[BlockingConnection]:
+    opened = BlockingConnection([free_address(), cluster.address], Access())
+    yield opened
+    run_blocking(opened.close())
 
 
-def test_long_poll_receives_a_task_from_another_thread(connection: HttpConnection) -> None:
+def test_long_poll_receives_a_task_from_another_thread(connection: BlockingConnection) -> None:
     lease = pb.LeaseRequest(namespaces=["polled"], max_tasks=1, wait_ms=50_000)
     with ThreadPoolExecutor() as threads:
-        polling = threads.submit(connection.call, Rpc.LEASE, lease, pb.LeaseResponse, 60, wait_s=50)
+        polling = threads.submit(
+            run_blocking, connection.call(Rpc.LEASE, lease, pb.LeaseResponse, 60, wait_s=50)
+        )
         batch = pb.CreateTasksRequest(request_id="1", tasks=[pb.CreateTaskRequest(namespace="polled")])
-        (created,) = connection.call(Rpc.CREATE_TASKS, batch, pb.CreateTasksResponse, 60).results
+        (created,) = run_blocking(
+            connection.call(Rpc.CREATE_TASKS, batch, pb.CreateTasksResponse, 60)
+        ).results
         assert [item.task.id for item in polling.result().deliveries] == [created.task_id]
 
 
-def test_errors_have_the_reason_and_field_of_the_peer(connection: HttpConnection) -> None:
+def test_errors_have_the_reason_and_field_of_the_peer(connection: BlockingConnection) -> None:
     with pytest.raises(InvalidArgument) as raised:
-        connection.call(Rpc.GET_TASK, pb.GetTaskRequest(task_id="1"), pb.Task, 60)
+        run_blocking(connection.call(Rpc.GET_TASK, pb.GetTaskRequest(task_id="1"), pb.Task, 60))
     assert (raised.value.reason, raised.value.field) == ("INVALID_FIELD", "namespace")
     with pytest.raises(Z4Error):
-        connection.call(Rpc.GET_TASK, b"\xff", pb.Task, 60)
+        run_blocking(connection.call(Rpc.GET_TASK, b"\xff", pb.Task, 60))
 
 
 def test_watch_resumes_after_a_restart_and_stops_on_close(
-    cluster: TestCluster, connection: HttpConnection
+    cluster: TestCluster, connection: BlockingConnection
 ) -> None:
     changes = connection.watch("w/", 60)
     assert [next(changes).kind for _ in range(2)] == ["begin", "ready"]
     for value in (b"\xff", "a\n\u2028".encode()):
         request = pb.SetKeyRequest(request_id=value.hex(), key="w/1", value=value)
-        connection.call(Rpc.SET_KEY, request, pb.WriteKeysResponse, 60)
+        run_blocking(connection.call(Rpc.SET_KEY, request, pb.WriteKeysResponse, 60))
         assert next(change for change in changes if change.value == value).key == "w/1"
         if value == b"\xff":
             cluster.restart(crash=True)
     with ThreadPoolExecutor() as threads:
         waiting = threads.submit(list, changes)
-        connection.close()
+        run_blocking(connection.close())
         assert isinstance(waiting.exception(), Closed)

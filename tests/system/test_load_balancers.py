@@ -9,7 +9,7 @@ import socket
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, contextmanager
 from itertools import cycle
 from pathlib import Path
 
@@ -24,7 +24,7 @@ from tests.system.peers import FaultyCluster, FaultyPeer, readiness
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import AsyncClient, Client, Outcome, TaskFailed
 from z4sql.client.access import Access
-from z4sql.client.http_connection import AsyncHttpConnection, HttpConnection
+from z4sql.client.http_connection import AsyncHttpConnection, run_blocking
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
@@ -84,8 +84,8 @@ class Site:
         wait_for_state(peer, "ok")
 
     def _set_faults(self, request: pb.SetFaultsRequest) -> None:
-        with closing(HttpConnection([self.leader.service_address], Access())) as connection:
-            connection.call(Rpc.SET_FAULTS, request, pb.Status, HANG_TIMEOUT_S)
+        with Client(self.leader.service_address, token="", tls=False) as client:
+            run_blocking(client._connection.call(Rpc.SET_FAULTS, request, pb.Status, HANG_TIMEOUT_S))
 
 
 def wait_for_state(peer: FaultyPeer, state: str) -> None:

@@ -211,25 +211,6 @@ class BlockingConnection(_SequentialConnection):
                     self.on_call_failed(endpoint, failure, has_response=has_response)
 
 
-class HttpConnection:
-    """A `BlockingConnection` with ordinary methods, for programs that build their own requests."""
-
-    def __init__(self, endpoints: Sequence[str], access: Access) -> None:
-        """Validate the endpoints and credentials, as `Access.check_all` does, without connecting."""
-        self._connection = BlockingConnection(endpoints, access)
-        self.watch = self._connection.watch
-
-    def call(
-        self, path: str, request: Message | bytes, response: type[R], timeout_s: float, **options: Any
-    ) -> R:
-        """Send a unary call. See `ClusterConnection.call`."""
-        return run_blocking(self._connection.call(path, request, response, timeout_s, **options))
-
-    def close(self) -> None:
-        """Abort this process's calls and watches in flight, and reject further ones."""
-        run_blocking(self._connection.close())
-
-
 def _read_events(lines: Iterable[bytes]) -> Iterator[dict[str, str]]:
     """Yield the fields of each complete server-sent event."""
     event: dict[str, str] = {}

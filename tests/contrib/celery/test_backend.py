@@ -56,4 +56,4 @@ def test_earlier_attempt_does_not_overwrite_the_outcome_of_a_later_one(
     finally:
         fast.forget("task")
         for backend in (slow, fast):
-            backend.cluster.connection.close()
+            backend.cluster.close()

@@ -19,7 +19,6 @@ from tests.system.peers import FaultyCluster
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.client import Client
 from z4sql.client.errors import OutcomeUnknown, Unavailable
-from z4sql.client.http_connection import HttpConnection
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.contrib.celery.options import warn_once
 from z4sql.proto.rpcs import Rpc
@@ -92,18 +91,16 @@ def test_failover_urls_are_peers_of_one_cluster(shop: Shop) -> None:
 def test_task_is_created_once_when_celery_repeats_a_publication(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    errors, call = [OutcomeUnknown("the response was lost")], HttpConnection.call
+    errors, call = [OutcomeUnknown("the response was lost")], Cluster.send
 
-    def lose_first_response(
-        connection: HttpConnection, rpc: Rpc, request: Any, response: Any, _: float
-    ) -> Any:
-        result = call(connection, rpc, request, response, 60)
+    def lose_first_response(cluster: Cluster, rpc: Rpc, request: Any, response: Any, _: float) -> Any:
+        result = call(cluster, rpc, request, response, 60)
         if rpc is Rpc.CREATE_TASKS and errors:
             raise errors.pop()
         return result
 
     with monkeypatch.context() as patch:
-        patch.setattr(HttpConnection, "call", lose_first_response)
+        patch.setattr(Cluster, "send", lose_first_response)
         result = add.delay(1, 2)
     assert not errors
     assert len(shop.find_tasks(result)) == 1
@@ -123,14 +120,14 @@ def test_timeouts_of_a_failing_delay_add_up_to_less_than_ten_seconds(
         nonlocal now_s
         now_s += duration_s
 
-    def time_out(connection: HttpConnection, rpc: Rpc, request: Any, response: Any, timeout_s: float) -> Any:
+    def time_out(cluster: Cluster, rpc: Rpc, request: Any, response: Any, timeout_s: float) -> Any:
         if has_peer and rpc in (Rpc.GET_CLUSTER_ID, Rpc.GET_NAMESPACE):
             return response()
         sleep(timeout_s)
         raise Unavailable("no leader")
 
     clock = type("Clock", (), {"monotonic": lambda: now_s})
-    monkeypatch.setattr(HttpConnection, "call", time_out)
+    monkeypatch.setattr(Cluster, "send", time_out)
     monkeypatch.setattr("z4sql.contrib.celery.cluster.time", clock)
     monkeypatch.setattr("kombu.utils.functional.sleep", sleep)
     monkeypatch.setattr("kombu.utils.functional.time", clock.monotonic)

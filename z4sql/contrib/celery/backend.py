@@ -137,7 +137,7 @@ class Backend(KeyValueStoreBackend):
             ack = pb.Ack(lease_token=delivery.lease_token, result=SUCCESS_DROPPED.encode())
             settle = pb.SettleRequest(namespaces=[delivery.namespace], acks=[ack])
             broker = self.app.connection_for_read().transport.connect_to_cluster()
-            with closing(broker.connection):
+            with closing(broker):
                 broker.call(Rpc.SETTLE, settle, pb.SettleResponse)
 
     def _finish(
@@ -267,7 +267,7 @@ class Backend(KeyValueStoreBackend):
                     on_interval()
             raise exceptions.TimeoutError("The operation timed out.")
         finally:
-            cluster.connection.close()
+            cluster.close()
 
 
 def _is_outdated(meta: dict[str, Any], stored: dict[str, Any]) -> bool:

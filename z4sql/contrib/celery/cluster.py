@@ -23,7 +23,7 @@ from z4sql.client.errors import (
     Unavailable,
     error_from_status,
 )
-from z4sql.client.http_connection import HttpConnection
+from z4sql.client.http_connection import BlockingConnection, run_blocking
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import AUTOMATIC_PREFIX
 from z4sql.proto.rpcs import Rpc
@@ -93,7 +93,7 @@ class Cluster:
         self.prefix = f"{name}." if name else ""
         """The prefix of all namespace names and keys. Methods such as `read_key` add it automatically."""
         self.has_tls = access.tls is not None
-        self.connection = HttpConnection(endpoints, access)
+        self.connection = BlockingConnection(endpoints, access)
         self._endpoint = endpoints[0]
         self._timeout_s = float(options.get("timeout", 0))
 
@@ -117,7 +117,7 @@ class Cluster:
         sets_keys = rpc in (Rpc.SET_KEY, Rpc.WRITE_KEYS)
         try:
             with change_reason(_KEYS_REASON) if sets_keys else nullcontext():
-                return self.connection.call(rpc, request, response, timeout_s)
+                return self.send(rpc, request, response, timeout_s)
         except (Unavailable, OutcomeUnknown, Overloaded) as error:
             if error.reason == "STORE_FULL" or (error.reason == "DISK_LOW" and sets_keys):
                 # kombu would treat `Overloaded` as a lost connection, and reconnect until keys are deleted.
@@ -125,6 +125,16 @@ class Cluster:
             if not is_outage:
                 self._outage_until_s[self._endpoint] = time.monotonic() + _OUTAGE_S
             raise
+
+    def send(
+        self, rpc: Rpc, request: Message | bytes, response: type[R], timeout_s: float, **options: Any
+    ) -> R:
+        """Call `rpc` with exactly the given timeout and the options of `ClusterConnection.call`."""
+        return run_blocking(self.connection.call(rpc, request, response, timeout_s, **options))
+
+    def close(self) -> None:
+        """Abort this process's calls and watches in flight, and reject further ones."""
+        run_blocking(self.connection.close())
 
     def create_task(self, task: pb.CreateTaskRequest, request_id: str) -> None:
         """Create a task, and wait until it is stored durably.

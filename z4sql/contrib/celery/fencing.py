@@ -65,7 +65,7 @@ def is_late(task: Any, has_failed: Callable[[], bool], *, is_final: bool = True)
 
 def _has_ended(app: Any, delivery: Delivery, *, is_final: bool) -> bool:
     cluster = app.connection_for_read().transport.connect_to_cluster()
-    with closing(cluster.connection):
+    with closing(cluster):
         task = cluster.get_task(delivery.namespace, delivery.task_id)
     # A retry ends its own attempt before it stores the state RETRY.
     endings = ("redriven", "lease_expired", "nacked", "released") if is_final else ("redriven",)

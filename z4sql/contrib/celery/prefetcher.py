@@ -143,6 +143,6 @@ class Prefetcher:
     def _call(self, request: pb.LeaseRequest, wait_s: float) -> pb.LeaseResponse:
         request.wait_ms = int(wait_s * 1000)
         # A call that may have reached the leader is not resent, because each call needs a new number.
-        return self._receiver.cluster.connection.call(
+        return self._receiver.cluster.send(
             Rpc.LEASE, request, pb.LeaseResponse, _TIMEOUT_S, is_long_running=True, wait_s=wait_s
         )

@@ -195,7 +195,7 @@ class Channel(virtual.Channel):
             namespace=self.cluster.prefix + queue, change="cancel", states=["scheduled"]
         )
         with suppress(NotFound):
-            return self.cluster.connection.call(
+            return self.cluster.send(
                 Rpc.CHANGE_TASKS, request, pb.ChangeTasksResponse, _PURGE_TIMEOUT_S, is_long_running=True
             ).changed
         return 0
@@ -517,7 +517,7 @@ class Transport(virtual.Transport):
 
     def close_connection(self, connection: Any) -> None:
         super().close_connection(connection)
-        self.cluster.connection.close()
+        self.cluster.close()
         self.subscriptions.clear()
         self.state.clear()
         # A forked child shares the event loop's epoll set with its parent.

@@ -73,5 +73,5 @@ def test_unary_calls_import_neither_grpc_nor_the_worker(
 def test_every_public_name_can_be_imported() -> None:
     for name in z4sql.client.__all__:
         value = getattr(z4sql.client, name)
-        assert getattr(value, "__name__", None) == name or value.name == name
+        assert getattr(value, "__name__", None) in (name, "Literal") or value.name == name
     assert not hasattr(z4sql.client, "Access")

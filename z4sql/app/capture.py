@@ -323,7 +323,7 @@ class CapturedTasks(list[CapturedTask]):
                     task.state = "expired"
                     continue
                 if task.options.after_batch and task._batch_result is None:
-                    states = Counter(member.state for member in self._list_members(task))
+                    states = Counter[str](member.state for member in self._list_members(task))
                     task._batch_result = pb.BatchResult(**states)
                 yield task
                 is_order_outdated |= self._write_count != write_count or task.state == "scheduled"

@@ -578,7 +578,7 @@ def _redrive(options: argparse.Namespace) -> int:
             "--all, --name and --fingerprint cannot be combined with task IDs or --unique-key", USAGE
         )
     namespace = read_namespace(options, next(iter(options.references), None))
-    states = options.states or ("dead",)
+    states: tuple[TaskState, ...] = options.states or ("dead",)
     with connect(options, needs_leader=not options.dry_run) as client:
         count = change_range(
             options, client, namespace, "redrive", states=states, discard_steps=options.discard_steps

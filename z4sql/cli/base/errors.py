@@ -49,14 +49,14 @@ def report_error(error: Exception) -> int:
     if isinstance(error, CommandError):
         report(str(error))
         return error.code
-    if isinstance(error, OSError):
-        report(f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror or error))
-        return FAILED
     from z4sql.client import Z4Error
 
     if isinstance(error, Z4Error):
         report(str(error))
         return choose_exit_code(error)
+    if isinstance(error, OSError):  # This comes second, because `WaitTimeout` is also an `OSError`.
+        report(f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror or error))
+        return FAILED
     report(f"{type(error).__name__}: {error}")
     return FAILED
 

@@ -194,7 +194,9 @@ def test_single_peer_restarts_and_can_purge_when_its_disk_is_full(cluster: Small
         peer.start()
         cluster.wait_healthy(peer)
         assert "ballast_released" in peer.log_text()
-        wait_for(lambda: "DISK_LOW" in collect_rejections(peer)["CreateTask"], "it refuses creates")
+        # The recovery may have freed enough space for creates.
+        with disk.shared(left_bytes=RESERVE - MIB):
+            wait_for(lambda: "DISK_LOW" in collect_rejections(peer)["CreateTask"], "it refuses creates")
         assert z4t.main(["-t", peer.service_address, "namespace", "purge", "large", "--yes"]) == 0
         wait_for(lambda: accepts(cluster, client), "creates are accepted again")
     cluster.ledger.verify(cluster.members)

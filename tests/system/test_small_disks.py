@@ -9,6 +9,7 @@ from __future__ import annotations
 import http.client
 import json
 import os
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from datetime import UTC, datetime, timedelta
@@ -188,6 +189,8 @@ def test_single_peer_restarts_and_can_purge_when_its_disk_is_full(cluster: Small
                 client.create_many(
                     NewTask("large", deliver_at=later, payload=os.urandom(20_000)) for _ in range(10)
                 )
+                # At full speed, this disk's small reserve would not last until the peer's next measurement.
+                time.sleep(0.1)
         disk.fill()
         peer.kill()
         disk.fill()

@@ -35,7 +35,7 @@ async def send_message(number: int, due_s: float, text: str) -> int:
     return len(text)
 
 
-@app.task(retention=_RETENTION, max_attempts=100, timeout=timedelta(seconds=60))
+@app.task(retention=_RETENTION, max_attempts=100, attempt_timeout=timedelta(seconds=60))
 def build_report(number: int, due_s: float, text: str) -> str:
     """Run for long enough that worker restarts and leader changes find attempts in progress."""
     time.sleep(0.5)

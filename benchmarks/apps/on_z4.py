@@ -18,7 +18,7 @@ async def job(enqueued_s: float, payload: str) -> dict[str, Any]:
 
 
 def prepare() -> None:
-    job.serializer.encode_arguments((0.0, PAYLOAD), {})
+    job.prepare(0.0, PAYLOAD)
 
 
 def connect() -> Callable[[float], object]:

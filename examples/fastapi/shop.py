@@ -69,7 +69,7 @@ api = FastAPI(lifespan=lifespan)
 app = App("shop", lifespan=lifespan, on_enqueue=[send_request_id], middleware=[restore_request_id])
 
 
-@app.task(max_attempts=5, timeout=30)
+@app.task(max_attempts=5, attempt_timeout=30)
 async def confirm_order(order_id: int) -> None:
     async with Sessions.begin() as session:
         order = await session.get_one(Order, order_id)

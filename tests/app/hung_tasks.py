@@ -14,7 +14,11 @@ from pathlib import Path
 from z4sql.app import App, TaskPolicy
 
 app = App(os.environ["APP_NAME"])
-LIMITED: TaskPolicy = {"timeout": timedelta(seconds=2), "max_attempts": 2, "min_backoff": timedelta(0)}
+LIMITED: TaskPolicy = {
+    "attempt_timeout": timedelta(seconds=2),
+    "max_attempts": 2,
+    "min_backoff": timedelta(0),
+}
 
 
 def record(name: str) -> None:
@@ -82,5 +86,5 @@ async def quick_async() -> None:
 
 if __name__ == "__main__":
     asyncio.run(
-        app.run_worker(import_path="hung_tasks:app", signals=True, grace_s=0.5, stall_s=float(sys.argv[1]))
+        app.run_worker_async(import_path="hung_tasks:app", signals=True, grace=0.5, stall=float(sys.argv[1]))
     )

@@ -26,7 +26,7 @@ def charge(order: str, card: Card) -> str:
     _log.warning("charging %s", order)
     attempt.report_progress({"charging": order})
     if not attempt.task.progress:
-        raise Snooze(0, f"busy {quoted}")
+        raise Snooze(delay=0, reason=f"busy {quoted}")
     try:
         attempt.step(f"charge {order}", decline, quoted, attempt.task.attempts)
     except KeyError as error:

@@ -107,7 +107,7 @@ async def test_worker_runs_every_kind_of_function_under_its_declared_policy(clus
 
     find_pid = app.task(process=True)(get_pid)
 
-    @app.task(max_attempts=2, min_backoff=timedelta(0), timeout=timedelta(milliseconds=200))
+    @app.task(max_attempts=2, min_backoff=timedelta(0), attempt_timeout=timedelta(milliseconds=200))
     async def hang() -> None:
         await asyncio.Event().wait()
 
@@ -115,7 +115,7 @@ async def test_worker_runs_every_kind_of_function_under_its_declared_policy(clus
     def start_sleeping() -> int:
         return asyncio.sleep(0, 7)  # A synchronous decorator around an async function does the same.
 
-    working = asyncio.create_task(app.run_worker(import_path=f"{__name__}:app_in_child"))
+    working = asyncio.create_task(app.run_worker_async(import_path=f"{__name__}:app_in_child"))
     try:
         assert await start_sleeping.enqueue().wait_async(PATIENCE) == 7
         assert await (await add.enqueue_async(1, 2)).wait_async(PATIENCE) == Receipt(total=3)
@@ -177,7 +177,7 @@ from z4sql.app import App
 
 app = App("shop")
 
-@app.task(max_attempts=5, timeout=timedelta(seconds=30))
+@app.task(max_attempts=5, attempt_timeout=timedelta(seconds=30))
 def greet(name: str, times: int = 1) -> list[str]: return []
 
 @app.task

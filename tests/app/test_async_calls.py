@@ -62,8 +62,7 @@ ARGUMENTS = {
 }
 """The values of parameters. Any other required parameter gets a string."""
 EXEMPT = {
-    "App.run_worker",
-    "TaskFunction.handle_async",
+    "App.run_worker_async",
     "AsyncClient.close",
     "AsyncKeys.watch",
 }
@@ -142,7 +141,7 @@ def list_calls(*owners: object) -> Calls:
 
 def list_app_calls(app: App) -> Calls:
     function = app.task(name="run", aliases=["former"])(lambda: None)
-    handle = TaskHandle(function.namespace, TASK_ID, app.store, function)
+    handle = TaskHandle(function.namespace, TASK_ID, app._store, function)
     owners = app, function, function.prepare(), handle
     return list_calls(*owners)
 
@@ -366,7 +365,7 @@ async def test_worker_steps_and_streams_leave_the_loop_and_its_executor_free(clu
 
     async with AsyncClient(cluster.address) as client:
         with forbid_blocking():
-            working = asyncio.create_task(app.run_worker())
+            working = asyncio.create_task(app.run_worker_async())
             try:
                 assert await (await count.enqueue_async()).wait_async(HANG_TIMEOUT_S) == 1
             finally:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -46,9 +47,22 @@ async def test_worker_waits_for_a_long_task_and_for_the_task_that_it_enqueues(cl
         await second.enqueue_async()
 
     first.enqueue()
-    await asyncio.wait_for(app.run_worker(burst=True), HANG_TIMEOUT_S)
+    await asyncio.wait_for(app.run_worker_async(burst=True), HANG_TIMEOUT_S)
     assert runs == ["second"]
     app.client.close()
+
+
+def test_blocking_worker_runs_both_kinds_of_function_and_returns(cluster: TestCluster) -> None:
+    app = App("blocking", cluster.address)
+
+    @app.task
+    async def double(number: int) -> int:
+        return 2 * number
+
+    with app.client:
+        handles = double.enqueue(2), app.task(name="one")(lambda: 1).enqueue()
+        app.run_worker(burst=True, grace=timedelta(minutes=1), ack_deadline=timedelta(minutes=1))
+        assert [handle.wait(HANG_TIMEOUT_S) for handle in handles] == [4, 1]
 
 
 async def test_worker_does_not_mistake_an_outage_for_an_empty_queue(cluster: TestCluster) -> None:
@@ -60,7 +74,7 @@ async def test_worker_does_not_mistake_an_outage_for_an_empty_queue(cluster: Tes
 
     handle = note.enqueue("before")
     note.using(delay=BURST_IDLE_S).enqueue("during")
-    worker = asyncio.create_task(app.run_worker(burst=True))
+    worker = asyncio.create_task(app.run_worker_async(burst=True))
     await handle.wait_async(HANG_TIMEOUT_S)
     cluster._stop_process(crash=True)
     await asyncio.wait([worker], timeout=BURST_IDLE_S + 0.5)

@@ -36,7 +36,7 @@ async def test_hook_runs_once_for_each_cause_and_for_no_other_ending(cluster: Te
         seen.append((dead.id, dead.error))
         return object()
 
-    @app.task(max_attempts=1, timeout=ATTEMPT_TIMEOUT_S, on_dead=record)
+    @app.task(max_attempts=1, attempt_timeout=ATTEMPT_TIMEOUT_S, on_dead=record)
     async def act(cause: str, day: date = DAY) -> str:
         if cause == "timeout":
             await asyncio.Event().wait()
@@ -92,7 +92,7 @@ async def test_task_that_dies_without_a_worker_is_held_until_its_hook_exists(
         client.delete(charge.namespace, handle.id)
     caplog.set_level(logging.DEBUG, "z4.worker")
     while len(seen) < 2:
-        await app.run_worker(only=["charge"], burst=True)
+        await app.run_worker_async(only=["charge"], burst=True)
     (hook,) = client.list("absent.charge.on_dead")
     assert (seen, hook.state, hook.metadata["parent_id"]) == (["4242 4242"] * 2, "done", handle.id)
     assert "4242 4242" not in repr(client.get(hook.namespace, hook.id)) + caplog.text
@@ -134,7 +134,7 @@ async def test_worker_that_cannot_run_hooks_does_not_start(address: str) -> None
     app = App("denied", address, token=TOKENS["consumer"])
     app.task(name="charge", on_dead=print)(lambda: None)
     with app.client, pytest.raises(AccessDenied, match="on_dead requires the read and produce roles"):
-        await app.run_worker(apply_policies=False, burst=True)
+        await app.run_worker_async(apply_policies=False, burst=True)
 
 
 def test_capture_enqueues_the_hook_when_a_task_becomes_dead() -> None:

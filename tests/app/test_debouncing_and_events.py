@@ -51,7 +51,7 @@ class Guide:
         assert self.may_finish.wait(HANG_TIMEOUT_S)
         if self.failures:
             self.failures -= 1
-            raise Retry("failed", after_s=timedelta(days=1))
+            raise Retry("failed", delay=timedelta(days=1))
 
     def list_tasks(self) -> list[Task]:
         (namespace,) = self.app.functions
@@ -59,7 +59,7 @@ class Guide:
 
     @asynccontextmanager
     async def working(self) -> AsyncIterator[None]:
-        worker = asyncio.create_task(self.app.run_worker())
+        worker = asyncio.create_task(self.app.run_worker_async())
         try:
             yield
         finally:

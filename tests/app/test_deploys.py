@@ -192,7 +192,7 @@ def test_waiting_time_keeps_its_instant_when_the_rules_of_its_zone_change() -> N
 
 @asynccontextmanager
 async def working(app: App, import_path: str = "") -> AsyncIterator[None]:
-    worker = asyncio.create_task(app.run_worker(import_path=import_path))
+    worker = asyncio.create_task(app.run_worker_async(import_path=import_path))
     try:
         yield
     finally:

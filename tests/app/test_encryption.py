@@ -85,9 +85,9 @@ def test_values_survive_a_deploy_that_rotates_keys_renames_or_changes_encrypt(
     task = producer.prepare(secret, public).task
     assert json.loads(task.payload)["public"] == public
     assert ("secret" in json.loads(task.payload)) != before
-    result = worker.handle(deliver(task))
+    result = worker._handle(deliver(task))
     assert result.startswith(b"z4enc:2:new:") == (before or after)
-    assert producer.decode_result(task.namespace, "", result) == [secret, public]
+    assert producer._decode_result(task.namespace, "", result) == [secret, public]
 
 
 @dataclass
@@ -165,7 +165,7 @@ def test_task_is_postponed_unless_the_worker_can_decrypt_and_encrypt() -> None:
         ({}, pb.Task(payload=b'{"secret": 1}'), "without a key"),
     ):
         with pytest.raises(Snooze, match=problem):
-            build_echo(keys, ["secret", "return"]).handle(deliver(delivered))
+            build_echo(keys, ["secret", "return"])._handle(deliver(delivered))
     with pytest.raises(ValueError, match="without a key"):
         build_echo({}, ["secret"]).prepare(MARK)
 
@@ -187,7 +187,7 @@ def test_conversion_errors_do_not_quote_encrypted_values() -> None:
 
     def run(value: Any) -> None:
         task = build_echo(OLD, ["secret"]).prepare(value).task
-        charge.decode_result(task.namespace, "", charge.handle(deliver(task)))
+        charge._decode_result(task.namespace, "", charge._handle(deliver(task)))
 
     for call, value, kind in (
         (charge.prepare, MARK, TypeError),
@@ -217,7 +217,7 @@ def test_message_is_omitted_although_the_argument_arrived_plain(
     function = (app := App("shop", encryption_keys=OLD)).task(encrypt=["card"])(charge)
     task = App("shop").task(charge).prepare(*arguments).task
     with app.capture() as tasks, pytest.raises(ValueError):
-        PreparedTask(function, task, app.store).enqueue()
+        PreparedTask(function, task, app._store).enqueue()
         tasks[0].run()
     assert tasks[0].last_error == f"ValueError: {OMITTED_TEXT}"
 
@@ -274,7 +274,7 @@ def test_logged_failure_has_classes_and_frames_and_is_the_same_for_every_secret(
         caplog.clear()
         # The worker's code does not have `encrypt` yet. The test itself receives the original exception.
         with app.capture() as tasks, pytest.raises(BaseException, match=secret[:12]):
-            PreparedTask(echo, build_echo(OLD, ["secret"]).prepare(secret).task, app.store).enqueue()
+            PreparedTask(echo, build_echo(OLD, ["secret"]).prepare(secret).task, app._store).enqueue()
             tasks.run_all()
         worker_log.flush()
         own, failure = caplog.records

@@ -90,7 +90,7 @@ class Shop:
             return sum(event.kind in ("acked", "nacked", "dead", "snoozed") for event in handle.get().events)
 
         before = {handle: count_outcomes(handle) for handle in handles}
-        worker = asyncio.create_task(self.app.run_worker())
+        worker = asyncio.create_task(self.app.run_worker_async())
         try:
             await until(lambda: all(count_outcomes(handle) > count for handle, count in before.items()))
         finally:
@@ -101,7 +101,7 @@ class Shop:
 
     def forge(self, namespace: str, payload: bytes, **options: Any) -> TaskHandle[Any]:
         task_id = self.producer.create(namespace, payload=payload, **options)
-        return TaskHandle(namespace, task_id, self.app.store, self.send)
+        return TaskHandle(namespace, task_id, self.app._store, self.send)
 
     @contextmanager
     def intercept(self, handle: TaskHandle[Any]) -> Iterator[Delivery]:
@@ -190,7 +190,7 @@ def test_no_edit_of_a_sealed_payload_reveals_its_secret_to_the_function(data: st
     inserted = data.draw(st.binary(max_size=1) | st.sampled_from([b" ", b"=", b"A", b'","to":"', payload]))
     edited = payload[:start] + inserted + payload[start + data.draw(st.integers(0, 2)) :]
     with suppress(Snooze):
-        send.handle(Task._from_message(pb.Task(namespace=send.namespace, payload=edited)))
+        send._handle(Task._from_message(pb.Task(namespace=send.namespace, payload=edited)))
     assert (SECRET in calls) == (edited == payload)
 
 
@@ -215,7 +215,7 @@ def fail(how: str, token: str) -> Any:
             TypeAdapter(dict[int, int]).validate_python({text: text})
         case "timeout":
             current_attempt().wait_canceled()
-    errors = {"dead": Dead(text), "retry": Retry(text), "snooze": Snooze(DAY_S, text)}
+    errors = {"dead": Dead(text), "retry": Retry(text), "snooze": Snooze(delay=DAY_S, reason=text)}
     raise errors.get(how, ExceptionGroup(text, [KeyError(text)])) from ValueError(text)
 
 
@@ -223,7 +223,7 @@ async def test_stored_failure_is_the_same_for_every_secret(
     shop: Shop, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     function = shop.app.task(encrypt=["token"], max_attempts=1)(fail).using(metadata={"guess": SECRET})
-    slow = shop.app.task(name="slow", encrypt=["token"], max_attempts=1, timeout=0.2)(fail)
+    slow = shop.app.task(name="slow", encrypt=["token"], max_attempts=1, attempt_timeout=0.2)(fail)
     ways = ("result", "step", "validation", "dead", "retry", "snooze", "group")
     handles = [function.enqueue(how, token) for how in ways for token in (SECRET, "x")]
     timed_out = slow.using(metadata={"guess": ""}).enqueue("timeout", SECRET)

@@ -166,14 +166,14 @@ def test_mistakes_with_the_decorator_are_rejected_at_import_time() -> None:
     for function in (Mailer.send, partial(typed), "name"):
         with pytest.raises(TypeError):
             app.task(function)
-    for option in ("timeout", "min_backoff", "max_backoff", "retention", "every"):
+    for option in ("attempt_timeout", "min_backoff", "max_backoff", "retention", "every"):
         with pytest.raises(TypeError, match=option):
             app.task(**{option: "30s"})(typed)
     with pytest.raises(TypeError, match="time_zone"):
         app.task(time_zone="Europe/Berlin")(typed)
     assert not app.functions
     app.task(Mailer().send)
-    app.task(name="partial", timeout=None)(partial(typed))
+    app.task(name="partial", attempt_timeout=None)(partial(typed))
 
 
 def test_unresolvable_annotation_is_reported_with_the_name_of_its_function() -> None:

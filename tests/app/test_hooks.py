@@ -39,7 +39,7 @@ def hooked(request: pytest.FixtureRequest, cluster: TestCluster) -> Iterator[Any
 
 @asynccontextmanager
 async def serving(app: App, **options: Any) -> AsyncIterator[None]:
-    working = asyncio.create_task(app.run_worker(**options))
+    working = asyncio.create_task(app.run_worker_async(**options))
     try:
         yield
     finally:
@@ -309,7 +309,7 @@ async def test_worker_does_not_start_without_the_key_of_an_encrypted_function() 
     app = App("wrong")
     app.task(name="secret", encrypt=["return"])(lambda: None)
     with pytest.raises(ValueError, match="encryption_keys"):
-        await app.run_worker()
+        await app.run_worker_async()
 
 
 @contextmanager

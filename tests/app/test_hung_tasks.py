@@ -177,5 +177,5 @@ def test_commands_offer_every_option_of_a_worker() -> None:
     offered = {"endpoints", "token", "tls", "middleware", "lifespan", *WorkerOptions.__optional_keys__}
     offered.add("import_path")  # The commands know what to import.
     assert inspect.signature(Worker).parameters.keys() == offered
-    assert read_worker_options(vars(build_parser().parse_args(["shop", "--grace=5m"]))) == {"grace_s": 300}
+    assert read_worker_options(vars(build_parser().parse_args(["shop", "--grace=5m"]))) == {"grace": 300}
     assert re.search(r"--grace SECONDS [^(]*\(default: 30\)", " ".join(build_parser().format_help().split()))

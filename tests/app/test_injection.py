@@ -161,4 +161,4 @@ async def test_worker_does_not_start_with_an_annotation_that_fails_every_attempt
     app = App("shop", "127.0.0.1:1")
     app.task(function)
     with pytest.raises(TypeError, match=f"cannot run shop.{function.__name__}"):
-        await app.run_worker()
+        await app.run_worker_async()

@@ -79,7 +79,7 @@ def test_children_name_their_parent_and_attempts_name_their_host_and_release(
     shop = Shop(cluster.address)
 
     async def run() -> None:
-        worker = asyncio.create_task(shop.app.run_worker(import_path=f"{__name__}:shop_in_child.app"))
+        worker = asyncio.create_task(shop.app.run_worker_async(import_path=f"{__name__}:shop_in_child.app"))
         try:
             await asyncio.to_thread(shop.check_family)
         finally:

@@ -211,8 +211,9 @@ def load_previous(release: str, monkeypatch: pytest.MonkeyPatch) -> type[PolicyR
     source = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True)
     if source.returncode:
         pytest.skip(f"release {release} is not in the repository")
-    # Release 0.5.0 imports this function from the client.
+    # Release 0.5.0 uses this function and this method of the client.
     monkeypatch.setattr("z4sql.client.compatibility.read_latest", lambda read: read(True), raising=False)
+    monkeypatch.setattr(Client, "schedule", property(lambda client: client.schedules.set), raising=False)
     monkeypatch.setitem(sys.modules, "previous", previous := ModuleType("previous"))
     exec(source.stdout, previous.__dict__)  # noqa: S102
     return previous.PolicyReconciler
@@ -238,6 +239,19 @@ def test_workers_of_the_previous_release_neither_lose_nor_undo_options(
     assert client.namespaces.get("a.job").max_attempts == 1 and "gone" in list_crons(client)
 
 
+def test_attempt_timeout_is_the_option_that_release_0_5_0_calls_timeout(
+    client: Client, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old = load_previous("0.5.0", monkeypatch)(client, "a", {"a.job": {"timeout": 1}})
+    old.reconcile(force=True)
+    new = start(job={"attempt_timeout": 2})
+    old.reconcile(force=True)
+    assert client.namespaces.get("a.job").attempt_timeout == timedelta(seconds=2)
+    expire(client, old)
+    new.reconcile()
+    assert client.namespaces.get("a.job").attempt_timeout == timedelta(seconds=2)
+
+
 def test_defaults_that_removed_options_return_to_are_those_of_the_server(client: Client) -> None:
     namespace = client.namespaces.set("untouched", ack_deadline=timedelta(seconds=5))
     for name, default in policies._DEFAULT_SETTINGS.items():
@@ -247,11 +261,14 @@ def test_defaults_that_removed_options_return_to_are_those_of_the_server(client:
 def test_z4t_warns_exactly_if_the_next_start_undoes_a_change(
     cluster: TestCluster, client: Client, start: Start
 ) -> None:
-    everything = dict.fromkeys(policies._DEFAULT_SETTINGS, 5) | {"min_backoff": 1, "cron": CRON}
+    everything = dict.fromkeys(TaskPolicy.__optional_keys__ - policies.SCHEDULE_OPTIONS, 5) | {
+        "min_backoff": 1,
+        "cron": CRON,
+    }
     start(full={}, some={"burst": 2}, removed=everything, former={"cron": CRON}).stop()
 
     def deploy() -> None:
-        start({"a.former": "a.full"}, full=everything, some={"timeout": 5}).stop()
+        start({"a.former": "a.full"}, full=everything, some={"attempt_timeout": 5}).stop()
         start(separate={"max_attempts": 5}).stop()
 
     def read_options() -> object:

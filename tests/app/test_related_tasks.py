@@ -112,7 +112,7 @@ def test_groups_and_batches_span_functions_through_a_leader_change(
     survivor = addresses[leader - 1]
 
     async def run() -> None:
-        working = asyncio.create_task(shop.app.run_worker(import_path=f"{__name__}:shop_in_child.app"))
+        working = asyncio.create_task(shop.app.run_worker_async(import_path=f"{__name__}:shop_in_child.app"))
         try:
             assert await summary.wait_async(HANG_TIMEOUT_S) == [6, 1, 0, 0]
             assert canceled.get().state == "scheduled"

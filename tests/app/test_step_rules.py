@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import traceback
+import warnings
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -20,7 +22,14 @@ from z4sql.app.capture import CapturedTask
 from z4sql.client import Attempt, Dead, Retry, Snooze, current_attempt
 from z4sql.client.workers.steps import Suspended
 
-NEVER_AWAITED = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+
+@pytest.fixture
+def never_awaited() -> Iterator[None]:
+    """Ignore the coroutines that a test abandons, which would otherwise warn during a later test."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "coroutine .* was never awaited")
+        yield
+        gc.collect()
 
 
 def capture_async(body: Callable[[Attempt], Any]) -> CapturedTask:
@@ -41,7 +50,7 @@ def list_steps(task: CapturedTask) -> list[str]:
     return [step.name for step in task.steps]
 
 
-@NEVER_AWAITED
+@pytest.mark.usefixtures("never_awaited")
 @pytest.mark.parametrize("case", ["gather", "task group", "missing await", "nested", "sleep", "thread"])
 def test_overlapping_steps_make_the_task_dead_and_the_second_never_runs(case: str) -> None:
     effects: list[str] = []
@@ -64,7 +73,7 @@ def test_overlapping_steps_make_the_task_dead_and_the_second_never_runs(case: st
             case "nested":
                 await attempt.step_async("first", second)
             case "sleep":
-                attempt.step("first", attempt.sleep, "second", 1)
+                await attempt.step_async("first", attempt.sleep_async, "second", 1)
             case "thread":
                 with ThreadPoolExecutor() as pool:
                     attempt.step("first", lambda: repr(pool.submit(attempt.step, "second", int).exception()))
@@ -134,7 +143,7 @@ def test_step_after_a_failure_is_refused_and_a_retry_repeats_only_the_failed_ste
     [
         (Dead("own"), "dead"),
         (Retry("own"), "scheduled"),
-        (Snooze(1, "own"), "scheduled"),
+        (Snooze(delay=1, reason="own"), "scheduled"),
         (ExceptionGroup("several", [OSError("own")]), "scheduled"),
     ],
 )
@@ -226,7 +235,7 @@ def test_changed_steps_postpone_the_task_until_they_are_declared(
         match=rf"compatible worker.*stored steps.*before '{skipped}'.*only renamed.*allow_step_changes",
     ):
         task.run()
-    assert (effects, task.to_task().attempts) == (["a", "b"], 0)
+    assert (effects, task._to_task().attempts) == (["a", "b"], 0)
     task.run()
     assert (task.state, effects) == ("done", ["a", "b", *repeated, "end"])
 
@@ -250,7 +259,7 @@ def test_exception_during_the_start_of_a_sleep_fails_the_attempt() -> None:
 
     with pytest.raises(OSError, match="cannot flush"):
         (task := capture(body)).run()
-    assert (task.to_task().attempts, task.steps) == (1, [])
+    assert (task._to_task().attempts, task.steps) == (1, [])
 
 
 def test_redrive_repeats_only_the_step_whose_value_could_not_be_stored() -> None:
@@ -274,7 +283,7 @@ async def generate_async() -> AsyncIterator[int]:
     yield 1
 
 
-@NEVER_AWAITED
+@pytest.mark.usefixtures("never_awaited")
 @pytest.mark.parametrize(
     ("misuse", "message"),
     [
@@ -298,13 +307,29 @@ def test_misuse_fails_in_the_first_attempt(misuse: Any, message: str) -> None:
         assert not task.steps
 
 
-def test_sleep_may_be_awaited() -> None:
+def test_async_sleep_ends_the_attempt_once() -> None:
     async def body(attempt: Attempt) -> int:
-        await attempt.sleep("pause", 1)
+        await attempt.sleep_async("pause", 1)
         return 1
 
     task = capture_async(body)
     assert [task.run(), task.run()] == [None, 1]
+
+
+def test_async_sleep_that_is_not_awaited_fails_the_attempt() -> None:
+    sleeps = []
+
+    async def body(attempt: Attempt) -> None:
+        sleeps.append(attempt.sleep_async("pause", 1))
+
+    with pytest.raises(TypeError, match="before step 'pause' finished; await"):
+        capture_async(body).run()
+    sleeps.pop().close()
+
+
+async def test_synchronous_function_can_sleep_when_an_async_test_runs_it() -> None:
+    task = capture(lambda attempt: [attempt.sleep(name, 1) for name in ("first", "second")])
+    assert [task.run(), await task.run_async(), task.run()] == [None, None, [None, None]]
 
 
 @pytest.mark.parametrize("order", [1, -1])

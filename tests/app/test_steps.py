@@ -97,7 +97,7 @@ def test_caught_sleep_still_ends_the_attempt_and_later_steps_do_not_run() -> Non
 
     task = capture(body)
     task.run()
-    assert (task.state, task.to_task().attempts, task.to_task().last_step, runs) == (
+    assert (task.state, task._to_task().attempts, task._to_task().last_step, runs) == (
         "scheduled",
         0,
         "pause",
@@ -195,7 +195,7 @@ def test_waiting_continues_through_steps_and_sleeps() -> None:
         attempt = current_attempt()
         days = [await attempt.step_async(f"day {n}", fetch, n) for n in range(2)]
         for name in ("first", "second"):
-            attempt.sleep(name, timedelta(days=7))
+            await attempt.sleep_async(name, timedelta(days=7))
         return [day.day for day in days]
 
     with app.capture():
@@ -207,12 +207,12 @@ def test_waiting_continues_through_steps_and_sleeps() -> None:
 def test_step_that_outlives_its_timeout_counts_as_interrupted() -> None:
     class Sink:
         def submit(self, step: NewStep | None) -> Any:
-            return resolve_with(step and Snooze(0))
+            return resolve_with(step and Snooze(delay=0))
 
     attempt = Attempt(Task._from_message(pb.Task()), step_sink=Sink())
     with pytest.raises(Suspended):
-        attempt.step("slow", attempt.cancel, "the attempt timed out")
-    assert attempt.has_seen_cancellation
+        attempt.step("slow", attempt._cancel, "the attempt timed out")
+    assert attempt._has_seen_cancellation
 
 
 @pytest.mark.parametrize("case", ["handler", "step", "polling step", "own timeout"])
@@ -226,7 +226,7 @@ async def test_caught_cancellation_yields_no_result_and_no_step(case: str) -> No
 
     async def work() -> None:
         if case != "own timeout":
-            attempt.cancel("the worker stopped")
+            attempt._cancel("the worker stopped")
         if case == "polling step" and attempt.is_canceled:
             return
         running.cancel()
@@ -272,7 +272,7 @@ def test_errors_name_the_step_and_the_remedy() -> None:
         (lambda one: one.step("notify", child.enqueue), r"TypeError: .*TaskHandle.*enqueue\(user\)\.id"),
         (
             lambda one: one.sleep("year", timedelta(days=367)),
-            "ValueError: duration: must be at most 366 days",
+            "ValueError: delay: must be at most 366 days",
         ),
     ):
         task = capture(body)

@@ -140,7 +140,7 @@ def capture_text(write: Callable[[], object]) -> str:
 
     def handle(_: Task) -> str:
         write()
-        return current_attempt().log.format()
+        return current_attempt()._log.format()
 
     handler = WrappedHandler(handle, (), None, capture_log=True)
     return copy_context().run(handler, Task._from_message(pb.Task()))

@@ -70,7 +70,7 @@ def test_next_task_of_a_group_starts_after_the_handler_has_stopped(
             events.append(current_attempt().cancel_reason)
 
     worker = Worker(cluster.address)
-    worker.handler(namespace, timeout=TIMEOUT if cause == "handler_timeout" else None)(
+    worker.handler(namespace, attempt_timeout=TIMEOUT if cause == "handler_timeout" else None)(
         handle_async if kind == "async" else handle_in_thread
     )
     first, _ = (client.create(namespace, payload=name, group="g") for name in (b"first", b"second"))
@@ -234,7 +234,7 @@ async def fail_async(task):
 worker.handler("sentry.thread")(fail)
 worker.handler("sentry.async")(fail_async)
 worker.handler("sentry.process", process=True)(fail)
-worker.handler("sentry.hung", process=True, timeout=timedelta(seconds=1))(lambda _: time.sleep(600))
+worker.handler("sentry.hung", process=True, attempt_timeout=timedelta(seconds=1))(lambda _: time.sleep(600))
 if __name__ == "__main__":
     worker.run()
 """

@@ -111,7 +111,7 @@ async def test_outcomes_are_correct_and_all_tasks_finish_when_the_connection_bre
         breaking = asyncio.create_task(break_connections())
         async with (
             asyncio.timeout(HANG_TIMEOUT_S),
-            proxied.consume(namespace, prefetch=PREFETCH, lease=timedelta(seconds=2)) as tasks,
+            proxied.consume(namespace, prefetch=PREFETCH, ack_deadline=timedelta(seconds=2)) as tasks,
         ):
             while not await finished():
                 waiting = asyncio.ensure_future(anext(tasks))

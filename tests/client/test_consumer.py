@@ -114,7 +114,7 @@ async def test_extended_lease_stays_valid_and_expired_lease_is_stale(
     cluster: TestCluster, client: AsyncClient
 ) -> None:
     await client.create("leases")
-    async with client.consume("leases", lease=timedelta(seconds=60)) as deliveries:
+    async with client.consume("leases", ack_deadline=timedelta(seconds=60)) as deliveries:
         delivery = await anext(deliveries)
         assert await delivery.extend(timedelta(hours=1)) is Outcome.DONE
         await asyncio.to_thread(cluster.clock.advance, minutes=30)
@@ -338,7 +338,7 @@ async def test_lease_is_released_when_it_cannot_be_verified_after_a_reconnect(
     async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address) as proxied:
         pin(proxied, proxy)
         async with (
-            proxied.consume("unasked", lease=timedelta(minutes=10)) as deliveries,
+            proxied.consume("unasked", ack_deadline=timedelta(minutes=10)) as deliveries,
             asyncio.timeout(HANG_TIMEOUT_S),
         ):
             while not deliveries._leases.open:

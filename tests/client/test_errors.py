@@ -15,7 +15,7 @@ pytestmark = pytest.mark.fast
     "error",
     [
         *(UniqueKeyHeld("taken", "1F"), TaskFailed("dead", "no route"), Closed(), UnknownToken("who?")),
-        *(Retry("not yet", after_s=3), Snooze(60, "busy"), Snooze(), Dead("hopeless")),
+        *(Retry("not yet", delay=3), Snooze(delay=60, reason="busy"), Snooze(), Dead("hopeless")),
     ],
     ids=lambda error: type(error).__name__,
 )

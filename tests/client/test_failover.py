@@ -96,7 +96,9 @@ async def test_acks_in_flight_are_confirmed_across_a_failover(cluster: LocalClus
     async with AsyncClient(addresses(cluster), rpc_timeout=HANG_TIMEOUT_S) as client:
         created = await client.create_many([NewTask("acks") for _ in range(count)])
         outcomes: dict[str, Outcome] = {}
-        async with client.consume("acks", prefetch=count, lease=timedelta(minutes=10), limit=count) as tasks:
+        async with client.consume(
+            "acks", prefetch=count, ack_deadline=timedelta(minutes=10), limit=count
+        ) as tasks:
             held = [delivery async for delivery in tasks]
             assert {delivery.task.id for delivery in held} == set(created)
             lost = await asyncio.to_thread(leader, cluster)
@@ -124,7 +126,7 @@ async def test_acks_in_flight_are_confirmed_across_a_failover(cluster: LocalClus
 async def test_client_abandons_a_hung_leader_before_the_connection_times_out(cluster: LocalCluster) -> None:
     async with AsyncClient(addresses(cluster), rpc_timeout=HANG_TIMEOUT_S) as client:
         await client.create_many([NewTask("hung") for _ in range(20)])
-        async with client.consume("hung", lease=timedelta(minutes=10), limit=20) as tasks:
+        async with client.consume("hung", ack_deadline=timedelta(minutes=10), limit=20) as tasks:
             held = [delivery async for delivery in tasks]
             lost = await asyncio.to_thread(leader, cluster)
             lost.send_signal(signal.SIGSTOP)

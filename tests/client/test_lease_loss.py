@@ -19,7 +19,7 @@ import pytest
 
 from tests.client.breaking_proxy import BreakingProxy
 from tests.waiting import HANG_TIMEOUT_S, until
-from z4sql.client import AsyncClient, Outcome, PreconditionFailed, Snooze, Task, Worker, is_lease_lost
+from z4sql.client import AsyncClient, Outcome, PreconditionFailed, Snooze, Task, Worker, current_attempt
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -98,7 +98,7 @@ async def test_delivery_is_lost_before_a_rival_receives_the_task(
     await rival.create(namespace)
     async with (
         AsyncClient(proxy.address, rpc_timeout=HANG_TIMEOUT_S) as holder,
-        holder.consume(namespace, lease=lease) as held,
+        holder.consume(namespace, ack_deadline=lease) as held,
     ):
         delivery = await anext(held)
         await delivery.extend()
@@ -120,11 +120,11 @@ async def test_delivery_is_lost_before_a_rival_receives_the_task(
 async def test_async_and_thread_handlers_stop_while_the_worker_is_cut_off(
     rival: AsyncClient, proxy: BreakingProxy
 ) -> None:
-    worker = Worker(proxy.address, timeout_s=HANG_TIMEOUT_S, grace_s=0)
+    worker = Worker(proxy.address, rpc_timeout=HANG_TIMEOUT_S, grace=0)
     started: set[str] = set()
     stopped: set[str] = set()
 
-    @worker.handler("kind.async", lease=SHORT)
+    @worker.handler("kind.async", ack_deadline=SHORT)
     async def run_async(task: Task) -> None:
         started.add(task.namespace)
         try:
@@ -132,13 +132,13 @@ async def test_async_and_thread_handlers_stop_while_the_worker_is_cut_off(
         finally:
             stopped.add(task.namespace)
 
-    @worker.handler("kind.thread", lease=SHORT)
+    @worker.handler("kind.thread", ack_deadline=SHORT)
     def run_thread(task: Task) -> None:
         started.add(task.namespace)
-        while not is_lease_lost():
+        while not current_attempt().is_canceled:
             time.sleep(0.01)
         stopped.add(task.namespace)
-        raise Snooze(0)
+        raise Snooze(delay=0)
 
     for name in ("kind.async", "kind.thread"):
         await rival.create(name)
@@ -155,7 +155,7 @@ import os, sys, time
 from datetime import timedelta
 from z4sql.client import Worker
 worker = Worker(sys.argv[1], import_path="jobs:worker")
-@worker.handler(sys.argv[2], lease=timedelta(seconds=5), process=True)
+@worker.handler(sys.argv[2], ack_deadline=timedelta(seconds=5), process=True)
 def run(task):
     with open("pid", "w") as file:
         print(os.getpid(), file=file)
@@ -204,11 +204,11 @@ async def test_connected_worker_keeps_its_leases_across_a_stall_and_a_reconnect(
     While a handler holds the interpreter lock, the worker cannot renew its leases. The leader extends them
     instead, so no handler is stopped.
     """
-    worker = Worker(proxy.address, timeout_s=HANG_TIMEOUT_S)
+    worker = Worker(proxy.address, rpc_timeout=HANG_TIMEOUT_S)
     calls: list[int] = []
 
-    @worker.handler("stalled", lease=timedelta(seconds=4))
-    @worker.handler("quiet", lease=LONG)
+    @worker.handler("stalled", ack_deadline=timedelta(seconds=4))
+    @worker.handler("quiet", ack_deadline=LONG)
     async def handle(task: Task) -> None:
         calls.append(task.attempts)
         await asyncio.sleep(20)

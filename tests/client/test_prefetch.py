@@ -24,7 +24,7 @@ def test_prefetched_task_waits_beyond_its_lease_and_timeout(cluster: TestCluster
     client, worker, proceed = cluster.client, Worker(cluster.address), threading.Event()
     started: list[str] = []
 
-    @worker.handler(["prefetch.slow", "prefetch.timed"], concurrency=1, prefetch=2, lease=2)
+    @worker.handler(["prefetch.slow", "prefetch.timed"], concurrency=1, extra_prefetch=2, ack_deadline=2)
     def handle(task: Task) -> None:
         started.append(task.id)
         proceed.wait(HANG_TIMEOUT_S)
@@ -53,7 +53,7 @@ def test_prefetched_task_does_not_start_after_it_expires(cluster: TestCluster) -
     client, worker, proceed = cluster.client, Worker(cluster.address), threading.Event()
     started: list[str] = []
 
-    @worker.handler("prefetch.expiry", concurrency=1, prefetch=2)
+    @worker.handler("prefetch.expiry", concurrency=1, extra_prefetch=2)
     def handle(task: Task) -> None:
         started.append(task.id)
         proceed.wait(HANG_TIMEOUT_S)
@@ -78,7 +78,7 @@ def test_lease_is_renewed_on_uvloop_when_its_extension_is_already_due(cluster: T
     async def hold() -> None:
         async with (
             AsyncClient(cluster.address) as client,
-            client.consume("prefetch.due", lease=600) as consumer,
+            client.consume("prefetch.due", ack_deadline=600) as consumer,
         ):
             delivery, buffer = await anext(aiter(consumer)), PrefetchBuffer()
             delivery._received_s = old_s = delivery._received_s - 300
@@ -96,7 +96,7 @@ def test_stopping_worker_releases_prefetched_tasks_at_no_cost(cluster: TestClust
     client, worker = cluster.client, Worker(cluster.address)
     started, proceed = threading.Event(), threading.Event()
 
-    @worker.handler("prefetch.stop", concurrency=1, prefetch=3)
+    @worker.handler("prefetch.stop", concurrency=1, extra_prefetch=3)
     def handle(_: Task) -> None:
         started.set()
         proceed.wait(HANG_TIMEOUT_S)
@@ -114,7 +114,7 @@ def test_stopping_worker_releases_prefetched_tasks_at_no_cost(cluster: TestClust
 
 def test_worker_runs_all_prefetched_tasks_of_its_limit(cluster: TestCluster) -> None:
     worker, handled = Worker(cluster.address), list[Task]()
-    worker.handler("prefetch.limit", concurrency=2, prefetch=8, limit=25)(handled.append)
+    worker.handler("prefetch.limit", concurrency=2, extra_prefetch=8, limit=25)(handled.append)
     cluster.client.create_many([NewTask("prefetch.limit")] * 30)
     worker.run()
     assert len(handled) == 25
@@ -122,5 +122,5 @@ def test_worker_runs_all_prefetched_tasks_of_its_limit(cluster: TestCluster) -> 
 
 @pytest.mark.parametrize("prefetch", [-1, 9_991, 1.5])
 def test_invalid_prefetch_is_rejected(prefetch: int) -> None:
-    with pytest.raises(ValueError, match="prefetch"):
-        Worker().handler("n", prefetch=prefetch)
+    with pytest.raises(ValueError, match="extra_prefetch"):
+        Worker().handler("n", extra_prefetch=prefetch)

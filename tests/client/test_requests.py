@@ -88,14 +88,14 @@ def test_invalid_task_error_names_the_field(
         {"max_concurrency": -1},
         {"rate_limit_per_key": 0},
         {"min_backoff": timedelta(milliseconds=-5)},
-        {"lease": timedelta(seconds=-1)},
-        {"lease": timedelta(days=999)},
+        {"ack_deadline": timedelta(seconds=-1)},
+        {"ack_deadline": timedelta(days=999)},
     ],
 )
 def test_out_of_range_number_error_names_the_field(setting: dict[str, Any]) -> None:
     async def invoke() -> None:
         async with AsyncClient("127.0.0.1:1") as client:
-            if "lease" in setting:
+            if "ack_deadline" in setting:
                 client.consume("n", **setting)
             else:
                 await client.namespaces.set("n", **setting)

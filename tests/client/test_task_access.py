@@ -181,7 +181,7 @@ def handle(task):
         return task.progress
     for page in range(1000):
         current_attempt().report_progress(page)
-    raise Retry("once more", after_s=0)
+    raise Retry("once more", delay=0)
 
 async def handle_async(task):
     return handle(task)

@@ -63,7 +63,7 @@ def test_restart_during_a_handler_does_not_use_an_attempt(
     monkeypatch.setattr("z4sql.client.consumer.stream._OUTAGE_S", 0.0)
     caplog.set_level(logging.INFO, "z4.worker")
     namespace = f"restarted_{crash}"
-    worker = Worker(cluster.address, timeout_s=HANG_TIMEOUT_S)
+    worker = Worker(cluster.address, rpc_timeout=HANG_TIMEOUT_S)
     started, restarted = threading.Event(), threading.Event()
 
     @worker.handler(namespace)

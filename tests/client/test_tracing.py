@@ -19,6 +19,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.client import Attempt, Task, Worker, current_traceparent
 from z4sql.client.workers import tracing
+from z4sql.client.workers.attempts import running_attempt
 from z4sql.client.workers.handlers import HandlerRun, LoopStarter
 from z4sql.proto import z4_pb2 as pb
 from z4sql.testing import TestCluster
@@ -49,7 +50,7 @@ worker_in_child = Worker()
 @worker_in_child.handler("process", process=True)
 def describe_context(_: Task) -> str:
     context = trace.get_current_span().get_span_context()
-    return f"{current_traceparent.get()} {context.trace_id} {context.span_id}"
+    return f"{current_traceparent()} {context.trace_id} {context.span_id}"
 
 
 @pytest.fixture(scope="module")
@@ -96,7 +97,7 @@ def test_handler_continues_the_producer_trace(exporter: InMemorySpanExporter) ->
 
     def record_context(task: Task) -> None:
         with tracer.start_as_current_span(f"work {task.namespace}"):
-            seen[task.namespace] = current_traceparent.get()
+            seen[task.namespace] = current_traceparent()
         if len(seen) == 4:
             all_seen.set()
 
@@ -172,6 +173,7 @@ def test_traceparent_reaches_the_handler_without_opentelemetry(
     spec.loader.exec_module(alone)
     task, context = Task._from_message(pb.Task(metadata={"traceparent": TRACEPARENT})), copy_context()
     alone.HandlerSpan(task, context).end(None)
-    assert context.run(alone.current_traceparent.get) == TRACEPARENT
+    context.run(running_attempt.set, Attempt(task))
+    assert (context.run(alone.current_traceparent), alone.current_traceparent()) == (TRACEPARENT, "")
     for invalid in ("", "ff" + TRACEPARENT[2:], TRACEPARENT[:-1], TRACEPARENT.replace("0af7", "0AF7")):
         assert alone.get_traceparent(Task._from_message(pb.Task(metadata={"traceparent": invalid}))) == ""

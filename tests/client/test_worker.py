@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from datetime import timedelta
 from pathlib import Path
 
@@ -32,7 +32,9 @@ from z4sql.client import (
     Unavailable,
     WaitTimeout,
     Worker,
+    current_attempt,
 )
+from z4sql.client.consumer.leases import INTERRUPTED
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -73,7 +75,7 @@ def test_worker_acks_when_the_handler_returns_and_nacks_when_it_raises(cluster: 
                 return
             case b"once more":
                 if task.attempts == 1:
-                    raise Retry("not yet", after_s=0.01)
+                    raise Retry("not yet", delay=0.01)
             case b"hopeless":
                 raise Dead("no such address")
             case _:
@@ -106,7 +108,7 @@ def test_wait_returns_the_handler_result(cluster: TestCluster) -> None:
         match task.payload:
             case b"later" if len(snoozed) < 3:
                 snoozed.append(task)
-                raise Snooze(timedelta(milliseconds=50), "busy")
+                raise Snooze(delay=timedelta(milliseconds=50), reason="busy")
             case b"dead":
                 raise Dead("no such address")
             case b"long":
@@ -129,6 +131,32 @@ def test_wait_returns_the_handler_result(cluster: TestCluster) -> None:
     assert client.get("results", ids[b"later"]).attempts == 1
     with pytest.raises(NotFound):
         client.wait("results", ids[b"text"][:-1] + "Z", timeout=0.05)
+
+
+def test_lifespan_receives_the_worker(cluster: TestCluster) -> None:
+    worker, values = Worker(cluster.address, lifespan=nullcontext), []
+    worker.handler("lifespan", limit=1)(lambda _: values.append(current_attempt().lifespan_value))
+    cluster.client.create("lifespan")
+    worker.run()
+    assert values == [worker]
+
+
+def test_handler_notices_an_expired_lease_before_the_worker_does(cluster: TestCluster) -> None:
+    worker, seen = Worker(cluster.address), []
+
+    @worker.handler("doubtful", limit=1)
+    def handle(_: Task) -> None:
+        attempt = current_attempt()
+        seen.append(attempt.is_canceled)
+        lost = attempt.delivery.lost
+        deadline_s, lost._deadline_s = lost._deadline_s, 0
+        seen.append(attempt.is_canceled)
+        lost._deadline_s = deadline_s
+
+    task_id = cluster.client.create("doubtful")
+    worker.run()
+    task = cluster.client.get("doubtful", task_id, linearizable=True)
+    assert (seen, task.attempts) == ([False, True], 0) and INTERRUPTED in task.events[-1].detail
 
 
 def test_sync_handlers_run_concurrently_in_threads(cluster: TestCluster) -> None:
@@ -170,7 +198,7 @@ def test_worker_extends_the_lease_of_a_long_running_handler(cluster: TestCluster
     worker = Worker(cluster.address)
     calls = []
 
-    @worker.handler("long", lease=timedelta(seconds=5))
+    @worker.handler("long", ack_deadline=timedelta(seconds=5))
     async def handle(task: Task) -> None:
         calls.append(task.attempts)
         await asyncio.sleep(5.2)
@@ -187,7 +215,7 @@ def test_handler_is_canceled_when_its_task_is_canceled(cluster: TestCluster) -> 
     worker = Worker(cluster.address)
     started, cancelled = threading.Event(), threading.Event()
 
-    @worker.handler("taken", lease=timedelta(milliseconds=300))
+    @worker.handler("taken", ack_deadline=timedelta(milliseconds=300))
     async def handle(_: Task) -> None:
         started.set()
         try:
@@ -216,8 +244,8 @@ class _Later(Retry):
         self.when = when
 
 
-def _retry_in(after_s: float) -> Exception:
-    return Retry("later", after_s=after_s)
+def _retry_in(delay: float) -> Exception:
+    return Retry("later", delay=delay)
 
 
 @pytest.mark.parametrize(
@@ -226,9 +254,9 @@ def _retry_in(after_s: float) -> Exception:
         ("surrogates", lambda: ValueError("no \ud800"), r"ValueError: no \?"),
         ("wordless", _Unprintable, "_Unprintable: <unprintable _Unprintable>"),
         ("by_itself", asyncio.CancelledError, "the handler was canceled"),
-        ("too_late", lambda: _retry_in(float("inf")), "ValueError: after_s: must be between 0 and 31622400"),
+        ("too_late", lambda: _retry_in(float("inf")), "ValueError: delay: must be between 0 and 31622400"),
         ("own_verdict", lambda: _Later("soon"), "^soon$"),
-        ("never", lambda: _retry_in(float("nan")), "ValueError: after_s: must be between 0 and 31622400"),
+        ("never", lambda: _retry_in(float("nan")), "ValueError: delay: must be between 0 and 31622400"),
     ],
 )
 @pytest.mark.parametrize("plain", [False, True], ids=["async", "plain"])
@@ -394,7 +422,7 @@ def test_coroutine_returned_by_a_sync_handler_is_awaited(cluster: TestCluster) -
 
 def test_task_is_acked_when_its_handler_suppresses_cancellation_and_returns(cluster: TestCluster) -> None:
     client = cluster.client
-    worker = Worker(cluster.address, grace_s=0.1)
+    worker = Worker(cluster.address, grace=0.1)
     started = threading.Event()
 
     @worker.handler("hurried")
@@ -468,7 +496,7 @@ def test_process_handler_is_rejected_when_fork_is_unavailable(monkeypatch: pytes
 
 
 def test_worker_error_lists_the_endpoints_when_the_cluster_is_unreachable() -> None:
-    worker = Worker(["127.0.0.1:1", "127.0.0.1:2"], timeout_s=EXPIRING_TIMEOUT_S)
+    worker = Worker(["127.0.0.1:1", "127.0.0.1:2"], rpc_timeout=EXPIRING_TIMEOUT_S)
     worker.handler("n")(print)
     with pytest.raises(Unavailable, match=r"127\.0\.0\.1:1, 127\.0\.0\.1:2 .*refused.*: start a local peer"):
         worker.run()
@@ -512,7 +540,7 @@ for begin in (in_process, lambda: Client(sys.argv[1]), lambda: AsyncClient(sys.a
 PROGRAM = """
 import asyncio, os, sys, time
 from z4sql.client import Worker
-worker = Worker(sys.argv[1], grace_s=float(sys.argv[2]))
+worker = Worker(sys.argv[1], grace=float(sys.argv[2]))
 
 def report(event, task):
     # One write, because the pieces that `print` writes in two threads can interleave.
@@ -588,9 +616,9 @@ from datetime import timedelta
 from z4sql.client import Client, Worker
 
 client = Client(sys.argv[1])
-worker = Worker(sys.argv[1], import_path="jobs:worker", grace_s=60)
+worker = Worker(sys.argv[1], import_path="jobs:worker", grace=60)
 
-@worker.handler("processes", concurrency=1, lease=timedelta(minutes=10), process=True)
+@worker.handler("processes", concurrency=1, ack_deadline=timedelta(minutes=10), process=True)
 def handle(task):
     print("began", task.payload.decode(), os.getpid(), flush=True)
     if task.payload == b"endless":
@@ -599,7 +627,7 @@ def handle(task):
         os.kill(os.getppid(), 9)
     return client.create("made")
 
-@worker.handler("extended", concurrency=1, lease=timedelta(seconds=1), process=True)
+@worker.handler("extended", concurrency=1, ack_deadline=timedelta(seconds=1), process=True)
 def sleep(task):
     print("began", task.id, os.getpid(), flush=True)
     time.sleep(10_000)

@@ -124,7 +124,7 @@ ANYWHERE = {
         lambda: _raise(BaseExceptionGroup("two", [OSError("a"), ExceptionGroup("one", [TypeError("b")])])),
         "^OSError: a; TypeError: b$",
     ),
-    "retry": Kind(lambda: _raise(Retry("not yet", after_s=3600)), "^not yet$"),
+    "retry": Kind(lambda: _raise(Retry("not yet", delay=3600)), "^not yet$"),
     "dead_in_a_group": Kind(lambda: _raise(ExceptionGroup("", [Dead("hopeless")])), "^hopeless$", "dead"),
     "blocks": Kind(lambda: time.sleep(1.5 * LEASE_S)),
     "keeps_the_interpreter_lock": Kind(_hold_gil),
@@ -188,25 +188,25 @@ def _register(worker: Worker) -> None:
         async def unruly(_: Task, kind: Kind = kind) -> object:
             return kind.act()
 
-        worker.handler(f"plain.{name}", lease=lease)(plain)
-        worker.handler(f"async.{name}", lease=lease)(unruly)
+        worker.handler(f"plain.{name}", ack_deadline=lease)(plain)
+        worker.handler(f"async.{name}", ack_deadline=lease)(unruly)
     for name, kind in (ANYWHERE | CRASHES).items():
-        worker.handler(f"process.{name}", lease=lease, process=True)(lambda _, kind=kind: kind.act())  # type: ignore[misc]  # bound early
+        worker.handler(f"process.{name}", ack_deadline=lease, process=True)(lambda _, kind=kind: kind.act())  # type: ignore[misc]  # bound early
     for name, (act, _) in ASYNC_ONLY.items():
         for form in ("async", "process"):
-            register = worker.handler(f"{form}.{name}", lease=lease, process=form == "process")
+            register = worker.handler(f"{form}.{name}", ack_deadline=lease, process=form == "process")
             register(lambda _, act=act: act())  # type: ignore[misc]  # bound early
     for name, endless in ENDLESS.items():
-        worker.handler(name, lease=lease, process=name.endswith("process"))(endless)
+        worker.handler(name, ack_deadline=lease, process=name.endswith("process"))(endless)
 
-    @worker.handler(BLOCKING, lease=lease)
+    @worker.handler(BLOCKING, ack_deadline=lease)
     async def block(_: Task) -> None:
         time.sleep(10_000)
 
 
 def _build_worker(address: str | None) -> Worker:
     _register(
-        worker := Worker(address, grace_s=0.5, import_path="tests.client.unruly_handlers:worker_in_child")
+        worker := Worker(address, grace=0.5, import_path="tests.client.unruly_handlers:worker_in_child")
     )
     return worker
 

@@ -109,7 +109,7 @@ def check_fork(client: Client) -> None:
     client.create(NAMESPACE)
 
 
-worker = Worker(ADDRESS, timeout_s=HANG_TIMEOUT_S, import_path="client_application:worker")
+worker = Worker(ADDRESS, rpc_timeout=HANG_TIMEOUT_S, import_path="client_application:worker")
 
 
 @worker.handler(f"{NAMESPACE}.thread")

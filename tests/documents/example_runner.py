@@ -83,7 +83,7 @@ class Workers:
                 app._apply_policies()
                 for function in app.functions.values():
                     function.runs_in_process = False  # A child process could not import the guide.
-                running = app.run_worker(only=only, apply_policies=False)
+                running = app.run_worker_async(only=only, apply_policies=False)
                 worker = asyncio.run_coroutine_threadsafe(running, self._loop)
                 worker.add_done_callback(self._on_exit)
                 self._running |= dict.fromkeys(namespaces, worker)

@@ -23,15 +23,6 @@ _CLIENT_PARTS = {
     "AsyncSchedules": "z4sql.client.schedules",
 }
 """The classes of the client's attributes, which are public although the package does not export them."""
-_INTERNAL = {
-    "Attempt": "__init__ cancel conceal has_seen_cancellation is_interrupted is_stopped log step_cipher",
-    "CapturedTask": "to_task",
-    "CapturedTasks": "__init__",
-    "Clock": "__init__",
-    "TaskFunction": "authenticate decode_arguments decode_result handle handle_async has_default_scope "
-    "reencrypt serializer",
-}
-"""The members that only z4's own modules use, by class."""
 _SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Yields):\n((?:\n* {4}.*\n?)+)", re.MULTILINE)
 _SHOWN_DECORATORS = ("asynccontextmanager", "classmethod", "contextmanager", "staticmethod")
 _MAX_SIGNATURE_COLUMNS = 100
@@ -45,6 +36,8 @@ def render_python() -> Iterator[str]:
         yield f"## `{package}`"
         yield ",\n".join(f"[`{name}`](#{name.lower()})" for name in sorted(modules))
         for name, module in sorted(modules.items()):
+            if module.startswith(_PACKAGES) and not module.startswith(package):
+                continue  # The link leads to the package that defines the name.
             body = _parse_module(module).body
             yield f"### `{name}`"
             match _find_definitions(body).get(name):
@@ -116,11 +109,6 @@ def _render_class(definition: ast.ClassDef) -> Iterator[str]:
             docstring = docstring.replace(section[0], "")
             for name, description in _split_entries(section[2]):
                 attributes[name] = (attributes[name][0] if name in attributes else name, description)
-    internal = _INTERNAL.get(definition.name, "").split()
-    assert {*internal} <= {*methods, *attributes}, f"{definition.name} has lost a member of _INTERNAL"
-    for name in internal:
-        methods.pop(name, None)
-        attributes.pop(name, None)
     yield _render_docstring(docstring)
     if attributes:
         yield _render_list("Attributes", attributes.values())

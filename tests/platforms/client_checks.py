@@ -78,7 +78,7 @@ class Checks(unittest.TestCase):
 
     def test_embedded_worker_runs_tasks(self) -> None:
         async def serve() -> str:
-            worker = asyncio.create_task(tasks.app.run_worker(only=["shout"]))
+            worker = asyncio.create_task(tasks.app.run_worker_async(only=["shout"]))
             try:
                 return await (await tasks.shout.enqueue_async("a")).wait_async(HANG_TIMEOUT_S)
             finally:

@@ -191,7 +191,7 @@ class Actors:
             while self.producing:
                 with contextlib.suppress(Z4Error, TimeoutError):
                     await client.create(namespace)
-                    async with client.consume(namespace, limit=1, lease=LEASE) as tasks:
+                    async with client.consume(namespace, limit=1, ack_deadline=LEASE) as tasks:
                         delivery = await asyncio.wait_for(anext(tasks), _CLIENT_TIMEOUT_S)
                         state = next(states)
                         if await (delivery.ack() if state == "done" else delivery.dead("no")) is Told.DONE:
@@ -223,7 +223,7 @@ class Actors:
         ends_s = loop.time() + (3600 if steady else generator.uniform(0.5, 4))
         handling: set[asyncio.Task[None]] = set()
         credit = 20 if steady else generator.randint(1, 8)
-        tasks = client.consume(self.namespace, prefetch=credit, lease=LEASE, name=name)
+        tasks = client.consume(self.namespace, prefetch=credit, ack_deadline=LEASE, name=name)
         try:
             async with tasks:
                 waiting = asyncio.ensure_future(anext(tasks))

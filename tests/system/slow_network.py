@@ -109,7 +109,7 @@ def run(cluster: DistantCluster) -> None:
         assert time.monotonic() - started_s >= 3 * 2 * DELAY_S, "the network must delay each commit"
         client.keys.set("mode", "slow")
         task_id = client.create("work")
-        with client.consume("work", lease=timedelta(minutes=2), limit=1) as deliveries:
+        with client.consume("work", ack_deadline=timedelta(minutes=2), limit=1) as deliveries:
             for delivery in deliveries:
                 report("kill the leader during a lease")
                 first.kill()

@@ -51,10 +51,11 @@ def work(name: str, gate: str) -> float:
     return record("ready", name)
 
 
-def sleep(name: str) -> None:
+@contextmanager
+def recording_sleep(name: str) -> Iterator[None]:
     record("ready", name)
     try:
-        current_attempt().sleep(name, SLEEP_S)
+        yield
     except BaseException:
         record("run", name)
         raise
@@ -79,7 +80,8 @@ def job(holds_step: bool) -> None:
             record("return", name, current_attempt().step(name, work, name, gate))
             if name == "b":
                 wait_at_gate("first")
-            sleep(f"after {name}")
+            with recording_sleep(f"after {name}"):
+                current_attempt().sleep(f"after {name}", SLEEP_S)
 
 
 async def job_async(holds_step: bool) -> None:
@@ -90,7 +92,8 @@ async def job_async(holds_step: bool) -> None:
             )
             if name == "b":
                 await asyncio.to_thread(wait_at_gate, "first")
-            sleep(f"after {name}")
+            with recording_sleep(f"after {name}"):
+                await current_attempt().sleep_async(f"after {name}", SLEEP_S)
 
 
 def build_app(addresses: list[str] | None = None) -> App:

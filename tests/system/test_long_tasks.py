@@ -41,7 +41,7 @@ def read_first_index(peer: FaultyPeer) -> int:
 @contextmanager
 def run_python_worker(addresses: list[str], directory: Path) -> Iterator[None]:
     """Run a worker whose handler records its start, and then waits for the file ``continue``."""
-    worker = Worker(addresses, grace_s=0)
+    worker = Worker(addresses, grace=0)
 
     @worker.handler("python")
     def block(task: Task) -> None:

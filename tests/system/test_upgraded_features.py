@@ -82,8 +82,8 @@ class Load:
     @contextmanager
     def run(self) -> Iterator[None]:
         """Run the load within the context, then check that each create has one task with its result."""
-        worker = Worker(self._addresses, timeout_s=HANG_TIMEOUT_S)
-        worker.handler("load", timeout=DAY, lease=5 * SECOND)(self._handle)
+        worker = Worker(self._addresses, rpc_timeout=HANG_TIMEOUT_S)
+        worker.handler("load", attempt_timeout=DAY, ack_deadline=5 * SECOND)(self._handle)
         with running(worker), ThreadPoolExecutor(2) as pool:
             self._producers = [pool.submit(self._produce), pool.submit(asyncio.run, self._produce_async())]
             try:
@@ -233,7 +233,7 @@ def wait_for_task(client: Client, namespace: str, state: str) -> Task:
 
 def use_worker_features(client: Client, addresses: list[str]) -> None:
     """Create a timeout, a traceback, progress, a large result and two batches, of which one stays open."""
-    worker = Worker(addresses, timeout_s=HANG_TIMEOUT_S)
+    worker = Worker(addresses, rpc_timeout=HANG_TIMEOUT_S)
 
     @worker.handler("hung")
     async def hang(_task: Task) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import logging
 import re
+import threading
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from contextlib import (
@@ -36,7 +37,7 @@ from z4sql.client.hook_checks import (
     read_signature,
 )
 from z4sql.client.http_connection import run_blocking
-from z4sql.client.loops import call_in_thread
+from z4sql.client.loops import call_in_thread, find_running_loop
 from z4sql.client.model import to_timedelta
 from z4sql.client.origins import Parent, declare_release, running_parent
 
@@ -70,7 +71,7 @@ class App:
     ```python
     app = App("shop")
 
-    @app.task(max_attempts=5, timeout=timedelta(seconds=30))
+    @app.task(max_attempts=5, attempt_timeout=timedelta(seconds=30))
     def send_welcome(user: User) -> Receipt: ...
 
     send_welcome.using(delay=timedelta(minutes=10)).enqueue(user)
@@ -150,7 +151,7 @@ class App:
         middleware = (self._authenticate, *middleware) if middleware else ()
         self._middleware = (self._inherit_metadata, *middleware) if inherit_metadata else middleware
         self._cluster = ClusterStore({"endpoints": endpoints, "token": token, "tls": tls})
-        self.store: TaskStore = self._cluster
+        self._store: TaskStore = self._cluster
 
     @property
     def client(self) -> Client:
@@ -268,11 +269,11 @@ class App:
         Raises:
             Z4Error: The cluster did not cancel the batch. See `AsyncClient.cancel_batch`.
         """
-        return run_blocking(self.store.cancel_batch(self.scope, batch, cancel_callbacks, is_blocking=True))
+        return run_blocking(self._store.cancel_batch(self.scope, batch, cancel_callbacks, is_blocking=True))
 
     async def cancel_batch_async(self, batch: str, *, cancel_callbacks: bool = False) -> int:
         """Return the number of tasks that were canceled. This is the async form of `cancel_batch`."""
-        return await self.store.cancel_batch(self.scope, batch, cancel_callbacks, is_blocking=False)
+        return await self._store.cancel_batch(self.scope, batch, cancel_callbacks, is_blocking=False)
 
     @contextmanager
     def capture(self) -> Iterator[CapturedTasks]:
@@ -284,67 +285,101 @@ class App:
         from z4sql.app.captured_lifespan import CapturedLifespan
 
         with ExitStack() as stack:
-            stack.callback(setattr, self, "store", self.store)
-            self.store = memory = MemoryStore(
+            stack.callback(setattr, self, "_store", self._store)
+            self._store = memory = MemoryStore(
                 self._middleware, CapturedLifespan(self._lifespan, stack), self._dead_hooks
             )
             yield memory.tasks
 
-    async def run_worker(
+    def run_worker(
         self,
         *,
         concurrency: int = 10,
-        prefetch: int = 0,
+        extra_prefetch: int = 0,
         only: Sequence[str] = (),
         apply_policies: bool = True,
-        signals: bool = False,
-        dedicated_loop: bool = False,
-        timeout: timedelta | float | None = None,
-        lease: timedelta | float | None = None,
+        attempt_timeout: timedelta | float | None = None,
+        ack_deadline: timedelta | float | None = None,
         import_path: str = "",
         **options: Unpack[WorkerOptions],
     ) -> None:
-        """Apply the declared policies and schedules, and then run tasks until this coroutine is canceled.
+        """Apply the declared policies and schedules, and then run tasks until SIGTERM or SIGINT.
+
+        Signals are handled only if this is called in the main thread. Async functions run on a dedicated
+        event loop in another thread.
 
         Args:
             concurrency: The maximum number of tasks that run concurrently (default: 10). Synchronous
                 functions, async functions and functions that run in processes each have this many slots. If
                 there are more than 100 functions of one kind, each group of up to 100 functions gets
                 `concurrency` slots.
-            prefetch: The number of tasks that each such group leases in addition to the running ones
+            extra_prefetch: The number of tasks that each such group leases in addition to the running ones
                 (default: 0). See `Worker.handler`.
             only: The names of the functions to run (default: all).
             apply_policies: Whether to apply the policies and schedules, which requires the ``operate`` role
                 (default: True).
-            signals: Whether SIGTERM and SIGINT stop the worker gracefully (default: False).
-            dedicated_loop: Whether async functions run on a loop in another thread, where a hung function
-                cannot block the caller's loop or delay its exit (default: False).
-            timeout: The time limit of each attempt, unless its function has a shorter one (default: none).
-            lease: The lease duration (default: the namespace's ack deadline).
+            attempt_timeout: The time limit of each attempt, unless its function has a shorter one (default:
+                none).
+            ack_deadline: The duration of each lease (default: that of the namespace).
             import_path: The module and the variable from which child processes import this application, such
                 as ``shop.tasks:app`` (default: none). Functions with ``process=True`` require it.
-            **options: The arguments of `Worker` that `WorkerOptions` lists. ``grace_s`` is how many seconds
-                running tasks may continue after the worker is stopped (default: 30), and ``health_port`` is
-                the port of the liveness check (default: none).
+            **options: The arguments of `Worker` that `WorkerOptions` lists. ``grace`` is how long running
+                tasks may continue after the worker is stopped (default: 30 s), and ``health_port`` is the
+                port of the liveness check (default: none).
 
         Raises:
             ValueError: The application has no functions, or an option or a name in `only` is invalid.
             TypeError: An annotation cannot be resolved, or names a type that cannot be stored.
-            RuntimeError: The worker must be restarted, for example because of hung functions.
+            RuntimeError: This thread has a running event loop (use `run_worker_async`), or the worker must be
+                restarted, for example because of hung functions.
             Z4Error: The cluster is unreachable at startup, or rejects the worker or a policy.
         """
-        if import_path:
-            from z4sql.client.workers.programs import Program
-
-            options["program"] = Program(partial(_load_worker, import_path, only, options.copy(), timeout))
+        if find_running_loop() is not None:
+            raise RuntimeError(
+                "cannot call run_worker() from a running event loop, because it blocks; use await "
+                "app.run_worker_async()"
+            )
         worker = self._build_worker(
             only,
             options,
             import_path,
             concurrency=concurrency,
-            prefetch=prefetch,
-            timeout=timeout,
-            lease=lease,
+            extra_prefetch=extra_prefetch,
+            attempt_timeout=attempt_timeout,
+            ack_deadline=ack_deadline,
+        )
+        signals = threading.current_thread() is threading.main_thread()
+        asyncio.run(
+            self._serve(worker, only, apply_policies=apply_policies, signals=signals, dedicated_loop=True)
+        )
+
+    async def run_worker_async(
+        self,
+        *,
+        concurrency: int = 10,
+        extra_prefetch: int = 0,
+        only: Sequence[str] = (),
+        apply_policies: bool = True,
+        attempt_timeout: timedelta | float | None = None,
+        ack_deadline: timedelta | float | None = None,
+        import_path: str = "",
+        signals: bool = False,
+        dedicated_loop: bool = False,
+        **options: Unpack[WorkerOptions],
+    ) -> None:
+        """Run tasks until this coroutine is canceled. This is the async form of `run_worker`.
+
+        Async functions run on the caller's event loop, unless `dedicated_loop` is True. If `signals` is True,
+        SIGTERM and SIGINT stop the worker gracefully. See `Worker.run_async`.
+        """
+        worker = self._build_worker(
+            only,
+            options,
+            import_path,
+            concurrency=concurrency,
+            extra_prefetch=extra_prefetch,
+            attempt_timeout=attempt_timeout,
+            ack_deadline=ack_deadline,
         )
         await self._serve(
             worker, only, apply_policies=apply_policies, signals=signals, dedicated_loop=dedicated_loop
@@ -407,7 +442,7 @@ class App:
         for namespace in sorted(selected):
             function = self.functions[namespace]
             try:
-                function.serializer.check_annotations()
+                function._serializer.check_annotations()
             except Exception as error:  # The class of pydantic's errors depends on its version.
                 raise TypeError(f"cannot run {namespace}: {error}") from error
             if function.encrypted and not self.keyring.key_ids:
@@ -419,25 +454,29 @@ class App:
                 (namespace, *function.aliases)
             )
         from z4sql.client import Worker
+        from z4sql.client.workers.programs import Program
 
-        options = {"release": self._release, **options}
+        options, lifespan = {"release": self._release, **options}, self._lifespan
         worker = Worker(
             **self._cluster.connection,
             middleware=self._middleware,
-            lifespan=self._lifespan,
+            lifespan=None if lifespan is None else lambda _worker: lifespan(),
             import_path=import_path,
             **options,
         )
+        if import_path:
+            worker._program = Program(partial(_load_worker, import_path, only, options, handler_options))
         for (is_async, process), namespaces in pools.items():
+            worker._declared.update(namespaces)
             for start in range(0, len(namespaces), _MAX_NAMESPACES_PER_STREAM):
                 served = namespaces[start : start + _MAX_NAMESPACES_PER_STREAM]
-                register = worker.handler(served, process=process, declared=served, **handler_options)
+                register = worker.handler(served, process=process, **handler_options)
                 register(self._handle_async if is_async else self._handle)
         return worker
 
     def _authenticate(self, attempt: Attempt) -> AbstractContextManager[None]:
         """Protect the application's middleware, which may read the arguments, use steps and raise."""
-        self._find_function(attempt.task).authenticate(attempt.task)
+        self._find_function(attempt.task)._authenticate(attempt.task)
         return nullcontext()
 
     def _inherit_metadata(self, attempt: Attempt) -> AbstractContextManager[None]:
@@ -446,10 +485,10 @@ class App:
         return nullcontext()
 
     def _handle(self, task: Task) -> bytes | Awaitable[bytes]:
-        return self._find_function(task).handle(task)
+        return self._find_function(task)._handle(task)
 
     async def _handle_async(self, task: Task) -> bytes:
-        return await self._find_function(task).handle_async(task)
+        return await self._find_function(task)._handle_async(task)
 
     def _find_function(self, task: Task) -> TaskFunction[..., Any, Any]:
         return self.functions[self._aliases.get(task.namespace, task.namespace)]
@@ -484,12 +523,12 @@ class App:
 
 
 def _load_worker(
-    import_path: str, only: Sequence[str], options: WorkerOptions, timeout: timedelta | float | None
+    import_path: str, only: Sequence[str], options: WorkerOptions, handler_options: Mapping[str, Any]
 ) -> Worker:
     """Return the worker of a child process."""
     from z4sql.client.workers.programs import import_object
 
-    return import_object(import_path, App)._build_worker(only, options, timeout=timeout)
+    return import_object(import_path, App)._build_worker(only, options, **handler_options)
 
 
 async def _keep_reconciling(reconciler: PolicyReconciler) -> None:

@@ -124,7 +124,7 @@ class CapturedTask:
     @property
     def arguments(self) -> dict[str, Any]:
         """The arguments by parameter name, including defaults, as a worker would decode them."""
-        bound = self.function.decode_arguments(self.options)
+        bound = self.function._decode_arguments(self.options)
         bound.apply_defaults()
         return dict(bound.arguments)
 
@@ -149,7 +149,7 @@ class CapturedTask:
     def _read_result(self) -> Any:
         if self.state != "done":
             return None
-        return self.function.decode_result(self.options.namespace, self.id, self.encoded_result)
+        return self.function._decode_result(self.options.namespace, self.id, self.encoded_result)
 
     def _execute(self) -> None:
         from z4sql.client.workers.handlers import start_awaiting, unwrap_outcome
@@ -183,7 +183,7 @@ class CapturedTask:
                     result = unwrap_outcome(await asyncio.wrap_future(started))
                 self._finish(result)
 
-    def to_task(self) -> Task:
+    def _to_task(self) -> Task:
         """Convert this captured task to the `Task` that `TaskHandle.get` and `current_attempt` expose."""
         message = pb.Task(id=self.id, state=self.state, result=self.encoded_result, attempts=self._attempts)
         message.last_error, message.progress = self.last_error, self._progress.text
@@ -226,16 +226,17 @@ class CapturedTask:
     @contextmanager
     def _attempt(self, loop: asyncio.AbstractEventLoop | None) -> Iterator[tuple[Task, Context]]:
         from z4sql.client.workers.async_middleware import async_handler_loop
-        from z4sql.client.workers.attempts import Attempt, lifespan_value, running_attempt
+        from z4sql.client.workers.attempts import Attempt, find_asyncio_task, lifespan_value, running_attempt
         from z4sql.client.workers.failures import describe_error
         from z4sql.client.workers.steps import Sleep
 
         self.state = "leased"
         self._attempts += 1
-        task, context = self.to_task(), copy_context()
+        task, context = self._to_task(), copy_context()
         attempt = Attempt(
             task, progress_sink=self._progress, step_sink=_StepRecorder(self.steps, self._attempts)
         )
+        attempt._blocked_task = find_asyncio_task()
         context.run(running_attempt.set, attempt)
         context.run(async_handler_loop.set, loop)
         context.run(lifespan_value.set, self._lifespan.value)
@@ -243,7 +244,7 @@ class CapturedTask:
             yield task, context
         except Sleep as sleep:
             now = datetime.now(UTC)
-            self._wake_at = max(self._ready_at, now) + timedelta(seconds=sleep.after_s or 0)
+            self._wake_at = max(self._ready_at, now) + (sleep.delay or timedelta(0))
             self.steps.append(Step(sleep.name, "", self._attempts, now, self._wake_at))
             self.state = "scheduled"
             self._attempts -= 1
@@ -255,7 +256,7 @@ class CapturedTask:
             is_last = self._attempts >= get_setting(self.function.policy, "max_attempts")
             self.state = "dead" if is_last or isinstance(error, Dead) else "scheduled"
             prefix = "" if isinstance(error, Dead | Retry) else f"{type(error).__name__}: "
-            self.last_error = prefix + describe_error(attempt.conceal(error))
+            self.last_error = prefix + describe_error(attempt._conceal(error))
             if self.state == "dead":
                 self._on_dead(self)
             raise
@@ -263,7 +264,7 @@ class CapturedTask:
     def _finish(self, result: object) -> None:
         from z4sql.client.workers.handlers import to_task_result
 
-        self.encoded_result = to_task_result(self.to_task(), result)
+        self.encoded_result = to_task_result(self._to_task(), result)
         self.state = "done"
 
 
@@ -279,7 +280,6 @@ class CapturedTasks(list[CapturedTask]):
     """The number of tasks that were added or replaced."""
 
     def __init__(self, lifespan: CapturedLifespan) -> None:
-        """Create an empty list, whose tasks run inside `lifespan`."""
         super().__init__()
         self._lifespan = lifespan
 
@@ -389,7 +389,7 @@ class MemoryStore:
                 self.tasks._write_count += 1
                 return holder
         handler = WrappedHandler(
-            function.handle_async if function.is_async else function.handle, self._middleware, None
+            function._handle_async if function.is_async else function._handle, self._middleware, None
         )
         captured = CapturedTask(
             uuid.uuid4().hex, function, task, handler, self.tasks._lifespan, on_dead=self._add_hook
@@ -404,11 +404,11 @@ class MemoryStore:
     def _add_hook(self, dead: CapturedTask) -> None:
         if (hook := self._dead_hooks.get(dead.function.namespace)) is not None:
             with self._lock:
-                self._add(hook, hook.build_task(dead.to_task()))
+                self._add(hook, hook.build_task(dead._to_task()))
 
     async def get(self, namespace: str, task_id: str, *, is_blocking: bool) -> Task:
         """Return the current state of a task."""
-        return self._find(namespace, task_id).to_task()
+        return self._find(namespace, task_id)._to_task()
 
     async def cancel(self, namespace: str, task_id: str, *, is_blocking: bool) -> None:
         """Cancel a task that has not run yet."""

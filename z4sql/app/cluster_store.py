@@ -58,7 +58,7 @@ class ClusterStore:
             if not task.scope:
                 raise
             requirement = f"requires the produce role for {task.scope}"
-            if not function.has_default_scope or task.batch or task.after_batch:
+            if not function._has_default_scope or task.batch or task.after_batch:
                 error.add_note(
                     f"Sharing a group or batch between functions {requirement}. "
                     'To keep it local to this function, pass using(scope="").'

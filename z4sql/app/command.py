@@ -83,9 +83,10 @@ def _run(options: argparse.Namespace) -> None:
     app = _load_app(options, os.getcwd())
     _log.info("worker_starting app=%s tasks=%s", app.name, ",".join(options.only or app.functions))
     try:
-        worker = _build_worker(app, options, program)
+        worker = _build_worker(app, options)
     except (TypeError, ValueError, RuntimeError) as error:
         _exit_with(error)
+    worker._program = program
     running = app._serve(
         worker, options.only, apply_policies=not options.no_apply_policies, signals=True, dedicated_loop=True
     )
@@ -103,13 +104,13 @@ def _exit_with(error: Exception) -> NoReturn:
 
 def _load_worker(options: argparse.Namespace, directory: str) -> Worker:
     """Return the worker of a child process."""
-    return _build_worker(_load_app(options, directory), options, None)
+    return _build_worker(_load_app(options, directory), options)
 
 
-def _build_worker(app: App, options: argparse.Namespace, program: Program | None) -> Worker:
+def _build_worker(app: App, options: argparse.Namespace) -> Worker:
     return app._build_worker(
         options.only,
-        read_worker_options(vars(options) | {"program": program}),
+        read_worker_options(vars(options)),
         processes=not options.no_processes,
         concurrency=options.concurrency,
         **read_handler_options(vars(options)),

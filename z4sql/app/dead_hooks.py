@@ -61,7 +61,7 @@ class DeadTask:
             TypeError: The arguments do not match the function's signature.
             ValueError: An argument is invalid or cannot be decrypted.
         """
-        bound = self._function.decode_arguments(self._call)
+        bound = self._function._decode_arguments(self._call)
         bound.apply_defaults()
         return dict(bound.arguments)
 

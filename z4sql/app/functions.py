@@ -81,7 +81,7 @@ class TaskStore(Protocol):
 class StoreOwner(Protocol):
     """The interface through which a `TaskFunction` accesses its `App`."""
 
-    store: TaskStore
+    _store: TaskStore
     scope: str
     keyring: Keyring
     on_enqueue: tuple[EnqueueHook, ...]
@@ -134,8 +134,8 @@ class TaskHandle(Generic[ResultT]):
         if data.startswith(LEGACY_PREFIX):
             task = await self._store.get(self.namespace, self.id, is_blocking=is_blocking)
             plain = self._function._app.keyring.decrypt_legacy_result(task, data, self._call)
-            return cast("ResultT", self._function.serializer.decode_result(plain))
-        return self._function.decode_result(self.namespace, self.id, data, self._call)
+            return cast("ResultT", self._function._serializer.decode_result(plain))
+        return self._function._decode_result(self.namespace, self.id, data, self._call)
 
     def cancel(self) -> None:
         """Cancel the task. If it is running, its worker cancels the attempt.
@@ -204,7 +204,7 @@ class PreparedTask(Generic[ResultT]):
 
     async def _repeat_with_other_keys(self, error: Conflict, is_blocking: bool) -> TaskHandle[ResultT]:
         """Return the task that a process with another first key has created with the same request ID."""
-        for task in self.function.reencrypt(self.task) if error.reason == "REQUEST_ID_REUSED" else ():
+        for task in self.function._reencrypt(self.task) if error.reason == "REQUEST_ID_REUSED" else ():
             with suppress(Conflict):
                 return await self._create(task, is_blocking)
         raise error
@@ -228,7 +228,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         function: Callable[P, CallT] = call.function
         update_wrapper(self, function)
         # `function` may wrap another task, whose attributes were just copied.
-        vars(self).pop("serializer", None)
+        vars(self).pop("_serializer", None)
         self.namespace = namespace
         self.aliases: tuple[str, ...] = ()
         self.encrypted: frozenset[str] = frozenset()
@@ -250,7 +250,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         return f"<TaskFunction {self.namespace}>"
 
     @cached_property
-    def serializer(self) -> Serializer:
+    def _serializer(self) -> Serializer:
         """The converter between JSON and the function's arguments and result.
 
         It is created on first use, so that forward references in the annotations can be resolved.
@@ -258,7 +258,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         return Serializer(self._call.stand_in, self.encrypted)
 
     @property
-    def has_default_scope(self) -> bool:
+    def _has_default_scope(self) -> bool:
         """Whether the application's scope applies to groups and batches, because `using` has set no other."""
         return "scope" not in self._options
 
@@ -275,7 +275,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
             known = ", ".join(sorted(EnqueueOptions.__optional_keys__))
             raise TypeError(f"unknown option {min(unknown)!r} for using(); the options are {known}")
         configured = copy(self)
-        configured.serializer = self.serializer
+        configured._serializer = self._serializer
         configured._options = self._options | options
         if (delay := options.get("delay")) is not None:
             configured._options["delay"] = to_timedelta(delay, "delay")
@@ -327,11 +327,11 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         return replace(prepared, task=replace(task, metadata={**task.metadata, **find_origin(task.metadata)}))
 
     def _prepare(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> PreparedTask[ResultT]:
-        payload = self.serializer.encode_arguments(args, kwargs)
+        payload = self._serializer.encode_arguments(args, kwargs)
         task = NewTask(self.namespace, payload=payload, **self._options)
         if self.encrypted:
             task = replace(task, payload=self._app.keyring.seal(task, payload, self.encrypted))
-        if (task.group or task.batch or task.after_batch) and self.has_default_scope:
+        if (task.group or task.batch or task.after_batch) and self._has_default_scope:
             task = replace(task, scope=self._app.scope)
         if "metadata" in self._options and isinstance(task.metadata, Mapping):
             task = replace(task, metadata=dict(task.metadata))
@@ -339,25 +339,25 @@ class TaskFunction(Generic[P, CallT, ResultT]):
             task = replace(task, metadata={**task.metadata, **HOOK_HOLD})
         if self._app.on_enqueue:
             task = apply_enqueue_hooks(self._app.on_enqueue, task)
-        return PreparedTask(self, task, self._app.store)
+        return PreparedTask(self, task, self._app._store)
 
-    def reencrypt(self, task: NewTask) -> Iterator[NewTask]:
+    def _reencrypt(self, task: NewTask) -> Iterator[NewTask]:
         """Yield a prepared task as it would be encrypted with each of the application's other keys."""
         keyring = self._app.keyring
         plain, names = keyring.unseal(task)
         for key_id in keyring.key_ids[1:] if names else ():
             yield replace(task, payload=keyring.seal(task, plain, names, key_id))
 
-    def decode_arguments(self, task: NewTask) -> inspect.BoundArguments:
+    def _decode_arguments(self, task: NewTask) -> inspect.BoundArguments:
         """Return the arguments in the payload of a task.
 
         Raises:
             TypeError: The arguments do not match the signature.
             ValueError: An argument is invalid or cannot be decrypted.
         """
-        return self.serializer.decode_arguments(*self._app.keyring.unseal(task))
+        return self._serializer.decode_arguments(*self._app.keyring.unseal(task))
 
-    def decode_result(self, namespace: str, task_id: str, data: bytes, call: bytes = b"") -> ResultT:
+    def _decode_result(self, namespace: str, task_id: str, data: bytes, call: bytes = b"") -> ResultT:
         """Return the stored result of a task. See `Keyring.decrypt_result` for `call`.
 
         Raises:
@@ -365,7 +365,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         """
         if "return" in self.encrypted or is_encrypted(data):
             data = self._app.keyring.decrypt_result(data, namespace, task_id, call)
-        return cast("ResultT", self.serializer.decode_result(data))
+        return cast("ResultT", self._serializer.decode_result(data))
 
     def get_handle(self, task_id: str) -> TaskHandle[ResultT]:
         """Return the handle of the task with the ID `task_id`, without checking that it exists.
@@ -379,14 +379,14 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         return await self._find_handle(task_id, is_blocking=False)
 
     async def _find_handle(self, task_id: str, *, is_blocking: bool) -> TaskHandle[ResultT]:
-        store = self._app.store
+        store = self._app._store
         for alias in self.aliases:
             with suppress(NotFound):
                 task = await store.get(alias, task_id, is_blocking=is_blocking)
                 return TaskHandle(task.namespace, task_id, store, self)
         return TaskHandle(self.namespace, task_id, store, self)
 
-    def handle(self, task: Task) -> bytes | Awaitable[bytes]:
+    def _handle(self, task: Task) -> bytes | Awaitable[bytes]:
         """Run one attempt of a synchronous function.
 
         Returns:
@@ -399,7 +399,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
             return self._encode_awaited(task, result, names)
         return self._encode_result(task, result, names)
 
-    async def handle_async(self, task: Task) -> bytes:
+    async def _handle_async(self, task: Task) -> bytes:
         """Run one attempt of an async function, and return its encoded result."""
         arguments, names = self._decode(task)
         running: Any = self._call(arguments)
@@ -416,7 +416,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
 
             check_has_run(self._function, result)
         try:
-            return encode_result(self._protect(task, self.serializer.encode_result(result), names))
+            return encode_result(self._protect(task, self._serializer.encode_result(result), names))
         except (ValueError, InvalidArgument) as error:
             # Errors never quote an encrypted result, but a plain result may contain encrypted arguments.
             is_public = "return" in self.encrypted or not names
@@ -426,7 +426,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
     def _protect(self, task: Task, data: bytes, names: frozenset[str]) -> bytes:
         return self._app.keyring.encrypt_result(task, data) if "return" in names else data
 
-    def authenticate(self, task: Task) -> tuple[bytes, Collection[str]]:
+    def _authenticate(self, task: Task) -> tuple[bytes, Collection[str]]:
         """Authenticate `task`, and protect the steps and failures of the running attempt.
 
         Returns:
@@ -446,7 +446,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
                     attempt.conceal_failures()
                 cipher = TaskCipher(self._app.keyring, task)
                 if attempt is not None:
-                    attempt.step_cipher = cipher
+                    attempt._step_cipher = cipher
         except Exception as error:
             raise _postpone(task, error) from error
         return payload, selected
@@ -456,9 +456,9 @@ class TaskFunction(Generic[P, CallT, ResultT]):
 
     def _decode(self, task: Task) -> tuple[inspect.BoundArguments, frozenset[str]]:
         """Authenticate `task`, and return its arguments and the names of its encrypted values."""
-        payload, selected = self.authenticate(task)
+        payload, selected = self._authenticate(task)
         try:
-            return self.serializer.decode_arguments(payload, selected), self.encrypted.union(selected)
+            return self._serializer.decode_arguments(payload, selected), self.encrypted.union(selected)
         except Exception as error:  # A validator may raise anything for data that it does not expect.
             raise _postpone(task, error) from error
 

@@ -59,6 +59,8 @@ _PREFIX: Final = "{}.declarations/"
 """The prefix of an application's keys. A user whose grant is the pattern ``APP.*`` may write them."""
 _OTHER_BOUND: Final = {"min_backoff": "max_backoff", "max_backoff": "min_backoff"}
 """The options that one generation must control together, because those of two generations could conflict."""
+_RECORDED_NAMES: Final = {"attempt_timeout": "timeout"}
+"""The options that are recorded under another name, which the workers of earlier releases share."""
 _NO_SPACE: Final = ("STORE_FULL", "QUOTA_EXCEEDED", "DISK_LOW")
 """The reasons of the errors that must not prevent a worker from starting."""
 
@@ -76,8 +78,8 @@ class TaskPolicy(TypedDict, total=False):
         min_backoff: The delay before the first retry (default: 1 second).
         max_backoff: The maximum delay before a retry (default: 1 hour).
         backoff_multiplier: The factor by which the delay grows with each attempt (default: 2).
-        timeout: The time after which an attempt fails (default: none). An async function is canceled, a
-            process is killed, and a function in a thread must check `Attempt.is_canceled`.
+        attempt_timeout: The time after which an attempt fails (default: none). An async function is canceled,
+            a process is killed, and a function in a thread must check `Attempt.is_canceled`.
         retention: How long finished tasks and their results are retained (default: 1 day).
         max_concurrency: The maximum number of these tasks that run on all workers together (default: none).
         rate_limit: The maximum rate of starts, per second or as in ``"100 per minute"`` (default: none).
@@ -100,7 +102,7 @@ class TaskPolicy(TypedDict, total=False):
     min_backoff: timedelta | float
     max_backoff: timedelta | float
     backoff_multiplier: float
-    timeout: timedelta | float
+    attempt_timeout: timedelta | float
     retention: timedelta | float
     max_concurrency: int
     rate_limit: float | str
@@ -222,8 +224,11 @@ class PolicyReconciler:
         self._aliases = aliases or {}
         self._payloads = payloads or {}
         self._held = held
-        self._policies: dict[str, Mapping[str, Any]] = dict(policies)
-        self._declared = {namespace: _list_options(policy) for namespace, policy in policies.items()}
+        self._policies: dict[str, Mapping[str, Any]] = {
+            namespace: {_RECORDED_NAMES.get(name, name): value for name, value in policy.items()}
+            for namespace, policy in policies.items()
+        }
+        self._declared = {namespace: _list_options(policy) for namespace, policy in self._policies.items()}
         for alias, namespace in self._aliases.items():
             policy = self._policies[namespace]
             self._policies[alias] = {name: policy[name] for name in policy.keys() - SCHEDULE_OPTIONS}
@@ -453,7 +458,10 @@ class PolicyReconciler:
         for name in names:
             applied = entries.get(name, ("", None))[1]
             if name not in self._declared[namespace] and applied not in (None, _describe(before, name)):
-                _log.warning("setting_kept namespace=%s setting=%s: it was changed by hand", namespace, name)
+                setting = _to_setting(name)
+                _log.warning(
+                    "setting_kept namespace=%s setting=%s: it was changed by hand", namespace, setting
+                )
             else:
                 settings[name] = get_setting(policy, name)
         if not settings:
@@ -472,7 +480,7 @@ class PolicyReconciler:
                 _log.log(
                     logging.INFO if old == _describe(None, option) else logging.WARNING,
                     "setting_changed namespace=%s setting=%s old=%s new=%s",
-                    *(namespace, option, old, new),
+                    *(namespace, _to_setting(option), old, new),
                 )
         return {name: _describe(after, name) for name in names}
 

@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     from z4sql.client.origins import without_origin
     from z4sql.client.quotas import Quota
     from z4sql.client.schedules import Schedule, ScheduleOutcome
-    from z4sql.client.workers.attempts import Attempt, current_attempt, is_lease_lost
+    from z4sql.client.workers.attempts import Attempt, current_attempt
     from z4sql.client.workers.tracing import current_traceparent
     from z4sql.client.workers.worker import Worker
     from z4sql.proto.fields import BulkChange, CatchUp, OnExisting, Overlap, TaskState
@@ -130,7 +130,6 @@ __all__ = [
     "change_reason",
     "current_attempt",
     "current_traceparent",
-    "is_lease_lost",
     "without_origin",
 ]
 
@@ -138,12 +137,12 @@ _MODULES = (
     *("errors", "access", "model", "cluster_info", "origins", "keys", "quotas", "schedules"),
     *("async_client", "client"),
     *(
-        "workers.tracing",
         "consumer.blocking",
         "consumer.consumer",
         "consumer.leases",
         "consumer.outbox",
         "workers.attempts",
+        "workers.tracing",
         "workers.worker",
     ),
 )

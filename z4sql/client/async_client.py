@@ -671,7 +671,7 @@ class AsyncClient:
         namespaces: str | Sequence[str],
         *,
         prefetch: int = 100,
-        lease: timedelta | float | None = None,
+        ack_deadline: timedelta | float | None = None,
         limit: int | None = None,
         name: str = "",
         report_start: bool = False,
@@ -683,8 +683,8 @@ class AsyncClient:
             namespaces: One or more namespaces or patterns, such as ``mail.*``.
             prefetch: The maximum number of unsettled tasks, including those that wait to be iterated, from 1
                 to 10,000 (default: 100).
-            lease: The time after which an unsettled task is redelivered (default: the namespace's ack
-                deadline).
+            ack_deadline: The time after which an unsettled task is redelivered (default: that of the
+                namespace).
             limit: The number of tasks after which iteration stops (default: no limit).
             name: The name that is recorded as the lease owner of each task (default: ``HOST:PID``).
             report_start: Whether the caller calls `AsyncDelivery.report_start` for each task (default:
@@ -697,7 +697,7 @@ class AsyncClient:
 
         Raises:
             ValueError: `prefetch` or `limit` is out of range.
-            InvalidArgument: `lease` is negative or too long.
+            InvalidArgument: `ack_deadline` is negative or too long.
         """
         from z4sql.client.consumer.consumer import AsyncConsumer
         from z4sql.client.consumer.credit import Credit
@@ -707,7 +707,7 @@ class AsyncClient:
             {"consumer": "name"},
             namespaces=[namespaces] if isinstance(namespaces, str) else namespaces,
             consumer=name or build_worker_name(),
-            lease_ms=0 if lease is None else to_lease_ms(lease),
+            lease_ms=0 if ack_deadline is None else to_lease_ms(ack_deadline, "ack_deadline"),
             report_start=report_start,
             timeout_ms=(
                 0

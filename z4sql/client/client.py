@@ -198,7 +198,7 @@ class Client(Blocking[AsyncClient]):
         namespaces: str | Sequence[str],
         *,
         prefetch: int = 100,
-        lease: timedelta | float | None = None,
+        ack_deadline: timedelta | float | None = None,
         limit: int | None = None,
         name: str = "",
         report_start: bool = False,
@@ -210,8 +210,8 @@ class Client(Blocking[AsyncClient]):
             namespaces: One or more namespaces or patterns, such as ``mail.*``.
             prefetch: The maximum number of unsettled tasks, including those that wait to be iterated, from 1
                 to 10,000 (default: 100).
-            lease: The time after which an unsettled task is redelivered (default: the namespace's ack
-                deadline).
+            ack_deadline: The time after which an unsettled task is redelivered (default: that of the
+                namespace).
             limit: The number of tasks after which iteration stops (default: no limit).
             name: The name that is recorded as the lease owner of each task (default: ``HOST:PID``).
             report_start: Whether the caller calls `Delivery.report_start` for each task (default:
@@ -224,7 +224,7 @@ class Client(Blocking[AsyncClient]):
 
         Raises:
             ValueError: `prefetch` or `limit` is out of range.
-            InvalidArgument: `lease` is negative or too long.
+            InvalidArgument: `ack_deadline` is negative or too long.
         """
         from z4sql.client.consumer.blocking import Consumer
 
@@ -234,7 +234,7 @@ class Client(Blocking[AsyncClient]):
             return self._inner.consume(
                 namespaces,
                 prefetch=prefetch,
-                lease=lease,
+                ack_deadline=ack_deadline,
                 limit=limit,
                 name=name,
                 report_start=report_start,

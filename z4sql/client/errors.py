@@ -187,44 +187,46 @@ class Retry(HandlerVerdict):
 
     Args:
         error: The text to store as the task's last error (default: a generic message).
-        after_s: The delay before the retry, in seconds or as a timedelta (default: the namespace's backoff).
+        delay: The delay before the retry, as a timedelta or in seconds (default: the namespace's backoff).
 
     Raises:
-        ValueError: `after_s` is negative or longer than 366 days.
+        ValueError: `delay` is negative or longer than 366 days.
     """
 
-    def __init__(self, error: str = "", *, after_s: float | timedelta | None = None) -> None:
+    def __init__(self, error: str = "", *, delay: timedelta | float | None = None) -> None:
         super().__init__(error or "the handler requested a retry")
-        self.after_s = validate_delay_s(after_s)
+        self.delay = validate_delay(delay)
 
 
 class Snooze(HandlerVerdict):
     """Raised by a handler to postpone its task. The attempt does not count.
 
     Args:
-        after_s: The delay, in seconds or as a timedelta (default: the namespace's minimum backoff).
+        delay: The delay, as a timedelta or in seconds (default: the namespace's minimum backoff).
         reason: Why the task is postponed (default: empty).
 
     Raises:
-        ValueError: `after_s` is negative or longer than 366 days.
+        ValueError: `delay` is negative or longer than 366 days.
     """
 
-    def __init__(self, after_s: float | timedelta | None = None, reason: str = "") -> None:
+    def __init__(self, *, delay: timedelta | float | None = None, reason: str = "") -> None:
         super().__init__(reason)
-        self.after_s = validate_delay_s(after_s)
+        self.delay = validate_delay(delay)
 
 
-def validate_delay_s(after: float | timedelta | None) -> float | None:
-    """Return a validated retry delay in seconds, or None if `after` is None.
+def validate_delay(delay: timedelta | float | None) -> timedelta | None:
+    """Return the delay of a verdict as a timedelta, or None if `delay` is None.
 
     Raises:
         ValueError: The delay is negative or longer than `MAX_DELAY_S`.
-        TypeError: `after` is neither a number nor a timedelta.
+        TypeError: `delay` is neither a number nor a timedelta.
     """
-    after_s = after.total_seconds() if isinstance(after, timedelta) else after
-    if after_s is not None and not 0 <= after_s <= MAX_DELAY_S:
-        raise ValueError(f"after_s: must be between 0 and {MAX_DELAY_S} s, got {after_s}")
-    return after_s
+    if delay is None:
+        return None
+    delay_s = delay.total_seconds() if isinstance(delay, timedelta) else delay
+    if not 0 <= delay_s <= MAX_DELAY_S:
+        raise ValueError(f"delay: must be between 0 and {MAX_DELAY_S} s, got {delay_s}")
+    return timedelta(seconds=delay_s)
 
 
 class Dead(HandlerVerdict):

@@ -634,13 +634,13 @@ def to_timeout_s(timeout: timedelta | float | None) -> float:
     return to_timedelta(timeout, "timeout").total_seconds()
 
 
-def to_lease_ms(duration: timedelta | float) -> int:
+def to_lease_ms(duration: timedelta | float, field_name: str = "lease") -> int:
     """Return a lease duration in milliseconds, rounded up to at least 1 because 0 selects the default.
 
     Raises:
         InvalidArgument: `duration` is negative or does not fit into 32 bits.
     """
-    return max(1, to_ms(duration, "lease", MAX_UINT32))
+    return max(1, to_ms(duration, field_name, MAX_UINT32))
 
 
 def to_ms(duration: timedelta | float, field_name: str, limit_ms: int = _MAX_MS) -> int:

@@ -12,6 +12,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
 
+from z4sql.client.model import to_timedelta
+
 _OFFSET: Final = struct.Struct("<q")
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -24,12 +26,8 @@ class Clock:
     """
 
     def __init__(self, path: Path, on_advance: Callable[[], None] = lambda: None) -> None:
-        """Open the clock.
-
-        Args:
-            path: The file that stores the offset. It is created with an offset of zero if it does not exist.
-            on_advance: A function that `advance` calls after each change, in the caller's thread.
-        """
+        # The file at `path` stores the offset, and is created with an offset of zero if it does not exist.
+        # `advance` calls `on_advance` after each change, in the caller's thread.
         self._lock = threading.Lock()
         self._on_advance = on_advance
         file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
@@ -51,7 +49,7 @@ class Clock:
 
     def advance(
         self,
-        by: timedelta = timedelta(0),
+        by: timedelta | float = 0,
         *,
         days: float = 0,
         hours: float = 0,
@@ -64,7 +62,7 @@ class Clock:
         Tasks that become due as a result are delivered immediately.
 
         Args:
-            by: A duration to add.
+            by: A duration to add, as a timedelta or in seconds.
             days: The number of days to add.
             hours: The number of hours to add.
             minutes: The number of minutes to add.
@@ -77,6 +75,7 @@ class Clock:
         Raises:
             ValueError: The sum is negative.
         """
+        by = to_timedelta(by, "by")
         by += timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds, milliseconds=milliseconds)
         if by < timedelta(0):
             raise ValueError(f"cannot move the clock backward (by {-by})")

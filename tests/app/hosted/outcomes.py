@@ -21,6 +21,7 @@ from sentry_sdk.transport import Transport
 from z4sql.app import App
 from z4sql.client import Dead, Retry, Snooze, current_attempt
 
+SLEEPS_S = {"sleep": 3600, "resumption": 0}
 KEYS = {"key": b"k" * 32}
 _request = ContextVar("request")
 
@@ -101,15 +102,12 @@ def finish(outcome, held, message):
         case "retry":
             raise Retry(message)
         case "snooze":
-            raise Snooze(3600, message)
+            raise Snooze(delay=3600, reason=message)
         case "snooze in a group":
-            raise ExceptionGroup("several", [Snooze(3600, message)])
-        case "sleep":
+            raise ExceptionGroup("several", [Snooze(delay=3600, reason=message)])
+        case "sleep" | "resumption":
             attempt.step("measure", len, held.data)
-            attempt.sleep("pause", 3600)
-        case "resumption":
-            attempt.step("measure", len, held.data)
-            attempt.sleep("pause", 0)
+            attempt.sleep("pause", SLEEPS_S[outcome])
         case "refused step":
             try:
                 attempt.step("fail", fail, held, message)
@@ -135,6 +133,10 @@ async def coroutine(outcome: str, message: str, size_bytes: int = 0):
     held = start(size_bytes)
     if outcome in ("timeout", "cancellation"):
         await asyncio.Event().wait()
+    if outcome in SLEEPS_S:
+        current_attempt().step("measure", len, held.data)
+        await current_attempt().sleep_async("pause", SLEEPS_S[outcome])
+        return "value"
     return finish(outcome, held, message)
 
 

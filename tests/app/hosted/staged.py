@@ -84,4 +84,4 @@ def function(leak_mb: int = 0) -> int:
 for plain in (coroutine, function):
     app.task(max_attempts=1)(plain)
     app.task(name=f"child_{plain.__name__}", process=True, max_attempts=1)(plain)
-app.task(name="limited", process=True, max_attempts=1, timeout=TASK_TIMEOUT_S)(function)
+app.task(name="limited", process=True, max_attempts=1, attempt_timeout=TASK_TIMEOUT_S)(function)

@@ -165,7 +165,7 @@ def test_retry_after_stops_the_requests_of_all_tasks(server: Server, path: str) 
     with ThreadPoolExecutor(10) as pool:
         errors = [posted.exception() for posted in [pool.submit(endpoint.post, TASK) for _ in range(10)]]
     assert len(server.requests) == 1
-    assert all(isinstance(error, Snooze) and error.after_s > 300 for error in errors)
+    assert all(isinstance(error, Snooze) and error.delay.total_seconds() > 300 for error in errors)
 
 
 def test_throttle_ramps_up_from_one_request_after_a_pause() -> None:

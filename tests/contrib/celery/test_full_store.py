@@ -104,7 +104,7 @@ async def test_typed_worker_starts_and_applies_its_policies(address: str, client
         return 2 * number
 
     exhaust(client, limit, app.name)
-    handle, worker = double.enqueue(4), asyncio.create_task(app.run_worker())
+    handle, worker = double.enqueue(4), asyncio.create_task(app.run_worker_async())
     try:
         assert await handle.wait_async() == 8
     finally:

@@ -47,7 +47,7 @@ def run_plan(ticket: str, plan: str = "ok") -> None:
 
 charge = app.task(name="charge", max_attempts=3, **FAST)(run_plan)
 sync = app.task(name="sync", min_backoff=3600, max_backoff=3600)(run_plan)
-export = app.task(name="export", timeout=EXPORT_TIMEOUT_S, max_concurrency=1)(run_plan)
+export = app.task(name="export", attempt_timeout=EXPORT_TIMEOUT_S, max_concurrency=1)(run_plan)
 mail = app.task(name="mail")(run_plan)
 
 

@@ -60,7 +60,7 @@ async def onboard_async(path: str) -> int:
 
     attempt = current_attempt()
     account = await attempt.step_async("create", create_async)
-    await attempt.sleep("trial", timedelta(days=14))
+    await attempt.sleep_async("trial", timedelta(days=14))
     return attempt.step("offer", offer, path, account)
 
 
@@ -100,12 +100,18 @@ def nested(path: str) -> None:
     attempt.step("last", record, path, "last")
 
 
+async def wait_for_shipping() -> None:
+    attempt = current_attempt()
+    sleep = getattr(attempt, "sleep_async", attempt.sleep)  # Release 0.5.0 has only one form.
+    await sleep("shipping", timedelta(days=1))
+
+
 @app.task
 async def concurrent(path: str) -> None:
     attempt = current_attempt()
     await asyncio.gather(attempt.step_async("a", asyncio.sleep, 0), attempt.step_async("b", asyncio.sleep, 0))
     attempt.step("primary", record, path, "primary")
-    attempt.sleep("shipping", timedelta(days=1))
+    await wait_for_shipping()
     attempt.step("last", record, path, "last")
 
 
@@ -116,7 +122,7 @@ async def ordinary(path: str) -> None:
     with suppress(TimeoutError):
         await asyncio.wait_for(asyncio.Event().wait(), 0.01)
     attempt.step("primary", record, path, "primary")
-    attempt.sleep("shipping", timedelta(days=1))
+    await wait_for_shipping()
     attempt.step("last", record, path, "last")
 
 

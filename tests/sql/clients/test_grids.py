@@ -81,7 +81,7 @@ def shop() -> Iterator[TestCluster]:
             finished.wait()
 
         async def work() -> None:
-            worker = asyncio.create_task(app.run_worker())
+            worker = asyncio.create_task(app.run_worker_async())
             await asyncio.to_thread(finished.wait)
             worker.cancel()
             await asyncio.wait([worker])

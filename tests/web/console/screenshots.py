@@ -56,12 +56,12 @@ async def stage_incident(cluster: TestCluster) -> None:
     stable = create_app(cluster.address, "2.3.0")
 
     async def run_host(app: App, name: str, minutes: int) -> None:
-        worker = asyncio.create_task(app.run_worker(name=name))
+        worker = asyncio.create_task(app.run_worker_async(name=name))
         await asyncio.to_thread(place_orders, cluster, stable, minutes, rng)
         worker.cancel()
         await asyncio.wait([worker])
 
-    first_host = asyncio.create_task(stable.run_worker(name="worker-1:41"))
+    first_host = asyncio.create_task(stable.run_worker_async(name="worker-1:41"))
     await run_host(create_app(cluster.address, "2.3.0"), "worker-2:57", MINUTES_BEFORE_DEPLOY)
     await run_host(create_app(cluster.address, "2.4.0"), "worker-2:63", MINUTES_AFTER_DEPLOY)
     first_host.cancel()

@@ -828,7 +828,7 @@ def test_settings_that_a_deploy_undoes_are_marked(
         return marked.locator("span:first-child").all_inner_texts()
 
     everything = dict.fromkeys(TaskPolicy.__optional_keys__ - SCHEDULE_OPTIONS, 5)
-    code = {"full": everything, "some": {"timeout": 500}}
+    code = {"full": everything, "some": {"attempt_timeout": 500}}
     for pattern in ("coded.s*", "cod*"):
         env.client.namespaces.set(pattern, max_snoozes=9)
     deploy(**code, removed=everything)

@@ -105,7 +105,7 @@ def start(endpoints: Sequence[str], historical_namespaces: Sequence[str] = ()) -
 
 
 async def _run_workers(workers: dict[str, _Airline]) -> None:
-    await asyncio.gather(*(airline.app.run_worker(name=name) for name, airline in workers.items()))
+    await asyncio.gather(*(airline.app.run_worker_async(name=name) for name, airline in workers.items()))
 
 
 def _generate_departures(airline: _Airline, start_at: datetime) -> Iterator[NewTask]:

@@ -164,9 +164,9 @@ async def _run_programs(options: argparse.Namespace, namespaces: list[str], endp
     worker = Worker(
         endpoints,
         name=options.consumer,
-        grace_s=options.grace.total_seconds(),
-        cleanup_s=CLEANUP_S,
-        timeout_s=options.timeout_s or TIMEOUT_S,
+        grace=options.grace,
+        cleanup=CLEANUP_S,
+        rpc_timeout=options.timeout_s or TIMEOUT_S,
         token=access.token,
         tls=access.tls,
     )
@@ -176,11 +176,11 @@ async def _run_programs(options: argparse.Namespace, namespaces: list[str], endp
     worker.handler(
         namespaces,
         concurrency=options.concurrency,
-        timeout=options.attempt_timeout or None,
-        lease=options.lease,
+        attempt_timeout=options.attempt_timeout or None,
+        ack_deadline=options.lease,
         limit=options.count,
-        declared=namespaces,
     )(programs.handle)
+    worker._declared.update(namespaces)  # The next line warns about them instead.
     await asyncio.to_thread(_warn_about_new_namespaces, get_client(options), namespaces)
     await worker.run_async()
     if programs.has_lost_stdout:
@@ -198,7 +198,7 @@ async def _print_tasks(options: argparse.Namespace, namespaces: list[str], endpo
         client.consume(
             namespaces,
             prefetch=_PREFETCH,
-            lease=options.lease,
+            ack_deadline=options.lease,
             limit=options.count,
             name=options.consumer,
             attempt_timeout=options.attempt_timeout or None,

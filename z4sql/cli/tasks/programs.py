@@ -85,7 +85,7 @@ class Programs:
             # Every program that writes output would fail, and waste an attempt of its task.
             self.has_lost_stdout = True
             self._worker.stop()
-            raise Snooze(0, "z4t stopped before the program started")
+            raise Snooze(delay=0, reason="z4t stopped before the program started")
         try:
             code, last_line, output = await self._run(task)
         except (OSError, RuntimeError) as problem:

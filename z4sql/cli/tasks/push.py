@@ -161,14 +161,17 @@ class Endpoint:
             Snooze: If the endpoint is overloaded or unreachable. This costs no attempt.
             Retry: If the request fails in any other way or the status is not 2xx.
         """
-        from z4sql.client import Snooze, is_lease_lost
+        from z4sql.client import Snooze
+        from z4sql.client.workers.attempts import running_attempt
 
         if (started_s := self._throttle.acquire(_MAX_WAIT_S)) is None:
-            raise Snooze(self._throttle.delay_s + _MAX_WAIT_S, "not sent: backing off from the endpoint")
+            raise Snooze(
+                delay=self._throttle.delay_s + _MAX_WAIT_S, reason="not sent: backing off from the endpoint"
+            )
         try:
             # The task may have been canceled while it waited for the throttle.
-            if is_lease_lost():
-                raise Snooze(0, "not sent: the lease was lost")
+            if (attempt := running_attempt.get()) is not None and attempt.is_canceled:
+                raise Snooze(delay=0, reason="not sent: the lease was lost")
             return self._send(task, started_s)
         finally:
             self._throttle.release(started_s)
@@ -187,7 +190,7 @@ class Endpoint:
             reason = self._client.redactor.redact(str(problem))
             self._back_off(started_s, f"cannot reach {self._origin}: {reason}")
             if isinstance(problem, ConnectTimeoutError | ProxyError | SSLError):
-                raise Snooze(self._throttle.delay_s, f"endpoint unreachable: {reason}") from None
+                raise Snooze(delay=self._throttle.delay_s, reason=f"endpoint unreachable: {reason}") from None
             # The endpoint may have received the request, so the task may be what made it hang or crash.
             raise Retry(f"no response: {reason}") from None
         if 200 <= response.status < 300:
@@ -203,7 +206,7 @@ class Endpoint:
         if response.status not in (429, 503) and after_s is None:
             raise Retry(error)
         self._back_off(started_s, f"{self._origin} responded with HTTP {response.status}", after_s)
-        raise Snooze(after_s, error)
+        raise Snooze(delay=after_s, reason=error)
 
     def _back_off(self, started_s: float, reason: str, after_s: float | None = None) -> None:
         if self._throttle.pause(started_s, after_s):

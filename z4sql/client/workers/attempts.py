@@ -28,6 +28,7 @@ from z4sql.client.consumer.leases import AsyncDelivery, TimedOut, encode_progres
 from z4sql.client.consumer.progress import ProgressSink
 from z4sql.client.errors import PublicText
 from z4sql.client.hook_checks import is_async, is_generator
+from z4sql.client.loops import find_running_loop
 from z4sql.client.model import Task
 from z4sql.client.origins import Parent, running_parent
 from z4sql.client.worker_log import log
@@ -64,54 +65,58 @@ class Attempt:
         progress_sink: ProgressSink | None = None,
         step_sink: StepSink | None = None,
     ) -> None:
-        """Create an attempt that is not canceled."""
         self.task = task
         self.timeout = timeout
         self.delivery = delivery
         self._progress_sink = progress_sink
-        self.step_sink = step_sink
+        self._step_sink = step_sink
         self._step_runners: list[StepRunner] = []
         """The runner of the attempt's steps, once it has any. If threads race to add it, the first wins."""
-        self.step_cipher: StepCipher | None = None
+        self._step_cipher: StepCipher | None = None
         """The cipher of the task's steps, or None if the task has no encrypted values."""
         self._is_confidential = False
         self.cancel_reason = ""
         self.lifespan_value: Any = None
         self.stores_traceback = True
-        self.log: AttemptLog | None = None
+        self._log: AttemptLog | None = None
         """The end of the handler's log, or None if it is not captured in this process."""
-        self.has_seen_cancellation = False
+        self._has_seen_cancellation = False
         """True if the handler has noticed that it was canceled.
 
         It may then return early, so a normal return does not mean that the task succeeded.
         """
         self._asyncio_task: asyncio.Task[Any] | None = None
         """The asyncio task in which a synchronous handler, such as Django's, runs a coroutine."""
-        self.has_ended = False
-        self.is_stopped = False
+        self._blocked_task: asyncio.Task[Any] | None = None
+        """The asyncio task of a test that calls a synchronous handler directly, inside `App.capture`."""
+        self._has_ended = False
+        self._is_stopped = False
         """True if the worker has canceled the handler's coroutine or killed its process."""
         self._canceled = threading.Event()
 
     @property
     def is_canceled(self) -> bool:
-        """True if the handler must stop. `cancel_reason` gives the reason.
+        """True if the handler must stop, for example because its lease has ended or may have ended.
 
         A handler that runs in a thread cannot be interrupted, so it should check this property between steps.
         If the property is True, the handler may return or raise. The task is not acknowledged in either case.
+        The check reads the clock, so it notices a lost lease even before the worker sets `cancel_reason`.
         """
         return self.wait_canceled(0)
 
-    def wait_canceled(self, timeout_s: float | None = None) -> bool:
+    def wait_canceled(self, timeout: timedelta | float | None = None) -> bool:
         """Block until the attempt is canceled. Use this instead of `time.sleep` in a thread.
 
         Args:
-            timeout_s: The maximum time to wait, in seconds (default: no limit).
+            timeout: The maximum time to wait, as a timedelta or in seconds (default: no limit).
 
         Returns:
             True if the attempt is canceled, or False if the time has passed.
         """
-        self.has_seen_cancellation |= self._canceled.wait(timeout_s)
-        return self.has_seen_cancellation
+        timeout_s = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+        if self._canceled.wait(timeout_s) or (self.delivery is not None and self.delivery.lost.is_set()):
+            self._has_seen_cancellation = True
+        return self._has_seen_cancellation
 
     def report_progress(self, progress: object) -> None:
         """Store progress with the task, where readers and later attempts see it as `Task.progress`.
@@ -166,30 +171,31 @@ class Attempt:
         """
         return self._steps.start_async(name, function, lambda: function(*args, **kwargs))
 
-    def sleep(self, name: str, duration: timedelta | float) -> Any:
-        """End the attempt without counting it, and run the task again after `duration`.
+    def sleep(self, name: str, delay: timedelta | float) -> None:
+        """End the attempt without counting it, and run the task again after `delay`.
 
-        In the later attempts, this call returns immediately. In an async handler, ``await`` is optional.
+        In the later attempts, this call returns immediately.
 
         Args:
             name: The name that identifies the sleep among the task's steps, at most 255 bytes.
-            duration: The time to sleep, as a timedelta or in seconds. A negative duration counts as zero.
-
-        Returns:
-            A completed future in an async handler, and otherwise None.
+            delay: The time to sleep, as a timedelta or in seconds. A negative delay counts as zero.
 
         Raises:
-            ValueError: `name` is invalid or was already used, or `duration` is longer than 366 days.
+            ValueError: `name` is invalid or was already used, or `delay` is longer than 366 days.
+            TypeError: The caller is a coroutine, which must use `sleep_async`.
             Dead: A step has not finished, or the task would have more than 100 steps or 16 KiB of them.
         """
-        self._steps.sleep(name, duration)
-        try:
-            finished = asyncio.get_running_loop().create_future()
-        except RuntimeError:
-            return None
-        # The first attempt never gets here, so ``await None`` would fail only after the sleep.
-        finished.set_result(None)
-        return finished
+        # The first attempt never returns from here, so ``await sleep()`` would fail only after the sleep.
+        if find_asyncio_task() not in (None, self._blocked_task):
+            raise TypeError(PublicText("cannot call sleep() in a coroutine; use await sleep_async(...)"))
+        self._steps.sleep(name, delay)
+
+    def sleep_async(self, name: str, delay: timedelta | float) -> Coroutine[Any, Any, None]:
+        """Return the coroutine of a sleep. This is the async form of `sleep`.
+
+        The sleep counts as running from this call, so await it before you call a step or return.
+        """
+        return self._steps.start_sleep_async(name, delay)
 
     def allow_step_changes(self, *names: str) -> None:
         """Declare the steps and sleeps that a deploy has added or removed. Call this before the first step.
@@ -207,22 +213,18 @@ class Attempt:
 
     def conceal_failures(self) -> None:
         """Omit the messages and the log if this attempt fails. Typed tasks with encrypted values do this."""
-        self._is_confidential, self.log = True, None
+        self._is_confidential, self._log = True, None
 
-    def add_secret(self, value: object) -> None:
-        """Call `conceal_failures`, and ignore `value`. The next release removes this method."""
-        self.conceal_failures()
-
-    def conceal(self, error: BaseException) -> BaseException:
+    def _conceal(self, error: BaseException) -> BaseException:
         """Return `error` as z4 may store or export it, which omits its messages after `conceal_failures`."""
         return conceal_error(error) if self._is_confidential else error
 
     @property
     def _steps(self) -> StepRunner:
         if not self._step_runners:
-            if self.step_sink is None:
+            if self._step_sink is None:
                 raise RuntimeError("steps require a handler that a Worker or App.capture runs")
-            self._step_runners.append(StepRunner(self, self.step_sink))
+            self._step_runners.append(StepRunner(self, self._step_sink))
         return self._step_runners[0]
 
     def _raise_step_verdict(self, error: BaseException | None) -> None:
@@ -230,19 +232,19 @@ class Attempt:
         if self._step_runners:
             self._steps.raise_verdict(error)
 
-    def is_interrupted(self, error: BaseException | None) -> bool:
+    def _is_interrupted(self, error: BaseException | None) -> bool:
         """Return True if a timeout or a cancellation overrides the handler's value, or its `error`."""
-        has_failed = error is not None and (self.is_stopped or isinstance(error, asyncio.CancelledError))
+        has_failed = error is not None and (self._is_stopped or isinstance(error, asyncio.CancelledError))
         is_overdue = isinstance(self.cancel_reason, TimedOut)
-        return self.has_seen_cancellation or is_overdue or (bool(self.cancel_reason) and has_failed)
+        return self._has_seen_cancellation or is_overdue or (bool(self.cancel_reason) and has_failed)
 
     def _end(self) -> None:
         """Prevent further steps, and break the reference cycles that would retain the handler's objects."""
-        self.has_ended, self._asyncio_task = True, None
+        self._has_ended, self._asyncio_task, self._blocked_task = True, None, None
         while self._step_runners:
             self._step_runners.pop().close()
 
-    def cancel(self, reason: str) -> None:
+    def _cancel(self, reason: str) -> None:
         """Set the cancellation flag. The worker calls this method, and the first `reason` is retained."""
         self.cancel_reason = self.cancel_reason or reason
         self._canceled.set()
@@ -267,19 +269,14 @@ def current_attempt() -> Attempt:
     return attempt
 
 
-def is_lease_lost() -> bool:
-    """Return True if the lease of the running handler's task has ended or may have ended.
-
-    A handler that runs in a thread cannot be canceled, so it should call this function between steps and
-    raise `Snooze` if the result is True. The result is False outside a handler.
-    """
-    attempt = running_attempt.get()
-    return attempt is not None and attempt.delivery is not None and attempt.delivery.lost.is_set()
-
-
 def _find_log() -> AttemptLog | None:
     attempt = running_attempt.get()
-    return None if attempt is None else attempt.log
+    return None if attempt is None else attempt._log
+
+
+def find_asyncio_task() -> asyncio.Task[Any] | None:
+    """Return the asyncio task that is running in this thread, or None if there is none."""
+    return None if find_running_loop() is None else asyncio.current_task()
 
 
 def cancel_asyncio_task(task: asyncio.Task[Any] | None) -> bool:
@@ -341,7 +338,7 @@ class WrappedHandler:
         attempt.lifespan_value = lifespan_value.get()
         running_parent.set(Parent(task.namespace, task.id, task.metadata))
         if self._capture_log:
-            attempt.log = AttemptLog()
+            attempt._log = AttemptLog()
         return self._call_async(attempt) if self.is_async else self._call(attempt)
 
     def _call(self, attempt: Attempt) -> object:
@@ -442,7 +439,7 @@ class _FailureLog:
 
     def _log(self, error: BaseException) -> None:
         cause = error.__cause__ if isinstance(error, FailedAttempt | FailedTask) else None
-        task, shown = self._attempt.task, self._attempt.conceal(cause or error)
+        task, shown = self._attempt.task, self._attempt._conceal(cause or error)
         fields = {"task_id": task.id, "namespace": task.namespace, "attempt": task.attempts}
         if isinstance(error, FailedTask) and cause is None:
             # An earlier attempt has timed out, which its worker has logged as an error.

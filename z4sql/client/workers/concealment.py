@@ -50,14 +50,14 @@ def conceal_error(error: BaseException, copies: dict[int, BaseException] | None 
     if isinstance(error, BaseExceptionGroup):
         copy = twin(text, [conceal_error(member, copies) for member in error.exceptions])
     elif isinstance(error, Sleep):
-        copy = twin(error.after_s, error.name)
+        copy = twin(error.delay, error.name)
     else:
-        copy = twin(None, text) if issubclass(base, Snooze) else twin(text)
+        copy = twin(reason=text) if issubclass(base, Snooze) else twin(text)
     copies[id(error)] = copy
     with suppress(Exception):
         copy.__traceback__ = _copy_traceback(error.__traceback__)
         if isinstance(error, Retry | Snooze):
-            vars(copy)["after_s"] = error.after_s
+            vars(copy)["delay"] = error.delay
     with suppress(Exception):
         if error.__cause__ is not None and len(copies) < _MAX_LINKED_ERRORS:
             copy.__cause__ = conceal_error(error.__cause__, copies)

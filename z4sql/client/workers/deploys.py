@@ -33,7 +33,7 @@ def postpone_incompatible(task: Task, problem: object) -> Snooze:
     waited_s = (datetime.now(UTC) - max(task.deliver_at, task.created_at)).total_seconds()
     delay_s = min(max(waited_s * _SNOOZE_SHARE, _MIN_SNOOZE_S), _MAX_SNOOZE_S)
     log.warning("task_incompatible namespace=%s task=%s: %s", task.namespace, task.id, reason)
-    return Snooze(delay_s, PublicText(reason))
+    return Snooze(delay=delay_s, reason=PublicText(reason))
 
 
 def report_unserved(client: Client, prefix: str, served: Collection[str]) -> None:

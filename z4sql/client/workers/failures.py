@@ -20,7 +20,7 @@ from z4sql.client.errors import (
     Snooze,
     flatten_errors,
     format_error,
-    validate_delay_s,
+    validate_delay,
 )
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempt_logs import AttemptLog
@@ -149,14 +149,13 @@ def _find_cause(error: BaseException) -> BaseException | None:
 def get_verdict_delay(verdict: Retry | Snooze) -> timedelta | None:
     """Return the delay that `verdict` requests, or None for the default.
 
-    A user-defined subclass may have a missing or invalid `after_s`, which also selects the default.
+    A user-defined subclass may have a missing or invalid `delay`, which also selects the default.
     """
     try:
-        after_s = validate_delay_s(getattr(verdict, "after_s", None))
+        return validate_delay(getattr(verdict, "delay", None))
     except (TypeError, ValueError):
-        log.warning("retry_delay_ignored exception=%s: after_s is not a valid delay", type(verdict).__name__)
+        log.warning("retry_delay_ignored exception=%s: its delay is invalid", type(verdict).__name__)
         return None
-    return None if after_s is None else timedelta(seconds=after_s)
 
 
 def describe_error(error: BaseException) -> str:
@@ -189,11 +188,11 @@ def copy_error(error: BaseException) -> BaseException:
             return Dead(text)
         case Retry():
             retry = FailedAttempt if isinstance(error, FailedAttempt) else Retry
-            return retry(text, after_s=get_verdict_delay(error))
+            return retry(text, delay=get_verdict_delay(error))
         case Sleep():
-            return Sleep(error.after_s, error.name)
+            return Sleep(error.delay, error.name)
         case Snooze():
-            return Snooze(get_verdict_delay(error), format_error(error))
+            return Snooze(delay=get_verdict_delay(error), reason=format_error(error))
         case asyncio.CancelledError():
             return asyncio.CancelledError(text)
     return _build_surrogate(type(error).__module__, type(error).__name__, text)

@@ -110,13 +110,13 @@ class HandlerRun:
         An async handler is canceled, a handler process is killed, and a handler in a thread has its
         cancellation flag set.
         """
-        self.attempt.cancel(reason)
+        self.attempt._cancel(reason)
         if self._child is not None:
-            self.attempt.is_stopped = True
+            self.attempt._is_stopped = True
             self._child.kill()
         else:
             # A synchronous handler, such as Django's, may run a coroutine on an event loop in another thread.
-            self.attempt.is_stopped |= cancel_asyncio_task(self._running or self.attempt._asyncio_task)
+            self.attempt._is_stopped |= cancel_asyncio_task(self._running or self.attempt._asyncio_task)
 
     def on_lease_lost(self, reason: str) -> None:
         """Cancel the handler, unless it is already cleaning up after a cancellation."""
@@ -153,7 +153,7 @@ class HandlerRun:
         A handler in a thread that never checked its cancellation flag ran to completion, so it does not count
         as interrupted.
         """
-        return self.attempt.is_interrupted(self.ended.result())
+        return self.attempt._is_interrupted(self.ended.result())
 
     def _run_in_thread(self, call: Callable[[], Any]) -> None:
         self._span = HandlerSpan(self._task, self._context)
@@ -192,15 +192,15 @@ class HandlerRun:
         if os.getpid() != self._pid:
             # The handler forked, and the child returned from it. The child must not act as a second worker.
             os._exit(1)
-        if error is None and not self.attempt.has_seen_cancellation:
+        if error is None and not self.attempt._has_seen_cancellation:
             try:
                 self.result = to_task_result(self._task, returned)
             except Dead as unstorable:
                 error = Dead(*unstorable.args)  # The original's frames refer to this one.
-        shown = None if error is None else self.attempt.conceal(error)
+        shown = None if error is None else self.attempt._conceal(error)
         if shown is not None and self.attempt.stores_traceback:
             if self._child is None:
-                self.report = report_failure(shown, self.attempt.log)
+                self.report = report_failure(shown, self.attempt._log)
             else:
                 self.report = getattr(shown, REPORT, NO_REPORT)
         if self._span is not None:
@@ -216,7 +216,7 @@ class HandlerRun:
         """Return the error of the attempt, or None if it has succeeded, was postponed or was canceled."""
         if isinstance(self.attempt.cancel_reason, TimedOut):
             return TimeoutError(self.attempt.cancel_reason)
-        if error is None or self.attempt.is_interrupted(error):
+        if error is None or self.attempt._is_interrupted(error):
             return None
         is_postponed = isinstance(find_verdict(error), Snooze) and not is_failure(error, is_canceled=False)
         return None if is_postponed else error

@@ -14,7 +14,8 @@ from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import lifespan_value
 from z4sql.client.workers.health import HealthMonitor
 
-Lifespan = Callable[[], AbstractAsyncContextManager[object] | AbstractContextManager[object]]
+LifespanManager = AbstractAsyncContextManager[object] | AbstractContextManager[object]
+Lifespan = Callable[[], LifespanManager]
 """A function that returns the context manager to enter around all tasks of a process."""
 
 STARTUP_TIMEOUT_S: Final = 60.0

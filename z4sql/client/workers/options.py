@@ -18,7 +18,6 @@ from datetime import timedelta
 from typing import Any, Final, TypedDict, cast
 
 from z4sql.client.worker_log import log
-from z4sql.client.workers.programs import Program
 from z4sql.client.workers.runner import BURST_IDLE_S
 from z4sql.client.workers.worker import Worker
 
@@ -36,16 +35,15 @@ class WorkerOptions(TypedDict, total=False):
     release: str
     capture_log: bool
     burst: bool
-    grace_s: float
-    cleanup_s: float
-    timeout_s: float
+    grace: timedelta | float
+    cleanup: timedelta | float
+    rpc_timeout: timedelta | float
     health_port: int | None
     max_abandoned: int
-    stall_s: float
-    startup_s: float
+    stall: timedelta | float
+    startup_timeout: timedelta | float
     max_tasks_per_process: int | None
     max_memory_per_process: int | None
-    program: Program | None
 
 
 def _parse_seconds(text: str) -> float:
@@ -82,19 +80,23 @@ def add_worker_arguments(parser: ArgumentParser) -> None:
         default = default or f"{defaults[name].default:g}"
         parser.add_argument(flag, dest=name, type=kind, metavar=metavar, help=f"{text} (default: {default})")
 
-    add("--grace", "grace_s", "time that running tasks get to finish after SIGTERM or Ctrl-C")
+    add("--grace", "grace", "time that running tasks get to finish after SIGTERM or Ctrl-C")
     add("--timeout", "timeout", "time limit of each attempt, unless its namespace has a shorter one", "none")
     add("--prefetch", "prefetch", "number of tasks to lease in addition to the running ones", "0")
     add("--health-port", "health_port", "port of the HTTP liveness check, on all interfaces", "none")
     add("--name", "name", "name of this worker in SQL and the console", "HOST:PID")
     add("--release", "release", "version of the application, shown after the name", "$Z4_APP_RELEASE")
     add("--lease", "lease", "duration of each lease, which the worker renews", "the namespace's ack deadline")
-    add("--cleanup", "cleanup_s", "time that a canceled task gets to exit before it is abandoned")
+    add("--cleanup", "cleanup", "time that a canceled task gets to exit before it is abandoned")
     add("--max-abandoned", "max_abandoned", "number of abandoned tasks whose slots are replaced")
-    stall = f"{defaults['stall_s'].default:g}, or a day with --reload"
-    add("--stall", "stall_s", "time for which hung tasks may impair the worker before it exits", stall)
-    add("--rpc-timeout", "timeout_s", "time limit of the worker's calls to the cluster")
-    add("--startup-timeout", "startup_s", "time limit for entering the lifespan and for a child's import")
+    stall = f"{defaults['stall'].default:g}, or a day with --reload"
+    add("--stall", "stall", "time for which hung tasks may impair the worker before it exits", stall)
+    add("--rpc-timeout", "rpc_timeout", "time limit of the worker's calls to the cluster")
+    add(
+        "--startup-timeout",
+        "startup_timeout",
+        "time limit for entering the lifespan and for a child's import",
+    )
     replaced = "after which a child process is replaced"
     add("--max-tasks-per-process", "max_tasks_per_process", f"number of tasks {replaced}", "no limit")
     add("--max-memory-per-process", "max_memory_per_process", f"memory use {replaced}, as in 2GB", "no limit")
@@ -119,21 +121,20 @@ def read_worker_options(arguments: Mapping[str, Any]) -> WorkerOptions:
     """Return the arguments of `Worker` that were given on the command line."""
     names = WorkerOptions.__optional_keys__
     given = {name: arguments[name] for name in names if arguments.get(name) is not None}
-    return cast(WorkerOptions, {"stall_s": _RELOAD_STALL_S, **given} if arguments["reload"] else given)
+    return cast(WorkerOptions, {"stall": _RELOAD_STALL_S, **given} if arguments["reload"] else given)
 
 
 def read_handler_options(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Return the arguments of `Worker.handler` that were given on the command line."""
-    names = [name for name in ("timeout", "lease") if arguments[name] is not None]
-    durations = {name: timedelta(seconds=arguments[name]) for name in names}
-    return {"prefetch": arguments["prefetch"] or 0, **durations}
+    names = {"prefetch": "extra_prefetch", "timeout": "attempt_timeout", "lease": "ack_deadline"}
+    return {name: arguments[flag] for flag, name in names.items() if arguments[flag] is not None}
 
 
 def check_reload(arguments: Mapping[str, Any]) -> None:
     """Raise `ValueError` if an option is combined with a reloader, which would ignore it."""
     if arguments["reload"] and arguments["burst"]:
         raise ValueError("cannot use --burst with --reload, which never exits; omit one of them")
-    if arguments["reload"] and arguments["grace_s"]:
+    if arguments["reload"] and arguments["grace"]:
         raise ValueError("cannot use --grace with --reload, which interrupts running tasks; omit one of them")
 
 

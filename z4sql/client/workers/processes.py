@@ -279,8 +279,8 @@ def _forward(message: str | NewStep | None, connection: Connection) -> None:
     if isinstance(message, str):
         attempt.report_progress(message)
         return
-    assert attempt.step_sink is not None
-    verdict = attempt.step_sink.submit(message).result()
+    assert attempt._step_sink is not None
+    verdict = attempt._step_sink.submit(message).result()
     with suppress(OSError):  # If the process has exited, its exit report can still be read.
         connection.send(verdict)
 
@@ -514,7 +514,7 @@ class _AttemptPipe:
             if self._connection is not None:
                 self._connection.send(step)
                 return resolve_with(self._connection.recv())
-        return resolve_with(Snooze(0, "the attempt has ended"))
+        return resolve_with(Snooze(delay=0, reason="the attempt has ended"))
 
     def close(self) -> None:
         """Stop forwarding progress and steps.
@@ -628,15 +628,15 @@ def _handle(
         The encoded result, and a picklable copy of the handler's exception or None on success.
     """
     try:
-        context.run(continue_trace, task, trace)
+        context.run(continue_trace, trace)
         returned = context.run(function, task)
         if inspect.isawaitable(returned):
             returned = _run_to_completion(returned, loop, context)
         return to_task_result(task, returned), None
     except BaseException as error:
         attempt = context.run(current_attempt)
-        picklable = copy_error(shown := attempt.conceal(error))
-        setattr(picklable, REPORT, report_failure(shown, attempt.log))
+        picklable = copy_error(shown := attempt._conceal(error))
+        setattr(picklable, REPORT, report_failure(shown, attempt._log))
         release_frames(error)
         del shown  # Its traceback refers to this frame.
         return b"", picklable

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Final
 
 from z4sql.client.consumer.consumer import AsyncConsumer
-from z4sql.client.consumer.leases import AsyncDelivery, LeaseRenewer, TimedOut
+from z4sql.client.consumer.leases import INTERRUPTED, AsyncDelivery, LeaseRenewer, TimedOut
 from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.consumer.progress import ProgressReporter
 from z4sql.client.errors import Dead, Retry, Snooze, Z4Error, format_error
@@ -64,7 +64,6 @@ class Registration:
     lease: timedelta | None
     process: bool
     limit: int | None
-    declared: frozenset[str]
     may_need_loop: bool
     """Whether the handler is synchronous and has middleware, which may be asynchronous."""
 
@@ -335,7 +334,7 @@ async def _fail_interrupted(delivery: AsyncDelivery, run: HandlerRun, reason: st
 
 
 def _format_log(run: HandlerRun) -> str:
-    log = run.attempt.log if run.attempt.stores_traceback else None
+    log = run.attempt._log if run.attempt.stores_traceback else None
     return FailureReport(log=log.format()).truncate().log if log else ""
 
 
@@ -370,8 +369,9 @@ async def _settle(delivery: AsyncDelivery, run: HandlerRun, fault: str = "") -> 
         return "failed" if fault else "timed_out"
     if not run.ended.done() or run.is_interrupted:
         # If the lease is still valid, the interruption must not cost the task an attempt.
-        await delivery.snooze(delay=timedelta(0), reason=run.attempt.cancel_reason)
-        _log_if_dead(delivery, run.attempt.cancel_reason)
+        reason = run.attempt.cancel_reason or INTERRUPTED
+        await delivery.snooze(delay=timedelta(0), reason=reason)
+        _log_if_dead(delivery, reason)
         return "interrupted"
     error = run.ended.result()
     if error is None:
@@ -401,7 +401,7 @@ async def _settle_error(delivery: AsyncDelivery, run: HandlerRun, error: BaseExc
                 describe_error(verdict), delay=get_verdict_delay(verdict), **run.report._asdict()
             )
         case Sleep():
-            await delivery.sleep(verdict.name, verdict.after_s or 0)
+            await delivery.sleep(verdict.name, verdict.delay or 0)
             return "sleeping"
         case Snooze():
             await delivery.snooze(delay=get_verdict_delay(verdict), reason=format_error(verdict))

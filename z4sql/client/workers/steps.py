@@ -44,8 +44,8 @@ class Suspended(BaseException):
 class Sleep(Snooze):
     """The verdict that postpones a task and stores the step `name` in the same command."""
 
-    def __init__(self, after_s: float | timedelta | None, name: str) -> None:
-        super().__init__(after_s, name)
+    def __init__(self, delay: timedelta | None, name: str) -> None:
+        super().__init__(delay=delay, reason=name)
         self.name = name
 
 
@@ -99,7 +99,7 @@ class StepWriter:
         """Store `step`, or check that a step may start. See `StepSink.submit`."""
         if step is None:
             if self._stopping.is_set():
-                return resolve_with(Snooze(0, _STOPPING))
+                return resolve_with(Snooze(delay=0, reason=_STOPPING))
             if not (self._delivery.lost.is_set() or self._delivery.is_settled):
                 return resolve_with(None)
         sending = self._send(step)
@@ -107,7 +107,7 @@ class StepWriter:
             return asyncio.run_coroutine_threadsafe(sending, self._loop)
         except RuntimeError:  # The loop is closed.
             sending.close()
-            return resolve_with(Snooze(0, INTERRUPTED))
+            return resolve_with(Snooze(delay=0, reason=INTERRUPTED))
 
     async def _send(self, step: NewStep | None) -> HandlerVerdict | None:
         """Store `step`. Without one, an extension confirms the lease."""
@@ -120,20 +120,17 @@ class StepWriter:
             if outcome is not Outcome.UNKNOWN:
                 break
             await asyncio.sleep(_RETRY_S)
-        return None if outcome is Outcome.DONE else Snooze(0, INTERRUPTED)
+        return None if outcome is Outcome.DONE else Snooze(delay=0, reason=INTERRUPTED)
 
 
 class StepState(Protocol):
     """The parts of an `Attempt` that its steps use."""
 
     task: Task
-    step_cipher: StepCipher | None
-    has_seen_cancellation: bool
-    has_ended: bool
-
-    @property
-    def is_canceled(self) -> bool:
-        """True if the handler must stop."""
+    cancel_reason: str
+    _step_cipher: StepCipher | None
+    _has_seen_cancellation: bool
+    _has_ended: bool
 
 
 @dataclass
@@ -155,7 +152,7 @@ class _Call:
 
 
 class StepRunner:
-    """Implements `Attempt.step`, `Attempt.step_async` and `Attempt.sleep` for one attempt.
+    """Implements `Attempt.step`, `Attempt.sleep` and their async forms for one attempt.
 
     The *key* of a step is the name under which it is stored. It differs only for a signed sleep.
     """
@@ -227,43 +224,53 @@ class StepRunner:
         return call.coroutine
 
     async def _run_async(self, call: _Call, function: Callable[..., Any], invoke: Callable[[], Any]) -> Any:
-        call.coroutine, call.asyncio_task = None, asyncio.current_task()
-        with self._running(call):
+        with self._running_async(call):
             if call.is_stored:
                 return self._load(call.name, function)
             serializer = self._prepare(call.name, function)
-            try:
-                await self._wait_async(self._request_start())
-                if isinstance(returned := invoke(), Awaitable):
-                    returned = await returned
-                if call.is_canceled:
-                    # The function has caught a cancellation, which matters if the worker requested it.
-                    self._check_canceled()
-                step, value = self._encode(call.name, returned, serializer)
-                await self._wait_async(self._sink.submit(step))
-            except asyncio.CancelledError:
-                # Set the verdict, in case the handler catches the worker's cancellation and returns.
-                with suppress(Suspended):
-                    self._check_canceled()
-                raise
+            await self._wait_async(self._request_start())
+            if isinstance(returned := invoke(), Awaitable):
+                returned = await returned
+            if call.is_canceled:
+                # The function has caught a cancellation, which matters if the worker requested it.
+                self._check_canceled()
+            step, value = self._encode(call.name, returned, serializer)
+            await self._wait_async(self._sink.submit(step))
             return value
 
-    def sleep(self, name: str, duration: timedelta | float) -> None:
-        """Suspend the attempt for `duration`, unless the sleep `name` is stored."""
+    def sleep(self, name: str, delay: timedelta | float) -> None:
+        """Suspend the attempt for `delay`, unless the sleep `name` is stored."""
         with self._running(call := self._claim(name, is_sleep=True)):
-            if call.is_stored:
-                return
-            if (span := to_timedelta(duration, "duration")).total_seconds() > MAX_DELAY_S:
-                raise ValueError(f"duration: must be at most 366 days, got {span}; use several sleeps")
-            if problem := find_step_name_problem(key := self._sign_sleep(name)):
-                raise ValueError(PublicText(f"invalid step name {name!r}: with its signature, it {problem}"))
-            self._check_size(key, "")
-            self._wait(self._request_start())
-            # A duration that is computed from a deadline is negative once the deadline has passed.
-            self._end(Sleep(max(span, timedelta(0)), key))
+            if not call.is_stored:
+                verdict = self._prepare_sleep(name, delay)
+                self._wait(self._request_start())
+                self._end(verdict)
+
+    def start_sleep_async(self, name: str, delay: timedelta | float) -> Coroutine[Any, Any, None]:
+        """Claim the sleep `name`, and return its coroutine. This is the async form of `sleep`."""
+        call = self._claim(name, is_sleep=True)
+        call.coroutine = self._sleep_async(call, delay)
+        return call.coroutine
+
+    async def _sleep_async(self, call: _Call, delay: timedelta | float) -> None:
+        with self._running_async(call):
+            if not call.is_stored:
+                verdict = self._prepare_sleep(call.name, delay)
+                await self._wait_async(self._request_start())
+                self._end(verdict)
+
+    def _prepare_sleep(self, name: str, delay: timedelta | float) -> Sleep:
+        """Return the verdict that starts a sleep, after checking that the sleep can be stored."""
+        if (span := to_timedelta(delay, "delay")).total_seconds() > MAX_DELAY_S:
+            raise ValueError(f"delay: must be at most 366 days, got {span}; use several sleeps")
+        if problem := find_step_name_problem(key := self._sign_sleep(name)):
+            raise ValueError(PublicText(f"invalid step name {name!r}: with its signature, it {problem}"))
+        self._check_size(key, "")
+        # A delay that is computed from a deadline is negative once the deadline has passed.
+        return Sleep(max(span, timedelta(0)), key)
 
     def _sign_sleep(self, name: str) -> str:
-        return name if (cipher := self._attempt.step_cipher) is None else cipher.sign_sleep(name)
+        return name if (cipher := self._attempt._step_cipher) is None else cipher.sign_sleep(name)
 
     def _claim(self, name: str, *, is_sleep: bool = False) -> _Call:
         """Return the call of the step `name`, or end the attempt if that would break one of the rules."""
@@ -333,28 +340,40 @@ class StepRunner:
             self._check_active()
             yield
         except BaseException as error:
-            if not self._attempt.has_ended:
+            if not self._attempt._has_ended:
                 self._failure = call.name, error
             _add_note(error, f"{STEP_NOTE_PREFIX}{call.name!r}")
             raise
         finally:
             self._call = None
 
+    @contextmanager
+    def _running_async(self, call: _Call) -> Iterator[None]:
+        call.coroutine, call.asyncio_task = None, asyncio.current_task()
+        with self._running(call):
+            try:
+                yield
+            except asyncio.CancelledError:
+                # Set the verdict, in case the handler catches the worker's cancellation and returns.
+                with suppress(Suspended):
+                    self._check_canceled()
+                raise
+
     def _prepare(self, name: str, function: Callable[..., Any]) -> Serializer:
         """Reject a step that could never be stored before it has any effect, and return its serializer."""
         if not callable(function):
             raise TypeError(f"step {name!r} needs a function; write step(name, f, x), not step(name, f(x))")
         self._check_size(name, "")
-        serializer = build_result_serializer(function, is_confidential=self._attempt.step_cipher is not None)
+        serializer = build_result_serializer(function, is_confidential=self._attempt._step_cipher is not None)
         serializer.check_result_storable()
         return serializer
 
     def _decrypt(self, key: str) -> bytes:
-        cipher, stored = self._attempt.step_cipher, self._values[key].encode()
+        cipher, stored = self._attempt._step_cipher, self._values[key].encode()
         return stored if cipher is None else cipher.decrypt(stored, key)
 
     def _load(self, name: str, function: Callable[..., Any]) -> Any:
-        is_confidential = self._attempt.step_cipher is not None
+        is_confidential = self._attempt._step_cipher is not None
         try:
             serializer = build_result_serializer(function, is_confidential=is_confidential)
             return serializer.load_result(self._decrypt(name))
@@ -367,10 +386,10 @@ class StepRunner:
         if inspect.isgenerator(returned) or inspect.isasyncgen(returned):
             raise TypeError(PublicText(f"step {name!r} returns a generator, which would not run; use a list"))
         # The value may be incomplete if the function has noticed a cancellation, or has caught a refusal.
-        if self._attempt.has_seen_cancellation:
-            self._end(Snooze(0, INTERRUPTED))
+        if self._attempt._has_seen_cancellation:
+            self._end(Snooze(delay=0, reason=INTERRUPTED))
         self._check_active()
-        cipher = self._attempt.step_cipher
+        cipher = self._attempt._step_cipher
         try:
             value = serializer.load_result(data := serializer.encode_result(returned))
         except Exception as error:  # A retry would repeat the step's effects and fail again.
@@ -399,7 +418,7 @@ class StepRunner:
         try:
             self._end_if(future.result())
         except CancelledError:  # The worker's event loop has stopped.
-            self._end(Snooze(0, INTERRUPTED))
+            self._end(Snooze(delay=0, reason=INTERRUPTED))
 
     async def _wait_async(self, future: Future[HandlerVerdict | None]) -> None:
         # A step that has finished is stored even if the handler is canceled in the meantime.
@@ -408,13 +427,15 @@ class StepRunner:
         self._end_if(future.result())
 
     def _check_active(self) -> None:
-        if self._attempt.has_ended:
+        if self._attempt._has_ended:
             raise Suspended("cannot run a step, because its attempt has ended")
         self._end_if(self._verdict)
 
     def _check_canceled(self) -> None:
-        if self._attempt.is_canceled:
-            self._end(Snooze(0, INTERRUPTED))
+        # `Attempt.is_canceled` would give up a doubtful lease, which the sink can still confirm.
+        if self._attempt.cancel_reason or self._attempt._has_seen_cancellation:
+            self._attempt._has_seen_cancellation = True
+            self._end(Snooze(delay=0, reason=INTERRUPTED))
 
     def _end_if(self, verdict: Exception | None) -> None:
         if verdict is not None:

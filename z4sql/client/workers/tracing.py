@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import re
 from contextlib import AbstractContextManager
-from contextvars import Context, ContextVar
+from contextvars import Context
 from datetime import timedelta
 from typing import Final
 
 from z4sql.client.errors import HandlerVerdict, format_error
 from z4sql.client.model import Task
 from z4sql.client.worker_log import log
+from z4sql.client.workers.attempts import running_attempt
 from z4sql.proto.failures import NO_REPORT, FailureReport
 
 try:
@@ -31,8 +32,11 @@ _TRACEPARENT: Final = re.compile(
 _MAX_DELAY_IN_TRACE: Final = timedelta(minutes=1)
 """The longest delay after which a task continues its creator's trace. A later task only links to it."""
 
-current_traceparent: ContextVar[str] = ContextVar("current_traceparent", default="")
-"""The W3C ``traceparent`` of the running handler's task. It is empty if the task has no valid one."""
+
+def current_traceparent() -> str:
+    """Return the W3C ``traceparent`` of the running handler's task, or an empty string if there is none."""
+    attempt = running_attempt.get()
+    return "" if attempt is None else get_traceparent(attempt.task)
 
 
 def get_traceparent(task: Task) -> str:
@@ -50,7 +54,6 @@ class HandlerSpan:
 
     def __init__(self, task: Task, context: Context) -> None:
         """Start a span for `task`, and make it current in `context`, in which the handler will run."""
-        context.run(current_traceparent.set, get_traceparent(task))
         self._span: trace.Span | None = None
         if _IS_INSTALLED:
             with _IGNORING_ERRORS:
@@ -123,9 +126,8 @@ def export_trace_context() -> dict[str, str]:
     return carrier
 
 
-def continue_trace(task: Task, carrier: dict[str, str]) -> None:
-    """Set the current trace context for a handler of `task`, using the result of `export_trace_context`."""
-    current_traceparent.set(get_traceparent(task))
+def continue_trace(carrier: dict[str, str]) -> None:
+    """Set the current trace context for a handler, using the result of `export_trace_context`."""
     if _IS_INSTALLED:
         with _IGNORING_ERRORS:
             telemetry.attach(propagate.extract(carrier))

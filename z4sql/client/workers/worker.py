@@ -13,13 +13,13 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, contextmanager, nullcontext
 from contextvars import Context, copy_context
 from datetime import timedelta
 from functools import partial
-from typing import Final, Literal, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 from z4sql.client.access import Tls, TokenFile
 from z4sql.client.async_client import AsyncClient
@@ -39,7 +39,7 @@ from z4sql.client.workers.handlers import (
     handler_loop,
 )
 from z4sql.client.workers.health import HealthMonitor, LoopProbe
-from z4sql.client.workers.lifespans import STARTUP_TIMEOUT_S, Lifespan, WorkerLifespan
+from z4sql.client.workers.lifespans import STARTUP_TIMEOUT_S, LifespanManager, WorkerLifespan
 from z4sql.client.workers.process_pool import ProcessLimits, ProcessPool
 from z4sql.client.workers.processes import Template, check_fork_support
 from z4sql.client.workers.programs import ChildHandler, HandlerKey, Program, check_import_path, import_object
@@ -72,25 +72,26 @@ class Worker:
         *,
         name: str = "",
         release: str = "",
-        grace_s: float = 30.0,
-        cleanup_s: float = 1.0,
-        timeout_s: float = 10.0,
+        grace: timedelta | float = 30.0,
+        cleanup: timedelta | float = 1.0,
+        rpc_timeout: timedelta | float = 10.0,
         token: str | TokenFile | None = None,
         tls: Tls | Literal[False] | None = None,
         middleware: Sequence[Middleware] = (),
         health_port: int | None = None,
         max_abandoned: int = 32,
-        stall_s: float = 30.0,
+        stall: timedelta | float = 30.0,
         capture_log: bool = True,
         burst: bool = False,
-        lifespan: Lifespan | None = None,
-        startup_s: float = STARTUP_TIMEOUT_S,
+        lifespan: Callable[[Any], LifespanManager] | None = None,
+        startup_timeout: timedelta | float = STARTUP_TIMEOUT_S,
         max_tasks_per_process: int | None = None,
         max_memory_per_process: int | None = None,
         import_path: str = "",
-        program: Program | None = None,
     ) -> None:
         """Create a worker. It validates the connection settings and connects when it is run.
+
+        Each duration is a timedelta or a number of seconds.
 
         Args:
             endpoints: The ``HOST:PORT`` addresses of one or more peers (default: ``Z4_ENDPOINT``, or else
@@ -98,11 +99,10 @@ class Worker:
             name: The name that is recorded as the lease owner of each task (default: ``HOST:PID``).
             release: The version of the application, which is appended to the name as ``/RELEASE`` (default:
                 ``Z4_APP_RELEASE``, or else none).
-            grace_s: How long running handlers may continue after the worker is stopped, in seconds (default:
-                30).
-            cleanup_s: How long a handler that is canceled may take to exit before the worker abandons it, in
-                seconds (default: 1).
-            timeout_s: The timeout of each call in seconds, including its retries (default: 10).
+            grace: How long running handlers may continue after the worker is stopped (default: 30 s).
+            cleanup: How long a handler that is canceled may take to exit before the worker abandons it
+                (default: 1 s).
+            rpc_timeout: The timeout of each call to the cluster, including its retries (default: 10 s).
             token: The access token (default: ``Z4_TOKEN``, or else the file ``Z4_TOKEN_FILE``, or else none).
                 It requires `tls` unless the endpoints are loopback addresses.
             tls: The TLS configuration, or False for plaintext (default: TLS with the CA certificate in
@@ -115,40 +115,30 @@ class Worker:
                 with the status 200 unless the worker has failed, even if the cluster is unreachable.
             max_abandoned: The number of abandoned runs of each handler whose slots are replaced (default:
                 32). A run is abandoned if it continues after its timeout or the loss of its lease.
-            stall_s: How long a handler may have more than `max_abandoned` abandoned runs, block the event
-                loop, or fail to start any process, before the worker fails, in seconds (default: 30).
+            stall: How long a handler may have more than `max_abandoned` abandoned runs, block the event
+                loop, or fail to start any process, before the worker fails (default: 30 s).
             capture_log: Whether a failure stores the end of the handler's log with the task (default: True).
             burst: Whether the worker stops once it has been connected and has held no task for two seconds
                 (default: False).
-            lifespan: A function without arguments that returns a context manager (default: none). Each
+            lifespan: A function that takes the worker and returns a context manager (default: none). Each
                 process that runs handlers enters it on the loop of the async handlers before its first task,
                 and exits it after the last. Handlers get its value as `Attempt.lifespan_value`.
-            startup_s: How long a process may take to enter `lifespan`, including a handler process's import
-                of the application, in seconds (default: 60).
+            startup_timeout: How long a process may take to enter `lifespan`, including a handler process's
+                import of the application (default: 60 s).
             max_tasks_per_process: The number of tasks after which a handler process is replaced (default: no
                 limit).
             max_memory_per_process: The resident memory in bytes above which a handler process is replaced
                 after its task (default: no limit).
             import_path: The module and the variable from which handler processes import this worker, such as
                 ``shop.jobs:worker`` (default: none). Handlers with ``process=True`` require it.
-            program: How handler processes build this worker, which the worker commands and `App.run_worker`
-                specify in place of `import_path` (default: none).
 
         Raises:
-            ValueError: A duration, a limit or `health_port` is not a number or is out of range, or
-                `import_path` is invalid.
-            TypeError: A function in `middleware`, or `lifespan`, cannot return a context manager.
+            ValueError: A duration, a limit, `health_port` or `import_path` is invalid.
+            TypeError: A duration has the wrong type, or a function in `middleware`, or `lifespan`, cannot
+                return a context manager.
         """
-        for field, value in (
-            ("grace_s", grace_s),
-            ("cleanup_s", cleanup_s),
-            ("max_abandoned", max_abandoned),
-        ):
-            if not (isinstance(value, int | float) and value >= 0):
-                raise ValueError(f"{field}: must be a number that is not negative, got {value!r}")
-        for field, value in (("stall_s", stall_s), ("startup_s", startup_s)):
-            if not (isinstance(value, int | float) and value > 0):
-                raise ValueError(f"{field}: must be a positive number of seconds, got {value!r}")
+        if not (isinstance(max_abandoned, int | float) and max_abandoned >= 0):
+            raise ValueError(f"max_abandoned: must be a number that is not negative, got {max_abandoned!r}")
         for field, limit in (
             ("max_tasks_per_process", max_tasks_per_process),
             ("max_memory_per_process", max_memory_per_process),
@@ -159,23 +149,27 @@ class Worker:
             raise ValueError(f"health_port: must be between 0 and 65535, got {health_port!r}")
         self._health_port = health_port
         self._max_abandoned = max_abandoned
-        self._stall_s = stall_s
+        self._stall_s = _to_seconds(stall, "stall")
         self._capture_log = capture_log
         self._burst = burst
         if lifespan is not None:
-            check_manager_factory("lifespan", lifespan)
-        self._lifespan = lifespan
+            check_manager_factory("lifespan", lifespan, "worker")
+        self._lifespan = None if lifespan is None else partial(lifespan, self)
+        startup_s = _to_seconds(startup_timeout, "startup_timeout")
         self._limits = ProcessLimits(startup_s, max_tasks_per_process, max_memory_per_process)
         check_import_path(import_path)
         self._import_path = import_path
-        self._program = program
+        self._program: Program | None = None
+        """How handler processes build this worker. `App` and the commands set it in place of a path."""
+        self._declared: set[str] = set()
+        """The namespaces whose names are known to be correct. The worker warns about other missing ones."""
         self._endpoints = endpoints
         self._name = name
         self._release = release
         declare_release(release)
-        self._grace_s = grace_s
-        self._cleanup_s = cleanup_s
-        self._timeout_s = timeout_s
+        self._grace_s = _to_seconds(grace, "grace", may_be_zero=True)
+        self._cleanup_s = _to_seconds(cleanup, "cleanup", may_be_zero=True)
+        self._timeout_s = _to_seconds(rpc_timeout, "rpc_timeout")
         self._token = token
         self._tls: Tls | Literal[False] | None = tls
         self._middleware = check_middleware(middleware)
@@ -191,13 +185,12 @@ class Worker:
         namespace: str | Sequence[str],
         *,
         concurrency: int = 10,
-        prefetch: int = 0,
-        timeout: timedelta | float | None = None,
-        lease: timedelta | float | None = None,
+        extra_prefetch: int = 0,
+        attempt_timeout: timedelta | float | None = None,
+        ack_deadline: timedelta | float | None = None,
         process: bool = False,
         limit: int | None = None,
         middleware: Sequence[Middleware] = (),
-        declared: Collection[str] = (),
     ) -> Callable[[Handler], Handler]:
         """Return a decorator that registers a function as the handler of a namespace.
 
@@ -207,14 +200,14 @@ class Worker:
         Args:
             namespace: A namespace, a pattern such as ``mail.*``, or a list of them that share `concurrency`.
             concurrency: The maximum number of tasks that run concurrently, from 1 to 10,000 (default: 10).
-            prefetch: The number of further tasks to lease in advance (default: 0). This speeds up short
-                tasks, but the waiting tasks are unavailable to idle workers, and run before newer tasks of a
-                higher priority. The sum with `concurrency` is at most 10,000.
-            timeout: The time after which an attempt fails (default: none). An async handler is canceled, a
-                handler process is killed, and a handler in a thread must check `Attempt.is_canceled`. If
-                the namespace also has a timeout, the shorter one applies.
-            lease: The lease duration, which the worker renews while the handler runs (default: the
-                namespace's ack deadline).
+            extra_prefetch: The number of tasks to lease in addition to the running ones (default: 0). This
+                speeds up short tasks, but the waiting tasks are unavailable to idle workers, and run before
+                newer tasks of a higher priority. The sum with `concurrency` is at most 10,000.
+            attempt_timeout: The time after which an attempt fails (default: none). An async handler is
+                canceled, a handler process is killed, and a handler in a thread must check
+                `Attempt.is_canceled`. If the namespace also has a timeout, the shorter one applies.
+            ack_deadline: The duration of each lease, which the worker renews while the handler runs (default:
+                that of the namespace).
             process: Whether to run the handler in child processes, which can crash or be killed without
                 affecting the worker (default: False). Each of them imports the application from the worker's
                 ``import_path``.
@@ -222,8 +215,6 @@ class Worker:
                 finished all of them.
             middleware: Middleware for this handler only, which runs inside the worker-wide middleware
                 (default: none).
-            declared: The namespaces whose names are known to be correct (default: none). The worker warns
-                about any other namespace that does not exist yet.
 
         Returns:
             A decorator that returns the function unchanged.
@@ -231,8 +222,8 @@ class Worker:
         Raises:
             TypeError: `namespace` is not a string or a list of strings, the middleware is invalid, or the
                 decorated function is a generator or does not take one argument.
-            ValueError: `concurrency`, `prefetch` or `timeout` is out of range, or `process` is True and the
-                system cannot fork.
+            ValueError: `concurrency`, `extra_prefetch` or `attempt_timeout` is out of range, or `process` is
+                True and the system cannot fork.
             RuntimeError: `process` is True, and gevent has monkey-patched forks or signals.
         """
         namespaces = tuple(namespace) if isinstance(namespace, list | tuple) else (namespace,)
@@ -240,14 +231,14 @@ class Worker:
             raise TypeError('missing namespace; use the decorator as @worker.handler("NAMESPACE")')
         if not 1 <= concurrency <= MAX_PREFETCH:
             raise ValueError(f"concurrency: must be between 1 and {MAX_PREFETCH}, got {concurrency}")
-        if not (isinstance(prefetch, int) and 0 <= prefetch <= MAX_PREFETCH - concurrency):
+        if not (isinstance(extra_prefetch, int) and 0 <= extra_prefetch <= MAX_PREFETCH - concurrency):
             raise ValueError(
-                f"prefetch: must be between 0 and {MAX_PREFETCH - concurrency}, got {prefetch!r}"
+                f"extra_prefetch: must be between 0 and {MAX_PREFETCH - concurrency}, got {extra_prefetch!r}"
             )
-        timeout = None if timeout is None else to_timedelta(timeout, "timeout")
-        lease = None if lease is None else to_timedelta(lease, "lease")
-        if timeout is not None and not to_ms(timeout, "timeout", MAX_UINT32):
-            raise ValueError("timeout: must be positive; use None for no timeout")
+        timeout = None if attempt_timeout is None else to_timedelta(attempt_timeout, "attempt_timeout")
+        lease = None if ack_deadline is None else to_timedelta(ack_deadline, "ack_deadline")
+        if timeout is not None and not to_ms(timeout, "attempt_timeout", MAX_UINT32):
+            raise ValueError("attempt_timeout: must be positive; use None for no timeout")
         if process:
             check_fork_support()
         middleware = (*self._middleware, *check_middleware(middleware))
@@ -266,11 +257,10 @@ class Worker:
                     namespaces,
                     wrapped,
                     concurrency,
-                    prefetch,
+                    extra_prefetch,
                     lease,
                     process,
                     limit,
-                    frozenset(declared),
                     may_need_loop=bool(middleware) and not wrapped.is_async,
                 )
             )
@@ -413,7 +403,7 @@ class Worker:
             ("import_path", self._import_path),
             ("max_tasks_per_process", self._limits.max_tasks),
             ("max_memory_per_process", self._limits.max_memory_bytes),
-            ("startup_s", self._limits.startup_s != STARTUP_TIMEOUT_S and self._lifespan is None),
+            ("startup_timeout", self._limits.startup_s != STARTUP_TIMEOUT_S and self._lifespan is None),
         ):
             if is_set:
                 raise ValueError(
@@ -519,7 +509,7 @@ class Worker:
                     # A pool starts with one process, and adds credit for each further one.
                     prefetch=(1 if registration.process else registration.concurrency)
                     + registration.prefetch,
-                    lease=registration.lease,
+                    ack_deadline=registration.lease,
                     limit=registration.limit,
                     name=build_worker_name(self._name, self._release),
                     report_start=True,
@@ -542,7 +532,7 @@ class Worker:
                 name
                 for item in self._registrations[: len(runners)]
                 for name in item.namespaces
-                if name not in item.declared
+                if name not in self._declared
             ]
             await asyncio.gather(*(_warn_if_unknown(client, name) for name in names))
             if self._burst:
@@ -557,6 +547,16 @@ class Worker:
         for result in results:
             if isinstance(result, BaseException):
                 raise result
+
+
+def _to_seconds(duration: timedelta | float, field: str, *, may_be_zero: bool = False) -> float:
+    """Return a duration in seconds, or raise `ValueError` if it is out of range. It may be infinite."""
+    seconds = duration if isinstance(duration, float) else to_timedelta(duration, field).total_seconds()
+    if not (seconds > 0 or (may_be_zero and seconds == 0)):
+        raise ValueError(
+            f"{field}: must {'not be negative' if may_be_zero else 'be positive'}, got {seconds:g} s"
+        )
+    return seconds
 
 
 def _run_loop(serving: Coroutine[None, None, None]) -> None:

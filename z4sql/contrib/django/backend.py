@@ -281,7 +281,7 @@ class Z4Backend(BaseTaskBackend):
             value = _call(attempt, result.task, [*context, *result.args], result.kwargs)
         except BaseException as error:
             verdict = failures.find_verdict(error)
-            if isinstance(verdict, Retry | Snooze) or attempt.is_interrupted(error):
+            if isinstance(verdict, Retry | Snooze) or attempt._is_interrupted(error):
                 raise
             if isinstance(error, TypeError):
                 _check_decorated_call(result, error)
@@ -293,7 +293,7 @@ class Z4Backend(BaseTaskBackend):
             result.errors.append(TaskError(exception_class_path=path, traceback=traceback.format_exc()))
             self._finish(result, TaskResultStatus.FAILED)
             raise failures.FailedTask(text) from error
-        if attempt.is_interrupted(None):
+        if attempt._is_interrupted(None):
             return b""  # The worker discards this value.
         try:
             encoded = encode_result(dump_value(_normalize(value, "value")))

@@ -77,7 +77,7 @@ class Command(BaseCommand):
         add = parser.add_argument
         add("queues", nargs="*", help="queues to run (default: all queues of the backend)")
         add("--backend", default="default", help="alias of the backend in TASKS (default: default)")
-        add("-c", "--concurrency", type=int, default=4, help="tasks that run concurrently (default: 4)")
+        add("-c", "--concurrency", type=int, default=10, help="tasks that run concurrently (default: 10)")
         add("--processes", action="store_true", help="run tasks in child processes instead of threads")
         add("--reload", action="store_true", help="restart when the code changes")
         add_worker_arguments(parser)
@@ -120,12 +120,13 @@ class Command(BaseCommand):
         # This thread no longer needs the connections that were opened at startup.
         connections.close_all()
         try:
-            worker = Worker(**backend.connection, **read_worker_options(options | {"program": self._program}))
+            worker = Worker(**backend.connection, **read_worker_options(options))
+            worker._program = self._program
+            worker._declared.update(backend.prefix + queue for queue in backend.queues or ["default"])
             worker.handler(
                 namespaces,
                 concurrency=options["concurrency"],
                 process=options["processes"],
-                declared=[backend.prefix + queue for queue in backend.queues or ["default"]],
                 **read_handler_options(options),
             )(backend.run_attempt)
             if Program.is_loading:

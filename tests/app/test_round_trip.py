@@ -12,10 +12,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
+from enum import Enum
 from functools import partial, reduce
 from ipaddress import IPv4Address
 from pathlib import Path
-from typing import Annotated, Any, Union
+from typing import Annotated, Any, Literal, Union
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -197,6 +198,9 @@ class Upload(BaseModel):
     score: float = 0
 
 
+Size = Enum("Size", ["SMALL"])
+
+
 class Settings(BaseModel, use_enum_values=True):
     color: Color = Color.RED
     tags: list[str] = None
@@ -324,6 +328,7 @@ class StoredRejection(Rejected):
         (Any, lambda: ["sesame\ud800"], "surrogate"),
         (Any, lambda: [10**5000], "digits"),
         (bytes, lambda: b"sesame\xff", "Base64Bytes"),
+        (Literal[Size.SMALL], lambda: Size.SMALL, "Literal that JSON cannot express"),
         (deque[int], lambda: deque([1], maxlen=1), r"\.maxlen"),
         (dict, lambda: {1: "sesame"}, r"\.keys\(\) would arrive as str. Annotate it as int"),
         (float, lambda: 2**60 + 1, "from int to float"),

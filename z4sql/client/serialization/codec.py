@@ -39,6 +39,9 @@ from z4sql.client.serialization.tags import (
 _SCALARS: Final = (str, int, float, bool, NoneType)
 _COLLECTIONS: Final = (Iterable, Sequence, list, tuple, set, frozenset)
 _USE_WRAPPER: Final = ". To annotate a lambda or a library's function, call it from your own function"
+_NEEDS_JSON_LITERAL: Final = (
+    "matches a Literal that JSON cannot express. Annotate its class, or use a StrEnum or an IntEnum"
+)
 _MAPPINGS: Final = (Any, Mapping, dict)
 
 
@@ -149,7 +152,13 @@ class Codec:
                 "pydantic's Base64Bytes and pass base64",
             ) from error
         stored = add_tags(valid, dumped, self._kinds, self._is_confidential)
-        check_equal(valid, self._load(json.loads(to_json(stored))))
+        try:
+            check_equal(valid, self._load(json.loads(to_json(stored))))
+        except ValidationError as error:
+            # The value itself is valid, so only its JSON fails to match the literal.
+            if any(item["type"] == "literal_error" for item in error.errors()):
+                raise ValueChanged((), _NEEDS_JSON_LITERAL) from error
+            raise
         return stored
 
     def _dump(self, value: Any, by_alias: bool = True) -> Any:

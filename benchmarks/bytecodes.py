@@ -27,14 +27,17 @@ from types import CodeType, FrameType
 from typing import NamedTuple
 from unittest.mock import patch
 
+import grpc
 import prometheus_client
 import structlog
 import uvloop
 
-from benchmarks.workload import CONTENT
+from benchmarks.workload import CONTENT, build_tasks
 from raftcore import HostClocks, Role
 from z4sql.cli.dev.local_cluster import free_ports
 from z4sql.client import AsyncClient, Client, NewTask, Worker
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.server import config
 from z4sql.server.peer import Peer
 from z4sql.tasks import accelerator
@@ -45,6 +48,7 @@ _PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}{'' if accelerator.
 _BATCH_TASKS = 200
 _BACKLOG_TASKS = 500
 _KEY_WRITERS = 200
+_UNARY_CALLERS = 50
 
 
 class Profile:
@@ -158,6 +162,46 @@ def _create_batches(address: str, meter: Meter) -> None:
             meter.finish_step(3_000)
 
 
+def _call_concurrently(address: str, meter: Meter, rpc: Rpc, requests: list[bytes]) -> None:
+    """Send `requests` to `address` in each step. The real client would switch to the leader."""
+
+    async def call() -> None:
+        async with grpc.aio.insecure_channel(address) as channel:
+            method = channel.unary_unary(rpc.value)
+            for _ in range(meter.total_steps):
+                await asyncio.gather(*map(method, requests))
+                meter.finish_step(3_000)
+
+    uvloop.run(call())
+
+
+def _create_unary(address: str, meter: Meter) -> None:
+    requests = [task.SerializeToString() for task in build_tasks("unary", _UNARY_CALLERS)]
+    _call_concurrently(address, meter, Rpc.CREATE_TASK, requests)
+
+
+def _create_plain_batches(address: str, meter: Meter) -> None:
+    request = pb.CreateTasksRequest(tasks=build_tasks("batch", _BATCH_TASKS))
+    _call_concurrently(address, meter, Rpc.CREATE_TASKS, [request.SerializeToString()])
+
+
+def _create_on_stream(address: str, meter: Meter) -> None:
+    requests = [task.SerializeToString() for task in build_tasks("stream", _BATCH_TASKS)]
+
+    async def create() -> None:
+        async with grpc.aio.insecure_channel(address) as channel:
+            stream = channel.stream_stream(Rpc.CREATE_TASK_STREAM.value)()
+            for _ in range(meter.total_steps):
+                for request in requests:
+                    await stream.write(request)
+                for _request in requests:
+                    await stream.read()
+                meter.finish_step(3_000)
+            stream.cancel()
+
+    uvloop.run(create())
+
+
 def _drain_backlog(address: str, meter: Meter) -> None:
     async def drain() -> None:
         async with AsyncClient(address) as client:
@@ -188,6 +232,7 @@ class Load(NamedTuple):
     description: str
     steps: int = 60
     tasks_per_step: int = 1
+    uses_follower: bool = False
 
 
 LOADS = {
@@ -198,11 +243,16 @@ LOADS = {
     "batch": Load(_create_batches, f"Client.create_many with {_BATCH_TASKS} tasks", 9, _BATCH_TASKS),
     "backlog": Load(_drain_backlog, f"a consumer that prefetches {_BACKLOG_TASKS} tasks", 6, _BACKLOG_TASKS),
     "keys": Load(_write_keys, f"{_KEY_WRITERS} concurrent key writes", 3, _KEY_WRITERS),
+    "unary": Load(_create_unary, f"{_UNARY_CALLERS} concurrent calls of CreateTask", 9, _UNARY_CALLERS),
+    "stream": Load(_create_on_stream, "CreateTaskStream", 6, _BATCH_TASKS),
+    "unary-follower": Load(_create_unary, "the same calls on a follower", 9, _UNARY_CALLERS, True),
+    "stream-follower": Load(_create_on_stream, "the same stream on a follower", 6, _BATCH_TASKS, True),
+    "batch-follower": Load(_create_plain_batches, "CreateTasks on a follower", 9, _BATCH_TASKS, True),
 }
 
 
-async def _start_peers(directory: Path) -> str:
-    """Start three peers on the running loop, and return the service address of the leader."""
+async def _start_peers(directory: Path) -> tuple[str, str]:
+    """Start three peers on the running loop, and return the addresses of the leader and of a follower."""
     ports = free_ports(3)
     peers = {}
     for number, own in enumerate(ports):
@@ -226,7 +276,7 @@ async def _start_peers(directory: Path) -> str:
             if status.role is Role.LEADER and len(status.membership.voters) == 3:
                 # The leader raises the cluster version once it has received the versions of all peers.
                 await asyncio.sleep(3)
-                return address
+                return address, next(other for other in peers if other != address)
 
 
 async def _count(options: argparse.Namespace, directory: Path) -> None:
@@ -234,14 +284,14 @@ async def _count(options: argparse.Namespace, directory: Path) -> None:
     meter, by_python = Meter(), json.loads(_RECORDED.read_text())
     recorded = by_python.setdefault(_PYTHON, {})
     threading.settrace(meter.other_threads.trace)
-    address = await _start_peers(directory)
+    leader, follower = await _start_peers(directory)
     sys.settrace(meter.peers.trace)
     print("bytecodes  change    calls  per task")
     for name in options.loads:
         load = LOADS[name]
         await asyncio.sleep(1)  # The followers apply the entries of the previous load late.
         meter.reset(load.steps)
-        await asyncio.to_thread(load.run, address, meter)
+        await asyncio.to_thread(load.run, follower if load.uses_follower else leader, meter)
         tasks = load.steps * load.tasks_per_step
         for part, profile in (("peers", meter.peers), ("client and other threads", meter.other_threads)):
             title = f"{name}: {part}"

@@ -127,7 +127,7 @@ class GrpcApp:
                 StatusCode.UNKNOWN, f"internal error ({type(error).__name__}); see the server log for details"
             )
         else:
-            await call.end(call.code(), call.details())
+            await call.end(StatusCode.OK, "")
 
 
 class ServerCall:
@@ -148,9 +148,6 @@ class ServerCall:
         self._deadline_s: float | None = None
         self._half_closed = self._started = self._body_ended = False
         self._messages_since_yield = 0
-        self._code = StatusCode.OK
-        self._details = ""
-        self._trailing: Metadata = ()
 
     # Called by handlers.
 
@@ -205,24 +202,6 @@ class ServerCall:
         self._started = True
         await self._send({**_START, "headers": (*_HEADERS, *fields(metadata))} if metadata else _START)
 
-    def set_trailing_metadata(self, metadata: Metadata) -> None:
-        self._trailing = tuple(metadata)
-
-    def trailing_metadata(self) -> Metadata:
-        return self._trailing
-
-    def set_code(self, code: StatusCode) -> None:
-        self._code = code
-
-    def code(self) -> StatusCode:
-        return self._code
-
-    def set_details(self, details: str) -> None:
-        self._details = details
-
-    def details(self) -> str:
-        return self._details
-
     async def abort(self, code: StatusCode, details: str = "", trailing_metadata: Metadata = ()) -> NoReturn:
         raise CallEnded(code, details, tuple(trailing_metadata))
 
@@ -259,7 +238,7 @@ class ServerCall:
                     await self.write(message)
                 return
             message = await response
-            if not handler.response_streaming and self._code is StatusCode.OK:
+            if not handler.response_streaming:
                 await self._write_unary_response(message)
         finally:
             if timer is not None:
@@ -275,10 +254,10 @@ class ServerCall:
             if not self._started:
                 await self._send(_START)
             await self._send({"type": "http.response.body"})
-        if code is StatusCode.OK and not self._trailing:
+        if code is StatusCode.OK:
             await self._send(_OK)
             return
-        ended = CallEnded(code, details, (*self._trailing, *metadata))
+        ended = CallEnded(code, details, metadata)
         await self._send({"type": "http.response.trailers", "headers": status_fields(ended)})
 
     def _cancel_with_status(self, eviction_status: CallEnded) -> None:

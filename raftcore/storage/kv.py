@@ -801,7 +801,7 @@ class Store:
             StorageError: If the store cannot be read. The iterator also raises it if a read error ends the
                 scan early.
         """
-        return Scan(_items(self, lo, hi, backwards))
+        return Scan(_open_range(self, lo, hi, backwards=backwards, with_values=True))
 
     def keys(self, lo: bytes, hi: bytes, *, backwards: bool = False) -> Keys:
         """Iterate over the keys in a range, as they are at the time of this call.
@@ -818,7 +818,7 @@ class Store:
             StorageError: If the store cannot be read. The iterator also raises it if a read error ends the
                 scan early.
         """
-        return Keys(_keys(self, lo, hi, backwards))
+        return Keys(_open_range(self, lo, hi, backwards=backwards, with_values=False))
 
     def read_first(
         self, lo: bytes, hi: bytes, limit: int, *, backwards: bool = False
@@ -948,53 +948,36 @@ def _damaged_file(path: Path, error: Exception) -> Path:
     return path / named[-1] if named else path
 
 
-def _items(store: Store, lo: bytes, hi: bytes, backwards: bool) -> Generator[Item, None, None]:
+def _open_range(store: Store, lo: bytes, hi: bytes, *, backwards: bool, with_values: bool) -> Generator[Any]:
+    """Open an iterator over the keys or the (key, value) pairs of a range now, and return its rows."""
     options, source = _up_to(hi), store._database
     try:
-        sequence = source.latest_sequence_number()
-        rows = source.items(backwards=backwards, from_key=None if backwards else lo, read_opt=options)
+        origin = store, source, source.latest_sequence_number()
+        iterate = source.items if with_values else source.keys
+        rows = iterate(backwards=backwards, from_key=None if backwards else lo, read_opt=options)
     except Exception as error:
         raise store._record_error(error) from error
-    return _walk_items(rows, options, (store, source, sequence), lo, hi, backwards=backwards)
+    return _walk(rows, options, origin, (lo, hi), backwards=backwards, with_values=with_values)
 
 
-def _walk_items(
-    rows: Iterator[Item], options: Any, origin: _Origin, lo: bytes, hi: bytes, *, backwards: bool
-) -> Generator[Item, None, None]:
-    last: bytes | None = None
+def _walk(
+    rows: Iterator[Any],
+    options: Any,
+    origin: _Origin,
+    bounds: tuple[bytes, bytes],
+    *,
+    backwards: bool,
+    with_values: bool,
+) -> Generator[Any]:
+    row, (lo, hi) = None, bounds
     try:
-        for item in rows:
-            last = item[0]
-            if backwards and last < lo:
+        for row in rows:
+            if backwards and (row[0] if with_values else row) < lo:
                 return
-            yield item
-        _require_end(origin, lo, hi, last, backwards)
+            yield row
+        _require_end(origin, lo, hi, row[0] if row and with_values else row, backwards)
     finally:
         # Free the iterator before its options. Otherwise the binding reads freed bounds and stops early.
-        del rows, options
-
-
-def _keys(store: Store, lo: bytes, hi: bytes, backwards: bool) -> Generator[bytes, None, None]:
-    options, source = _up_to(hi), store._database
-    try:
-        sequence = source.latest_sequence_number()
-        rows = source.keys(backwards=backwards, from_key=None if backwards else lo, read_opt=options)
-    except Exception as error:
-        raise store._record_error(error) from error
-    return _walk_keys(rows, options, (store, source, sequence), lo, hi, backwards=backwards)
-
-
-def _walk_keys(
-    rows: Iterator[bytes], options: Any, origin: _Origin, lo: bytes, hi: bytes, *, backwards: bool
-) -> Generator[bytes, None, None]:
-    key: bytes | None = None
-    try:
-        for key in rows:
-            if backwards and key < lo:
-                return
-            yield key
-        _require_end(origin, lo, hi, key, backwards)
-    finally:
         del rows, options
 
 

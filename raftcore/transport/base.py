@@ -131,12 +131,9 @@ class MembershipClaim:
 
 @dataclass(slots=True)
 class TransportCounts:
-    """The transport's traffic and error counters since startup, for metrics."""
+    """The transport's traffic and error counters since startup."""
 
-    frames_sent: int = 0
-    bytes_sent: int = 0
     frames_received: int = 0
-    bytes_received: int = 0
     messages_dropped: int = 0
     streams_rejected: int = 0
     frames_rejected: int = 0

@@ -506,7 +506,6 @@ class GrpcTransport:
     def _receive(self, source: str, frame: bytes) -> None:
         """Decode a batch of Raft messages and pass them to the host. Raise `CallEnded` if it is corrupt."""
         self.counts.frames_received += 1
-        self.counts.bytes_received += len(frame)
         try:
             messages = decode_frame(frame)
         except BadFrame as error:
@@ -745,8 +744,6 @@ class _PeerStream:
             return
         while self._outbox and not (call.ended.is_set() or call.is_full):
             frame = encode_frame(self._take())
-            self._counts.frames_sent += 1
-            self._counts.bytes_sent += len(frame)
             self._transport.faults.deliver(self._address, call.write, frame)
 
     def cancel(self) -> None:

@@ -24,7 +24,7 @@ tokens = ["{token_hash(TOKEN).hex()}"]
 [users.grafana]
 roles = ["read"]
 passwords = ["{format_password_hashes(password_hashes("secret"))}"]
-connections_max = 3
+max_connections = 3
 """
 
 

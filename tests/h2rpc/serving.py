@@ -18,11 +18,10 @@ SEEN: list[str] = []
 
 
 async def echo(data: bytes, context: Any) -> bytes:
-    """Return the request, and echo its x-* metadata in both the headers and the trailers."""
+    """Return the request, and echo its x-* metadata in the response headers."""
     provided = tuple(pair for pair in context.invocation_metadata() if pair[0].startswith("x-"))
     if provided:
         await context.send_initial_metadata(provided)
-        context.set_trailing_metadata(provided)
     return data
 
 

@@ -43,7 +43,6 @@ async def test_metadata_is_sent_in_both_directions(channel: grpc.aio.Channel) ->
     call = method(channel, "Echo")(b"", metadata=provided, timeout=HANG_TIMEOUT_S)
     assert await call == b""
     assert [pair for pair in await call.initial_metadata() if pair[0].startswith("x-")] == list(provided)
-    assert tuple(await call.trailing_metadata()) == provided
 
 
 async def test_large_and_compressed_messages_arrive_intact(channel: grpc.aio.Channel) -> None:

@@ -151,11 +151,6 @@ _TOKEN_BYTES: Final = 32
 TOKEN_PATTERN: Final = r"z4_[A-Za-z0-9_-]{43}"  # noqa: S105
 """Matches the tokens that `new_token` generates."""
 _KEYS: Final = frozenset({"roles", "namespaces", "passwords", "tokens", "max_connections"})
-_OLD_MAX_CONNECTIONS: Final = "connections_max"
-"""The name that the ``max_connections`` key of the access file had in release 0.2.0.
-
-The old name is still accepted, because peers of both releases may share an access file.
-"""
 _SECRETS: Final = ("passwords", "tokens")
 """The keys of a user's entry in the access file that hold lists of credentials.
 
@@ -285,7 +280,7 @@ def _directory(path: Path, content: Mapping[str, object]) -> UserDirectory:
 
 
 def _user(name: str, entry: Mapping[str, object]) -> User:
-    unknown = set(entry) - _KEYS - {_OLD_MAX_CONNECTIONS}
+    unknown = set(entry) - _KEYS
     if unknown:
         raise ValueError(f"{min(unknown)}: unknown key; expected one of {', '.join(sorted(_KEYS))}")
     roles = _parse_strings(entry, "roles", [])
@@ -298,7 +293,7 @@ def _user(name: str, entry: Mapping[str, object]) -> User:
             raise ValueError(
                 f"namespaces: invalid pattern {pattern!r}: '*' is only allowed as the last character"
             )
-    max_connections = entry.get("max_connections", entry.get(_OLD_MAX_CONNECTIONS, 0))
+    max_connections = entry.get("max_connections", 0)
     if not isinstance(max_connections, int) or isinstance(max_connections, bool) or max_connections < 0:
         raise ValueError("max_connections: must be a non-negative integer")
     return User(

@@ -15,7 +15,7 @@ import json
 import struct
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from enum import IntEnum
 from functools import lru_cache, partial
 from hashlib import blake2b
@@ -447,6 +447,11 @@ class CommandBuilder:
         """
         self._last_stamp_us = 0
 
+    def encode(self, command: pb.Command) -> bytes:
+        """Set the cluster version and the timestamp of ``command``, and return its encoded form."""
+        command.version, command.stamp_us = self.cluster_version(), self.stamp_us()
+        return command.SerializeToString()
+
     def create_tasks(
         self,
         tasks: Sequence[NewTask],
@@ -642,14 +647,9 @@ class CommandBuilder:
         command = pb.SetNamespace(namespace=namespace, **change)  # type: ignore[arg-type]  # by name
         requested = command.SerializeToString(deterministic=True) if request_id else b""
         command.targets.extend(targets)
-        return pb.Command(
-            version=self.cluster_version(),
-            stamp_us=self.stamp_us(),
-            request_id=request_id,
-            fingerprint=digest(b"settings" + requested) if request_id else b"",
-            request_scope=scope if request_id else b"",
-            set_namespace=command,
-        ).SerializeToString()
+        return self.encode(
+            _identify(pb.Command(set_namespace=command), request_id, b"settings" + requested, scope)
+        )
 
     def delete_namespace(self, namespace: str) -> bytes:
         """Return a command that deletes a namespace that has no tasks.
@@ -658,11 +658,7 @@ class CommandBuilder:
             InvalidTask: If the name is invalid.
         """
         validate_namespace(namespace)
-        return pb.Command(
-            version=self.cluster_version(),
-            stamp_us=self.stamp_us(),
-            delete_namespace=pb.DeleteNamespace(namespace=namespace),
-        ).SerializeToString()
+        return self.encode(pb.Command(delete_namespace=pb.DeleteNamespace(namespace=namespace)))
 
     def confirm_finished(self, namespace: str, after: bytes) -> bytes:
         """Return a command that releases the held tasks that have finished up to the position ``after``.
@@ -674,9 +670,7 @@ class CommandBuilder:
         if len(after) not in (TIME_BYTES, TIME_BYTES + SUFFIX_BYTES):
             raise InvalidTask("after", "must be a position returned by ReadFinished")
         command = pb.ConfirmFinished(namespace=namespace, after=after)
-        return pb.Command(
-            version=self.cluster_version(), stamp_us=self.stamp_us(), confirm_finished=command
-        ).SerializeToString()
+        return self.encode(pb.Command(confirm_finished=command))
 
     def set_archive(self, namespace: str, revision: int, archive: pb.Archive | None) -> bytes:
         """Return a command that creates or advances an archive, or deletes it if ``archive`` is None.
@@ -688,9 +682,7 @@ class CommandBuilder:
         """
         validate_namespace(namespace)
         command = pb.SetArchive(namespace=namespace, revision=revision, archive=archive)
-        return pb.Command(
-            version=self.cluster_version(), stamp_us=self.stamp_us(), set_archive=command
-        ).SerializeToString()
+        return self.encode(pb.Command(set_archive=command))
 
     def set_limit(
         self,
@@ -725,9 +717,7 @@ class CommandBuilder:
             rate_limit=rate_limit,
             burst=burst,
         )
-        return pb.Command(
-            version=self.cluster_version(), stamp_us=self.stamp_us(), set_limit=limit
-        ).SerializeToString()
+        return self.encode(pb.Command(set_limit=limit))
 
     def set_quota(
         self,
@@ -756,9 +746,7 @@ class CommandBuilder:
         quota = pb.SetQuota(
             namespace=namespace, max_tasks=max_tasks, max_bytes=max_bytes, max_records=max_records
         )
-        return pb.Command(
-            version=self.cluster_version(), stamp_us=self.stamp_us(), set_quota=quota
-        ).SerializeToString()
+        return self.encode(pb.Command(set_quota=quota))
 
     def record_changes(
         self, rows: Iterable[tuple[str, str, Mapping[str, object]]] = (), expired: Sequence[bytes] = ()
@@ -772,9 +760,7 @@ class CommandBuilder:
             command.entries.add(
                 ns_prefix=namespace_prefix(name.encode()), kind=kind, detail=json.dumps(detail)
             )
-        return pb.Command(
-            version=self.cluster_version(), stamp_us=self.stamp_us(), record_changes=command
-        ).SerializeToString()
+        return self.encode(pb.Command(record_changes=command))
 
     def raise_cluster_version(self, version: int) -> bytes:
         """Return a command that raises the cluster version.
@@ -787,34 +773,17 @@ class CommandBuilder:
 
     def create_shard(self, shard: ShardId, membership: Membership) -> bytes:
         """Return a command that creates another shard. Pass the task shard's current ``membership``."""
-        return pb.Command(
-            version=self.cluster_version(),
-            stamp_us=self.stamp_us(),
-            create_shard=pb.CreateShard(shard=shard, membership=encode_membership(membership)),
-        ).SerializeToString()
+        return self.encode(
+            pb.Command(create_shard=pb.CreateShard(shard=shard, membership=encode_membership(membership)))
+        )
 
     def set_clock(self, offset_us: int) -> bytes:
         """Return a command that sets the offset of wall-clock time from monotonic cluster time."""
-        return pb.Command(
-            version=self.cluster_version(),
-            stamp_us=self.stamp_us(),
-            set_clock=pb.SetClock(offset_us=offset_us),
-        ).SerializeToString()
+        return self.encode(pb.Command(set_clock=pb.SetClock(offset_us=offset_us)))
 
     def register_member(self, member: MemberAddresses) -> bytes:
         """Return a command that publishes a peer's addresses to the cluster."""
-        return pb.Command(
-            version=self.cluster_version(),
-            stamp_us=self.stamp_us(),
-            register_member=pb.RegisterMember(
-                name=member.name,
-                peer_address=member.peer_address,
-                service_address=member.service_address,
-                sql_address=member.sql_address,
-                metrics_address=member.metrics_address,
-                version=member.version,
-            ),
-        ).SerializeToString()
+        return self.encode(pb.Command(register_member=pb.RegisterMember(**asdict(member))))
 
 
 def _add_creators(records: Sequence[bytes], creators: Sequence[str], cluster_version: int) -> Sequence[bytes]:
@@ -914,6 +883,13 @@ def digest(data: bytes) -> bytes:
     return blake2b(data, digest_size=FINGERPRINT_BYTES).digest()
 
 
+def _identify(command: pb.Command, request_id: str, content: bytes, scope: bytes) -> pb.Command:
+    """Return ``command`` with the fields that identify a retry, if ``request_id`` is given."""
+    if request_id:
+        command.request_id, command.fingerprint, command.request_scope = request_id, digest(content), scope
+    return command
+
+
 def _request_scope(parts: Iterable[bytes]) -> bytes:
     """Return a hash of the namespaces in a request. Request IDs are unique only within this scope.
 
@@ -987,7 +963,7 @@ class LifecycleCommands:
 
     def __init__(self, builder: CommandBuilder) -> None:
         self.cluster_version = builder.cluster_version
-        self._stamp_us = builder.stamp_us
+        self._encode = builder.encode
 
     def lease(
         self,
@@ -1020,7 +996,7 @@ class LifecycleCommands:
         )
         if session:
             command.session, command.session_stream = session, session_stream
-        return self._command(lease=command)
+        return self._encode(pb.Command(lease=command))
 
     def settle(self, items: Sequence[Settlement]) -> bytes:
         """Return a command that applies a list of acks, nacks and other lease changes in order.
@@ -1055,7 +1031,7 @@ class LifecycleCommands:
                     failure.log = report.log
                     if report.error_kind in ERROR_KINDS and self.cluster_version() >= 7:
                         failure.kind = report.error_kind
-        return self._command(settle=command)
+        return self._encode(pb.Command(settle=command))
 
     def change_task(self, change: TaskChange, request_id: str = "") -> bytes:
         """Return a command that changes one task. It is idempotent if ``request_id`` is given.
@@ -1080,11 +1056,8 @@ class LifecycleCommands:
             _fill_update(command, change)
         requested = command.SerializeToString(deterministic=True) if request_id else b""
         scope = _request_scope([change.id_key[:-SUFFIX_BYTES]])
-        return self._command(
-            request_id=request_id,
-            fingerprint=digest(b"change" + requested) if request_id else b"",
-            request_scope=scope if request_id else b"",
-            change_task=command,
+        return self._encode(
+            _identify(pb.Command(change_task=command), request_id, b"change" + requested, scope)
         )
 
     def change_tasks(self, change: RangeChange) -> bytes:
@@ -1102,14 +1075,14 @@ class LifecycleCommands:
             discard_steps=change.discard_steps,
             force=change.force,
         )
-        return self._command(change_tasks=command)
+        return self._encode(pb.Command(change_tasks=command))
 
     def refresh_lanes(self, lanes: Sequence[bytes]) -> bytes:
         """Return a command that re-evaluates which tasks may start in the given groups and limit keys.
 
         This is needed after their limits have changed. See `z4sql.tasks.lanes.LaneTable.refresh`.
         """
-        return self._command(refresh_lanes=pb.RefreshLanes(lanes=lanes))
+        return self._encode(pb.Command(refresh_lanes=pb.RefreshLanes(lanes=lanes)))
 
     def retire(self, forget: Sequence[bytes], expire: Sequence[bytes]) -> bytes:
         """Return a command that deletes finished tasks and expires overdue ones.
@@ -1121,34 +1094,7 @@ class LifecycleCommands:
             expire: The keys of scheduled tasks whose expire_at has passed.
         """
         require(len(forget) + len(expire) <= MAX_RETIRED, "too many tasks in one Retire command")
-        return self._command(retire=pb.Retire(forget=forget, expire=expire))
-
-    def _command(
-        self,
-        *,
-        request_id: str = "",
-        fingerprint: bytes = b"",
-        request_scope: bytes = b"",
-        lease: pb.Lease | None = None,
-        settle: pb.Settle | None = None,
-        change_task: pb.ChangeTask | None = None,
-        change_tasks: pb.ChangeTasks | None = None,
-        retire: pb.Retire | None = None,
-        refresh_lanes: pb.RefreshLanes | None = None,
-    ) -> bytes:
-        return pb.Command(
-            version=self.cluster_version(),
-            stamp_us=self._stamp_us(),
-            request_id=request_id,
-            fingerprint=fingerprint,
-            request_scope=request_scope,
-            lease=lease,
-            settle=settle,
-            change_task=change_task,
-            change_tasks=change_tasks,
-            retire=retire,
-            refresh_lanes=refresh_lanes,
-        ).SerializeToString()
+        return self._encode(pb.Command(retire=pb.Retire(forget=forget, expire=expire)))
 
 
 def parse_etag(etag: str) -> bytes:

@@ -692,9 +692,7 @@ class ScheduleCommands:
         )
 
     def _encode(self, command: pb.SetSchedule) -> bytes:
-        return pb.Command(
-            version=self._builder.cluster_version(), stamp_us=self._builder.stamp_us(), set_schedule=command
-        ).SerializeToString()
+        return self._builder.encode(pb.Command(set_schedule=command))
 
     def create_due_tasks(self, schedule: Schedule, quotas: Sequence[Quota] = ()) -> bytes:
         """Return a command that creates the next due tasks of a schedule and advances its next time.
